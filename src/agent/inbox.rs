@@ -62,6 +62,10 @@ pub enum Key {
     UnusedNetworks,
     /// Whether a tenant's router has nothing left to do on this host of a fabric.
     Idle(TenantName),
+    /// Whether the ports on every host are saved, and whether one has lost its local holder.
+    Ports,
+    /// Whether such a port has lost its last backend, on any host.
+    UnusedPorts,
     /// The services of an engine's containers.
     Services(PathBuf),
     /// The lease under which other hosts see this one and its services.

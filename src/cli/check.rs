@@ -201,6 +201,10 @@ impl Check {
                  netpipe host del HOST",
             );
         }
+        if remedies.contains(&Remedy::FreePort) {
+            error =
+                error.hint("move the holder of the port, or publish the service at another one");
+        }
         if remedies.contains(&Remedy::Unreadable) {
             error = error.hint("a record that cannot be read is not repaired");
         }

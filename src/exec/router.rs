@@ -20,7 +20,7 @@ use crate::sys::firewall::{self, Element, Layer, Transport, lasting, patch};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
-use crate::sys::{addr, ethtool, fdb, neigh, static_route, sysctl};
+use crate::sys::{addr, ethtool, fdb, marked_route, neigh, static_route, sysctl};
 
 impl Executor<'_> {
     pub(super) fn router(&mut self, within: &Within, step: &RouterStep) -> Result<bool> {
@@ -204,12 +204,16 @@ fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
         Item::Address(name, ip) => {
             link::index(netlink, name.as_str()).and_then(|index| addr::add(netlink, index, *ip))
         }
-        Item::Route(route) => {
+        Item::Route(route) | Item::MarkedRoute(_, route) => {
             let link = route
                 .link
                 .as_ref()
                 .map(|name| link::index(netlink, name.as_str()));
-            static_route::replace(netlink, &route.on(link.transpose()?))
+            let route = route.on(link.transpose()?);
+            match item {
+                Item::MarkedRoute(mark, _) => marked_route::replace(netlink, *mark, &route),
+                _ => static_route::replace(netlink, &route),
+            }
         }
     };
     match done {
@@ -226,6 +230,9 @@ fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
         (Item::Fdb(_, mac, to), Some(index)) => fdb::unset(netlink, index, *mac, *to),
         (Item::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
         (Item::Route(route), index) => static_route::delete(netlink, &route.on(index)),
+        (Item::MarkedRoute(mark, route), index) => {
+            marked_route::delete(netlink, *mark, &route.on(index))
+        }
         _ => Ok(false),
     }
 }

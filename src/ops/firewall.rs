@@ -414,7 +414,14 @@ impl<'a> Survey<'a> {
             host,
             routers,
             shared,
-        } = served.forwards(std::slice::from_ref(record));
+        } = {
+            // On this host, a port on every host meets the same rules as any other.
+            let mut record = record.clone();
+            for port in &mut record.publish {
+                port.fabric = false;
+            }
+            served.forwards(&[record])
+        };
         let open = host
             .into_iter()
             .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));

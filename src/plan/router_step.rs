@@ -169,5 +169,11 @@ fn item_command(item: &Item, adds: bool) -> String {
         Item::Up(link) => format!("ip link set {link} up"),
         Item::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
         Item::Route(route) => format!("ip {}route {verb} {route} proto static", family(route.to)),
+        Item::MarkedRoute(mark, route) => {
+            let (ip, change) = (family(route.to), if adds { "add" } else { "del" });
+            format!(
+                "ip {ip}route {verb} {route} table {mark} proto static # and: ip {ip}rule {change} fwmark {mark} table {mark}"
+            )
+        }
     }
 }

@@ -6,6 +6,7 @@
 mod attachment;
 mod claim;
 mod devices;
+mod fabric_ports;
 mod host;
 mod kind;
 mod object;

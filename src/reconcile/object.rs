@@ -138,6 +138,8 @@ pub enum Remedy {
     Prune,
     /// An address has two holders, and only an administrator can say which one gives it up.
     Choose,
+    /// A port that every host opens has a holder on this one, which only an administrator can move.
+    FreePort,
     /// The comparison failed; the lines say why.
     Unknown,
     /// None: the record cannot be read.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use super::fabric_ports;
 use super::object::{Diff, Object, Objects, Pruned, Topic, objects};
 use crate::error::Result;
 use crate::ops::Context;
@@ -22,9 +23,11 @@ pub(super) fn nat(ctx: &Context) -> Result<Objects> {
     let is_member =
         !member::records(ctx)?.is_empty() || !router::plan(ctx, &Part::Member)?.is_empty();
     let all = [(is_there, Part::Nat), (is_member, Part::Member)].into_iter();
-    Ok(objects(all.filter_map(|(is_there, part)| {
-        is_there.then_some(Ok(part))
-    })))
+    let mut all = objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
+    if is_needed {
+        all.extend(fabric_ports::all(ctx)?);
+    }
+    Ok(all)
 }
 
 pub(super) fn hub(ctx: &Context) -> Result<Objects> {
@@ -152,6 +155,8 @@ pub(super) fn router_file(ctx: &Context, tenant: &TenantName) -> Vec<Topic> {
 
 /// Removes the routers of tenants without networks, and in a fabric those without containers on this host.
 pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
+    // A port on every host keeps its tenant's router.
+    fabric_ports::collect(ctx, pruned);
     let routers = lookup::routers(ctx)?;
     if routers.is_empty() {
         return Ok(());

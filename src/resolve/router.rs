@@ -11,7 +11,7 @@ use crate::sys::link::{self, Link};
 use crate::sys::netlink::NetlinkSocket;
 use crate::sys::netns::Netns;
 use crate::sys::static_route::{self, StaticRoute};
-use crate::sys::{fdb, neigh, tunnel};
+use crate::sys::{fdb, marked_route, neigh, tunnel};
 
 /// The router of a routed network, as an attachment needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +41,8 @@ pub struct Contents {
     pub encaps: HashMap<u32, Encap>,
     pub fdb: Vec<(u32, Mac, IpAddr)>,
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
+    /// The routes for packets with a mark.
+    pub marked: Vec<(u32, StaticRoute<u32>)>,
 }
 
 impl Contents {
@@ -90,6 +92,7 @@ impl OpenRouter {
                 .into_iter();
             all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
             all.fdb = fdb::get_permanent(&mut self.netlink).or_failed(cannot)?;
+            all.marked = marked_route::list(&mut self.netlink).or_failed(cannot)?;
         }
         all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
         Ok(all)

@@ -28,6 +28,8 @@ pub enum Item {
     Fdb(IfName, Mac, IpAddr),
     Neighbour(IfName, IpAddr, Mac),
     Route(StaticRoute<IfName>),
+    /// A route for the packets with this mark, in a table of that number, and the rule that leads there.
+    MarkedRoute(u32, StaticRoute<IfName>),
 }
 
 /// The place of which the kernel has only one item, so that a new one replaces the old.
@@ -37,6 +39,7 @@ pub enum Slot {
     Fdb(IfName, Mac),
     Neighbour(IfName, IpAddr),
     Route(IpNetwork),
+    MarkedRoute(u32, IpNetwork),
 }
 
 impl Item {
@@ -49,6 +52,7 @@ impl Item {
             Self::Neighbour(link, ip, _) => Some(Slot::Neighbour(link.clone(), *ip)),
             Self::Mtu(link, _) => Some(Slot::Mtu(link.clone())),
             Self::Route(route) => Some(Slot::Route(route.to)),
+            Self::MarkedRoute(mark, route) => Some(Slot::MarkedRoute(*mark, route.to)),
             _ => None,
         }
     }
@@ -85,7 +89,7 @@ impl Item {
             | Self::Address(link, _)
             | Self::Fdb(link, ..)
             | Self::Neighbour(link, ..) => Some(link),
-            Self::Route(route) => route.link.as_ref(),
+            Self::Route(route) | Self::MarkedRoute(_, route) => route.link.as_ref(),
         }
     }
 
@@ -112,6 +116,7 @@ impl fmt::Display for Item {
             Self::Fdb(link, mac, to) => write!(f, "the entry of `{link}` for {mac} at {to}"),
             Self::Neighbour(link, ip, _) => write!(f, "neighbour {ip} of `{link}`"),
             Self::Route(route) => write!(f, "route `{route}`"),
+            Self::MarkedRoute(mark, route) => write!(f, "route `{route}` for the mark {mark:#x}"),
         }
     }
 }

@@ -5,6 +5,7 @@
 pub mod access;
 pub mod choose;
 mod hub;
+pub mod ingress;
 mod item;
 pub mod limit;
 pub mod member;

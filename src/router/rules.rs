@@ -11,7 +11,7 @@ use ipnetwork::IpNetwork;
 
 use super::names::{UPLINK, UPLINKS, prefixed};
 use super::ports::PortMap;
-use super::{Nat, Overlay, access, tunnels};
+use super::{Nat, Overlay, access, ingress, tunnels};
 use crate::spec::{IfName, MARK, StoreId};
 use crate::sys::firewall::End::{self, Destination, Source};
 use crate::sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
@@ -26,7 +26,7 @@ pub const TRANSPORT_TABLE: &str = "netpipe-fabric";
 /// The priorities that nft calls `raw`, `filter` and `srcnat`.
 pub(super) const RAW: i32 = -300;
 pub(super) const FILTER: i32 = 0;
-const SRCNAT: i32 = 100;
+pub(super) const SRCNAT: i32 = 100;
 
 /// Behind the administrator's rules in iptables (100) and firewalld (110). The first translation of a connection counts.
 const LAST_SRCNAT: i32 = 120;
@@ -142,6 +142,7 @@ pub(super) fn router_table(
 ) -> LastingTable {
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
     let mut source = Vec::from_iter(overlay.and_then(Overlay::unchecked));
+    source.extend(overlay.map(|_| ingress::exemption()));
     source.push(rule!("nobody sends as another" => other(Source, "lo"), Term::WrongWay, Drop));
     // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
     let help = |way: Term| {

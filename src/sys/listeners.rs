@@ -3,6 +3,7 @@
 //! Source: sock_diag(7), linux/inet_diag.h. /proc/net/tcp would list every connection, and not say
 //! whether a socket at `::` hears IPv4 too.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -69,27 +70,37 @@ pub fn holder(
     address: Option<IpAddr>,
     ports: RangeInclusive<u16>,
 ) -> Option<(u16, String)> {
+    let is_in_the_way = |one: &Listener| {
+        ports.contains(&one.port) && address.is_none_or(|wanted| one.clashes_with(wanted))
+    };
+    let found = list(transport).into_iter().filter(is_in_the_way);
+    let first = found.min_by_key(|one| one.port)?;
+    let words = process_with(first.inode).unwrap_or_else(|| "a socket of this host".to_owned());
+    Some((first.port, words))
+}
+
+/// The ports at which any socket waits.
+pub fn get_ports(transport: Transport) -> BTreeSet<u16> {
+    list(transport).iter().map(|one| one.port).collect()
+}
+
+fn list(transport: Transport) -> Vec<Listener> {
     let states: u32 = match transport {
         Transport::Tcp => 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE,
         Transport::Udp => 1 << TCP_CLOSE,
     };
-    let is_in_the_way = |one: &Listener| {
-        ports.contains(&one.port) && address.is_none_or(|wanted| one.clashes_with(wanted))
+    let Ok(mut socket) = NetlinkSocket::open_on(NETLINK_SOCK_DIAG) else {
+        return Vec::new();
     };
-    let mut socket = NetlinkSocket::open_on(NETLINK_SOCK_DIAG).ok()?;
-    let found = [libc::AF_INET, libc::AF_INET6]
-        .into_iter()
-        .flat_map(|family| {
-            let mut body = [0; REQUEST];
-            body[..2].copy_from_slice(&[family as u8, transport as u8]);
-            body[4..8].copy_from_slice(&states.to_ne_bytes());
-            let request = Request::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
-            let found = socket.ask(request, |body| Listener::read(body).filter(is_in_the_way));
-            found.unwrap_or_default()
-        });
-    let first = found.min_by_key(|one| one.port)?;
-    let words = process_with(first.inode).unwrap_or_else(|| "a socket of this host".to_owned());
-    Some((first.port, words))
+    let of_family = |family: i32| {
+        let mut body = [0; REQUEST];
+        body[..2].copy_from_slice(&[family as u8, transport as u8]);
+        body[4..8].copy_from_slice(&states.to_ne_bytes());
+        let request = Request::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
+        socket.ask(request, Listener::read).unwrap_or_default()
+    };
+    let families = [libc::AF_INET, libc::AF_INET6];
+    families.into_iter().flat_map(of_family).collect()
 }
 
 /// The first process that has the socket open.

@@ -33,6 +33,7 @@ pub mod inherited;
 pub mod link;
 pub mod listeners;
 pub mod lock;
+pub mod marked_route;
 pub mod module;
 pub mod module_block;
 pub mod monitor;

@@ -46,6 +46,17 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 
 /// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
+    let main = u32::from(RouteHeader::RT_TABLE_MAIN);
+    let all = of_all_tables(netlink)?.into_iter();
+    Ok(all
+        .filter_map(|(table, route)| (table == main).then_some(route))
+        .collect())
+}
+
+/// The same of all tables, each with its table.
+pub(super) fn of_all_tables(
+    netlink: &mut NetlinkSocket,
+) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
     let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
     let read = |answer| {
         let RouteNetlinkMessage::NewRoute(mut message) = answer else {
@@ -57,17 +68,18 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> 
             message.header.kind = RouteType::Unicast;
         }
         let (table, found) = route::read(RouteNetlinkMessage::NewRoute(message))?;
-        (is_static && table == u32::from(RouteHeader::RT_TABLE_MAIN)).then(|| StaticRoute {
+        let route = StaticRoute {
             to: found.destination,
             link: Some(found.link).filter(|_| !is_unreachable),
             via: found.gateway,
             mtu: found.mtu(),
-        })
+        };
+        is_static.then_some((table, route))
     };
     Ok(answers.into_iter().filter_map(read).collect())
 }
 
-fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
+pub(super) fn message(wanted: &StaticRoute<u32>) -> RouteMessage {
     let link = wanted.link.unwrap_or_default();
     let mut message = route::message(&Route::new(wanted.to, wanted.via, link, None));
     if wanted.link.is_none() {

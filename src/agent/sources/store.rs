@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::engine::SERVICES;
-use crate::agent::inbox::{IDLE, Inbox, Key};
+use crate::agent::inbox::{GRACE, IDLE, Inbox, Key};
 use crate::agent::status::Reporter;
 use crate::ops::context::agent::{Event, What};
 use crate::ops::ipam::stale;
@@ -14,6 +14,7 @@ use crate::ops::records::question;
 use crate::reconcile::{Id, Kind};
 use crate::registry::host::AgentRecord;
 use crate::registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
+use crate::registry::service::Claims;
 use crate::registry::{found, keys, own};
 use crate::spec::{NetworkSpec, Target};
 use netpipe_store::{Cache, Change, Contents};
@@ -83,6 +84,7 @@ pub fn start(
         Change::Key { key, before, now } => {
             source.queue(key, now.is_none());
             source.doubt(key, before, now);
+            source.follow_ports(key, before, now);
             source.doubt_lists(key, before, now);
             for event in super::services::events(&source.host, key, [before, now]) {
                 source.reporter.report(&event);
@@ -199,6 +201,23 @@ impl Source {
         };
         if is_due {
             self.inbox.add(Key::Kind(Kind::Records), DOUBT);
+        }
+    }
+
+    /// A port outlasts its last backend for a while, because that may be about to be replaced.
+    fn follow_ports(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        if key == keys::fabric_ports() {
+            for key in [Key::Kind(Kind::Router), Key::Kind(Kind::Nat), Key::Ports] {
+                self.inbox.add(key, Duration::ZERO);
+            }
+        } else if key.starts_with(&keys::all_attachments()) {
+            let claims = |value: Option<&[u8]>| {
+                let value = value.filter(|it| it.windows(8).any(|it| it == b"\"fabric:"));
+                Claims::of_backends(&value.and_then(|it| AttachmentRecord::backend_at(key, it)))
+            };
+            if !claims(before).without(&claims(now)).is_empty() {
+                self.inbox.add(Key::UnusedPorts, GRACE);
+            }
         }
     }
 

@@ -4,6 +4,7 @@ mod boot;
 mod docker;
 mod leases;
 mod object;
+mod ports;
 mod presence;
 mod services;
 mod settings;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::inbox::{Inbox, Key, locked};
+use super::inbox::{GRACE, Inbox, Key, locked};
 use super::queue::{Notice, Outcome};
 use super::run::Runner;
 use super::sources::kernel::Watches;
@@ -109,6 +110,7 @@ fn subject(key: &Key) -> Subject {
         Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
         Key::Lists(owner) => Subject::new("router", format!("access lists of {}", owner.target)),
         Key::UnusedNetworks => Subject::new("store", "unused networks"),
+        Key::Ports | Key::UnusedPorts => Subject::new("store", "ports on every host"),
         Key::KeptNetworks => Subject::new("engine", "Docker's networks"),
         Key::KeptNetwork(name) => Subject::new("engine", format!("network {name}")),
         Key::Endpoints(_, id) | Key::Removed(_, id) => {
@@ -141,6 +143,8 @@ impl Work {
             Key::Idle(tenant) => object::remove_idle(self, tenant),
             Key::DeclaredNetworks => docker::declared_networks(self),
             Key::UnusedNetworks => docker::unused_networks(self),
+            Key::Ports => ports::follow(self),
+            Key::UnusedPorts => ports::remove_unused(self),
             Key::KeptNetworks => docker::kept_networks(self),
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
@@ -174,6 +178,8 @@ impl Work {
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
         }
+        self.inbox.add(Key::Ports, Duration::ZERO);
+        self.inbox.add(Key::UnusedPorts, GRACE);
         Outcome::Again(FULL_PASS)
     }
 

@@ -40,7 +40,9 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
     Some(match (diff.remedy.as_ref()?, record) {
         (Remedy::Repair, _) if diff.may_be_meant => return None,
         (Remedy::Repair, _) => Action::Repair,
-        (Remedy::Unknown | Remedy::Unreadable | Remedy::Choose, _) => Action::Report,
+        (Remedy::Unknown | Remedy::Unreadable | Remedy::Choose | Remedy::FreePort, _) => {
+            Action::Report
+        }
         (Remedy::Start(_), record) => {
             let holds = |one: &&AttachmentRecord| one.is_unfinished() || one.kind == LinkKind::Phys;
             record.filter(holds).map(|_| Action::Prune)?

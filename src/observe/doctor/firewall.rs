@@ -42,7 +42,12 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
         let check = Check::new("firewall", Status::Warn, one.detail).fix(one.fix);
         check.if_used(real.is_none_or(|real| nth < real))
     });
-    checks.collect()
+    let conflicts = answers.then(|| router::fabric_ports::conflicts(ctx).unwrap_or_default());
+    let conflicts = conflicts.into_iter().flatten().map(|conflict| {
+        Check::new("ports", Status::Warn, conflict.to_string())
+            .fix("move the holder of the port, or publish the service at another one")
+    });
+    checks.chain(conflicts).collect()
 }
 
 /// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.

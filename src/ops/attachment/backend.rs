@@ -1,6 +1,6 @@
 //! Changes the services and the health of an attachment in place.
 
-use super::{amend, publish};
+use super::{amend, fabric_port, publish};
 use crate::error::Result;
 use crate::ops::ipam::service::{self, Claimed};
 use crate::ops::{Context, router};
@@ -53,6 +53,7 @@ pub fn change(
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         service::confirm(ctx, after)?;
+        fabric_port::follow(ctx, before, after)?;
         router::converge(ctx, router::Scope::Attachments(&[before, after])).map(drop)
     };
     amend::run(ctx, owner, "its services", change, follow).inspect_err(|_| claimed.undo(ctx))

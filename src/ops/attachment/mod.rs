@@ -22,6 +22,7 @@ pub mod engine_host;
 pub mod engine_nat;
 pub mod engine_network;
 pub mod evict;
+pub mod fabric_port;
 pub mod health;
 pub mod inspect;
 pub mod labels;

@@ -1,14 +1,20 @@
 //! Who may publish a port of the host. The records of this host's attachments say who has which, and are
-//! written under the lock of NAT.
+//! written under the lock of NAT. The backends of a service share their ports.
 
 use ipnetwork::IpNetwork;
 
+use super::amend;
+use super::fabric_port::{self, may_share};
 use crate::error::{Error, Result};
 use crate::ops::context::undo::run_or_undo;
+use crate::ops::router::port_claims;
 use crate::ops::{Context, firewall, router};
 use crate::plan::Step;
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::spec::{BridgeFlag, IfName, LinkKind, NetworkSpec, Protocol, Publish, Target};
+use crate::registry::service::{Claims, ServiceId};
+use crate::spec::{
+    BridgeFlag, IfName, LinkKind, NetworkSpec, Protocol, Publish, Target, TenantName, shown,
+};
 use crate::sys::lock::Lock;
 use crate::sys::{listeners, way};
 
@@ -99,18 +105,29 @@ pub fn fit(record: &mut AttachmentRecord, network: Option<&NetworkSpec>) -> Resu
 
 /// The first of `all` that has one of these ports, with that port. An attachment has its ports only in the
 /// families of its addresses.
-pub(super) fn holder<'r>(
+fn holder<'r>(
     ports: &[Publish],
     all: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
+    rival(ports, None, all)
+}
+
+/// The same for a backend, which shares ports with the other backends of its service.
+pub(super) fn rival<'r>(
+    ports: &[Publish],
+    service: Option<&ServiceId>,
+    all: impl IntoIterator<Item = &'r AttachmentRecord>,
+) -> Option<(&'r AttachmentRecord, u16, Protocol)> {
     all.into_iter().find_map(|record| {
+        let its = record.sharer();
         let may_clash = |one: &&Publish| {
             one.address.is_none() || record.addresses.iter().any(|own| one.serves(own.is_ipv6()))
         };
         let mut pairs = ports
             .iter()
             .filter(may_clash)
-            .flat_map(|one| record.publish.iter().map(move |other| (one, other)));
+            .flat_map(|one| record.publish.iter().map(move |other| (one, other)))
+            .filter(|&(one, other)| !may_share((one, service), (other, its.as_ref())));
         pairs.find_map(|(one, other)| Some((record, one.clash(other)?, one.protocol)))
     })
 }
@@ -120,11 +137,21 @@ fn taken(port: u16, protocol: Protocol, holder: &str) -> Error {
         .hint("publish another port of the host")
 }
 
-/// Refuses ports that another attachment or a socket of the host has. The attachment may keep those that it
-/// `had`.
+/// Refuses ports that another attachment, a socket of the host or a service on every host has. The attachment may
+/// keep those that it `had`.
 pub fn refuse_taken(
     ctx: &Context,
     owner: &Owner,
+    ports: &[Publish],
+    had: &[Publish],
+) -> Result<()> {
+    refuse_new(ctx, (owner, None), ports, had)
+}
+
+/// The same for an attachment that may be a backend.
+fn refuse_new(
+    ctx: &Context,
+    (owner, service): (&Owner, Option<&ServiceId>),
     ports: &[Publish],
     had: &[Publish],
 ) -> Result<()> {
@@ -140,28 +167,34 @@ pub fn refuse_taken(
     let others = all
         .iter()
         .filter(|one| one.owner != *owner && !one.detaching);
-    refuse_held(&new, others)?;
-    refuse_hosts(ctx, &new)
+    refuse_held(ctx, &new, service, others)?;
+    refuse_hosts(ctx, &fabric_port::refuse_elsewhere(ctx, &new, service)?)
 }
 
-/// Refuses ports that one of these attachments has.
+/// Refuses ports that one of these attachments has, unless that shares them with the service.
 pub fn refuse_held<'r>(
+    ctx: &Context,
     ports: &[Publish],
+    service: Option<&ServiceId>,
     others: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Result<()> {
-    if let Some((record, port, protocol)) = holder(ports, others) {
-        let Owner { target, ifname, .. } = &record.owner;
-        let error = taken(
-            port,
-            protocol,
-            &format!("`{target}` on `{}`", record.plug()),
-        );
-        return Err(match record.engine_network {
-            Some(_) => error,
-            None => error.hint(format!("or free it: netpipe detach {target} {ifname}")),
-        });
+    let Some((record, port, protocol)) = rival(ports, service, others) else {
+        return Ok(());
+    };
+    let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
+    let mut error = match names_host && ctx.overlay().is_some() {
+        true => port_claims::taken((protocol, port), record),
+        false => taken(port, protocol, &port_claims::describe(record)),
+    };
+    if service.is_some() && record.sharer().as_ref() == service {
+        error = error
+            .hint("or publish it as that backend does: the same address, or both with `fabric:`");
     }
-    Ok(())
+    let Owner { target, ifname, .. } = &record.owner;
+    Err(match record.engine_network {
+        Some(_) => error,
+        None => error.hint(format!("or free it: netpipe detach {target} {ifname}")),
+    })
 }
 
 /// Refuses ports that a socket of the host has, and addresses that the host lacks.
@@ -192,11 +225,18 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             .hint("give another address of the host, or none"));
         }
         let transport = crate::router::transport(one.protocol);
-        if !is_bound
+        if (one.fabric || !is_bound)
             && let Some((port, holder)) =
                 listeners::holder(transport, one.address, one.host_ports())
         {
-            return Err(taken(port, one.protocol, &holder));
+            let host = one
+                .fabric
+                .then(|| format!(" on host `{}`", shown(&ctx.host)));
+            return Err(taken(
+                port,
+                one.protocol,
+                &(holder + &host.unwrap_or_default()),
+            ));
         }
     }
     Ok(())
@@ -212,9 +252,13 @@ pub(super) fn admit(
     if record.publish.is_empty() {
         return Ok(None);
     }
+    let service = record.sharer();
+    fabric_port::check(&record.publish, service.as_ref())?;
     let lock = ctx.lock_routes()?;
+    // With another service, it shares its ports with other attachments.
+    let known = known.filter(|one| one.sharer() == service);
     let had = known.map_or(&[][..], |one| &one.publish);
-    refuse_taken(ctx, &record.owner, &record.publish, had)?;
+    refuse_new(ctx, (&record.owner, service.as_ref()), &record.publish, had)?;
     if let Some(name) = &record.network {
         firewall::warn(ctx, |survey| {
             survey.ports(&firewall::served(ctx, name)?, record)
@@ -230,8 +274,14 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
     if ports.is_empty() {
         return Ok(());
     }
-    let target = ctx.recorded(&request.target)?;
-    for record in ctx.registry()?.published()? {
+    let (target, registry) = (ctx.recorded(&request.target)?, ctx.registry()?);
+    let network = request.network.as_ref().map(|name| registry.network(name));
+    let tenant = network.transpose()?.flatten().and_then(|spec| spec.tenant);
+    let own = registry.of_target(&target)?;
+    let own = own.iter().find(|one| one.network == request.network);
+    let service = service_of(request, tenant, own);
+    fabric_port::check(&ports, service.as_ref())?;
+    for record in registry.published()? {
         let is_its = |port: &Publish| holder(&[*port], [&record]).is_some();
         if ports.iter().any(is_its)
             && (record.owner.target == target || crate::ops::address::is_gone(ctx, &record.owner)?)
@@ -241,12 +291,24 @@ pub fn foresee(ctx: &Context, request: &crate::spec::Attachment) -> Result<()> {
     }
     // The interface may have no name yet, and no attachment has this one.
     let nobody = ctx.owner(&target, &crate::router::names::loopback());
-    refuse_taken(ctx, &nobody, &ports, &[])
+    refuse_new(ctx, (&nobody, service.as_ref()), &ports, &[])
+}
+
+/// The service that a request's ports will belong to. A request that names none keeps that of its record.
+pub fn service_of(
+    request: &crate::spec::Attachment,
+    tenant: Option<TenantName>,
+    record: Option<&AttachmentRecord>,
+) -> Option<ServiceId> {
+    let kept = record.filter(|_| !request.no_service);
+    let kept = kept.and_then(AttachmentRecord::service_of_ports);
+    tenant.zip(request.services.first().or(kept).cloned())
 }
 
 /// Chooses ports that nothing on the host has. Successive choices are consecutive where they can be.
 pub struct FreePorts {
     published: Vec<AttachmentRecord>,
+    everywhere: Claims,
     /// The position in [`CHOSEN`] of the next port to try.
     next: usize,
 }
@@ -257,6 +319,7 @@ impl FreePorts {
         let random = crate::spec::birth_group(&crate::spec::StoreId::random().to_string());
         Ok(Self {
             published: ctx.registry()?.published()?,
+            everywhere: port_claims::read(ctx)?,
             next: random as usize % CHOSEN.len(),
         })
     }
@@ -269,6 +332,7 @@ impl FreePorts {
             let mapping = Publish { host, ..wanted };
             if own.iter().all(|other| other.clash(&mapping).is_none())
                 && holder(&[mapping], &self.published).is_none()
+                && !self.everywhere.meets(&mapping)
                 && listeners::holder(transport, wanted.address, host..=host).is_none()
             {
                 return Ok(mapping);
@@ -289,37 +353,25 @@ pub fn set(
     record: &AttachmentRecord,
     ports: Vec<Publish>,
 ) -> Result<AttachmentRecord> {
-    let _target = ctx.lock_target(&record.owner.target)?;
-    let registry = ctx.registry()?;
-    let before = registry.attachment(&record.owner)?;
-    let before = before
-        .ok_or_else(|| Error::not_found(format!("`{}` is not attached", record.owner.target)))?;
-    if before.publish == ports {
-        return Ok(before);
-    }
-    let mut after = AttachmentRecord {
-        publish: ports,
-        ..before.clone()
+    let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+        if before.publish == ports {
+            return Ok(None);
+        }
+        after.publish = ports;
+        let registry = ctx.registry()?;
+        let network = before.network.as_ref().map(|name| registry.network(name));
+        fit(after, network.transpose()?.flatten().as_ref())?;
+        admit(ctx, after, Some(before))
     };
-    let network = before.network.as_ref().map(|name| registry.network(name));
-    fit(&mut after, network.transpose()?.flatten().as_ref())?;
-    let lock = admit(ctx, &after, Some(&before))?;
-    registry.update(&before, &after)?;
-    drop(lock);
-    let port = after
-        .host_ifname
-        .iter()
-        .filter(|_| after.bridge_flags != before.bridge_flags);
-    let steps: Vec<_> = port
-        .map(|port| Step::flag(port, BridgeFlag::Hairpin))
-        .collect();
-    let done = router::converge(ctx, router::Scope::Attachments(&[&before, &after]))
-        .and_then(|_| run_or_undo(ctx, &mut ctx.host_netlink()?, &steps));
-    let Err(error) = done else {
-        return Ok(after);
+    let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
+        fabric_port::follow(ctx, before, after)?;
+        router::converge(ctx, router::Scope::Attachments(&[before, after]))?;
+        let gets_flag = after.bridge_flags.len() > before.bridge_flags.len();
+        let port = after.host_ifname.iter().filter(|_| gets_flag);
+        let steps = Vec::from_iter(port.map(|port| Step::flag(port, BridgeFlag::Hairpin)));
+        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
     };
-    registry.update(&after, &before)?;
-    Err(undo(ctx, &[&before, &after], error))
+    amend::run(ctx, &record.owner, "its ports", change, follow)
 }
 
 /// Withdraws the ports, lists and names of attachments whose records were removed or put back. A signal does not stop it.
@@ -332,7 +384,8 @@ pub(super) fn withdraw(ctx: &Context, records: &[&AttachmentRecord]) -> Result<(
 
 /// [`withdraw`] after a failure, which stays the error.
 pub(super) fn undo(ctx: &Context, records: &[&AttachmentRecord], error: Error) -> Error {
-    match withdraw(ctx, records) {
+    let released = fabric_port::take_back(&ctx.uninterruptible(), records);
+    match withdraw(ctx, records).and(released) {
         Ok(()) => error,
         Err(why) => error.hint(format!(
             "ports may still be published ({why}): netpipe check --repair"

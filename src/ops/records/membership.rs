@@ -56,6 +56,8 @@ pub enum File {
     Awaited,
     /// The addresses that hosts without an agent may know under outdated names.
     Stale,
+    /// The ports on every host, as the agent last knew them.
+    Ports,
     /// The data directory of its member of the store.
     Member,
     /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
@@ -116,6 +118,7 @@ impl File {
             Self::Mesh => "mesh.json",
             Self::Awaited => "mesh-awaited.json",
             Self::Stale => "stale-addresses.json",
+            Self::Ports => "ports.json",
             Self::Member => "member",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",

@@ -53,6 +53,9 @@ fn items(there: &Contents) -> BTreeSet<Item> {
             .map_or(Some(None), |index| name(index).map(Some))?;
         Some(Item::Route(route.on(link)))
     }));
+    all.extend(there.marked.iter().filter_map(|(mark, route)| {
+        Some(Item::MarkedRoute(*mark, route.on(Some(name(route.link?)?))))
+    }));
     let (fdb, neighbours) = (there.fdb.iter(), there.neighbours.iter());
     all.extend(fdb.filter_map(|(link, mac, to)| Some(Item::Fdb(name(*link)?, *mac, *to))));
     all.extend(

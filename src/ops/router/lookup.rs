@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::leg;
+use super::{leg, port_claims};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::context::uplink_range;
@@ -70,8 +70,8 @@ pub fn needs_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     Ok(ctx.overlay().is_none() || is_needed(ctx, &networks(ctx)?, tenant)?)
 }
 
-/// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, or
-/// with a bridge of somebody's choice that may have its machines behind it.
+/// Whether this host needs a tenant's router. In a fabric that is so only with the tenant's containers, with its
+/// ports on every host, or with a bridge of somebody's choice that may have its machines behind it.
 pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
     let (Some(_), Some(number)) = (&served.overlay, served.tenants.get(tenant)) else {
         return Ok(true);
@@ -84,7 +84,8 @@ pub(super) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -
             return Ok(true);
         }
     }
-    registry.link_is_used(&names::uplink(*number))
+    Ok(registry.link_is_used(&names::uplink(*number))?
+        || port_claims::read(ctx)?.has_tenant(tenant))
 }
 
 /// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.

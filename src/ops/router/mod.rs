@@ -9,6 +9,7 @@
 pub mod access;
 pub mod awaited;
 mod change;
+pub mod fabric_ports;
 mod forwarding;
 mod hub;
 mod inside;
@@ -19,6 +20,7 @@ pub mod mesh;
 mod nat;
 mod pair;
 mod policy;
+pub mod port_claims;
 pub mod services;
 mod tables;
 mod tenant;
@@ -309,15 +311,19 @@ fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
 fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let records = records.iter().filter(|record| has_elements(record));
     let records = records.flat_map(|record| [Some(*record), record.replaces.as_deref()]);
-    let tenants = BTreeSet::from_iter(records.flatten().map(|record| &record.tenant));
+    let records = Vec::from_iter(records.flatten());
+    let tenants = BTreeSet::from_iter(records.iter().map(|record| &record.tenant));
     if tenants.is_empty() {
         return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
     let served = lookup::networks(ctx)?;
-    let forwards = served.forwards(&ctx.registry()?.published()?);
-    let mut changes = Vec::new();
+    let published = ctx.registry()?.published()?;
+    let (forwards, mut changes) = (served.forwards(&published), Vec::new());
     for tenant in tenants.into_iter().flatten() {
+        if records.iter().any(|record| record.has_fabric_ports()) {
+            changes.extend(fabric_ports::plan(ctx, &served, tenant)?);
+        }
         // A missing router gets its elements when it is created.
         if let Some(mut router) = served.router(tenant, ctx.store_id()?)
             && let Some(netns) = lookup::open_router(ctx, tenant)?
@@ -332,7 +338,7 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     } else {
         Plan::from(changes).run(ctx, None)?
     };
-    Ok(changed | nat::plan_ports(ctx, &served, &forwards.host)?.run(ctx, None)?)
+    Ok(changed | nat::plan_ports(ctx, &served, &published, forwards.host)?.run(ctx, None)?)
 }
 
 /// Converges the host's NAT and a tenant's router. `gone` are networks whose links and bridges may be left.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnetwork::IpNetwork;
 
 use super::change::{Change, Plan};
+use super::fabric_ports::Share;
 use super::{forwarding, leg, lookup, policy, tables, uplinks};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
@@ -15,6 +16,7 @@ use crate::ops::host::lent::Lent;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::plan::kind::bridge::is_ours;
 use crate::plan::{RouterStep, Side, Step, Within};
+use crate::registry::record::AttachmentRecord;
 use crate::router::{Forward, Item, NAT_TABLE, Nat, Networks, table_owner, tunnels};
 use crate::spec::{IfName, Sysctl};
 use crate::sys::firewall::{Difference, Element, Found, LastingTable};
@@ -63,8 +65,8 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     if !is_needed && lookup::routers(ctx)?.into_iter().any(is_orphan) {
         return Ok(Plan::default());
     }
-    let forwards = ports.then(|| ctx.registry()?.published()).transpose()?;
-    let forwards = forwards.map(|all| served.forwards(&all).host);
+    let forwards = ports.then(|| all_ports(ctx, served, there.as_ref()));
+    let forwards = forwards.transpose()?;
     let mut lent = before.clone().map_or_else(|| Lent::empty(ctx), Ok)?;
     let mut host = ctx.host_netlink()?;
     let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
@@ -108,23 +110,31 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     Ok(Plan { changes, lent })
 }
 
+/// The ports of the host's attachments, and those on every host.
+fn all_ports(ctx: &Context, served: &Networks, there: Option<&Found>) -> Result<BTreeSet<Forward>> {
+    let published = ctx.registry()?.published()?;
+    let mut all = served.forwards(&published).host;
+    all.extend(Share::new(ctx, served, &published, there)?.forwards);
+    Ok(all)
+}
+
 /// Only the changes that published ports need. They touch no bridge, so they need no lock of one.
 pub(super) fn plan_ports(
     ctx: &Context,
     served: &Networks,
-    forwards: &BTreeSet<Forward>,
+    published: &[AttachmentRecord],
+    mut forwards: BTreeSet<Forward>,
 ) -> Result<Plan> {
     let (nat, before) = (served.nat(), Lent::read(ctx)?);
     let Some(mut lent) = before.clone().filter(|_| nat.is_needed()) else {
         return Ok(Plan::default());
     };
-    let mut needed = localnet(&nat, forwards);
+    let mut needed = localnet(&nat, &forwards);
     needed.retain(|key, _| sysctl::get(key).is_some());
     let switches = forwarding::switches(ctx, &needed, &mut lent, is_localnet)?;
-    let (mut table, there) = (
-        table(ctx, &nat, &lent, forwards)?,
-        tables::read(NAT_TABLE, true)?,
-    );
+    let there = tables::read(NAT_TABLE, true)?;
+    forwards.extend(Share::new(ctx, served, published, there.as_ref())?.forwards);
+    let mut table = table(ctx, &nat, &lent, &forwards)?;
     // A container's start reads the tunnels only if it has to write the table anew.
     let is_intact = |found: &&Found| found.difference(&table) != Some(Difference::Definition);
     let guarded = match there.as_ref().filter(is_intact) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::change::{self, Change};
 use super::inside::{self, Comparison, is_given};
-use super::{Named, access, leg, lookup, mesh, pair, services, tables};
+use super::{Named, access, fabric_ports, leg, lookup, mesh, pair, port_claims, services, tables};
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Context;
 use crate::ops::context::{agent, links};
@@ -193,6 +193,8 @@ fn furnish(
     let (mut wanted, mut is_current) = (&router.inside | &ports(served, routed, there), true);
     // The routes of service addresses are compared with the table of services.
     wanted.extend(services::routes(there));
+    // The hosts of the fabric, if they all open a port of the tenant.
+    let mut hosts = None;
     if served.overlay.is_some() {
         lookup::refuse_former(ctx, (served, tenant), there)?;
         let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();
@@ -202,6 +204,10 @@ fn furnish(
         let far = served.far_items(tenant, &known.mesh).into_iter();
         wanted.extend(far.filter(|item| item.slot().is_none_or(|slot| !own.contains(&slot))));
         is_current = known.is_current;
+        if port_claims::read(ctx)?.has_tenant(tenant) {
+            wanted.extend(served.ways_back(tenant, &known.mesh.hosts));
+            hosts = Some(known.mesh.hosts);
+        }
     }
     let mut comparison = Comparison::new(&router.netns, wanted, (open, there))?;
     let mut changes = comparison.settings();
@@ -230,6 +236,10 @@ fn furnish(
     suit_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
         changes.extend(tables::guard(&within, netns, guard)?);
+    }
+    if served.overlay.is_some() || there.named(&names::overlay()).is_some() {
+        let hosts = (hosts.as_ref(), is_current);
+        changes.extend(fabric_ports::table(ctx, (served, tenant), netns, hosts)?);
     }
     changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)

@@ -1,10 +1,12 @@
 //! The records of services. docs/design/services.md has the reasons.
 
 mod catalog;
+mod claims;
 mod store;
 
 pub use crate::spec::Health;
 pub use catalog::{Catalog, Entry, State};
+pub use claims::Claims;
 pub use store::{Backends, ServiceId};
 
 use std::net::IpAddr;

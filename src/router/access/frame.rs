@@ -4,12 +4,12 @@
 use ipnetwork::IpNetwork;
 
 use super::lan::{Lan, host_set, lan_set};
-use super::lists::{chain_name, compile, learnt_set, list_map};
+use super::lists::{chain_name, compile, learnt_set, list_map, selves_set};
 use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
 use super::{Direction, TABLE, first_syn, goto, icmp};
 use crate::router::rules::{FILTER, link, rule};
-use crate::router::{Networks, names, table_owner};
+use crate::router::{Networks, ingress, names, table_owner};
 use crate::spec::{StoreId, TenantName};
 use crate::sys::firewall::End::{Destination, Source};
 use crate::sys::firewall::patch::{Layout, Pieces};
@@ -36,7 +36,7 @@ fn sets() -> Vec<Set> {
     for family in Family::ALL {
         all.extend(Direction::BOTH.map(|direction| list_map(direction, family)));
         all.extend([names_set(family), index_set(family)]);
-        all.extend([learnt_set(family), quota_set(family)]);
+        all.extend([learnt_set(family), quota_set(family), selves_set(family)]);
     }
     all
 }
@@ -113,6 +113,16 @@ fn sorting() -> Vec<LastingRule> {
             rules.push(rule!(why => sent, link(end, name), verdict.clone()));
         }
     }
+    // Also at an answer, because the connection may be older than the table.
+    for end in [Source, Destination] {
+        let sent = Term::Connection(Connection::SentBy(end));
+        let mark = Term::Connection(Connection::SetMark(ingress::OUTSIDE));
+        rules.push(rule!("published ports" => sent, link(end, names::UPLINK), mark));
+    }
+    rules.extend(Family::ALL.map(|family| {
+        let ends = [Source, Destination].map(|end| Field::Peer(family, end));
+        rule!("a backend to itself" => Term::In(selves_set(family).name, ends.into()), Term::Accept)
+    }));
     rules
 }
 

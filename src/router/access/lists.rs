@@ -11,7 +11,7 @@ use super::notes::Ending;
 use super::{Digest, Direction, goto, icmp};
 use crate::registry::record::AttachmentRecord;
 use crate::router::rules::rule;
-use crate::router::{Networks, transport};
+use crate::router::{Networks, ingress, transport};
 use crate::spec::TenantName;
 use crate::spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use crate::sys::firewall::End::{self, Destination, Source};
@@ -57,14 +57,17 @@ pub(super) fn list_map(direction: Direction, family: Family) -> Set {
     Set::new(name, &[Type::Address(family)], &[Type::Verdict])
 }
 
-/// The keys that an address may have in those maps.
-pub fn list_keys(ip: IpAddr) -> [(Set, Vec<Value>); 2] {
-    Direction::BOTH.map(|direction| {
-        (
-            list_map(direction, Family::of(ip)),
-            vec![Value::Address(ip)],
-        )
-    })
+/// The set of the local backends, each as client and server. nftables cannot compare two fields of a packet.
+pub(super) fn selves_set(family: Family) -> Set {
+    let key = [Type::Address(family); 2];
+    Set::new(Set::name_for("selves", family), &key, &[])
+}
+
+/// The keys that an address may have in those maps and in that set.
+pub fn list_keys(ip: IpAddr) -> [(Set, Vec<Value>); 3] {
+    let (family, key) = (Family::of(ip), |parts| vec![Value::Address(ip); parts]);
+    let [inbound, outbound] = Direction::BOTH.map(|it| (list_map(it, family), key(1)));
+    [inbound, outbound, (selves_set(family), key(2))]
 }
 
 /// The chain for an address or a subnet. nft reads no colon in a name.
@@ -100,6 +103,11 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
         network.map_or(record.outbound.as_ref(), |spec| record.outbound_list(spec)),
     );
     let family = Family::of(ip);
+    if record.backend.is_some() {
+        let key = [ip; 2].map(Value::Address);
+        let itself = Element::new(selves_set(family).name, &key, &[]);
+        pieces.elements.insert(itself);
+    }
     for (direction, rules) in compile((served, tenant), lists, family) {
         let chain = chain_name(direction, ip);
         let verdict = Value::Verdict(Verdict::Goto(chain.clone()));
@@ -188,14 +196,14 @@ fn not_in_lan(family: Family, end: End) -> Term {
     Term::NotIn(lan_set(family).name, vec![Field::Peer(family, end)])
 }
 
-/// The ways in which a client can match. Only a connection to a published port has its destination translated.
+/// The ways in which a client can match.
 fn clients(
     (served, tenant): (&Networks, &TenantName),
     who: &Who,
     family: Family,
 ) -> Vec<Vec<Term>> {
     let outside = |subnet| Term::Connection(Connection::Outside(Source, subnet));
-    let published = |terms: &[Term]| [&[Term::Translated][..], terms].concat();
+    let published = |terms: &[Term]| [&[ingress::is_from_outside()][..], terms].concat();
     match who {
         Who::Any => vec![Vec::new()],
         Who::Lan => vec![published(&[

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{Direction, first_syn, goto};
+use crate::router::ingress;
 use crate::router::rules::rule;
 use crate::sys::firewall::End::{Destination, Source};
 use crate::sys::firewall::timed::Counted;
@@ -31,7 +32,7 @@ pub struct Noted {
     pub direction: Direction,
     /// Whether they passed because of `watch`.
     pub is_watched: bool,
-    /// Whether the client came by a published port.
+    /// Whether the client came by a published port of any host.
     pub is_from_outside: bool,
     pub from: IpAddr,
     pub to: IpAddr,
@@ -168,7 +169,7 @@ pub(super) fn noting_chains() -> BTreeMap<String, Vec<LastingRule>> {
         if end.direction == Direction::In {
             let outside = format!("{name}-outside");
             all.insert(outside.clone(), end.noting(family, FROM_OUTSIDE));
-            rules.push(rule!("published ports" => Term::Translated, goto(outside)));
+            rules.push(rule!("published ports" => ingress::is_from_outside(), goto(outside)));
         }
         rules.extend(end.noting(family, 0));
         all.insert(name, rules);

@@ -135,7 +135,8 @@ impl Facts<'_> {
 /// The member's address that an element is about.
 fn subject(element: &Element) -> Option<IpAddr> {
     match (&element.key[..], &element.value[..]) {
-        ([Value::Address(ip)], [Value::Verdict(_)]) => Some(*ip),
+        ([Value::Address(ip)], [Value::Verdict(_)])
+        | ([Value::Address(ip), Value::Address(_)], []) => Some(*ip),
         _ => address_in(element),
     }
 }

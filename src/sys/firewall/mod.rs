@@ -72,7 +72,7 @@ pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
 pub use table::{At, Layer};
-pub use term::{Connection, End, Field, Group, Term, Transport};
+pub use term::{Connection, End, Field, Group, Mark, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.
 ///

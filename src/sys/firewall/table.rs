@@ -145,7 +145,13 @@ impl Changes<'_> {
         self.change(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
             body.string(NFTA_CHAIN_NAME, name);
             if let Some((at, priority)) = hook {
-                body.string(NFTA_CHAIN_TYPE, if is_nat { "nat" } else { "filter" });
+                let kind = match (at, priority) {
+                    _ if is_nat => "nat",
+                    // As in iptables, a packet whose mark changes there is routed again.
+                    (At::Output, libc::NF_IP_PRI_MANGLE) => "route",
+                    _ => "filter",
+                };
+                body.string(NFTA_CHAIN_TYPE, kind);
                 body.nest(NFTA_CHAIN_HOOK, |hook| {
                     hook.be32(NFTA_HOOK_HOOKNUM, self.0.hook(at));
                     hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());

@@ -1,6 +1,7 @@
 //! Services: one address for several containers.
 
 mod names;
+mod ports;
 mod records;
 mod routers;
 pub mod scene;

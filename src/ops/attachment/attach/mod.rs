@@ -211,7 +211,7 @@ fn in_target(
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
             router::converge(ctx, router::Scope::ForRequest(request))?;
-            recover::free_ports(ctx, &place.target, &request.publish)?;
+            recover::free_ports(ctx, &place.target, request)?;
             let site = open(ctx, (&place, far), &[request], &records);
             let done = site.and_then(|site| work(site, request, &records));
             done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))

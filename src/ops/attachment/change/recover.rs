@@ -14,7 +14,7 @@ use crate::registry::Taken;
 use crate::registry::lifecycle::Phase;
 use crate::registry::record::{AddressRecord, AttachmentRecord};
 use crate::resolve::Place;
-use crate::spec::{NetworkName, Publish, Target};
+use crate::spec::{Attachment, NetworkName, Target};
 
 #[derive(Debug)]
 pub enum Recovered {
@@ -300,15 +300,19 @@ fn free_held(ctx: &Context, taken: &Taken) -> Result<bool> {
     Ok(!registry.is_taken(&taken.network, taken.ip)?)
 }
 
-/// Frees those of these ports that attachments of other targets hold which are gone or were never finished.
+/// Frees those of a request's ports that attachments of other targets hold which are gone or were never finished.
 /// The caller holds no lock of a link.
-pub fn free_ports(ctx: &Context, target: &Target, ports: &[Publish]) -> Result<()> {
+pub fn free_ports(ctx: &Context, target: &Target, request: &Attachment) -> Result<()> {
+    let ports = &request.publish;
     if ports.is_empty() {
         return Ok(());
     }
     for record in ctx.registry()?.published()? {
-        let is_in_the_way =
-            record.owner.target != *target && publish::holder(ports, [&record]).is_some();
+        let is_same = record.network == request.network
+            && record.service_of_ports() == request.services.first();
+        let service = record.sharer().filter(|_| is_same);
+        let is_in_the_way = record.owner.target != *target
+            && publish::rival(ports, service.as_ref(), [&record]).is_some();
         let (Some(network), Some(ip)) = (
             &record.network,
             record.addresses.first().filter(|_| is_in_the_way),

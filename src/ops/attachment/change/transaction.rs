@@ -233,6 +233,7 @@ impl<'a> Begun<'a> {
     fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         let network = confirm_network(ctx, record)?;
         service::confirm(ctx, record)?;
+        router::port_claims::claim(ctx, record)?;
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
         self.needs_agent |= !record.awaits_engine() && list.is_some_and(OutList::needs_agent);
         dns_guard::prepare(record, network.as_ref(), self.netns)

@@ -1,12 +1,14 @@
 //! The matches and actions of the rules in netpipe's own tables.
 
 mod connection;
+mod mark;
 mod write;
 
 pub use connection::Connection;
+pub use mark::Mark;
 pub(super) use write::{IPS_DST_NAT, compare, expression, load_link, within};
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
@@ -133,6 +135,7 @@ pub enum Term {
         burst: u32,
     },
     Connection(Connection),
+    Mark(Mark),
     /// The named set lacks this address of the packet, which has to be of IPv4.
     Lacks(&'static str, End),
     /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
@@ -189,6 +192,8 @@ pub enum Term {
     SnatToDestination(Family),
     /// Translates the source of an IPv4 connection to this address.
     Snat(Ipv4Addr),
+    /// The same for IPv6.
+    Snat6(Ipv6Addr),
     Masquerade,
     /// Has this helper follow the connection.
     Help(Helper),

@@ -122,6 +122,7 @@ impl Term {
                     transport_is(list, at, part);
                 }
             }
+            Self::Mark(mark) => mark.write(list),
             Self::HasSocket => has_socket(list),
             Self::Hops(family, least, most) => hops_between(list, family, least, most),
             Self::ToMac(mac) => to_mac(list, mac),
@@ -166,6 +167,11 @@ impl Term {
                 Self::IsFamily(Family::V4).write(list);
                 immediate(list, &ip.octets());
                 translate(list, NFT_NAT_SNAT, Family::V4, false);
+            }
+            Self::Snat6(ip) => {
+                Self::IsFamily(Family::V6).write(list);
+                immediate(list, &ip.octets());
+                translate(list, NFT_NAT_SNAT, Family::V6, false);
             }
             Self::Help(helper) => helper.assign(list),
             Self::Masquerade => expression(list, "masq", |_| {}),
@@ -270,7 +276,7 @@ fn link(list: &mut Writer, end: End, operation: u32, name: &str) {
     compare(list, operation, &name_bytes(name));
 }
 
-fn name_bytes(name: &str) -> Vec<u8> {
+pub(super) fn name_bytes(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     if bytes.pop_if(|last| *last == b'*').is_none() {
         bytes.resize(IFNAMSIZ, 0);
@@ -408,7 +414,7 @@ fn over_rate(data: &mut Writer, per_minute: u32, burst: u32) {
     data.be32(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
 }
 
-fn set_meta(list: &mut Writer, key: u32, bytes: &[u8]) {
+pub(super) fn set_meta(list: &mut Writer, key: u32, bytes: &[u8]) {
     immediate(list, bytes);
     store_meta(list, key);
 }
@@ -421,7 +427,7 @@ fn store_meta(list: &mut Writer, key: u32) {
     });
 }
 
-fn load(list: &mut Writer, base: u32, offset: u32, length: u32) {
+pub(super) fn load(list: &mut Writer, base: u32, offset: u32, length: u32) {
     expression(list, "payload", |data| {
         data.be32(NFTA_PAYLOAD_DREG, NFT_REG32_00);
         place(data, base, offset, length);
@@ -505,7 +511,7 @@ fn bitwise(list: &mut Writer, register: u32, mask: &[u8], flipped: &[u8]) {
     });
 }
 
-fn load_meta(list: &mut Writer, key: u32, register: u32) {
+pub(super) fn load_meta(list: &mut Writer, key: u32, register: u32) {
     expression(list, "meta", |data| {
         data.be32(NFTA_META_DREG, NFT_REG32_00 + register);
         data.be32(NFTA_META_KEY, key);

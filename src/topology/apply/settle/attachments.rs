@@ -5,12 +5,14 @@ use std::net::IpAddr;
 
 use crate::error::{Error, Kind, Result};
 use crate::ops::attachment::attach::served;
+use crate::ops::attachment::fabric_port::{self, may_share};
 use crate::ops::attachment::publish;
 use crate::ops::ipam::{access, network, service};
 use crate::ops::{Context, address};
 use crate::registry::record::AttachmentRecord;
+use crate::registry::service::ServiceId;
 use crate::spec::topology::{AttachmentItem, Problems};
-use crate::spec::{Attachment, NetworkName, NetworkSpec, Publish, Topology};
+use crate::spec::{Attachment, NetworkName, NetworkSpec, Topology};
 use crate::topology::apply::assess::{self, by_target, pair};
 use crate::topology::apply::links::resolved;
 use crate::topology::apply::prune::Leaving;
@@ -21,6 +23,8 @@ struct Asked<'s> {
     item: &'s AttachmentItem,
     request: Attachment,
     record: Option<&'s AttachmentRecord>,
+    /// The service that its ports belong to.
+    service: Option<ServiceId>,
 }
 
 pub(super) fn check(survey: &Survey<'_>, leaving: &Leaving, problems: &mut Problems) -> Result<()> {
@@ -30,7 +34,7 @@ pub(super) fn check(survey: &Survey<'_>, leaving: &Leaving, problems: &mut Probl
     let mut earlier: Vec<&Asked<'_>> = Vec::new();
     for one in &all {
         let checked = in_network(survey.ctx, &one.request, &networks)
-            .and_then(|()| refuse_twice(&one.request.publish, &earlier))
+            .and_then(|()| refuse_twice(one, &earlier))
             .and_then(|()| refuse_held(survey, one, &holders, &coming));
         problems.sift(one.item.spot, &one.item.path, checked);
         earlier.extend((!one.request.publish.is_empty()).then_some(one));
@@ -40,7 +44,12 @@ pub(super) fn check(survey: &Survey<'_>, leaving: &Leaving, problems: &mut Probl
 
 /// In the order of the file. One whose link is missing fails with its target, and is left out here.
 fn asked<'s>(survey: &'s Survey<'_>, problems: &mut Problems) -> Vec<Asked<'s>> {
-    let mut all = Vec::new();
+    let (mut all, networks) = (Vec::new(), survey.future_networks());
+    let tenant_of = |request: &Attachment| {
+        let mut all = networks.iter();
+        let (_, spec) = all.find(|(name, _)| Some(name) == request.network.as_ref())?;
+        spec.tenant.clone()
+    };
     for (target, items) in by_target(survey.topology) {
         let name = survey
             .ctx
@@ -54,6 +63,7 @@ fn asked<'s>(survey: &'s Survey<'_>, problems: &mut Problems) -> Vec<Asked<'s>> 
             match request {
                 Ok(request) => all.push(Asked {
                     item,
+                    service: publish::service_of(&request, tenant_of(&request), record),
                     request,
                     record,
                 }),
@@ -133,10 +143,14 @@ fn in_network(
     }
 }
 
-fn refuse_twice(ports: &[Publish], earlier: &[&Asked<'_>]) -> Result<()> {
-    for one in ports {
+fn refuse_twice(asked: &Asked<'_>, earlier: &[&Asked<'_>]) -> Result<()> {
+    for one in &asked.request.publish {
         for other in earlier {
-            if let Some(port) = other.request.publish.iter().find_map(|it| it.clash(one)) {
+            let theirs = other.request.publish.iter();
+            let mut unshared = theirs.filter(|it| {
+                !may_share((one, asked.service.as_ref()), (it, other.service.as_ref()))
+            });
+            if let Some(port) = unshared.find_map(|it| it.clash(one)) {
                 let (protocol, path) = (one.protocol, &other.item.path);
                 return Err(Error::usage(format!(
                     "port {port}/{protocol} is published by {path} already"
@@ -155,12 +169,18 @@ fn refuse_held(
     coming: &BTreeSet<IpAddr>,
 ) -> Result<()> {
     let mut ports = one.request.publish.clone();
-    ports.retain(|port| !one.record.is_some_and(|own| own.publish.contains(port)));
+    let service = one.service.as_ref();
+    fabric_port::check(&ports, service)?;
+    let known = one.record.filter(|own| own.sharer() == one.service);
+    ports.retain(|port| !known.is_some_and(|own| own.publish.contains(port)));
     let others = holders.iter();
     publish::refuse_held(
+        survey.ctx,
         &ports,
+        service,
         others.filter(|it| one.record.is_none_or(|own| own.owner != it.owner)),
     )?;
+    let mut ports = fabric_port::refuse_elsewhere(survey.ctx, &ports, service)?;
     ports.retain(|port| port.address.is_none_or(|ip| !coming.contains(&ip)));
     publish::refuse_hosts(survey.ctx, &ports)
 }

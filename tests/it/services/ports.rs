@@ -1,0 +1,426 @@
+//! Ports that the backends of a service share, and ports on every host.
+
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use super::scene::{ask, spread, spreads};
+use crate::access::scene::Scene as OneHost;
+use crate::fabric::scene::{FAILOVER, Scene};
+use crate::support::poll::until_within;
+use crate::support::{Container, Namespaces, needs};
+use crate::tenants::sockets::{Client, PATIENCE, PROTOCOLS, Protocol, Servers};
+
+/// The wait for an answer that must not come.
+const SILENCE: Duration = Duration::from_millis(700);
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = OneHost::new();
+    scene.network("shop", &[]);
+    scene.network("blog", &["--tenant", "other"]);
+    let ports = "--publish 8080:80 --publish 8080:80/udp --publish fabric:8443:81 --publish fabric:8443:81/udp";
+    for name in ["api1", "api2"] {
+        scene.attach(name, "shop", &words(&format!("--service api {ports}")));
+    }
+    let (host, world) = (scene.ips("host"), scene.container("world"));
+    for port in [8080, 8443] {
+        spreads(world.place(), &host, port, "api1 api2");
+        spreads(
+            scene.host.place(),
+            &[[127, 0, 0, 1].into()],
+            port,
+            "api1 api2",
+        );
+    }
+
+    scene.prepare("web", "shop");
+    scene.prepare("guest", "blog");
+    let listen = || TcpListener::bind("0.0.0.0:9000").unwrap();
+    let _socket = scene.host.place().run(listen);
+    let (store, sharer) = (
+        scene.host.store(),
+        "a backend of service `api` in tenant `acme`",
+    );
+    for (name, options, status, why) in [
+        ("web", "--publish 8080:80", 3, sharer),
+        ("web", "--publish 8443:80", 3, sharer),
+        ("web", "--service web --publish fabric:8443:80", 3, sharer),
+        ("guest", "--service api --publish 8080:80", 3, sharer),
+        (
+            "web",
+            "--service api --publish fabric:8080:80",
+            3,
+            "as that backend does",
+        ),
+        (
+            "web",
+            "--service api --publish 127.0.0.1:8080:80",
+            3,
+            "as that backend does",
+        ),
+        ("web", "--publish fabric:81:80", 2, "needs a service"),
+        (
+            "web",
+            "--service web --publish fabric:9000:80",
+            3,
+            "process `",
+        ),
+        (
+            "web",
+            "--service web --publish fabric:61053:80/udp",
+            3,
+            "DNS server",
+        ),
+        (
+            "web",
+            "--service web --publish fabric:1-1025:1-1025",
+            2,
+            "the 1024",
+        ),
+    ] {
+        let network = if name == "guest" { "blog" } else { "shop" };
+        for options in [format!("{options} --dry-run"), options.to_owned()] {
+            let line = scene.attaching(name, network, &words(&options));
+            scene.host.netpipe(&line[..]).status(status).stderr_has(why);
+        }
+    }
+    for (options, status) in [("--service web", 3), ("--no-service", 2)] {
+        let line = format!("attach netns:api1 net:shop {options}");
+        scene.host.netpipe(line).status(status);
+    }
+    assert_eq!(scene.host.store(), store);
+
+    // The last backend's port is free at once, although its entry stays until `gc`.
+    scene.host.netpipe("detach netns:api1").status(0);
+    spreads(world.place(), &host, 8443, "api2");
+    scene.host.netpipe("detach netns:api2").status(0);
+    scene.attach(
+        "guest",
+        "blog",
+        &words("--service blog --publish fabric:8443:80"),
+    );
+    let to = SocketAddr::new(host[0], 8443);
+    assert_eq!(spread(world.place(), Protocol::Tcp, to), "guest");
+    let collected = scene.host.netpipe("gc").status(0);
+    collected
+        .stdout_has("port 8443/udp of service api: closed")
+        .stdout_lacks("8443/tcp");
+    scene.host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_topology_is_refused_for_the_same_reasons() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = OneHost::new();
+    scene.network("shop", &[]);
+    for name in ["one", "two"] {
+        scene.prepare(name, "shop");
+    }
+    let file = scene.host.directory().join("ports.yaml");
+    let apply = |services: [&str; 2]| {
+        let item = |(name, service)| {
+            format!(
+                "  netns:{name}:\n    - {{link: 'net:shop', service: [{service}], publish: ['fabric:8443:80']}}\n"
+            )
+        };
+        let items = ["one", "two"].into_iter().zip(services).map(item);
+        std::fs::write(&file, format!("attachments:\n{}", String::from_iter(items))).unwrap();
+        scene.host.netpipe(format!("apply -f {}", file.display()))
+    };
+    let store = scene.host.store();
+    apply(["api", "web"])
+        .status(2)
+        .stderr_has("8443/tcp is published by");
+    apply(["", "api"]).status(2).stderr_has("needs a service");
+    assert_eq!(scene.host.store(), store);
+    apply(["api", "api"]).status(0);
+    let to = SocketAddr::new(scene.ips("host")[0], 8443);
+    assert_eq!(
+        spread(scene.container("world").place(), Protocol::Tcp, to),
+        "one two"
+    );
+}
+
+#[test]
+fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = OneHost::new();
+    scene.network("shop", &[]);
+    let list = "80 80/udp from lan internet host, 81 81/udp from web";
+    scene.attach(
+        "api",
+        "shop",
+        &["--service", "api", "--in", list, "--publish", "8080:80"],
+    );
+    scene.attach("web", "shop", &[]);
+    let service = ["10.1.0.254", "fd00:1::1:0"].map(|ip| ip.parse().unwrap());
+    let (web, api) = (scene.container("web"), scene.container("api"));
+    spreads(web.place(), &service, 81, "api");
+    spreads(api.place(), &service, 80, "api");
+    scene.holds("world host:8080 yes\n lan host:8080 yes\n host loopback:8080 yes");
+    is_silent(
+        web.place(),
+        &service.map(|ip| (None, SocketAddr::new(ip, 80))),
+    );
+    scene
+        .host
+        .netpipe("denied")
+        .status(0)
+        .stdout_has("from web");
+    scene.host.netpipe("check").status(0);
+}
+
+/// Claims that nothing answers these clients, each from its address or from any.
+#[track_caller]
+fn is_silent(place: &Namespaces, all: &[(Option<IpAddr>, SocketAddr)]) {
+    thread::scope(|scope| {
+        for (&(own, to), protocol) in all.iter().flat_map(|it| PROTOCOLS.map(|p| (it, p))) {
+            scope.spawn(move || {
+                let own = own.map(|ip| SocketAddr::new(ip, 0));
+                let answer = Client::open(place, protocol, own, to, SILENCE)
+                    .and_then(|it| it.ask("forbidden"));
+                assert!(
+                    answer.is_err(),
+                    "{own:?} to {to} by {protocol:?}: {answer:?}"
+                );
+            });
+        }
+    });
+}
+
+/// A fabric, the backend `api` on h2, and a client behind a narrow link.
+struct Fabric {
+    servers: Servers,
+    api: Container,
+    far: Container,
+    scene: Scene,
+}
+
+const FAR: [&str; 2] = ["198.51.100.7", "2001:db8:fa::7"];
+const PORTS: &str =
+    "--publish fabric:8443:80 --publish fabric:8443:80/udp --publish fabric:8444:91";
+
+impl Fabric {
+    fn new() -> Self {
+        let scene = Scene::joined(3, 2, "");
+        scene.tenant(1, "acme", "");
+        let far = scene.host(1).container("far");
+        scene.wan.router(&format!(
+            "set -e; ip link add tofar mtu 1300 up type veth peer name eth0 netns {}
+            ip address add 198.51.100.1/24 dev tofar; ip address add 2001:db8:fa::1/64 dev tofar nodad",
+            far.path()
+        ));
+        far.sh(
+            "set -e; echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up
+            ip address add 198.51.100.7/24 dev eth0; ip address add 2001:db8:fa::7/64 dev eth0 nodad
+            ip route add default via 198.51.100.1; ip route add default via 2001:db8:fa::1",
+        );
+        let (api, mut servers) = (scene.host(2).container("api"), Servers::default());
+        servers.add("api", api.place(), "[::]:80".parse().unwrap());
+        let addresses = "10.1.0.12/24,fd00:10:1:0::12/64";
+        scene.does(
+            2,
+            &format!("attach netns:api net:acme {addresses} --service api {PORTS}"),
+        );
+        Self {
+            servers,
+            api,
+            far,
+            scene,
+        }
+    }
+
+    fn at(&self, host: usize, port: u16) -> [SocketAddr; 2] {
+        let ip = |ipv6| self.scene.wan.hosts[host - 1].ip(ipv6).parse().unwrap();
+        [false, true].map(|ipv6| SocketAddr::new(ip(ipv6), port))
+    }
+
+    /// Waits until the backend answers a client at a host's port, and sees it at these addresses.
+    #[track_caller]
+    fn answers(&self, place: &Namespaces, all: &[SocketAddr], seen: [&str; 2]) {
+        for (to, seen) in all.iter().zip(seen) {
+            for protocol in PROTOCOLS {
+                let what = format!("no answer at {to} by {protocol:?}");
+                let answer = until_within(FAILOVER, &what, || ask(place, protocol, *to));
+                assert_eq!(answer, ("api".into(), seen.parse().unwrap()), "{to}");
+            }
+        }
+    }
+
+    #[track_caller]
+    fn opens(&self, host: usize) {
+        self.answers(self.far.place(), &self.at(host, 8443), FAR);
+    }
+
+    fn guard(&self, list: &str) {
+        let line = ["attach", "netns:api", "net:acme", "--in", list];
+        self.scene.netpipe(2, &line[..]).status(0);
+    }
+
+    /// The client's own link is wide, so the backend learns the path's MTU only from an error that passes both hosts.
+    fn sends_a_megabyte(&self) {
+        let listener = self
+            .api
+            .place()
+            .run(|| TcpListener::bind("[::]:91"))
+            .unwrap();
+        for to in self.at(1, 8444) {
+            let connect = || TcpStream::connect_timeout(&to, PATIENCE);
+            let mut client = self.far.place().run(connect).unwrap();
+            client.set_read_timeout(Some(PATIENCE)).unwrap();
+            let (mut server, _) = listener.accept().unwrap();
+            let sender = thread::spawn(move || server.write_all(&vec![7; 1_000_000]));
+            assert_eq!(client.read_to_end(&mut Vec::new()).unwrap(), 1_000_000);
+            sender.join().unwrap().unwrap();
+        }
+    }
+
+    fn refuses_clashes(&self) {
+        let scene = &self.scene;
+        let (_, _) = (
+            scene.host(1).container("web"),
+            scene.host(2).container("plain"),
+        );
+        scene.does(2, "attach netns:plain net:acme --publish 8080:80");
+        let keys = scene.keys(1, "addresses");
+        for (options, why) in [
+            ("--publish 8443:80", "on host `h2` by `netns:api`"),
+            (
+                "--service web --publish fabric:8443:80",
+                "on host `h2` by `netns:api`",
+            ),
+            (
+                "--service api --publish fabric:8080:80",
+                "on host `h2` by `netns:plain`",
+            ),
+            (
+                "--service web --publish fabric:7473:80",
+                "the fabric's store",
+            ),
+        ] {
+            for dry in ["--dry-run", ""] {
+                let line = format!("attach netns:web net:acme {options} {dry}");
+                scene.answered(1, &line).status(3).stderr_has(why);
+            }
+        }
+        assert_eq!(scene.keys(1, "addresses"), keys);
+    }
+
+    fn lists_see_the_client(&self) {
+        let (far, member) = (self.far.place(), self.scene.guest(1, "acme", 21));
+        let own = ["10.1.0.12:80", "[fd00:10:1::12]:80"].map(|to| to.parse().unwrap());
+        self.answers(
+            member.container.place(),
+            &own,
+            ["10.1.0.21", "fd00:10:1::21"],
+        );
+
+        // Neither a container nor a client outside can send with the address of the other.
+        member.container.sh("ip address add 198.51.100.9 dev lo; ip address add 2001:db8:fa::9 dev lo nodad; ip link set lo up");
+        self.far.sh("ip address add 10.1.0.21 dev lo; ip address add fd00:10:1::21 dev lo nodad; ip link set lo up");
+        let from = |ips: [&str; 2], to: [SocketAddr; 2]| {
+            [0, 1].map(|nth| (ips[nth].parse().ok(), to[nth]))
+        };
+        is_silent(
+            member.container.place(),
+            &from(["198.51.100.9", "2001:db8:fa::9"], own),
+        );
+        is_silent(far, &from(["10.1.0.21", "fd00:10:1::21"], self.at(1, 8443)));
+        assert!(!self.servers.have_heard("forbidden"));
+
+        let open = |to| Client::open(far, Protocol::Tcp, None, to, PATIENCE).unwrap();
+        let held = self.at(1, 8443).map(open);
+        self.guard("80 80/udp from internet");
+        self.opens(1);
+        is_silent(member.container.place(), &own.map(|to| (None, to)));
+        assert!(held.iter().all(|client| client.ask("still there").is_ok()));
+        self.guard("80 80/udp from lan net:acme");
+        for client in held {
+            let error = client.ask("forbidden").unwrap_err();
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+        }
+        self.scene
+            .does(2, "denied")
+            .stdout_has(FAR[0])
+            .stdout_has(FAR[1]);
+        self.guard("any");
+    }
+}
+
+#[test]
+fn every_host_opens_the_port_and_the_backend_sees_the_client() {
+    if !needs("nftables") {
+        return;
+    }
+    let fabric = Fabric::new();
+    let scene = &fabric.scene;
+    (1..=2).for_each(|host| fabric.opens(host));
+    fabric.sends_a_megabyte();
+    let (h1, own) = (
+        scene.host(1).place(),
+        ["169.254.128.1", "fd6e:6574:7069:7065:0:1:0:1"],
+    );
+    fabric.answers(h1, &fabric.at(1, 8443), ["192.0.1.2", "fd00:1::2"]);
+    fabric.answers(h1, &["127.0.0.1:8443".parse().unwrap()], own);
+    scene.tenant(1, "other", "");
+    let guest = scene.guest(1, "other", 12);
+    fabric.answers(guest.container.place(), &fabric.at(1, 8443), own);
+    fabric.refuses_clashes();
+    fabric.lists_see_the_client();
+
+    // A host that joins later has a firewall as Docker and ufw leave it, and a server at one of the ports.
+    scene.host(3).sh("set -e; for iptables in iptables-nft ip6tables-nft; do
+        $iptables -N DOCKER-USER; $iptables -A FORWARD -j DOCKER-USER; $iptables -P FORWARD DROP
+        $iptables -A INPUT -p tcp --dport 8443 -j DROP; $iptables -A INPUT -p udp --dport 8443 -j DROP; done");
+    let socket = scene
+        .host(3)
+        .place()
+        .run(|| TcpListener::bind("[::]:8444"))
+        .unwrap();
+    scene.join(3, &scene.token(""));
+    fabric.opens(3);
+    let conflict = "port 8444/tcp of service `api` in tenant `acme` is taken by process `";
+    scene.answered(3, "check").status(1).stdout_has(conflict);
+    scene.netpipe(3, "doctor").stdout_has("8444/tcp");
+    let is_open = |port: u16| {
+        let table = scene.host(3).sh("nft list map inet netpipe-nat ports4");
+        table.contains(&format!("tcp . {port} :"))
+    };
+    assert!(!is_open(8444));
+    drop(socket);
+    until_within(FAILOVER, "the port stays closed", || is_open(8444));
+    scene.does(3, "check");
+
+    // It also opens the port after a boot without the store.
+    until_within(FAILOVER, "nothing is saved", || {
+        let mesh = std::fs::read_to_string(scene.file(3, "mesh.json")).unwrap_or_default();
+        mesh.contains("netns:api") && scene.file(3, "ports.json").exists()
+    });
+    (1..=2).for_each(|host| scene.kill(host));
+    scene.cut_power(3);
+    until_within(FAILOVER, "an uplink is left", || {
+        !scene.host(3).sh("ip -o link").contains(": npr")
+    });
+    scene.start_agent(3);
+    fabric.opens(3);
+
+    (1..=2).for_each(|host| scene.start_agent(host));
+    scene.does(2, "detach netns:api");
+    until_within(FAILOVER, "the port stays open", || {
+        !is_open(8443) && scene.router(3, "acme").is_none()
+    });
+    scene.does(2, "check");
+}
