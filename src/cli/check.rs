@@ -11,6 +11,7 @@ use super::view::AttachmentView;
 use crate::error::{Error, Result};
 use crate::observe::fabric::{self, Fault};
 use crate::ops::attachment::access;
+use crate::ops::router::exit_faults;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
 use crate::spec::{TargetArg, shown};
@@ -21,7 +22,8 @@ use crate::spec::{TargetArg, shown};
 /// links, also after a restart gave the container a new network namespace. It also records
 /// links that have netpipe's mark and no record. An address with two holders is only reported.
 ///
-/// A name or network in an access list that the tenant does not have is only a warning.
+/// A name or network in an access list that the tenant does not have is only a warning. So is a
+/// tenant's exit that this host cannot use.
 ///
 /// In a fabric, `check` without TARGET and --host also warns about each host that packets do not reach,
 /// or whose agent does not run. That does not change the exit status, as it does for `fabric status`.
@@ -89,6 +91,11 @@ impl Run for Check {
         }
         if matches!(scope, Scope::All) {
             warn_of_other_hosts(ctx, out);
+        }
+        if target.is_none() {
+            let reports = exit_faults::reports(ctx, None).unwrap_or_default();
+            let faults = reports.iter().flat_map(|report| &report.faults);
+            faults.for_each(|fault| out.warn(&fault.line()));
         }
         self.verdict(&found)
     }

@@ -12,10 +12,10 @@ use super::{Run, by, ip};
 use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::attachment::stray;
-use crate::ops::ipam::{defaults, network};
+use crate::ops::ipam::{defaults, exit, network};
 use crate::ops::{Context, Purpose};
 use crate::spec::{
-    self, AddressRange, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+    self, AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     VlanChoice,
 };
 
@@ -27,8 +27,9 @@ pub enum Network {
     /// Without --tenant, --bridge and --subnet, it is a tenant of its own name: isolated, with a way out, ports
     /// and names, for `docker run --network NAME`.
     ///
-    /// For an existing network, --in and --out change its default access lists while containers run. The other
-    /// options need not be repeated, and a list that is not named stays.
+    /// For an existing network, --in and --out change its default access lists while containers run, and --exit
+    /// changes the exit of its tenant. The other options need not be repeated, and a list or exit that is not named
+    /// stays.
     #[command(visible_alias = "create")]
     Add(Box<Add>),
     /// Remove a network without registered addresses
@@ -54,6 +55,8 @@ Examples:
   netpipe network add shop
   netpipe network add shop --tenant acme --subnet 10.1.0.0/24
   netpipe network add apps --in traefik --out internet
+  netpipe network add mail --exit 192.0.2.11
+  netpipe network add private --exit wg0
   netpipe network add db --tenant acme --internal
   netpipe network add office --tenant acme --bridge br0 --vlan auto
   netpipe network add lan --bridge br0 --subnet 10.0.0.0/24 --nat
@@ -117,6 +120,13 @@ pub struct Add {
     /// Remove the network's list of --out
     #[arg(long, conflicts_with = "outbound")]
     no_out: bool,
+    /// The source address, or the link, by which the whole tenant reaches the outside; without it, nothing leaves.
+    /// Repeatable for addresses, such as one of each family or of each host
+    #[arg(long, value_name = "ADDRESS|LINK")]
+    exit: Vec<Exit>,
+    /// Remove the tenant's exit
+    #[arg(long, conflicts_with = "exit")]
+    no_exit: bool,
 }
 
 view! {
@@ -199,7 +209,7 @@ impl Add {
     }
 
     /// The request with only the given options.
-    fn request(&self) -> NetworkRequest {
+    fn request(&self) -> Result<NetworkRequest> {
         let spec = NetworkSpec {
             tenant: self.tenant.clone(),
             default_route: self.default_route,
@@ -214,19 +224,20 @@ impl Add {
             nat: self.nat,
             inbound: self.inbound.clone(),
             outbound: self.outbound.clone(),
+            exit: Exit::joined(self.exit.clone())?,
         };
-        NetworkRequest {
+        Ok(NetworkRequest {
             spec,
             auto_vlan: self.vlan == Some(VlanChoice::Auto),
             ipv6: self.ipv6,
             ipv4: false,
-        }
+        })
     }
 
-    /// Changes the defaults of an existing network, and returns whether they differ. Returns none if the command
-    /// names no list or describes another network.
-    fn change_lists(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
-        if !request.spec.has_lists() && !self.no_in && !self.no_out {
+    /// Changes the defaults and the exit of an existing network, and returns whether they differ. Returns none if the
+    /// command names neither, or describes another network.
+    fn change(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
+        if !request.spec.is_restricted() && !self.no_in && !self.no_out && !self.no_exit {
             return Ok(None);
         }
         let known = ctx.registry()?.network_record(&self.name)?;
@@ -237,12 +248,20 @@ impl Add {
             inbound: known.spec.inbound.clone().filter(|_| !self.no_in),
             outbound: known.spec.outbound.clone().filter(|_| !self.no_out),
         };
-        defaults::set(ctx, &self.name, &known, request.spec.lists().or(kept)).map(Some)
+        let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
+        let wanted = (
+            request.spec.lists().or(kept),
+            request.spec.exit.clone().or(kept_exit),
+        );
+        defaults::set(ctx, &self.name, &known, wanted).map(Some)
     }
 
     /// Adds the network, and returns whether it is new.
     fn add(&self, ctx: &Context, mut request: NetworkRequest, out: &Output) -> Result<bool> {
         request.spec.tenant = self.tenant()?;
+        if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
+            exit::refuse_other(ctx, tenant, None)?;
+        }
         let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
         // That is Docker's word, for a network that containers can use.
         if has_no_link && std::env::args_os().any(|word| word == "create") {
@@ -255,9 +274,9 @@ impl Add {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let request = self.request();
+        let request = self.request()?;
         let auto_vlan = request.auto_vlan;
-        let (made, updated) = match self.change_lists(ctx, &request)? {
+        let (made, updated) = match self.change(ctx, &request)? {
             Some(updated) => (false, updated),
             None => (self.add(ctx, request, out)?, false),
         };
@@ -282,6 +301,7 @@ impl Add {
             line.extend(spec.subnets.iter().map(|subnet| format!(", {subnet}")));
             let lists = spec.lists().options();
             line.extend(lists.iter().map(|option| format!(" {option}")));
+            line.extend(spec.exit.iter().map(|exit| format!(" --exit {exit}")));
             shown = json!(View::from(&(self.name, spec)));
         }
         shown["made"] = made.into();
@@ -299,11 +319,12 @@ fn head(is_wide: bool) -> String {
     format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{more}")
 }
 
-pub(super) fn way_out(spec: &NetworkSpec) -> &'static str {
-    match (spec.has_way_out(), spec.internal) {
-        (true, _) => "NAT",
-        (_, true) => "internal",
-        _ => "-",
+pub(super) fn way_out(spec: &NetworkSpec) -> String {
+    match (spec.has_way_out(), &spec.exit) {
+        (true, Some(exit)) => format!("exit {exit}"),
+        (true, None) => "NAT".into(),
+        _ if spec.internal => "internal".into(),
+        _ => "-".into(),
     }
 }
 
@@ -323,7 +344,7 @@ fn row(view: &View<'_>, is_wide: bool) -> Vec<String> {
         listed(&view.spec.exclude),
     ];
     if is_wide {
-        cells.extend([listed(&view.spec.tenant), way_out(view.spec).to_owned()]);
+        cells.extend([listed(&view.spec.tenant), way_out(view.spec)]);
     }
     cells
 }

@@ -15,9 +15,9 @@ use crate::ops::attachment::stray;
 use crate::ops::ipam::tenant;
 use crate::ops::{Context, Purpose};
 use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, NetworkName, Publish, TenantName};
+use crate::spec::{Exit, IfName, NetworkName, Publish, TenantName};
 
-/// List, show, limit and remove tenants; `network add --tenant` makes one
+/// List, show, change and remove tenants; `network add --tenant` makes one
 #[derive(Debug, Subcommand)]
 pub enum Tenant {
     /// List the tenants
@@ -29,10 +29,13 @@ pub enum Tenant {
     /// Show a tenant's router and networks, and its containers, ports and access lists on all hosts
     #[command(visible_alias = "inspect")]
     Show(Name),
-    /// Change a tenant's limit on connections
+    /// Change a tenant's limit on connections, or its exit
     ///
     /// The limit counts the open connections from the tenant's containers to the outside, on each host. Connections
     /// within the tenant and to its published ports do not count.
+    ///
+    /// A tenant with an exit reaches the outside only with that source address, or by that link. A new exit ends the
+    /// tenant's outbound connections.
     Set(Set),
     /// Remove a tenant with its networks and its router, if no container is on them
     #[command(visible_alias = "rm")]
@@ -46,12 +49,42 @@ pub struct Name {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").required(true))]
 pub struct Set {
     /// The tenant
     tenant: TenantName,
     /// The most connections, or `default`: 16384, or a quarter of the host's conntrack table if that is less
-    #[arg(long, value_name = "N", value_parser = limit)]
-    max_connections: Limit,
+    #[arg(long, value_name = "N", value_parser = limit, group = "change")]
+    max_connections: Option<Limit>,
+    /// The source address, or the link, by which the tenant reaches the outside; repeatable for addresses
+    #[arg(long, value_name = "ADDRESS|LINK", group = "change")]
+    exit: Vec<Exit>,
+    /// Remove the tenant's exit
+    #[arg(long, group = "change")]
+    no_exit: bool,
+}
+
+impl Set {
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let name = &self.tenant;
+        match self.max_connections {
+            Some(Limit(most)) => tenant::set_limit(ctx, name, most)?,
+            None => tenant::set_exit(ctx, name, Exit::joined(self.exit)?)?,
+        }
+        let tenant = tenant::find(ctx, name)?;
+        let most = tenant.max_connections;
+        let change = match (self.max_connections, &tenant.exit) {
+            (Some(_), _) => format!("at most {most} connections"),
+            (None, Some(exit)) => format!("exit {exit}"),
+            (None, None) => "no exit".into(),
+        };
+        let mut shown = json!({ "name": name, "max_connections": most });
+        if let Some(exit) = &tenant.exit {
+            shown["exit"] = json!(exit);
+        }
+        out.both(&shown, &format!("set: tenant {name}, {change}"));
+        Ok(())
+    }
 }
 
 /// None for the default.
@@ -110,6 +143,8 @@ view! {
         state: &'static str = state(tenant),
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         max_connections: u32 = tenant.max_connections,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        exit: Option<&'a Exit> = tenant.exit.as_ref(),
         networks: Vec<network::View<'a>> = tenant.networks.iter().map(network::View::from).collect(),
         attachments: Vec<AttachmentView<'a>> = tenant.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a Publish> = tenant.attachments.iter().flat_map(|one| &one.publish).collect(),
@@ -156,14 +191,17 @@ fn row(whole: &Whole) -> Vec<String> {
     ]
 }
 
-/// A line for each tenant. HOSTS is shown if another host has an attachment.
+/// A line for each tenant. EXIT is shown if a tenant has one, and HOSTS if another host has an attachment.
 fn summary(all: &[Whole], out: &Output) {
     let mut head = columns("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
     let has_others = all.iter().any(|one| !one.others.is_empty());
+    let has_exits = all.iter().any(|one| one.here.exit.is_some());
+    head.extend(has_exits.then_some("EXIT"));
     head.extend(has_others.then_some("HOSTS"));
     let rows = all.iter().map(|one| {
         let hosts: BTreeSet<_> = one.attachments().map(|it| &it.owner.host).collect();
         let mut row = row(one);
+        row.extend(has_exits.then(|| listed(&one.here.exit)));
         row.extend(has_others.then(|| listed(hosts)));
         row
     });
@@ -186,17 +224,7 @@ impl Run for Tenant {
                 let found = Whole::read(ctx, vec![tenant::find(ctx, &tenant)?])?;
                 found.iter().for_each(|whole| show(whole, out));
             }
-            Self::Set(Set {
-                tenant,
-                max_connections: Limit(most),
-            }) => {
-                tenant::set_limit(ctx, &tenant, most)?;
-                let most = tenant::find(ctx, &tenant)?.max_connections;
-                out.both(
-                    &json!({ "name": tenant, "max_connections": most }),
-                    &format!("set: tenant {tenant}, at most {most} connections"),
-                );
-            }
+            Self::Set(set) => set.run(ctx, out)?,
             Self::Del(Name { tenant }) => {
                 stray::refuse_in(ctx, |_, spec| spec.tenant.as_ref() == Some(&tenant))?;
                 let networks: Vec<NetworkName> = tenant::del(ctx, &tenant)?;
@@ -232,7 +260,7 @@ fn show(whole: &Whole, out: &Output) {
             listed(spec.vlan),
             listed(&spec.subnets),
             listed(&spec.gateways),
-            network::way_out(spec).to_owned(),
+            network::way_out(spec),
         ]
     });
     out.table(&columns("NETWORK LINK VLAN SUBNETS GATEWAYS OUTSIDE"), rows);

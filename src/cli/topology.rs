@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn every_option_has_its_key() {
         // Options of the command, not properties of the object.
-        const NOT: [&str; 8] = [
+        const NOT: [&str; 9] = [
             "help",
             "dry-run",
             "hold",
@@ -149,6 +149,7 @@ mod tests {
             "no-in",
             "no-out",
             "no-service",
+            "no-exit",
         ];
         for (words, section) in [
             (&["attach"][..], "attachments"),

@@ -1,5 +1,5 @@
-//! Closes Docker's DNS server in a container whose list `out` restricts names. That server asks a resolver on
-//! the host's loopback from the host's namespace, where no list applies.
+//! Closes Docker's DNS server in a container whose list `out` restricts names, or whose tenant has an exit. That
+//! server asks a resolver on the host's loopback from the host's namespace, where neither applies.
 //!
 //! The server listens at 127.0.0.11, at a random port for each of UDP and TCP, to which Docker translates port 53.
 //! So a packet that still has port 53 at the input is one that [`super::dns_divert`] brings to the agent. The
@@ -22,7 +22,7 @@ use crate::sys::netns::Netns;
 
 const TABLE: &str = "netpipe-dns-guard";
 
-/// The links that need the table, each by its port in the router.
+/// The links that need the table, each by its port in the router or on a bridge.
 const LINKS: &str = "links";
 
 fn element(port: &IfName) -> Element {

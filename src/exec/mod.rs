@@ -9,6 +9,7 @@ pub mod dhcp;
 pub mod dns_divert;
 pub mod dns_guard;
 pub mod dns_port;
+mod exit;
 pub mod fault;
 pub mod hosts_file;
 mod lan;

@@ -9,14 +9,14 @@ use ipnetwork::IpNetwork;
 
 use super::apply::add_rules;
 use super::refusal::{absent_is_done, refused};
-use super::{Executor, access, overlay, services};
+use super::{Executor, access, exit, overlay, services};
 use crate::error::{Context as _, Error, Result};
 use crate::plan::{RouterStep, Side, Within};
 use crate::resolve::router::OpenRouter;
 use crate::router::{Forward, Item, ROUTER_TABLE, names};
 use crate::spec::{IfName, birth_group};
 use crate::sys::conntrack::{self, Flow};
-use crate::sys::firewall::{self, Element, Layer, Transport, lasting, patch};
+use crate::sys::firewall::{self, Element, LastingTable, Layer, Transport, lasting, patch};
 use crate::sys::link::{self, NewVeth};
 use crate::sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -107,11 +107,8 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             before,
             translated,
         } => {
-            match lasting::write(table) {
-                Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => {
-                    return Ok(false);
-                }
-                done => done.map_err(|error| no_table(table.name, error))?,
+            if !write_table(table)? {
+                return Ok(false);
             }
             let gone = before.difference(&table.elements);
             forget(netlink, gone, &table.elements, translated)?;
@@ -134,10 +131,20 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             services::forget_flows(patch)?;
         }
         RouterStep::PatchTable(patch) => access::patch(patch)?,
+        RouterStep::Exit(step) => return exit::run(netlink, step),
         RouterStep::AddRules(rules) => add_rules(rules)?,
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }
     Ok(true)
+}
+
+/// Returns false if the kernel lacks the table's family.
+fn write_table(table: &LastingTable) -> Result<bool> {
+    match lasting::write(table) {
+        Ok(()) => Ok(true),
+        Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => Ok(false),
+        Err(error) => Err(no_table(table.name, error)),
+    }
 }
 
 /// Replaces a port of the same name that an earlier attempt has left.

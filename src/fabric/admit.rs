@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use super::admin::{Admin, TRIES, too_many_conflicts};
-use super::merge::{merge, network_with_lists};
+use super::merge::{merge, restricted_network};
 use super::services;
 use super::tls::wrong_clock;
 use super::wire::{Application, Hello};
@@ -146,11 +146,11 @@ impl Admin {
         let stored: Pairs = stored.map(|(key, entry)| (key, entry.1)).collect();
         merge(applicant.name, &own, &stored)?;
         if let Some(network) =
-            network_with_lists(&stored).filter(|_| !application.vtep.knows_lists())
+            restricted_network(&stored).filter(|_| !application.vtep.knows_lists())
         {
             Hosts::refuse_defaults(&[applicant.name.to_owned()], &network)?;
         }
-        if let Some(network) = network_with_lists(&own) {
+        if let Some(network) = restricted_network(&own) {
             Hosts::refuse_defaults(&self.hosts()?.without_lists(), &network)?;
         }
         self.refuse_services(applicant, &application.vtep, &own)?;

@@ -22,8 +22,8 @@ use crate::sys::signal::Interrupt;
 
 /// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
 fn refuse_older_manager(records: &Pairs) -> Result<()> {
-    let what = if let Some(network) = super::merge::network_with_lists(records) {
-        format!("network `{network}` has default access lists")
+    let what = if let Some(network) = super::merge::restricted_network(records) {
+        format!("network `{network}` has default access lists or an exit")
     } else if let Some(service) = super::services::first(records.keys()) {
         format!("this host has the service `{service}`")
     } else {

@@ -33,10 +33,10 @@ fn networks(pairs: &Pairs) -> Networks {
     pairs.iter().filter_map(read).collect()
 }
 
-/// The first network among these records that has default access lists.
-pub fn network_with_lists(pairs: &Pairs) -> Option<NetworkName> {
+/// The first network among these records that has default access lists or an exit.
+pub fn restricted_network(pairs: &Pairs) -> Option<NetworkName> {
     let mut all = networks(pairs).into_iter();
-    all.find_map(|(name, record)| record.spec.has_lists().then_some(name))
+    all.find_map(|(name, record)| record.spec.is_restricted().then_some(name))
 }
 
 /// The pairs to write to import the host's `own` records. `stored` has the fabric's networks and its values for the
@@ -132,6 +132,13 @@ fn add_network(
             .retain(|entry| !existing.kept_off.contains(entry));
         existing.kept_off.extend(record.kept_off);
         return Ok(existing.router);
+    }
+    let is_sibling = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
+    if all
+        .iter()
+        .any(|(_, other)| is_sibling(other) && other.spec.exit != record.spec.exit)
+    {
+        return Err(Error::conflict("its tenant has another exit in the fabric"));
     }
     choose::refuse_clash(
         &record.spec,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use ipnetwork::IpNetwork;
 
 use super::command::{del_rules_commands, family, lines, netns_of};
-use super::{Side, Step};
+use super::{ExitStep, Side, Step};
 use crate::router::names::PORT_MAC;
 use crate::router::{Item, Tunnel};
 use crate::spec::{Hex32, IfName, Mac};
@@ -62,6 +62,7 @@ pub enum RouterStep {
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
     AddRules(Vec<Rule>),
     DelRules(Vec<Rule>),
+    Exit(ExitStep),
 }
 
 impl Within {
@@ -142,6 +143,7 @@ impl RouterStep {
             Self::PatchTable(patch) => format!("# {patch}"),
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),
+            Self::Exit(step) => step.command(),
         }
     }
 }

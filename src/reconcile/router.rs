@@ -13,7 +13,7 @@ use crate::ops::attachment::check::Checker;
 use crate::ops::records::membership::File;
 use crate::ops::router::{self, Part, Scope, lookup, member};
 use crate::router::names;
-use crate::spec::{HOST_WORD, NETNS_DIR, TenantName};
+use crate::spec::{Exit, HOST_WORD, NETNS_DIR, TenantName};
 use crate::sys::netns::Netns;
 
 /// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
@@ -90,9 +90,11 @@ impl Object for Part {
                     .collect()
             }
             Self::Nat => {
-                let nat = lookup::networks(ctx).unwrap_or_default().nat();
+                let served = lookup::networks(ctx).unwrap_or_default();
+                let nat = served.nat();
                 let bridges = Topic::links(nat.gateways.iter().map(|(_, bridge, _)| bridge));
                 let mut all = [bridges, vec![Topic::Firewall, Topic::Routing]].concat();
+                all.extend(Topic::links(served.exits.values().filter_map(Exit::link)));
                 // Its tunnels have no records.
                 if ctx.has_switch() {
                     all.extend(Topic::switch(ctx.ovs_db()));

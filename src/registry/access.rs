@@ -3,9 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::record::AttachmentRecord;
-use crate::spec::{HOST_WORD, InList, Lists, NetworkSpec, OutList, Target};
+use crate::spec::{HOST_WORD, IfName, InList, Lists, NetworkSpec, OutList, Target};
 
 impl AttachmentRecord {
+    /// The far end of a link in a tenant's network: its port in the router, or on the bridge of its VLAN.
+    pub fn port_in_tenant(&self) -> Option<&IfName> {
+        let on_bridge = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
+        self.router_port.as_ref().or(on_bridge)
+    }
+
     /// Its own lists, without its network's.
     pub fn lists(&self) -> Lists {
         Lists {

@@ -12,8 +12,8 @@ use super::{Registry, keys};
 use crate::error::Result;
 use crate::spec::options::Given;
 use crate::spec::{
-    AddressRange, IfName, LinkArg, LinkConfig, Lists, NetworkName, NetworkRequest, NetworkSpec,
-    TenantName,
+    AddressRange, Exit, IfName, LinkArg, LinkConfig, Lists, NetworkName, NetworkRequest,
+    NetworkSpec, TenantName,
 };
 
 /// The prefix of a Docker network among the users of a tenant's network.
@@ -85,7 +85,10 @@ pub struct Declaration {
     /// The network's default access lists.
     #[serde(skip_serializing_if = "Lists::is_empty", default)]
     pub lists: Lists,
-    /// Whether the network has had these lists. From then on `network add` may change them.
+    /// The tenant's exit.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub exit: Option<Exit>,
+    /// Whether the network has had these lists and this exit. From then on `network add` may change them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub has_had_lists: bool,
 }
@@ -105,6 +108,7 @@ impl Declaration {
             subnets: self.subnets.clone(),
             gateways: self.gateways.clone(),
             exclude: self.exclude.clone(),
+            exit: self.exit.clone(),
             ..NetworkSpec::default()
         };
         NetworkRequest {

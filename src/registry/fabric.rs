@@ -178,7 +178,7 @@ impl Hosts {
         all.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Refuses a fabric that has both a network with default lists and these `older` hosts. Release 0.2.0 cannot
+    /// Refuses a fabric that has both a network with default lists or an exit, and these `older` hosts. Release 0.2.0 cannot
     /// read such a network. It would give the tenant's number, and so its VNI, to a new tenant, and after a boot
     /// its Docker driver would start no container of any network.
     pub fn refuse_defaults(older: &[String], network: &NetworkName) -> Result<()> {
@@ -187,11 +187,11 @@ impl Hosts {
         }
         let hosts = listed(older.iter().map(|host| format!("`{}`", shown(host))));
         Err(Error::conflict(format!(
-            "the default access lists of network `{network}` cannot be enforced: an earlier release \
+            "network `{network}` can have neither default access lists nor an exit: an earlier release \
              of netpipe runs on {hosts}"
         ))
         .hint(format!(
-            "upgrade netpipe on {hosts}, or give the lists to the containers and none to the network"
+            "upgrade netpipe on {hosts}, or leave them out; containers may still have their own lists"
         )))
     }
 

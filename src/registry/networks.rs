@@ -239,29 +239,20 @@ impl Registry<'_> {
         Ok((read.revision, all.collect()))
     }
 
-    /// Writes a network, and the spent numbers if they have changed, unless any network or those numbers were
+    /// Writes networks, and the spent numbers if they have changed, unless any network or those numbers were
     /// written after the revision. Returns whether it did.
-    pub fn put_network(
+    pub fn put_networks(
         &self,
-        name: &NetworkName,
-        (record, numbers): (&NetworkRecord, Option<&Numbers>),
+        all: &[(NetworkName, NetworkRecord)],
+        numbers: Option<&Numbers>,
         since: Revision,
     ) -> Result<bool> {
-        let mut ops = vec![Op::put(keys::network(name), encode(record)?)];
+        let put = |(name, record): &(_, _)| Ok(Op::put(keys::network(name), encode(record)?));
+        let mut ops = all.iter().map(put).collect::<Result<Vec<_>>>()?;
         if let Some(numbers) = numbers {
             ops.push(Op::put(keys::numbers(), encode(numbers)?));
         }
         self.unless_networks_changed(ops, since)
-    }
-
-    /// The same for several networks that exist, all or none.
-    pub fn put_networks(
-        &self,
-        all: &[(NetworkName, NetworkRecord)],
-        since: Revision,
-    ) -> Result<bool> {
-        let put = |(name, record): &(_, _)| Ok(Op::put(keys::network(name), encode(record)?));
-        self.unless_networks_changed(all.iter().map(put).collect::<Result<_>>()?, since)
     }
 
     fn unless_networks_changed(&self, ops: Vec<Op>, since: Revision) -> Result<bool> {

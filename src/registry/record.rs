@@ -21,8 +21,8 @@ pub enum Side {
 
 pub const VERSION: u32 = 1;
 
-/// The version of a network with access lists. Release 0.2.0 skips unknown fields, and would start containers in
-/// such a network without its lists.
+/// The version of a network with access lists or an exit. Release 0.2.0 skips unknown fields, and would start containers in
+/// such a network without them.
 const VERSION_WITH_LISTS: u32 = 2;
 
 const OWN_START: &[u8] = br#"{"version":1,"#;
@@ -198,7 +198,7 @@ fn with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::E
         #[serde(flatten)]
         spec: &'s NetworkSpec,
     }
-    let version = match spec.has_lists() {
+    let version = match spec.is_restricted() {
         true => VERSION_WITH_LISTS,
         false => VERSION,
     };
@@ -229,12 +229,14 @@ mod tests {
     };
 
     #[test]
-    fn only_a_network_with_lists_has_the_second_version() {
+    fn only_a_network_with_lists_or_an_exit_has_the_second_version() {
         let key = b"/netpipe/v1/networks/shop";
         let text = br#"{"version":2,"subnets":[],"gateways":[],"ranges":[],"exclude":[],"tenant":"a","in":"any"}"#;
         let mut record: NetworkRecord = decode(key, text).unwrap();
         assert_eq!(encode(&record).unwrap(), text);
-        record.spec.inbound = None;
+        (record.spec.inbound, record.spec.exit) = (None, "wg0".parse().ok());
+        assert!(encode(&record).unwrap().starts_with(br#"{"version":2,"#));
+        record.spec.exit = None;
         assert!(encode(&record).unwrap().starts_with(OWN_START));
         assert!(decode::<NetworkRecord>(key, br#"{"version":3}"#).is_err());
     }

@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod choose;
+pub mod exit;
 mod hub;
 pub mod ingress;
 mod item;
@@ -41,7 +42,7 @@ use ipnetwork::IpNetwork;
 
 use crate::registry::record::NetworkRecord;
 use crate::resolve::router::Gateway;
-use crate::spec::{IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantName};
+use crate::spec::{Exit, IfName, NetworkName, NetworkSpec, RouteSpec, StoreId, TenantName};
 use crate::sys::firewall::Helper;
 use uplinks::UplinkRange;
 
@@ -59,6 +60,8 @@ pub struct Networks {
     pub overlay: Option<Overlay>,
     /// The limits on connections that tenants have been given.
     pub limits: BTreeMap<TenantName, u32>,
+    /// The exits of the tenants that have one.
+    pub exits: BTreeMap<TenantName, Exit>,
     /// The size of the host's table of tracked connections, if it has one.
     pub table_size: Option<u32>,
     /// The range in which the host sees its tenants.
@@ -84,6 +87,9 @@ impl Networks {
             let limit = record.max_connections.filter(|most| *most > 0);
             served.limits.extend(record.spec.tenant.clone().zip(limit));
             let NetworkRecord { spec, router, .. } = record;
+            served
+                .exits
+                .extend(spec.tenant.clone().zip(spec.exit.clone()));
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MOST_TENANTS)) => {
                     served.tenants.entry(tenant.clone()).or_insert(number);

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::{Item, Mesh, Networks, Tunnel, gateways, names, neighbours, rules};
+use super::{Item, Mesh, Networks, Tunnel, exit, gateways, names, neighbours, rules};
 use crate::spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use crate::sys::firewall::{LastingTable, Term};
 use crate::sys::static_route::StaticRoute;
@@ -136,7 +136,8 @@ impl Networks {
         let uplink = (!translated.is_empty()).then(pair);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            self.uplink_items(pair, number, &translated, (&mut inside, &mut outside));
+            let ends = (&mut inside, &mut outside);
+            self.uplink_items(pair, (tenant, number), &translated, ends);
         }
         Some(Router {
             netns: names::netns(tenant, store),
@@ -161,7 +162,7 @@ impl Networks {
     fn uplink_items(
         &self,
         pair: &Pair,
-        number: u16,
+        (tenant, number): (&TenantName, u16),
         subnets: &[IpNetwork],
         (inside, outside): (&mut BTreeSet<Item>, &mut BTreeSet<Item>),
     ) {
@@ -172,8 +173,11 @@ impl Networks {
         let mtu = mtu.unwrap_or_default().max(Pair::MTU);
         inside.insert(Item::Mtu(pair.inside.clone(), mtu));
         outside.insert(Item::Mtu(pair.outside.clone(), mtu));
-        if let Some(route) = self.uplinks.route(number).filter(|_| has_ipv4) {
-            outside.insert(route);
+        let route = self.uplinks.route(number).filter(|_| has_ipv4);
+        if self.exits.contains_key(tenant) {
+            let families = subnets.iter().map(IpNetwork::is_ipv6);
+            inside.extend(families.map(|ipv6| exit::sealed(&pair.inside, number, ipv6)));
+        } else if route.is_some() {
             // The host ignores ARP from a link-local address that a VPN's rules route elsewhere.
             let [host, _] = names::uplink_ends(number, false);
             inside.insert(Item::Neighbour(
@@ -182,6 +186,7 @@ impl Networks {
                 pair.outside_mac,
             ));
         }
+        outside.extend(route);
     }
 
     fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<LastingTable> {

@@ -6,6 +6,7 @@ mod address;
 mod attachment;
 mod compose;
 mod dhcp;
+mod exit;
 mod fabric;
 mod grammar;
 mod ifname;
@@ -40,6 +41,7 @@ pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host
 pub use attachment::{Attachment, PeerSpec, is_on_link};
 pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
 pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
+pub use exit::Exit;
 pub use fabric::{Hex32, Transport};
 pub use ifname::IfName;
 pub use ip::{destination, ip, subnet};

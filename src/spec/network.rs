@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::address::{check_as_host, check_gateway};
 use super::ip::is_link_local;
-use super::{IfName, InList, OutList, TenantName, VlanId, name, refused, serde_as_text};
+use super::{Exit, IfName, InList, OutList, TenantName, VlanId, name, refused, serde_as_text};
 use crate::error::{Error, Result};
 
 name! {
@@ -156,6 +156,9 @@ pub struct NetworkSpec {
     /// The same for the list `out`.
     #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
     pub outbound: Option<OutList>,
+    /// The exit of its tenant. All networks of a tenant have the same.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub exit: Option<Exit>,
 }
 
 impl NetworkSpec {

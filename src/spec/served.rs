@@ -74,7 +74,7 @@ impl NetworkRequest {
         Ok(self)
     }
 
-    /// Whether a registered network has all that the request names, apart from access lists.
+    /// Whether a registered network has all that the request names, apart from access lists and the exit.
     pub fn is_part_of(&self, known: &NetworkSpec) -> bool {
         fn one<T: PartialEq>(asked: Option<&T>, has: Option<&T>) -> bool {
             asked.is_none() || asked == has
@@ -119,6 +119,16 @@ impl NetworkSpec {
         self.is_served() && !self.internal
     }
 
+    /// Whether its containers' outbound traffic takes the tenant's exit.
+    pub fn uses_exit(&self) -> bool {
+        self.exit.is_some() && self.has_way_out()
+    }
+
+    /// Whether it has access lists or an exit, which release 0.2.0 would ignore.
+    pub fn is_restricted(&self) -> bool {
+        self.has_lists() || self.exit.is_some()
+    }
+
     pub fn gives_default_route(&self) -> bool {
         self.is_served() || self.default_route
     }
@@ -140,6 +150,12 @@ impl NetworkSpec {
             return refuse(
                 "--internal is for a tenant's network",
                 "give --tenant; any other network has no way out unless it has --nat",
+            );
+        }
+        if self.exit.is_some() && !tenant {
+            return refuse(
+                "--exit is for a tenant's network",
+                "give --tenant, which has NAT too",
             );
         }
         if self.layer2 && !tenant {

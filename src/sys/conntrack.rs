@@ -196,6 +196,22 @@ pub fn forget_addresses(all: &BTreeSet<IpAddr>) -> KernelResult<usize> {
     delete(&ALL, read, Some)
 }
 
+/// Deletes the connections of all protocols from each of these addresses, except those whose source is translated to
+/// the second address, and those whose destination is translated.
+pub fn forget_outbound(sources: &BTreeMap<IpAddr, Option<IpAddr>>) -> KernelResult<usize> {
+    let read = |body: &[u8]| {
+        let entry = Attributes(body.get(4..)?);
+        let (first, reply) = (
+            entry.inside(CTA_TUPLE_ORIG)?,
+            entry.inside(CTA_TUPLE_REPLY)?,
+        );
+        let kept = *sources.get(&address(first, 0)?)?;
+        let is_stale = address(first, 1) == address(reply, 0) && address(reply, 1) != kept;
+        is_stale.then(|| name(body))?
+    };
+    delete(&ALL, read, Some)
+}
+
 /// Lists the connections that pass `filter` with `read`, and deletes those for which `pick` gives a name.
 fn delete<T>(
     filter: &[u8],

@@ -23,6 +23,7 @@ pub mod elsewhere;
 pub mod enter;
 pub mod ethtool;
 pub mod events;
+pub mod exit_rule;
 pub mod fdb;
 pub mod firewall;
 pub mod forwarding;

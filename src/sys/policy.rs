@@ -8,6 +8,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
+use super::exit_rule;
 use super::netlink::{KernelResult, NetlinkSocket};
 use super::route::{self, Route};
 
@@ -66,6 +67,7 @@ fn rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRule>> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selector {
     pub ipv6: bool,
+    pub priority: u32,
     pub from: Option<IpNetwork>,
     pub to: Option<IpNetwork>,
     /// The link by which they come.
@@ -74,7 +76,7 @@ pub struct Selector {
     pub table: Option<u32>,
 }
 
-/// All rules. A kernel without policy routing has none.
+/// All rules except those of [exits](exit_rule). A kernel without policy routing has none.
 pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Selector>> {
     let read = |answer| {
         let RouteNetlinkMessage::NewRule(RuleMessage {
@@ -83,6 +85,9 @@ pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Selector>> {
         else {
             return None;
         };
+        if exit_rule::is_own(&attributes) {
+            return None;
+        }
         let mut rule = Selector {
             ipv6: header.family == AddressFamily::Inet6,
             ..Selector::default()
@@ -91,6 +96,7 @@ pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Selector>> {
             match attribute {
                 RuleAttribute::Source(ip) => rule.from = IpNetwork::new(ip, header.src_len).ok(),
                 RuleAttribute::Destination(ip) => rule.to = IpNetwork::new(ip, header.dst_len).ok(),
+                RuleAttribute::Priority(number) => rule.priority = number,
                 RuleAttribute::Iifname(name) => rule.input = Some(name),
                 RuleAttribute::Table(number) => rule.table = (number != 0).then_some(number),
                 _ => {}

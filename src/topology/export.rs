@@ -104,6 +104,10 @@ impl Export<'_> {
             net.all("exclude", spec.exclude);
             net.some("in", spec.inbound);
             net.some("out", spec.outbound);
+            net.all(
+                "exit",
+                spec.exit.map(|exit| exit.words()).unwrap_or_default(),
+            );
             section.part(name, net.into());
         }
         Ok(section)

@@ -13,6 +13,7 @@ use crate::agent::inbox::locked;
 use crate::ops::dns::{
     self, Account, Asker, Container, Message, Names, Policy, Reply, Resolves, View,
 };
+use crate::spec::TenantName;
 
 /// What is left to do for a query after a look at the names.
 enum Next {
@@ -126,6 +127,11 @@ impl Server {
             server: view.bridge_server(),
             is_tenants: view.has_tenant(),
             asks_host: view.may_ask_host() && !is_internal && !has_own_servers,
+            router: None,
+        };
+        let client = match &policy.by_exit_of {
+            Some(tenant) => self.by_exit(tenant, client, container.as_ref()),
+            None => client,
         };
         Some(match (rivals, name.filter(|_| own.is_none())) {
             (Some((answer, subnets)), _) => Next::Compare(client, answer, subnets),
@@ -134,6 +140,24 @@ impl Server {
             }
             (None, None) => Next::Forward(client, own),
         })
+    }
+
+    /// The same client, with only those servers that are asked from inside its tenant. An engine's server and a
+    /// server on the host would pass the query on by the host's own route.
+    fn by_exit(
+        &self,
+        tenant: &TenantName,
+        client: Client,
+        container: Option<&Container>,
+    ) -> Client {
+        let router = locked(&self.routers).get(tenant).cloned();
+        Client {
+            sandbox: container.and_then(Container::own_servers),
+            server: None,
+            asks_host: client.asks_host && router.is_some(),
+            router,
+            ..client
+        }
     }
 }
 

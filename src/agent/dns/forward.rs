@@ -45,6 +45,8 @@ pub struct Client {
     pub sandbox: Option<Sandbox>,
     /// Whether the host's servers are for it: it has none of its own, and a way outside through this host.
     pub asks_host: bool,
+    /// The router from which the host's servers are asked, if its tenant has an exit.
+    pub router: Option<Sandbox>,
 }
 
 /// The servers that get a question; Docker's comes first.
@@ -153,12 +155,13 @@ impl Forwarder {
         let waiting = self.join(query, client, Route { docker, host })?;
         let flight = &waiting.flight;
         let told = flight.told.get_or_init(|| async {
-            let (sent, options) = (query.with_id(flight.id), Upstream::read());
+            let (sent, router) = (query.with_id(flight.id), client.router.as_ref());
+            let options = router.map_or_else(Upstream::read, |_| Upstream::beyond_host());
             let sandbox = client.sandbox.as_ref().filter(|_| flight.route.docker);
             let dockers = sandbox.into_iter().flat_map(|it| &it.servers);
             let dockers = dockers.map(|ip| (SocketAddr::new(*ip, PORT), sandbox));
             let hosts = options.servers.iter().filter(|_| flight.route.host);
-            let peers = dockers.chain(hosts.map(|at| (*at, None)));
+            let peers = dockers.chain(hosts.map(|at| (*at, router)));
             let peers = peers.map(|(address, sandbox)| Peer { address, sandbox });
             let peers: Vec<_> = peers.collect();
             let round = Round {
@@ -170,6 +173,7 @@ impl Forwarder {
                     && flight.route.host
                     && sandbox.is_some()
                     && options.servers.first().is_some_and(is_closed_to_tenants),
+                is_by_exit: router.is_some() && flight.route.host,
                 options,
             };
             let told = round.in_turn(&peers).await;
@@ -268,6 +272,8 @@ struct Round<'r> {
     due: Instant,
     /// Whether Docker's server waits in vain for any name but its own.
     is_docker_cut_off: bool,
+    /// Whether the query takes a tenant's exit, which may not lead to the host's first server.
+    is_by_exit: bool,
 }
 
 /// Whether a server is link-local, as in some clouds, or the host itself. Docker asks it from the
@@ -333,7 +339,7 @@ impl Round<'_> {
     fn in_turn<'a>(&'a self, peers: &'a [Peer<'a>]) -> Answer<'a> {
         Box::pin(async move {
             let (&first, others) = peers.split_first()?;
-            let is_cut_off = self.is_docker_cut_off && first.sandbox.is_some();
+            let is_cut_off = self.is_by_exit || self.is_docker_cut_off && first.sandbox.is_some();
             let (head_start, due) = match is_cut_off || self.forwarder.is_silent(first) {
                 true => (GLANCE, Instant::now()),
                 false => (HEAD_START.min(self.options.timeout / 5), self.due),

@@ -15,6 +15,7 @@ mod routers;
 mod serve;
 mod sockets;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,7 +27,8 @@ use super::quota::Quota;
 use crate::error::{Context as _, Error, Result};
 use crate::ops::Purpose;
 use crate::ops::context::{Settings, agent};
-use crate::ops::dns;
+use crate::ops::dns::{self, sandbox::Sandbox};
+use crate::spec::TenantName;
 use crate::sys::monitor::LinkEvents;
 use crate::sys::signal::Interrupt;
 use containers::Inside;
@@ -49,6 +51,8 @@ struct Server {
     connections: Quota<dns::Account>,
     hosts: std::sync::Mutex<dns::Hosts>,
     others: Forwarder,
+    /// The namespaces of the routers in which it listens.
+    routers: std::sync::Mutex<BTreeMap<TenantName, Sandbox>>,
     inside: Inside,
     learner: Learner,
     histories: Histories,
@@ -103,6 +107,7 @@ pub fn start(mut settings: Settings, joined: dns::Sandboxes) -> Result<Running> 
         connections: limits::connections(),
         hosts: std::sync::Mutex::default(),
         others: Forwarder::new(),
+        routers: std::sync::Mutex::default(),
         inside: Inside::new(),
     });
     let running = Running(Arc::clone(&server));

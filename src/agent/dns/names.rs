@@ -132,8 +132,8 @@ impl Known {
             {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
-                if spec.outbound.is_some() {
-                    // The list decides whether the agent answers in spite of `netpipe.dns=false`.
+                if spec.outbound.is_some() || spec.exit.is_some() {
+                    // Both decide whether the agent answers in spite of `netpipe.dns=false`.
                     self.containers
                         .cookies()
                         .for_each(|it| self.joined.notify(it));

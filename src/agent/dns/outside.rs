@@ -33,7 +33,7 @@ impl Outside {
         };
         let direct = Client {
             sandbox: container.and_then(Container::own_servers),
-            ..client
+            ..client.clone()
         };
         let routes = if policy.closes_docker() {
             vec![direct]

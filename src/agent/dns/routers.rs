@@ -19,9 +19,11 @@ use tokio::task::JoinSet;
 use super::Server;
 use super::serve::{At, Place};
 use super::sockets::Sockets;
+use crate::agent::inbox::locked;
 use crate::error::{Context as _, Kind, Result};
 use crate::exec::dns_port::DNS;
 use crate::ops::Purpose;
+use crate::ops::dns::sandbox::Sandbox;
 use crate::router::names;
 use crate::spec::{NETNS_DIR, StoreId, TenantName};
 use crate::sys::netns::Netns;
@@ -145,17 +147,20 @@ impl Routers {
         let wanted = server.names.read().gateways(tenant);
         let before = self.served.remove(tenant);
         if wanted.is_empty() {
+            locked(&server.routers).remove(tenant);
             return Ok(());
         }
         let watch = match &mut self.watch {
             Some(watch) => watch,
             none => none.insert(Watch::start(server)?),
         };
-        let netns = match Netns::open(&Path::new(NETNS_DIR).join(names::netns(tenant, watch.store)))
-        {
+        let path = Path::new(NETNS_DIR).join(names::netns(tenant, watch.store));
+        let netns = match Netns::open(&path) {
             Err(error) if error.kind() == Kind::NotFound => return Ok(()),
             netns => netns?,
         };
+        let sandbox = Sandbox::router(path, netns.cookie()?);
+        locked(&server.routers).insert(tenant.clone(), sandbox);
         let inode = fstat(&netns)
             .or_failed(|| "cannot look at the router".into())?
             .st_ino;

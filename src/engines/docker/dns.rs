@@ -54,7 +54,7 @@ fn can_ask(record: &AttachmentRecord) -> bool {
     record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
-/// Closes Docker's server at `Join`, where an error still stops the container, if the link's list needs that.
+/// Closes Docker's server at `Join`, where an error still stops the container, if the link's list or exit needs that.
 pub fn guard(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -63,8 +63,7 @@ pub fn guard(
 ) -> Result<()> {
     // Before Docker 28, a starting container has no namespace yet, and the repair after its start does this.
     let netns = record
-        .router_port
-        .as_ref()
+        .port_in_tenant()
         .and_then(|_| Netns::open(sandbox.as_ref()).ok());
     let Some(netns) = netns else { return Ok(()) };
     // The labels have been recorded since the caller has read the record.

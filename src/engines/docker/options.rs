@@ -10,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::ops::context::HostOptions;
 use crate::resolve::networks::TENANT;
 use crate::spec::options::Given;
-use crate::spec::{IfName, LinkConfig, Lists, NicMode, TenantName, TunnelOptions, shown};
+use crate::spec::{Exit, IfName, LinkConfig, Lists, NicMode, TenantName, TunnelOptions, shown};
 
 const INTERNAL: &str = "com.docker.network.internal";
 const GIVEN: &str = "com.docker.network.generic";
@@ -34,6 +34,9 @@ const DONE_BY_DOCKER: [&str; 4] = [
 
 const BY_GWBRIDGE: &str = "leave it out: containers go out by Docker's `docker_gwbridge`, with NAT";
 
+const BY_EXIT: &str =
+    "leave it out; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
+
 /// Options of Docker's bridge driver, each with the one value that netpipe does, and the hint for others.
 const ONLY: [(&str, &str, &str); 6] = [
     (
@@ -56,8 +59,8 @@ const ONLY: [(&str, &str, &str); 6] = [
         "",
         "leave it out, and allow these interfaces in the host's firewall",
     ),
-    ("com.docker.network.host_ipv4", "", BY_GWBRIDGE),
-    ("com.docker.network.host_ipv6", "", BY_GWBRIDGE),
+    ("com.docker.network.host_ipv4", "", BY_EXIT),
+    ("com.docker.network.host_ipv6", "", BY_EXIT),
 ];
 
 /// Docker asks for an address before the link exists, and never for another.
@@ -98,6 +101,8 @@ pub(super) struct NetworkOptions {
     pub tenant: Option<TenantName>,
     /// The default access lists of that network.
     pub lists: Lists,
+    /// The exit of that tenant.
+    pub exit: Option<Exit>,
 }
 
 /// The user's options (`-o`) among those of a call.
@@ -121,6 +126,7 @@ impl NetworkOptions {
         let mode = builtin::mode(&all);
         let tenant = take_tenant(&mut all, !is_plain || bridge.is_some() || mode.is_some())?;
         let lists = take_lists(&mut all, tenant.is_some())?;
+        let exit = take_exit(&mut all, tenant.is_some())?;
         is_plain &= tenant.is_none();
         if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
             without_parent(&mut all, mode)?;
@@ -161,6 +167,7 @@ impl NetworkOptions {
             on_host: (is_plain && !has_vlans).then_some(on_host),
             tenant,
             lists,
+            exit,
             on_link: has_parent && mode.is_some_and(NicMode::is_routed),
         })
     }
@@ -192,6 +199,20 @@ fn take_lists(all: &mut Map, has_tenant: bool) -> Result<Lists> {
         )));
     }
     Ok(Given::new(given).take::<LinkConfig>()?.lists())
+}
+
+fn take_exit(all: &mut Map, has_tenant: bool) -> Result<Option<Exit>> {
+    let Some(text) = take(all, "exit") else {
+        return Ok(None);
+    };
+    if !has_tenant {
+        return Err(Error::usage("the option `exit` needs the option `tenant`")
+            .hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
+    }
+    let exit = text
+        .parse()
+        .map_err(|error: Error| error.while_doing("option `exit`"));
+    exit.map(Some)
 }
 
 fn refuse_dhcp(all: &Map) -> Result<()> {

@@ -2,6 +2,7 @@
 //! guessing, and changes nothing on the host.
 
 mod connections;
+mod exits;
 mod fabric;
 mod firewall;
 mod host;
@@ -116,6 +117,7 @@ pub fn examine(given: &HostOptions, root: &Path, interrupt: Interrupt) -> Result
     all.extend(host::settings());
     all.extend(host::neighbours());
     all.extend(uplinks::examine(ctx, has_store));
+    all.extend(exits::examine(ctx, has_store));
     all.extend(connections::examine(ctx, has_store));
     all.extend(services::examine(ctx, has_store));
     let reopen = || settings.context(Purpose::Read, ctx.interrupt.clone());

@@ -7,7 +7,7 @@ use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::error::Result;
 use crate::observe::connections;
-use crate::router::{NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, access};
+use crate::router::{NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, access, exit};
 use crate::sys::firewall::{self, Stopping};
 use crate::sys::netlink::{KernelResult, NetlinkSocket};
 use crate::sys::netns::Netns;
@@ -281,6 +281,12 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
         _ if rule.table == access::TABLE => (
             "an access list in the router denies them, although the recorded lists do not"
                 .to_owned(),
+            "netpipe check --repair".to_owned(),
+        ),
+        _ if rule.table == exit::TABLE => (
+            format!(
+                "tenant `{tenant}` may send only by its exit, and they would leave another way"
+            ),
             "netpipe check --repair".to_owned(),
         ),
         _ if rule.table == NEIGHBOURS_TABLE => (

@@ -5,6 +5,7 @@
 
 mod bridged;
 mod end;
+mod exit;
 mod far;
 mod filtered;
 mod lists;

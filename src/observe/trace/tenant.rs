@@ -261,6 +261,9 @@ impl<'a> Walk<'a> {
                 "this host does not forward packets",
             )));
         }
+        if let Some(outbound) = self.exit_of(own.tenant)? {
+            return self.by_exit(&outbound);
+        }
         let on = match wiring.host.leave(ip, self.to, wiring) {
             Ok(on) => on,
             Err(stop) => return Ok(Some(stop.apart())),

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::container::{Container, Link};
 use super::directory::Directory;
+use super::names::Names;
 use crate::router::access::Learnt;
 use crate::spec::access::Where;
 use crate::spec::{OutList, TenantName};
@@ -68,6 +69,12 @@ pub struct Policy {
     pub exits: Vec<Exit>,
     /// Whether a link without a list may lead outside.
     has_open_link: bool,
+    /// The tenant whose exit the container's queries have to take.
+    pub by_exit_of: Option<TenantName>,
+}
+
+fn has_exit(names: &Names) -> bool {
+    names.networks.values().any(|it| it.exit.is_some())
 }
 
 impl Policy {
@@ -82,8 +89,11 @@ impl Policy {
     /// The policy of the one link with an address, for a container whose namespace is not known yet.
     pub fn at(directory: &Directory, tenant: Option<&TenantName>, client: IpAddr) -> Self {
         let mut policy = Self::default();
-        if let Some(link) = directory.of(tenant).and_then(|names| names.link_at(client)) {
-            policy.add(directory, link);
+        let names = directory.of(tenant);
+        match names.and_then(|names| names.link_at(client)) {
+            Some(link) => policy.add(directory, link),
+            // A machine in a VLAN has no record.
+            None => policy.by_exit_of = tenant.filter(|_| names.is_some_and(has_exit)).cloned(),
         }
         policy
     }
@@ -94,6 +104,12 @@ impl Policy {
             .zip(link.network.as_ref());
         let network = names.and_then(|(names, name)| names.networks.get(name));
         let is_internal = link.is_internal || network.is_some_and(|it| it.internal);
+        if self.by_exit_of.is_none()
+            && !is_internal
+            && directory.of(link.tenant.as_ref()).is_some_and(has_exit)
+        {
+            self.by_exit_of.clone_from(&link.tenant);
+        }
         let list = (link.outbound.as_ref()).or_else(|| network?.outbound.as_ref());
         match link.tenant.as_ref().zip(list) {
             Some((tenant, list)) => self.exits.push(Exit {
@@ -120,12 +136,12 @@ impl Policy {
 
     /// Whether Docker's server is closed in the container, to the agent too.
     pub fn closes_docker(&self) -> bool {
-        self.exits.iter().any(|exit| exit.list.restricts_names())
+        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.restricts_names())
     }
 
     /// Whether the agent has to answer in the container, whatever `netpipe.dns` says.
     pub fn needs_agent(&self) -> bool {
-        self.exits.iter().any(|exit| exit.list.needs_agent())
+        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.needs_agent())
     }
 
     /// Whether the router may stop or note the queries that Docker's server sends from the container's address.
@@ -152,7 +168,7 @@ mod tests {
         };
         Policy {
             exits: lists.iter().map(exit).collect(),
-            has_open_link: false,
+            ..Policy::default()
         }
     }
 

@@ -132,6 +132,16 @@ impl Sandbox {
         }
     }
 
+    /// A tenant's router, from which the host's servers are asked by the tenant's exit.
+    pub fn router(path: PathBuf, cookie: u64) -> Self {
+        let servers = Vec::new();
+        Self {
+            path,
+            cookie,
+            servers,
+        }
+    }
+
     pub fn is_dockers(&self) -> bool {
         self.servers == [DOCKERS]
     }

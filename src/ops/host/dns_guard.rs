@@ -1,4 +1,4 @@
-//! Keeps a container with a list `out` from other DNS servers than the agent: closes Docker's server, and hides
+//! Keeps a container with a list `out` or an exit from other DNS servers than the agent: closes Docker's server, and hides
 //! the other servers of its resolv.conf. This works without the agent.
 
 use std::io::ErrorKind;
@@ -20,12 +20,12 @@ use crate::sys::netns::Netns;
 
 fn is_needed(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
     let list = network.and_then(|network| record.outbound_list(network));
-    list.is_some_and(OutList::restricts_names)
+    list.is_some_and(OutList::restricts_names) || network.is_some_and(NetworkSpec::uses_exit)
 }
 
-/// The network of a routed link. Other links have no lists.
+/// The network of a link in a tenant. Other links have neither lists nor an exit.
 fn network_of(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
-    match (&record.router_port, &record.network) {
+    match (record.port_in_tenant(), &record.network) {
         (Some(_), Some(name)) => ctx.registry()?.network(name),
         _ => Ok(None),
     }
@@ -39,8 +39,8 @@ pub fn prepare(
     netns: &Netns,
 ) -> Result<()> {
     let former = record.replaces.as_ref();
-    let former = former.and_then(|former| former.router_port.as_ref());
-    let own = record.router_port.as_ref();
+    let former = former.and_then(|former| former.port_in_tenant());
+    let own = record.port_in_tenant();
     let own = own.filter(|_| is_needed(record, network));
     if own.is_some() || former.is_some() {
         dns_guard::edit(netns, former.as_slice(), own)?;
@@ -50,7 +50,7 @@ pub fn prepare(
 
 /// Closes or opens Docker's server as the list of an existing link says. Returns whether that was a change.
 pub fn set(ctx: &Context, record: &AttachmentRecord, netns: &Netns) -> Result<bool> {
-    let Some(port) = record.router_port.as_ref() else {
+    let Some(port) = record.port_in_tenant() else {
         return Ok(false);
     };
     let is_needed = is_needed(record, network_of(ctx, record)?.as_ref());
@@ -59,7 +59,7 @@ pub fn set(ctx: &Context, record: &AttachmentRecord, netns: &Netns) -> Result<bo
 
 /// Gives up the claim of a link that is removed.
 pub fn release(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
-    match &record.router_port {
+    match record.port_in_tenant() {
         Some(port) => dns_guard::edit(netns, &[port], None).map(drop),
         None => Ok(()),
     }
@@ -67,7 +67,7 @@ pub fn release(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
 
 /// Compares a namespace's table with a link's list. If they differ, returns whether the server should be closed.
 pub fn difference(ctx: &Context, record: &AttachmentRecord, found: &Guard) -> Result<Option<bool>> {
-    let port = record.router_port.as_ref();
+    let port = record.port_in_tenant();
     let Some(port) = port.filter(|_| record.netns_cookie != record.host_cookie) else {
         return Ok(None);
     };
@@ -127,7 +127,18 @@ pub fn change_network(
     router()?;
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.network.as_ref() == Some(name) && record.outbound.is_none());
-    for record in &records {
+    follow(ctx, &records)
+}
+
+/// Follows a recorded change of a tenant's exit in its containers on this host.
+pub fn change_tenant(ctx: &Context, tenant: &TenantName) -> Result<()> {
+    let mut records = ctx.registry()?.attachments()?.records;
+    records.retain(|record| record.tenant.as_ref() == Some(tenant));
+    follow(ctx, &records)
+}
+
+fn follow(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
+    for record in records {
         match target_state::of(ctx, record) {
             Ok(TargetState::Here(place)) => {
                 set(ctx, record, &place.netns)?;
@@ -136,7 +147,7 @@ pub fn change_network(
             // A link that is created later gets its guard then.
             Ok(_) => {}
             Err(error) => ctx.warn(format!(
-                "DNS in `{}` follows the list only after `netpipe check --repair`: {error}",
+                "DNS in `{}` follows the change only after `netpipe check --repair`: {error}",
                 record.owner.target
             )),
         }

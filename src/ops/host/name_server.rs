@@ -93,13 +93,12 @@ pub fn served(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkSpec> {
     network.ok()?.filter(NetworkSpec::is_served)
 }
 
-/// Whether the attachment's list `out` works only with the agent as its container's DNS server.
+/// Whether the attachment's list `out` or exit works only with the agent as its container's DNS server.
 pub fn needs_agent(ctx: &Context, record: &AttachmentRecord) -> bool {
-    let network = record
-        .router_port
-        .as_ref()
-        .and_then(|_| served(ctx, record));
-    network.is_some_and(|it| record.outbound_list(&it).is_some_and(OutList::needs_agent))
+    let network = record.port_in_tenant().and_then(|_| served(ctx, record));
+    network.is_some_and(|it| {
+        it.uses_exit() || record.outbound_list(&it).is_some_and(OutList::needs_agent)
+    })
 }
 
 /// The attachment's gateway in a served network, that of IPv4 first.

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 const PORT: u16 = 53;
 
+/// The servers that systemd-resolved asks.
+const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
+
 /// The most bytes that are read of the file.
 const LONGEST: u64 = 1 << 20;
 
@@ -17,7 +20,7 @@ const MOST_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Upstream {
-    /// At least one, in the order in which they are asked.
+    /// In the order in which they are asked.
     pub servers: Vec<SocketAddr>,
     /// The time that a server has for an answer.
     pub timeout: Duration,
@@ -32,12 +35,25 @@ impl Upstream {
         Self::of_file("/etc/resolv.conf")
     }
 
+    /// The same with only the servers that another namespace can ask, which may be none. systemd-resolved's own
+    /// servers take the place of its stub.
+    pub fn beyond_host() -> Self {
+        let mut found = Self::read();
+        if found.servers.iter().any(|server| server.ip().is_loopback()) {
+            let mut behind = Self::of_file(RESOLVED).servers;
+            behind.retain(|server| !found.servers.contains(server));
+            found.servers.extend(behind);
+        }
+        found.servers.retain(|server| match server.ip() {
+            IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
+            ip => !ip.is_loopback() && !ip.is_unspecified(),
+        });
+        found
+    }
+
     /// The addresses of the host's name servers, and of those that systemd-resolved asks for it.
     pub fn addresses() -> impl Iterator<Item = IpAddr> {
-        let both = [
-            Self::read(),
-            Self::of_file("/run/systemd/resolve/resolv.conf"),
-        ];
+        let both = [Self::read(), Self::of_file(RESOLVED)];
         let servers = both.into_iter().flat_map(|file| file.servers);
         servers.map(|server| server.ip())
     }

@@ -40,7 +40,7 @@ pub(super) fn admit_defaults(
     before: Option<&NetworkSpec>,
     spec: &NetworkSpec,
 ) -> Result<()> {
-    if spec.has_lists() && !before.is_some_and(NetworkSpec::has_lists) {
+    if spec.has_lists() && !before.is_some_and(NetworkSpec::is_restricted) {
         Hosts::refuse_defaults(&older_hosts(ctx)?, name)?;
     }
     admit(ctx, &spec.lists(), Some((name, spec)))

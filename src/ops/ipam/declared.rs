@@ -10,7 +10,7 @@ use crate::ops::context::messages::listed;
 use crate::ops::{Context, setup};
 use crate::registry::docker::DockerNetwork;
 use crate::registry::record::NetworkRecord;
-use crate::spec::{Lists, NetworkName, NetworkRequest, NetworkSpec};
+use crate::spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec};
 
 /// Creates the network that a Docker network asks for, or joins the existing one.
 ///
@@ -30,6 +30,7 @@ pub fn join(ctx: &Context, name: &NetworkName, docker: &DockerNetwork) -> Result
                 refuse_other(name, &before.spec, &request)?;
                 if !declaration.has_had_lists {
                     refuse_other_lists(name, &before.spec, &declaration.lists)?;
+                    refuse_other_exit(name, &before.spec, declaration.exit.as_ref())?;
                 }
                 if !before.is_declared() || before.users.contains(&user) {
                     return Ok(before.spec.clone());
@@ -90,6 +91,22 @@ fn refuse_other_lists(name: &NetworkName, known: &NetworkSpec, asked: &Lists) ->
         Error::conflict(format!("network `{name}` exists, and {why}")).hint(format!(
             "change its lists on all hosts: netpipe network add {name} {options}"
         )),
+    )
+}
+
+/// The same for an exit.
+fn refuse_other_exit(name: &NetworkName, known: &NetworkSpec, asked: Option<&Exit>) -> Result<()> {
+    let Some(asked) = asked.filter(|asked| known.exit.as_ref() != Some(*asked)) else {
+        return Ok(());
+    };
+    let has = known
+        .exit
+        .as_ref()
+        .map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
+    Err(
+        Error::conflict(format!("network `{name}` exists, and its tenant has {has}")).hint(
+            format!("change it on all hosts: netpipe network add {name} --exit {asked}"),
+        ),
     )
 }
 

@@ -5,6 +5,7 @@ pub mod access;
 pub mod container;
 pub mod declared;
 pub mod defaults;
+pub mod exit;
 pub mod network;
 mod register;
 pub mod served;

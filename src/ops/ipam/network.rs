@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
-use super::{access, stopped};
+use super::{access, exit, stopped};
 use crate::error::{Error, Result};
 use crate::ops::address::{self, Taker, Wanted};
 use crate::ops::context::links;
@@ -21,7 +21,7 @@ use crate::spec::{
 };
 
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same
-/// definition succeeds, also without the network's access lists.
+/// definition succeeds, also without the network's access lists and exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
     add_for(ctx, name, request, &[])
 }
@@ -46,8 +46,13 @@ pub(crate) fn add_for(
         kept_off: Vec::new(),
         topology: ctx.origin.topology().cloned(),
     };
-    let admit = |spec: &NetworkSpec| admit_unused(ctx, name, spec);
-    let (known, spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
+    let admit = |spec: &NetworkSpec| {
+        if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
+            exit::refuse_other(ctx, tenant, Some(wanted))?;
+        }
+        admit_unused(ctx, name, spec)
+    };
+    let (known, mut spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
         Put::Found(both) => *both,
         Put::Written(spec) => {
             let spec = *spec;
@@ -58,6 +63,7 @@ pub(crate) fn add_for(
     if known.tenant.is_some() && known.tenant != spec.tenant {
         return Err(of_other_tenant(name, &known));
     }
+    spec.exit = spec.exit.or_else(|| known.exit.clone());
     let spec = spec.with_lists(spec.lists().or(known.lists()));
     if with_link_name(ctx, known)? != spec {
         return Err(Error::conflict(format!(
@@ -98,6 +104,7 @@ pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Resul
 
 fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     access::admit_defaults(ctx, name, None, spec)?;
+    exit::admit(ctx, name, spec)?;
     refuse_members(ctx, name, spec.tenant.is_some())?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
@@ -144,6 +151,7 @@ pub fn admit_change(
     spec: &NetworkSpec,
 ) -> Result<()> {
     access::admit_defaults(ctx, name, Some(old), spec)?;
+    exit::admit(ctx, name, spec)?;
     let place = |one: &NetworkSpec| {
         (
             one.tenant.clone(),

@@ -1,7 +1,7 @@
 //! Writes and deletes the records of networks, and has the host follow those that it serves. If it cannot, the
 //! records are put back, and the host follows again.
 
-use super::{served, stopped};
+use super::{exit, served, stopped};
 use crate::error::{Error, Result};
 use crate::exec::fault;
 use crate::ops::host::dns_guard;
@@ -28,7 +28,8 @@ pub(super) enum Put {
 }
 
 /// Writes `record` with the network that a request comes to, in the place of `before`. The choices and checks
-/// hold, because the transaction requires that no network has changed since.
+/// hold, because the transaction requires that no network has changed since. The tenant's other networks get the
+/// same exit.
 pub(super) fn put(
     ctx: &Context,
     (name, request): (&NetworkName, &NetworkRequest),
@@ -38,11 +39,15 @@ pub(super) fn put(
     let registry = ctx.registry()?;
     for _ in 0..TRIES {
         let (revision, all) = registry.networks_now()?;
-        let spec = served::complete(ctx, name, request.clone(), &all)?;
+        let mut spec = served::complete(ctx, name, request.clone(), &all)?;
         let known = registry.network_record(name)?;
-        match known {
-            _ if known.as_ref() == before => {}
-            Some(known) if before.is_none() => return Ok(Put::Found(Box::new((known.spec, spec)))),
+        // The change of another network of the tenant may have brought the wanted exit along.
+        let with_exit = before.map(|one| exit::with(one, spec.exit.as_ref()));
+        match &known {
+            _ if known.as_ref() == before || known == with_exit => {}
+            Some(known) if before.is_none() => {
+                return Ok(Put::Found(Box::new((known.spec.clone(), spec))));
+            }
             _ => {
                 return Err(
                     Error::failed(format!("another process has changed network `{name}`"))
@@ -54,6 +59,7 @@ pub(super) fn put(
             refuse_unprivileged()?;
         }
         admit(&spec)?;
+        let siblings = exit::share((name, &mut spec), before, &all);
         let chosen = spec.tenant.as_ref().map(|it| number(ctx, it, &all));
         let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
@@ -67,13 +73,16 @@ pub(super) fn put(
             ..record.clone()
         };
         ctx.interrupt.check()?;
-        if !registry.put_network(name, (&record, numbers.flatten().as_ref()), revision)? {
+        let follower =
+            |(name, one): &Named| (name.clone(), exit::with(one, record.spec.exit.as_ref()));
+        let mut written = vec![(name.clone(), record.clone())];
+        written.extend(siblings.iter().map(follower));
+        if !registry.put_networks(&written, numbers.flatten().as_ref(), revision)? {
             continue;
         }
-        let old = Vec::from_iter(before.map(|one| (name.clone(), one.clone())));
-        let new = [(name.clone(), record)];
-        follow_or_undo(ctx, &old, &new)?;
-        let [(_, record)] = new;
+        let old = Vec::from_iter(known.map(|one| (name.clone(), one)));
+        follow_or_undo(ctx, (&old, &written[..1]), &siblings)?;
+        exit::warn(ctx, &record.spec);
         return Ok(Put::Written(Box::new(record.spec)));
     }
     Err(Error::failed("other processes keep changing the networks").hint("try again"))
@@ -115,7 +124,7 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
         }
         spend_numbers(ctx, all)?;
         ctx.registry()?.del_networks(&names)?;
-        follow_or_undo(ctx, all, &[])
+        follow_or_undo(ctx, (all, &[]), &[])
     })
 }
 
@@ -190,10 +199,23 @@ fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
     }
 }
 
-fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
+/// `siblings` are the earlier records of the tenant's other networks, if their exit has changed too.
+fn follow_or_undo(
+    ctx: &Context,
+    (old, new): (&[Named], &[Named]),
+    siblings: &[Named],
+) -> Result<()> {
     if !old.iter().chain(new).any(|(_, one)| one.spec.is_served()) {
         return Ok(());
     }
+    let spec = new.first().map(|(_, one)| &one.spec);
+    let has_other_exit = |(_, one): &Named| spec.is_some_and(|spec| spec.exit != one.spec.exit);
+    let with_new_exit = spec.and_then(|spec| spec.tenant.as_ref());
+    let with_new_exit = with_new_exit.filter(|_| old.iter().chain(siblings).any(has_other_exit));
+    let follow = |ctx: &Context, from: &[Named], to: &[Named]| {
+        follow(ctx, from, to)?;
+        with_new_exit.map_or(Ok(()), |tenant| dns_guard::change_tenant(ctx, tenant))
+    };
     let Err(error) = fault::point("the record").and_then(|()| follow(ctx, old, new)) else {
         return Ok(());
     };
@@ -203,6 +225,7 @@ fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
             true => registry.del_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?,
             false => old.iter().try_for_each(|one| put_back(&ctx, one))?,
         }
+        siblings.iter().try_for_each(|one| put_back(&ctx, one))?;
         follow(&ctx, new, old)
     });
     Err(match undone {
@@ -220,7 +243,7 @@ fn put_back(ctx: &Context, (name, record): &Named) -> Result<()> {
         let (revision, mut all) = registry.networks_now()?;
         all.retain(|(other, _)| other != name);
         let record = renumber::fitted((name, record.clone()), &all, &registry.numbers()?)?;
-        if registry.put_network(name, (&record, None), revision)? {
+        if registry.put_networks(&[(name.clone(), record)], None, revision)? {
             return Ok(());
         }
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::register;
+use super::{defaults, register};
 use crate::error::{Error, Result};
 use crate::ops::context::messages::while_doing;
 use crate::ops::{Context, router, setup};
 use crate::registry::record::AttachmentRecord;
 use crate::router::names;
-use crate::spec::{IfName, NetworkName, NetworkSpec, TenantName, near_miss};
+use crate::spec::{Exit, IfName, NetworkName, NetworkSpec, TenantName, near_miss};
 
 #[derive(Debug)]
 pub struct Tenant {
@@ -24,6 +24,7 @@ pub struct Tenant {
     pub uplink: Option<IfName>,
     /// The limit on its connections from this host to the outside.
     pub max_connections: u32,
+    pub exit: Option<Exit>,
     /// Those of this host.
     pub attachments: Vec<AttachmentRecord>,
 }
@@ -50,6 +51,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
             is_needed: router::lookup::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
             max_connections: served.max_connections(name),
+            exit: served.exits.get(name).cloned(),
             attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
             networks,
         })
@@ -69,6 +71,21 @@ pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
             None => missing.hint("see `netpipe tenant list`"),
         },
     )
+}
+
+/// Gives a tenant an exit, or none. The change of one network takes the others along.
+pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<()> {
+    let (_, all) = ctx.registry()?.networks_now()?;
+    let own = all
+        .iter()
+        .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
+    // The change makes its network permanent, so one that is permanent already is the first choice.
+    match own.min_by_key(|(_, record)| record.is_declared()) {
+        Some((network, record)) => {
+            defaults::set(ctx, network, record, (record.spec.lists(), exit)).map(drop)
+        }
+        None => find(ctx, name).map(drop),
+    }
 }
 
 /// Gives a tenant a limit on its connections, or the default.
@@ -99,7 +116,7 @@ fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Op
         for (_, record) in &mut all {
             before = std::mem::replace(&mut record.max_connections, most).or(before);
         }
-        if registry.put_networks(&all, revision)? {
+        if registry.put_networks(&all, None, revision)? {
             return Ok(before);
         }
     }

@@ -9,6 +9,8 @@
 pub mod access;
 pub mod awaited;
 mod change;
+pub mod exit;
+pub mod exit_faults;
 pub mod fabric_ports;
 mod forwarding;
 mod hub;

@@ -1,5 +1,5 @@
-//! Compares the host's part with the wanted one: its table, FORWARD's policy, forwarding, and the gateways
-//! on bridges.
+//! Compares the host's part with the wanted one: its table, FORWARD's policy, forwarding, exits, and the
+//! gateways on bridges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use super::change::{Change, Plan};
 use super::fabric_ports::Share;
-use super::{forwarding, leg, lookup, policy, tables, uplinks};
+use super::{exit, forwarding, leg, lookup, policy, tables, uplinks};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::context::links;
@@ -72,6 +72,9 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
     let mut needed = forwarding::needed(&mut host, &nat, before.as_ref())?;
     needed.extend(forwards.iter().flat_map(|all| localnet(&nat, all)));
+    let exits = (!is_others).then(|| exit::plan(ctx, (served, &nat), ports));
+    let exits = exits.transpose()?.unwrap_or_default();
+    needed.extend(exits.switches);
     needed.retain(|_, link| !failed.contains(link));
     rest.extend(forwarding::switches(ctx, &needed, &mut lent, |key| {
         ports || !is_localnet(key)
@@ -94,17 +97,19 @@ pub(super) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
         let line = "the range of the tenants' addresses on the host is not chosen";
         rest.push(Change::new(line.into(), Vec::new()));
     }
-    // The table guards what the rest opens.
-    let changes = if is_needed {
+    rest.extend(exits.routing);
+    // The tables guard what the rest opens.
+    let mut changes = exits.guards;
+    if is_needed {
         let mut table = table(ctx, &nat, &lent, &forwards.unwrap_or_default())?;
         if ports {
             table.elements.extend(of_tunnels(ctx, there.as_ref())?);
         }
-        change(&nat, there, table).into_iter().chain(rest).collect()
+        changes.extend(change(&nat, there, table));
     } else {
         rest.extend(there.map(|found| tables::removal(NAT_TABLE, found, "no network")));
-        rest
-    };
+    }
+    changes.extend(rest);
     let stays = is_needed || !lent.switches.is_empty() || !lent.ipv6.is_empty();
     let lent = [before, stays.then_some(lent)];
     Ok(Plan { changes, lent })

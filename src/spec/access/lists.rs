@@ -140,9 +140,13 @@ impl NetworkSpec {
         }
     }
 
-    /// Whether two networks differ at most in their defaults.
+    /// Whether two networks differ at most in their defaults and their exit, which change while containers run.
     pub fn is_like(&self, other: &Self) -> bool {
-        self.with_lists(other.lists()) == *other
+        let exit = other.exit.clone();
+        Self {
+            exit,
+            ..self.with_lists(other.lists())
+        } == *other
     }
 }
 

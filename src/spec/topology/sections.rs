@@ -5,16 +5,16 @@ use super::reader::{Fields, Keys, each, fields, join, keys, seconds, value};
 use super::tree::{Entry, Node, Value};
 use crate::error::Error;
 use crate::spec::{
-    AddressRange, Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName, NetworkRequest,
-    NetworkSpec, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec, VlanChoice, VlanProtocol,
-    destination, ip, is_ovs_name, subnet,
+    AddressRange, Datapath, Exit, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName,
+    NetworkRequest, NetworkSpec, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec, VlanChoice,
+    VlanProtocol, destination, ip, is_ovs_name, subnet,
 };
 
 /// The keys of a network.
 pub(super) static NETWORK: Keys = Keys::new(|| {
     keys(
         "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6 \
-         default-route in out",
+         default-route in out exit",
     )
 });
 
@@ -112,7 +112,12 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
         let found = fields(&entry.node, path, &NETWORK, problems)?;
         let before = problems.count();
         let vlan: Option<VlanChoice> = found.one("vlan", problems);
+        let exit = Exit::joined(found.several("exit", problems));
         let spec = NetworkSpec {
+            exit: exit
+                .map_err(|error| found.refuse("exit", problems, error))
+                .ok()
+                .flatten(),
             bridge: found.one("bridge", problems),
             vlan: vlan.and_then(VlanChoice::id),
             subnets: found.several_parsed("subnet", problems, subnet),

@@ -110,7 +110,7 @@ pub(super) fn may_change(
     if survey.is_own(known.topology.as_ref()) || survey.options.replace {
         return Ok(());
     }
-    // A repeated `network add` changes access lists too.
+    // A repeated `network add` changes access lists and the exit too.
     if known.topology.is_none() && known.spec.is_like(wanted) {
         return Ok(());
     }
@@ -139,6 +139,7 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
         [
             ("tenant", listed(&spec.tenant)),
             ("way out", word(spec.has_way_out(), "NAT")),
+            ("exit", listed(&spec.exit)),
             ("bridge", listed(&spec.bridge)),
             ("VLAN", listed(spec.vlan)),
             ("subnets", listed(&spec.subnets)),
@@ -177,7 +178,7 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
 pub(super) fn commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     match wanted {
         Wanted::Add(name, spec) => Ok(vec![command(name, spec)]),
-        // No command but `apply` changes more of a network than its access lists.
+        // No command but `apply` changes more of a network than its access lists and its exit.
         Wanted::Change(..) => Ok(Vec::new()),
         Wanted::Repair(repairs) => repairs.commands(ctx),
     }
@@ -197,5 +198,6 @@ fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
     words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
     words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
     words.extend(spec.lists().options());
+    words.extend(spec.exit.iter().map(|one| format!("--exit {one}")));
     words.join(" ")
 }

@@ -25,7 +25,11 @@ fn the_old_release_attaches_nothing_to_a_network_with_lists() {
     };
     attach("shop").status(1).stderr_has("is of version 2");
     attach("blog").status(0);
-    host.netpipe("network add shop --no-in").status(0);
+    host.sh("ip link add vpn0 type veth peer name vpn1");
+    host.netpipe("network add shop --no-in --exit vpn0")
+        .status(0);
+    attach("shop").status(1).stderr_has("is of version 2");
+    host.netpipe("network add shop --no-exit").status(0);
     attach("shop").status(0);
 }
 
@@ -44,7 +48,11 @@ fn a_fabric_has_either_older_hosts_or_default_lists() {
     let (near, far) = (scene.guest(1, "acme", 5), scene.guest(2, "acme", 6));
     let named = "host `h2` runs an earlier release";
 
-    for line in ["network add acme --in none", "network add emca --out none"] {
+    for line in [
+        "network add acme --in none",
+        "network add emca --out none",
+        "tenant set acme --exit wg0",
+    ] {
         scene
             .answered(1, line)
             .status(3)

@@ -2,6 +2,7 @@
 
 mod answers;
 mod containers;
+mod exit;
 mod forward;
 mod hosts;
 mod libcs;

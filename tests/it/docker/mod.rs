@@ -9,6 +9,7 @@ pub mod compose;
 mod declared;
 mod discovery;
 pub mod engine;
+mod exit;
 pub mod hook;
 mod ipam;
 mod kinds;

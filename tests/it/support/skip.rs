@@ -63,6 +63,7 @@ pub fn has(feature: &str) -> bool {
         "geneve" => "ip link add probe0 type geneve id 2 remote 127.0.0.1".into(),
         // Linux 6.17 has given each link a switch of its own.
         "global_ipv6_switch" => "! test -e /proc/sys/net/ipv6/conf/all/force_forwarding".into(),
+        "tun" => "ip tuntap add probe0 mode tun".into(),
         "vrf" => "ip link add probe0 type vrf table 10".into(),
         "tbf" => "tc qdisc add dev lo root tbf rate 1mbit burst 10kb latency 50ms".into(),
         "netem" => "tc qdisc add dev lo root netem delay 1ms".into(),

@@ -30,9 +30,17 @@ pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<(
                 "instead, run: netpipe network add NAME --tenant {tenant}"
             ))
         })?;
+        // The tenant keeps an exit whose link is down or missing at the moment.
+        if let Some(exit) = &wanted.exit
+            && ipam::exit::of(ctx, &tenant)?.as_ref() != Some(exit)
+        {
+            ipam::exit::refuse_other(ctx, &tenant, Some(exit))?;
+            ipam::exit::refuse_unknown(ctx, exit)?;
+        }
         let _lock = network::lock(ctx)?;
         let declaration = Declaration {
             lists: wanted.lists.clone(),
+            exit: wanted.exit.clone(),
             ..declare(driver, ctx, (tenant, request), others)?
         };
         let network = DockerNetwork {
@@ -63,6 +71,7 @@ fn declare(
         pools: Vec::new(),
         tokens: Vec::new(),
         lists: Lists::default(),
+        exit: None,
         has_had_lists: false,
     };
     for subnet in request.subnets() {
@@ -122,7 +131,8 @@ pub(super) fn join(
         return Ok(None);
     };
     let spec = declared::join(ctx, &name, network)?;
-    let is_first = |it: &Declaration| !it.lists.is_empty() && !it.has_had_lists;
+    let is_first =
+        |it: &Declaration| (!it.lists.is_empty() || it.exit.is_some()) && !it.has_had_lists;
     if network.declaration.as_ref().is_some_and(is_first) {
         *network = update(ctx, &network.id, |network| {
             if let Some(declaration) = &mut network.declaration {

@@ -235,7 +235,9 @@ impl<'a> Begun<'a> {
         service::confirm(ctx, record)?;
         router::port_claims::claim(ctx, record)?;
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
-        self.needs_agent |= !record.awaits_engine() && list.is_some_and(OutList::needs_agent);
+        let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
+        self.needs_agent |=
+            !record.awaits_engine() && (uses_exit || list.is_some_and(OutList::needs_agent));
         dns_guard::prepare(record, network.as_ref(), self.netns)
     }
 

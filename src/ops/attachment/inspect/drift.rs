@@ -144,10 +144,10 @@ impl fmt::Display for Drift {
             }
             Self::NoHolder => f.write_str("no process renews its leases"),
             Self::DnsGuard { is_needed: true } => f.write_str(
-                "the table `netpipe-dns-guard`, which its list `out` needs, is missing or changed",
+                "the table `netpipe-dns-guard`, which its list `out` or its exit needs, is missing or changed",
             ),
             Self::DnsGuard { is_needed: false } => {
-                f.write_str("the table `netpipe-dns-guard` is left from an earlier list `out`")
+                f.write_str("the table `netpipe-dns-guard` is left from an earlier list `out` or exit")
             }
             Self::NoRoute(_, route) => write!(f, "route `{route}` is missing"),
             Self::Shape(name, differ) => match &**differ {

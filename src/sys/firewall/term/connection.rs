@@ -5,7 +5,7 @@
 use ipnetwork::IpNetwork;
 
 use super::End;
-use super::write::{RELATED, compare, expression, immediate, keep_bits, tracked};
+use super::write::{RELATED, add_bits, compare, expression, immediate, keep_bits, tracked};
 use crate::sys::firewall::rule::Family;
 use crate::sys::firewall::uapi::*;
 use crate::sys::netlink::attribute::{Writer, octets};
@@ -32,6 +32,10 @@ pub enum Connection {
     Ports(u16, u16),
     HasMark(u32),
     SetMark(u32),
+    /// Its mark has one of these bits.
+    HasBits(u32),
+    /// Sets these bits of its mark, and keeps the others.
+    AddBits(u32),
 }
 
 impl Connection {
@@ -58,6 +62,15 @@ impl Connection {
             Self::HasMark(mark) => {
                 load(list, NFT_CT_MARK, None, 0);
                 compare(list, NFT_CMP_EQ, &mark.to_ne_bytes());
+            }
+            Self::HasBits(bits) => tracked(list, NFT_CT_MARK, bits),
+            Self::AddBits(bits) => {
+                load(list, NFT_CT_MARK, None, 0);
+                add_bits(list, bits);
+                expression(list, "ct", |data| {
+                    data.be32(NFTA_CT_KEY, NFT_CT_MARK);
+                    data.be32(NFTA_CT_SREG, NFT_REG32_00);
+                });
             }
             Self::SetMark(mark) => {
                 immediate(list, &mark.to_ne_bytes());

@@ -115,6 +115,8 @@ pub enum Term {
     Translated,
     /// It is for an address of this host.
     ToLocal,
+    /// Its source is an address of this host.
+    FromLocal,
     /// No route to its source leads through the link by which it came.
     WrongWay,
     /// An ICMPv6 message of that type.
@@ -173,6 +175,10 @@ pub enum Term {
     SetArpSender(Mac),
     SetPriority(u32),
     ClearMark,
+    /// Sets these bits of the packet's mark, and keeps the others.
+    AddMark(u32),
+    /// Lowers the maximum segment size in a TCP header to what the packet's route carries.
+    ClampMss,
     /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
     TakeAsOwn,
     Count,
@@ -232,7 +238,10 @@ impl Term {
 
     /// Whether it changes a header, which recent kernels refuse in a user namespace.
     pub(super) fn rewrites(&self) -> bool {
-        matches!(self, Self::SetHops(..) | Self::SetArpSender(_))
+        matches!(
+            self,
+            Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
+        )
     }
 
     /// The helper that it needs.

@@ -27,6 +27,9 @@ pub(in crate::sys::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
 const UDP_HEADER: u32 = 8;
 
+/// The kind of TCP's option for the maximum segment size (RFC 9293 section 3.2).
+const TCPOPT_MAXSEG: u8 = 2;
+
 /// The offsets of the sender's MAC and address in a packet of ARP over Ethernet (RFC 826).
 const ARP_SENDER_MAC: u32 = 8;
 const ARP_SENDER: u32 = 14;
@@ -52,6 +55,10 @@ impl Term {
             Self::ToLocal => {
                 let local = libc::RTN_LOCAL.into();
                 route_is(list, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_DADDR, local);
+            }
+            Self::FromLocal => {
+                let local = libc::RTN_LOCAL.into();
+                route_is(list, NFT_FIB_RESULT_ADDRTYPE, NFTA_FIB_F_SADDR, local);
             }
             Self::WrongWay => {
                 let flags = NFTA_FIB_F_SADDR | NFTA_FIB_F_IIF | NFTA_FIB_F_PRESENT;
@@ -137,6 +144,15 @@ impl Term {
             Self::SetArpSender(mac) => set_header(list, ARP_SENDER_MAC, &mac.0, None),
             Self::SetPriority(value) => set_meta(list, NFT_META_PRIORITY, &value.to_ne_bytes()),
             Self::ClearMark => set_meta(list, NFT_META_MARK, &[0; 4]),
+            Self::AddMark(bits) => {
+                load_meta(list, NFT_META_MARK, 0);
+                add_bits(list, bits);
+                expression(list, "meta", |data| {
+                    data.be32(NFTA_META_KEY, NFT_META_MARK);
+                    data.be32(NFTA_META_SREG, NFT_REG32_00);
+                });
+            }
+            Self::ClampMss => clamp_mss(list),
             Self::TakeAsOwn => set_meta(list, NFT_META_PKTTYPE, &[libc::PACKET_HOST]),
             Self::Count => expression(list, "counter", |_| {}),
             Self::SetPort(transport, end, port) => set_port(list, transport, end, port),
@@ -497,6 +513,33 @@ fn verdict(list: &mut Writer, verdict: &Verdict) {
 /// Clears the other bits of what was loaded into the first register.
 pub(super) fn keep_bits(list: &mut Writer, mask: &[u8]) {
     bitwise(list, NFT_REG_1, mask, &vec![0; mask.len()]);
+}
+
+/// Sets these bits in the number that was loaded into the first register.
+pub(super) fn add_bits(list: &mut Writer, bits: u32) {
+    bitwise(list, NFT_REG_1, &(!bits).to_ne_bytes(), &bits.to_ne_bytes());
+}
+
+/// nft's `tcp option maxseg size set rt mtu`. The kernel never raises the value (`nft_exthdr_tcp_set_eval`).
+fn clamp_mss(list: &mut Writer) {
+    expression(list, "rt", |data| {
+        data.be32(NFTA_RT_DREG, NFT_REG_1);
+        data.be32(NFTA_RT_KEY, NFT_RT_TCPMSS);
+    });
+    expression(list, "byteorder", |data| {
+        data.be32(NFTA_BYTEORDER_SREG, NFT_REG_1);
+        data.be32(NFTA_BYTEORDER_DREG, NFT_REG_1);
+        data.be32(NFTA_BYTEORDER_OP, NFT_BYTEORDER_HTON);
+        data.be32(NFTA_BYTEORDER_LEN, 2);
+        data.be32(NFTA_BYTEORDER_SIZE, 2);
+    });
+    expression(list, "exthdr", |data| {
+        data.put(NFTA_EXTHDR_TYPE, &[TCPOPT_MAXSEG]);
+        data.be32(NFTA_EXTHDR_OFFSET, 2);
+        data.be32(NFTA_EXTHDR_LEN, 2);
+        data.be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
+        data.be32(NFTA_EXTHDR_SREG, NFT_REG_1);
+    });
 }
 
 fn bitwise(list: &mut Writer, register: u32, mask: &[u8], flipped: &[u8]) {

@@ -1,13 +1,13 @@
 //! Completes a file's networks one after the other, each beside those before it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::error::{Error, Result};
 use crate::ops::ipam::{network, served};
 use crate::registry::record::NetworkRecord;
 use crate::router::choose;
 use crate::spec::topology::{NetworkItem, Problems};
-use crate::spec::{NetworkName, NetworkRequest, NetworkSpec, Topology};
+use crate::spec::{Exit, NetworkName, NetworkRequest, NetworkSpec, Topology};
 use crate::topology::apply::networks::{is_late, is_same, may_change, with_kept_lists};
 use crate::topology::apply::prune::Leaving;
 use crate::topology::apply::survey::Survey;
@@ -22,6 +22,7 @@ pub(super) fn complete(
     problems: &mut Problems,
 ) -> Vec<NetworkItem> {
     let mut items = survey.topology.networks.clone();
+    share_exits(survey, &mut items, problems);
     let is_new = |item: &NetworkItem| survey.network(&item.name).is_none();
     items.sort_by_cached_key(|item| (is_late(survey, item), is_new(item)));
     let mut all = survey.networks.clone();
@@ -39,6 +40,47 @@ pub(super) fn complete(
         }
     }
     items
+}
+
+/// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
+/// covers all networks that have it.
+fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Problems) {
+    let mut exits = BTreeMap::new();
+    for item in items.iter() {
+        let spec = &item.request.spec;
+        let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.as_ref()) else {
+            continue;
+        };
+        let first = exits.entry(tenant).or_insert_with(|| exit.clone());
+        if first != exit {
+            let error = Error::usage(format!(
+                "another network gives this tenant the exit `{first}`"
+            ))
+            .hint("an exit holds for the whole tenant, so name it once");
+            problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
+        }
+    }
+    for (_, NetworkRecord { spec, topology, .. }) in &survey.networks {
+        if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
+            && !survey.prunes(survey.is_own(topology.as_ref()))
+        {
+            exits.entry(tenant).or_insert(exit);
+        }
+    }
+    for spec in items.iter_mut().map(|item| &mut item.request.spec) {
+        spec.exit = spec.tenant.as_ref().and_then(|it| exits.get(it)).cloned();
+    }
+}
+
+/// Whether an exit is a link or an address that the file has yet to give the host.
+fn is_in_file(topology: &Topology, exit: &Exit) -> bool {
+    let mut tunnels = topology.tunnels.iter();
+    let is_exit = |(_, NetworkRecord { spec, .. }): &Named| {
+        let mut own = spec.subnets.iter();
+        spec.bridge.as_ref() == exit.link() || own.any(|it| exit.addresses().contains(&it.ip()))
+    };
+    tunnels.any(|it| Some(&it.spec.name) == exit.link())
+        || claims_of_links(topology, false).iter().any(is_exit)
 }
 
 fn named(name: NetworkName, spec: NetworkSpec) -> Named {
@@ -113,6 +155,11 @@ fn one(
     };
     // The addresses that pruning frees are still taken, so the operation itself has the last word.
     let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
+    let may_ask = may_ask
+        && !spec
+            .exit
+            .as_ref()
+            .is_some_and(|it| is_in_file(survey.topology, it));
     let wanted = with_kept_lists(survey, known, &spec);
     match known {
         Some(known) if is_same(ctx, &known.spec, &wanted) => {}

@@ -1,0 +1,73 @@
+//! The queries of a tenant with an exit leave by that exit, or not at all.
+
+use std::net::UdpSocket;
+
+use super::tenants::{A, ask, question};
+use super::{PATIENCE, SERVFAIL, Scene, Server, dnsmasq, response};
+use crate::support::needs;
+use crate::support::poll::until;
+
+#[test]
+fn the_agent_asks_for_a_tenant_only_by_its_exit() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::new("nameserver 127.0.0.53");
+    let host = &scene.host;
+    let _stub = dnsmasq(
+        host,
+        "--listen-address=127.0.0.53 --address=/test/192.0.2.99",
+    );
+    let vpn = host.container("vpn");
+    host.sh(
+        "set -e; ip link add vpn0 up type veth peer name eth0 netns vpn; ip -n vpn link set eth0 up
+        ip address add 10.8.0.2/24 dev vpn0; ip -n vpn address add 10.8.0.1/24 dev eth0
+        ip route add default via 10.8.0.1 table 9",
+    );
+    let [app, page] = [("app", "shop"), ("page", "blog")].map(|(name, network)| {
+        host.netpipe(format!(
+            "network add {network} --tenant {network} --subnet 10.1.0.0/24"
+        ))
+        .status(0);
+        let container = host.container(name);
+        host.netpipe(format!("attach netns:{name} net:{network} 10.1.0.5/24"))
+            .status(0);
+        container
+    });
+    let told = |client, name| until(name, || ask(client, "10.1.0.1", &question(name, A)));
+    let failure = SERVFAIL.to_string();
+    until("the stub is not asked", || {
+        told(&app, "far.test") == "192.0.2.99"
+    });
+
+    // The stub would pass the query on from the host.
+    host.netpipe("network add shop --exit vpn0").status(0);
+    assert_eq!(told(&app, "far.test"), failure);
+    assert_eq!(told(&app, "app"), "10.1.0.5");
+    assert_eq!(told(&page, "far.test"), "192.0.2.99");
+    assert!(app.sh("nft list tables").contains("netpipe-dns-guard"));
+
+    // The VPN's server comes behind one that the exit does not reach.
+    host.sh(
+        "set -e; mkdir -p /run/systemd/resolve
+        printf 'nameserver 192.168.7.1\\nnameserver 10.8.0.1\\n' >/run/systemd/resolve/resolv.conf",
+    );
+    let server = Server(vpn.place().run(|| UdpSocket::bind("10.8.0.1:53")).unwrap());
+    server.0.set_read_timeout(PATIENCE).unwrap();
+    std::thread::scope(|scope| {
+        let answer = scope.spawn(|| told(&app, "far.test"));
+        let (query, from) = server.asked();
+        assert_eq!(from.ip().to_string(), "10.8.0.2");
+        server.say(from, &response(&query, 0, 1));
+        assert_eq!(answer.join().unwrap(), "192.0.2.0");
+    });
+
+    scene.set_resolv_conf("nameserver 127.0.0.53\noptions timeout:1");
+    host.sh("ip link del vpn0");
+    assert_eq!(told(&app, "other.test"), failure);
+    assert_eq!(told(&app, "app"), "10.1.0.5");
+
+    host.netpipe("network add shop --no-exit").status(0);
+    assert_eq!(told(&app, "far.test"), "192.0.2.99");
+    assert_eq!(app.sh("nft list tables"), "");
+}
