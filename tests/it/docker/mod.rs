@@ -27,6 +27,7 @@ mod pipework;
 mod ports;
 pub mod proxy;
 mod rename;
+mod service_records;
 mod services;
 mod tenants;
 mod wait;
