@@ -46,7 +46,7 @@ pub(super) struct Item {
     pub record: Option<AttachmentRecord>,
     /// The access lists that the record gets before the verdict's own work.
     pub lists: Option<Lists>,
-    /// The same for its services.
+    /// The services that it gets in place.
     pub services: Option<Vec<ServiceName>>,
     pub change: Change,
 }
@@ -158,13 +158,13 @@ fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRe
     }
 }
 
-/// The file's services, or else those of the record unless they are pruned.
+/// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
 fn wanted_services(
     survey: &Survey<'_>,
     request: &Attachment,
     record: &AttachmentRecord,
 ) -> Vec<ServiceName> {
-    match survey.prunes(survey.is_own(record.topology.as_ref())) {
+    match survey.prunes(survey.is_own(record.topology.as_ref())) && record.at_start.is_none() {
         true => request.services.clone(),
         false => compare::wanted_services(request, record),
     }

@@ -271,23 +271,12 @@ fn act(
         record = Some(access::set(ctx, before, lists, |_| {})?);
         undos.push(Undo::Relist(Box::new(before.clone())));
     }
-    if let Some((before, services)) = item.record.as_ref().zip(item.services.as_ref()) {
-        let health = before.health().unwrap_or_default();
-        record = Some(backend::set(ctx, before, services, health)?);
-        undos.push(Undo::Rejoin(Box::new(before.clone())));
-    }
     let recorded = || record.as_ref().ok_or_else(unknown);
     let outcome = match &item.verdict {
         Verdict::Refused(error) => return Err(again(error)),
         Verdict::New => attach::attach(ctx, request, wait)?,
-        Verdict::Mend => {
-            // The attach first recovers an interrupted replacement, then compares again.
-            let record = item.record.as_ref();
-            let of = record.and_then(|record| record.topology.as_ref());
-            let mut request = request.clone();
-            request.replace |= replace || of.is_some() && of == ctx.origin.topology();
-            attach::attach(ctx, &request, wait)?
-        }
+        _ if item.services.is_some() => mend(ctx, item, (wait, replace), undos)?,
+        Verdict::Mend => mend(ctx, item, (wait, replace), undos)?,
         Verdict::Anew => {
             let mut request = request.clone();
             request.replace = true;
@@ -303,6 +292,27 @@ fn act(
     };
     undos.extend(Undo::of(&outcome, item.record.as_ref()));
     reshape(ctx, item, outcome, undos)
+}
+
+/// Repeats the attach, which first recovers an interrupted replacement and then compares again. It also changes the
+/// services, because a new backend needs its container's health and the routes for its answers.
+fn mend(
+    ctx: &Context,
+    item: &Item,
+    (wait, replace): (Option<Duration>, bool),
+    undos: &mut Vec<Undo>,
+) -> Result<Outcome> {
+    let record = item.record.as_ref();
+    let of = record.and_then(|record| record.topology.as_ref());
+    let mut request = item.request.clone();
+    request.replace |= replace || of.is_some() && of == ctx.origin.topology();
+    if let Some((before, services)) = record.zip(item.services.as_ref()) {
+        request.ifname = Some(before.owner.ifname.clone());
+        request.services.clone_from(services);
+        request.no_service = services.is_empty();
+        undos.push(Undo::Rejoin(Box::new(before.clone())));
+    }
+    attach::attach(ctx, &request, wait)
 }
 
 fn repair(ctx: &Context, seen: &AttachmentRecord) -> Result<Outcome> {

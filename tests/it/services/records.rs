@@ -208,6 +208,12 @@ fn a_topology_has_services() {
         .stdout_has("updated")
         .stdout_lacks("backend of web at");
     with("plan --exit-code --prune", &plain).status(0);
+
+    // A link that becomes a backend beside another one answers by its own gateway, as after `attach --service`.
+    host.netpipe("attach netns:a net:back").status(0);
+    with("apply", &of_a("ifname: eth1, mtu: 1400, service: api")).status(0);
+    assert!(host.known("a").sh("ip rule").contains("from 10.3.0.2 "));
+    host.netpipe("check").status(0);
 }
 
 #[test]
