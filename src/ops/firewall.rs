@@ -1,6 +1,7 @@
 //! Says what the host's firewall has to allow for bridges, tunnels, routes and NAT. netpipe opens
 //! nothing there by itself: that is the administrator's decision.
 
+use std::collections::BTreeSet;
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::net::UnixStream;
@@ -409,19 +410,41 @@ impl<'a> Survey<'a> {
         let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
             return Ok(());
         };
+        // On this host, a port on every host meets the same rules as any other.
+        let mut record = record.clone();
+        for port in &mut record.publish {
+            port.fabric = false;
+        }
+        self.forwards(served, name, served.forwards(&[record]))
+    }
+
+    /// The same for the ports that this host opens for the backends of all hosts.
+    pub fn fabric_ports(&mut self, served: &Networks, open: &BTreeSet<Forward>) -> Result<()> {
+        for (name, spec) in &served.networks {
+            let number = spec.tenant.as_ref().and_then(|it| served.tenants.get(it));
+            let is_its = |port: &Forward| {
+                number.is_some_and(|it| {
+                    served.uplinks.address(*it, port.to.is_ipv6()) == port.to.ip()
+                })
+            };
+            let forwards = Forwards {
+                host: open.iter().copied().filter(is_its).collect(),
+                ..Forwards::default()
+            };
+            if !forwards.host.is_empty() {
+                self.forwards(served, name, forwards)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn forwards(&mut self, served: &Networks, name: &NetworkName, all: Forwards) -> Result<()> {
         let outbound = self.outbound(served, name)?;
         let Forwards {
             host,
             routers,
             shared,
-        } = {
-            // On this host, a port on every host meets the same rules as any other.
-            let mut record = record.clone();
-            for port in &mut record.publish {
-                port.fabric = false;
-            }
-            served.forwards(&[record])
-        };
+        } = all;
         let open = host
             .into_iter()
             .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));

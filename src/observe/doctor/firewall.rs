@@ -9,6 +9,7 @@ use crate::error::Result;
 use crate::ops::firewall::Survey;
 use crate::ops::host::tunnel::ovs_tunnel;
 use crate::ops::host::{bridge, direct_route};
+use crate::ops::router::fabric_ports::Share;
 use crate::ops::{Context, router};
 use crate::spec::LinkKind;
 
@@ -80,6 +81,7 @@ fn recorded(
     for record in ctx.registry()?.published()? {
         survey.ports(&served, &record)?;
     }
+    survey.fabric_ports(&served, &Share::of_host(ctx)?.forwards)?;
     for tunnel in registry.tunnels()? {
         let name = tunnel.name.as_str();
         survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;

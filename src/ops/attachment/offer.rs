@@ -122,7 +122,10 @@ pub fn add(
     let bound = request.publish.len();
     Offer::add_ports(&mut request.config.publish, &own.ports);
     // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
-    publish::refuse_hosts(&ctx.for_origin(Origin::Netpipe), &request.publish[bound..])?;
+    let mut labelled = request.publish[bound..].to_vec();
+    // The attach checks a port on every host, unless the service has it already.
+    labelled.retain(|port| !port.fabric);
+    publish::refuse_hosts(&ctx.for_origin(Origin::Netpipe), &labelled)?;
     Ok(links)
 }
 

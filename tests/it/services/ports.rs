@@ -9,7 +9,7 @@ use super::scene::{ask, spread, spreads};
 use crate::access::scene::Scene as OneHost;
 use crate::fabric::scene::{FAILOVER, Scene};
 use crate::support::poll::until_within;
-use crate::support::{Container, Namespaces, needs};
+use crate::support::{Container, Namespaces, Run, needs};
 use crate::tenants::sockets::{Client, PATIENCE, PROTOCOLS, Protocol, Servers};
 
 /// The wait for an answer that must not come.
@@ -319,6 +319,36 @@ impl Fabric {
         assert_eq!(scene.keys(1, "addresses"), keys);
     }
 
+    fn one_of_two_services_gets_a_port(&self) {
+        let start = |host: usize| {
+            self.scene.host(host).container("rival");
+            let line = format!(
+                "attach netns:rival net:acme --service rival{host} --publish fabric:9000:80"
+            );
+            self.scene.call(host, line).spawn_piped()
+        };
+        let ended = [1, 2]
+            .map(start)
+            .map(|it| Run::wait(it, "attach", FAILOVER));
+        let mut codes = ended.each_ref().map(Run::code);
+        let winner = if codes[0] == Some(0) { 1 } else { 2 };
+        codes.sort_unstable();
+        assert_eq!(codes, [Some(0), Some(3)], "{ended:?}");
+        self.scene.does(winner, "detach netns:rival");
+    }
+
+    fn a_lost_claim_comes_back(&self) {
+        let key = "addresses/:fabric/ports/all";
+        self.scene.does(1, &format!("kv del /netpipe/v1/{key}"));
+        until_within(FAILOVER, "nobody claims the port", || {
+            self.scene
+                .does(1, &format!("kv get --prefix /netpipe/v1/{key}"))
+                .out
+                .contains("8443")
+        });
+        self.opens(1);
+    }
+
     fn lists_see_the_client(&self) {
         let (far, member) = (self.far.place(), self.scene.guest(1, "acme", 21));
         let own = ["10.1.0.12:80", "[fd00:10:1::12]:80"].map(|to| to.parse().unwrap());
@@ -362,7 +392,7 @@ impl Fabric {
 
 #[test]
 fn every_host_opens_the_port_and_the_backend_sees_the_client() {
-    if !needs("nftables") {
+    if !needs("nftables") || !needs("iptables") {
         return;
     }
     let fabric = Fabric::new();
@@ -379,7 +409,9 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     let guest = scene.guest(1, "other", 12);
     fabric.answers(guest.container.place(), &fabric.at(1, 8443), own);
     fabric.refuses_clashes();
+    fabric.one_of_two_services_gets_a_port();
     fabric.lists_see_the_client();
+    fabric.a_lost_claim_comes_back();
 
     // A host that joins later has a firewall as Docker and ufw leave it, and a server at one of the ports.
     scene.host(3).sh("set -e; for iptables in iptables-nft ip6tables-nft; do
@@ -403,6 +435,15 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
     drop(socket);
     until_within(FAILOVER, "the port stays closed", || is_open(8444));
     scene.does(3, "check");
+    let reject = "ufw-reject-forward";
+    scene.host(3).sh(&format!(
+        "set -e; for rule in '-N ufw-user-forward' '-N {reject}' '-A {reject} -j REJECT' \
+        '-I FORWARD -j {reject}' '-I FORWARD -j ufw-user-forward'; do iptables-nft $rule; done"
+    ));
+    scene
+        .netpipe(3, "doctor")
+        .stdout_has("ufw route allow out on npr+");
+    scene.host(3).sh(&format!("iptables-nft -F {reject}"));
 
     // It also opens the port after a boot without the store.
     until_within(FAILOVER, "nothing is saved", || {
