@@ -135,7 +135,11 @@ fn a_topology_is_refused_for_the_same_reasons() {
             )
         };
         let items = ["one", "two"].into_iter().zip(services).map(item);
-        std::fs::write(&file, format!("attachments:\n{}", String::from_iter(items))).unwrap();
+        std::fs::write(
+            &file,
+            format!("version: 1\nattachments:\n{}", String::from_iter(items)),
+        )
+        .unwrap();
         scene.host.netpipe(format!("apply -f {}", file.display()))
     };
     let store = scene.host.store();
@@ -170,7 +174,7 @@ fn a_member_stays_a_member_at_a_service_address_and_a_backend_reaches_itself() {
     let (web, api) = (scene.container("web"), scene.container("api"));
     spreads(web.place(), &service, 81, "api");
     spreads(api.place(), &service, 80, "api");
-    scene.holds("world host:8080 yes\n lan host:8080 yes\n host loopback:8080 yes");
+    scene.holds("world host:8080/tcp yes\n lan host:8080/tcp yes\n host loopback:8080/tcp yes");
     is_silent(
         web.place(),
         &service.map(|ip| (None, SocketAddr::new(ip, 80))),
