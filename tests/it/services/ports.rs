@@ -15,6 +15,47 @@ use crate::tenants::sockets::{Client, PATIENCE, PROTOCOLS, Protocol, Servers};
 /// The wait for an answer that must not come.
 const SILENCE: Duration = Duration::from_millis(700);
 
+const SHARER: &str = "a backend of service `api` in tenant `acme`";
+
+/// A container, its options, and the status and a part of the error.
+const REFUSED: [(&str, &str, i32, &str); 10] = [
+    ("web", "--publish 8080:80", 3, SHARER),
+    ("web", "--publish 8443:80", 3, SHARER),
+    ("web", "--service web --publish fabric:8443:80", 3, SHARER),
+    ("guest", "--service api --publish 8080:80", 3, SHARER),
+    (
+        "web",
+        "--service api --publish fabric:8080:80",
+        3,
+        "as that backend does",
+    ),
+    (
+        "web",
+        "--service api --publish 127.0.0.1:8080:80",
+        3,
+        "as that backend does",
+    ),
+    ("web", "--publish fabric:81:80", 2, "needs a service"),
+    (
+        "web",
+        "--service web --publish fabric:9000:80",
+        3,
+        "process `",
+    ),
+    (
+        "web",
+        "--service web --publish fabric:61053:80/udp",
+        3,
+        "DNS server",
+    ),
+    (
+        "web",
+        "--service web --publish fabric:1-1025:1-1025",
+        2,
+        "the 1024",
+    ),
+];
+
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
@@ -46,47 +87,8 @@ fn the_backends_of_one_host_share_their_ports_and_refusals_change_nothing() {
     scene.prepare("guest", "blog");
     let listen = || TcpListener::bind("0.0.0.0:9000").unwrap();
     let _socket = scene.host.place().run(listen);
-    let (store, sharer) = (
-        scene.host.store(),
-        "a backend of service `api` in tenant `acme`",
-    );
-    for (name, options, status, why) in [
-        ("web", "--publish 8080:80", 3, sharer),
-        ("web", "--publish 8443:80", 3, sharer),
-        ("web", "--service web --publish fabric:8443:80", 3, sharer),
-        ("guest", "--service api --publish 8080:80", 3, sharer),
-        (
-            "web",
-            "--service api --publish fabric:8080:80",
-            3,
-            "as that backend does",
-        ),
-        (
-            "web",
-            "--service api --publish 127.0.0.1:8080:80",
-            3,
-            "as that backend does",
-        ),
-        ("web", "--publish fabric:81:80", 2, "needs a service"),
-        (
-            "web",
-            "--service web --publish fabric:9000:80",
-            3,
-            "process `",
-        ),
-        (
-            "web",
-            "--service web --publish fabric:61053:80/udp",
-            3,
-            "DNS server",
-        ),
-        (
-            "web",
-            "--service web --publish fabric:1-1025:1-1025",
-            2,
-            "the 1024",
-        ),
-    ] {
+    let store = scene.host.store();
+    for (name, options, status, why) in REFUSED {
         let network = if name == "guest" { "blog" } else { "shop" };
         for options in [format!("{options} --dry-run"), options.to_owned()] {
             let line = scene.attaching(name, network, &words(&options));
