@@ -68,6 +68,8 @@ pub enum Key {
     UnusedPorts,
     /// The services of an engine's containers.
     Services(PathBuf),
+    /// Whether the records still have backends or a drain of the host's last boot.
+    Reboot,
     /// The lease under which other hosts see this one and its services.
     Presence,
     /// The answer to another host that asks about this one.

@@ -71,8 +71,13 @@ pub fn start(ctx: &Context, cache: &RecordCache, inbox: Arc<Inbox>) -> Result<()
 /// Whether the store knows the containers of this attachment's host. It does not if it has lost the own host, as
 /// after a wipe, or if the other host has yet to give its records back after a restore.
 pub(super) fn is_complete(own: &str, attachment: &[u8], has: impl Fn(&[u8]) -> bool) -> bool {
-    let is_back =
-        || keys::parse_attachment(attachment).is_some_and(|it| has(&keys::agent(&it.host)));
+    let host = keys::parse_attachment(attachment).map(|it| it.host);
+    knows(own, &host.unwrap_or_default(), has)
+}
+
+/// The same for a host.
+pub(super) fn knows(own: &str, host: &str, has: impl Fn(&[u8]) -> bool) -> bool {
+    let is_back = || has(&keys::agent(host));
     has(&keys::node(own)) && has(&keys::vtep(own)) && (!has(&keys::restored()) || is_back())
 }
 

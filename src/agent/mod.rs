@@ -10,6 +10,7 @@ mod inbox;
 mod members;
 mod mesh;
 pub mod metrics;
+mod probes;
 #[cfg(feature = "cluster")]
 pub mod proxy;
 mod queue;
@@ -78,6 +79,7 @@ pub fn run(
     mesh::start(&ctx, &cache, inbox.clone())?;
     members::start(&ctx, &cache, inbox.clone())?;
     backends::start(&ctx, &settings, &cache, inbox.clone());
+    probes::start((&ctx, &settings), &cache, inbox.clone(), reporter.clone())?;
     let host = ctx.host;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();

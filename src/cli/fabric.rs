@@ -10,9 +10,10 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::output::{Output, Tone, columns};
-use super::{Global, setup, trust};
+use super::{Global, seconds, setup, trust};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
+use crate::observe::drain::{self, Wait};
 use crate::observe::fabric::{self as observed, Fault, Host, Status};
 use crate::ops::Purpose;
 use crate::ops::context::agent;
@@ -87,8 +88,9 @@ Examples:
     },
     /// Take this host out, revoke its certificate and free its addresses
     ///
-    /// A manager hands over first. The host's containers go on among themselves, by its own store. At a
-    /// terminal, it asks first if tenants' containers are connected. If it is interrupted, run it again.
+    /// The host is drained first, as by `netpipe host drain`, and a manager hands over. The host's containers go on
+    /// among themselves, by its own store. At a terminal, it asks first if tenants' containers are connected. If it
+    /// is interrupted, run it again.
     #[command(after_long_help = "\
 Example:
   netpipe fabric leave")]
@@ -99,6 +101,9 @@ Example:
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+        /// The longest time to wait for the connections of this host's backends; it leaves then anyway [default: 60]
+        #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000), conflicts_with = "force")]
+        timeout: Option<u64>,
     },
     /// Replace the fabric's CA and all certificates; on a manager
     ///
@@ -200,11 +205,20 @@ impl Fabric {
                 let entered = enter(out, |it| fabric::join(global, &token, own, it))?;
                 tell(out, &entered, "joined", None)
             }
-            Self::Leave { force, yes } => {
+            Self::Leave {
+                force,
+                yes,
+                timeout,
+            } => {
                 if !force && !yes && out.can_ask() {
                     confirm_leave(global)?;
                 }
-                let (was_in, warnings) = fabric::leave(global, force, &Interrupt::install()?)?;
+                let wait = Wait {
+                    timeout: timeout.map_or(drain::TIMEOUT, Duration::from_secs),
+                    progress: &Output::notice,
+                };
+                let (was_in, warnings) =
+                    fabric::leave(global, force, wait, &Interrupt::install()?)?;
                 warnings.iter().for_each(|text| out.warn(text));
                 let line = if was_in {
                     "left: the fabric"
@@ -422,7 +436,14 @@ fn row(out: &Output, host: &Host) -> Vec<String> {
                 None => if host.behind_nat { " (NAT)" } else { "" }.into(),
             }
         ),
-        host.role.word().into(),
+        match host.drained {
+            true => format!(
+                "{} ({})",
+                host.role.word(),
+                out.toned(Tone::Warn, "drained")
+            ),
+            false => host.role.word().into(),
+        },
         told(host.agent, "running", "none"),
         passed(|it| it.small),
         passed(|it| it.full),

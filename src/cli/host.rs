@@ -5,9 +5,11 @@ use serde_json::{Value, json};
 
 use super::Run;
 use super::agent::ago;
+use super::drain::Drain;
 use super::output::{Output, Tone, columns};
 use crate::error::{Error, Result};
 use crate::observe::host_list;
+use crate::ops::router::{drain, unreachable};
 use crate::ops::{Context, Purpose};
 use crate::registry::fabric::Hosts;
 use crate::registry::lease::now;
@@ -15,19 +17,35 @@ use crate::registry::retire::Estate;
 use crate::registry::trust::Removed;
 use crate::spec::shown;
 
-/// Show the hosts that share the store, and remove one that is gone
+/// Show the hosts that share the store, drain one, and remove one that is gone
 #[derive(Debug, Subcommand)]
 pub enum Host {
     /// List the hosts, and whether an agent runs there
     ///
     /// A host is known once it has records in the store, or an agent. If it fails, its agent is gone from
-    /// the list within 20 seconds, and `netpipe events` on the others prints `host-left`.
+    /// the list within 20 seconds, and `netpipe events` on the others prints `host-left`. The column STATE
+    /// appears if a host is drained, or has backends and does not answer this host's probes.
     #[command(after_long_help = "\
 Examples:
   netpipe host list
   netpipe host list --json | jq -r '.[] | select(.agent | not).host'")]
     #[command(visible_alias = "ls")]
     List,
+    /// Take a host's backends out of their services, and wait for their connections
+    ///
+    /// New connections go to the backends on other hosts. The containers keep running, and their own addresses still
+    /// work. Run it on any host of the fabric, before maintenance. A drain lasts until --undo, also through a reboot.
+    ///
+    /// If connections are still open at the timeout, the command names their backends and has exit status 1. The
+    /// host stays drained then, and also if the command is interrupted.
+    ///
+    /// A plain reboot needs no command, because netpipe-drain.service drains the host until it has booted again.
+    #[command(after_long_help = "\
+Examples:
+  netpipe host drain
+  netpipe host drain node3 --timeout 5m
+  netpipe host drain node3 --undo")]
+    Drain(Drain),
     /// Free all that a host had which will not return
     ///
     /// Removes the host's records and its name from the store, and frees the addresses of its containers,
@@ -60,12 +78,13 @@ Examples:
 
 impl Run for Host {
     fn purpose(&self) -> Purpose {
-        Purpose::read_if(!matches!(self, Self::Del { dry_run: false, .. }))
+        Purpose::read_if(matches!(self, Self::List | Self::Del { dry_run: true, .. }))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::List => list(ctx, out),
+            Self::Drain(command) => command.run(ctx, out),
             Self::Del {
                 name,
                 dry_run,
@@ -190,6 +209,7 @@ fn report(out: &Output, host: &str, estate: &Estate, is_there: bool, dry_run: bo
 
 fn list(ctx: &Context, out: &Output) -> Result<()> {
     let all = host_list::list(ctx)?;
+    let (drained, unreachable) = (drain::all(ctx)?, unreachable::read(&ctx.state_dir));
     let view = all.iter().map(|(host, agent)| {
         let agent = agent.as_ref();
         json!({
@@ -197,9 +217,20 @@ fn list(ctx: &Context, out: &Output) -> Result<()> {
             "agent": agent.is_some(),
             "since": agent.map(|agent| agent.since),
             "version": agent.map(|agent| &agent.release),
+            "drained": drained.contains_key(host),
+            "unreachable": unreachable.contains(host),
         })
     });
     out.json(&view.collect::<Vec<_>>());
+    let has_states = !drained.is_empty() || !unreachable.is_empty();
+    let state_of = |host: &String| {
+        let drain = drained.get(host).map(|it| match it.boot {
+            Some(_) => out.toned(Tone::Warn, "drained for a reboot"),
+            None => out.toned(Tone::Warn, "drained"),
+        });
+        let lost = (unreachable.contains(host)).then(|| out.toned(Tone::Bad, "unreachable"));
+        Vec::from_iter(drain.into_iter().chain(lost)).join(", ")
+    };
     let rows = all.iter().map(|(host, agent)| {
         let [state, since, release] = match agent {
             Some(agent) => [
@@ -212,9 +243,13 @@ fn list(ctx: &Context, out: &Output) -> Result<()> {
             ],
             None => [out.toned(Tone::Warn, "none"), String::new(), String::new()],
         };
-        vec![host.clone(), state, since, release]
+        let mut row = vec![host.clone(), state, since, release];
+        row.extend(has_states.then(|| state_of(host)));
+        row
     });
-    out.table(&columns("HOST AGENT SINCE VERSION"), rows);
+    let mut head = columns("HOST AGENT SINCE VERSION");
+    head.extend(has_states.then_some("STATE"));
+    out.table(&head, rows);
     let mut others = all.iter().filter(|(host, _)| **host != ctx.host);
     if others.any(|(_, agent)| agent.is_none()) && !out.is_json() {
         Output::notice(

@@ -14,6 +14,7 @@ mod dhcp;
 mod direct_route;
 mod dns;
 mod doctor;
+mod drain;
 mod exec;
 mod export;
 #[cfg(feature = "cluster")]

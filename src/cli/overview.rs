@@ -33,7 +33,7 @@ Watch and repair:
   gc            Remove leftovers
 
 Tenants, addresses and names:
-  tenant, host  List and remove tenants and hosts
+  tenant, host  List and remove tenants and hosts; drain a host
   ip, dhcp      List and reserve addresses; manage leases
   dns, service  Show the names of containers; list services and their backends
 

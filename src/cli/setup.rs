@@ -21,9 +21,10 @@ use crate::uninstall::Uninstall;
 /// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and service
 /// reads. Writes the file of devices for Docker and Podman (CDI) and Podman's hook for annotations, so
 /// that containers are connected before their first instruction. Enables and starts the systemd
-/// services: netpipe-boot restores bridges, tunnels and routes before the engines start, and
-/// netpipe-agent holds the host to its records. Puts manual pages and completions into /usr/local/share,
-/// unless a package has them. It may be repeated: settings that are not given stay.
+/// services: netpipe-boot restores bridges, tunnels and routes before the engines start,
+/// netpipe-agent holds the host to its records, and netpipe-drain drains the host before a shutdown.
+/// Puts manual pages and completions into /usr/local/share, unless a package has them.
+/// It may be repeated: settings that are not given stay.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Older engines:

@@ -16,9 +16,10 @@ use super::wire::{self, Request};
 use super::{member, process, services};
 use crate::error::{Error, Kind, Result};
 use crate::exec::fault;
+use crate::observe::drain::{Impact, Wait};
 use crate::ops::context::{EMBEDDED, HostOptions, agent};
 use crate::ops::records::membership::{File, Membership, SWITCH};
-use crate::ops::router::mesh;
+use crate::ops::router::{drain, mesh};
 use crate::ops::{Context, Purpose};
 use crate::registry::fabric::{Hosts, VtepRecord};
 use crate::registry::own::Pairs;
@@ -48,10 +49,12 @@ pub fn connected_containers(options: &HostOptions) -> Result<usize> {
     Ok(BTreeSet::from_iter(all.map(|record| &record.owner.target)).len())
 }
 
-/// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted.
+/// Returns whether the host was in a fabric, and the warnings. With `force`, no manager is contacted, and so the
+/// host is not drained.
 pub fn leave(
     options: &HostOptions,
     force: bool,
+    wait: Wait<'_>,
     interrupt: &Interrupt,
 ) -> Result<(bool, Vec<String>)> {
     let host = Host::as_it_is(options, interrupt)?;
@@ -60,7 +63,8 @@ pub fn leave(
     let is_removed = match &host.membership {
         Some(own) => {
             let ctx = options.context(Purpose::Claim, interrupt.clone())?;
-            if force || !deregister(&host, own, &ctx).map_err(|it| or_force(it, own.votes))? {
+            let consent = || deregister(&host, own, &ctx, wait);
+            if force || !consent().map_err(|it| or_force(it, own.votes))? {
                 switch_to_local(&host, || save_copy(&host, &ctx))?;
             }
             !force
@@ -133,7 +137,7 @@ fn switch_to_local(host: &Host<'_>, save: impl FnOnce() -> Result<()>) -> Result
 }
 
 /// Leaves with the managers' consent. Returns false if they have already removed this host.
-fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> {
+fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context, wait: Wait<'_>) -> Result<bool> {
     let state_dir = host.state_dir();
     // The member of a removed voter may still answer with what it knew.
     if ctx.records.is_removed() || own.votes && super::told_removal(state_dir, own).is_some() {
@@ -149,18 +153,42 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context) -> Result<bool> 
     if hosts.0.len() == 1 {
         return depart(host, &ctx, own, true).map(|()| true);
     }
-    let left = hand_over(host, &ctx).and_then(|(ctx, own)| {
+    let impact = Impact::read(&ctx, &own.name)?;
+    let has_drained = !impact.backends.is_empty() && drain::begin(&ctx, &own.name, None)?;
+    let ready = await_connections(host, &ctx, &impact, wait).and_then(|()| hand_over(host, &ctx));
+    let left = ready.and_then(|(ctx, own)| {
         // Ending the membership removes the tunnels, so first check that a manager is reachable.
         wire::ask_managers::<wire::Renewal>(state_dir, &own, &Request::Renew)?;
         depart(host, &ctx, &own, false)
     });
-    if left.is_err() {
-        let _ = host
-            .options
-            .context(Purpose::Claim, Interrupt::default())
-            .and_then(|ctx| set_leaving(&ctx, false));
+    let Err(error) = left else {
+        return Ok(true);
+    };
+    let reopen = || host.options.context(Purpose::Claim, Interrupt::default());
+    let _ = reopen().and_then(|ctx| set_leaving(&ctx, false));
+    let undo = |ctx: Context| drain::end(&ctx, &own.name, |_| true);
+    if has_drained && reopen().and_then(undo).is_err() {
+        return Err(error.hint("this host is still drained: netpipe host drain --undo"));
     }
-    left.map(|()| true)
+    Err(error)
+}
+
+/// An idle connection must not keep a host in the fabric, so a timeout is only a warning.
+fn await_connections(
+    host: &Host<'_>,
+    ctx: &Context,
+    impact: &Impact,
+    wait: Wait<'_>,
+) -> Result<()> {
+    for text in impact.warnings() {
+        (wait.progress)(&format!("warning: {text}"));
+    }
+    let left = wait.run(ctx, &ctx.host, &impact.backends)?;
+    if left.count() != Some(0) {
+        let left = left.describe();
+        host.alone.warn(format!("the drain has timed out: {left}"));
+    }
+    Ok(())
 }
 
 /// The contents of [`File::Leaving`].

@@ -49,7 +49,7 @@ impl Admin {
         node.iter().try_for_each(|node| self.revoke(node.key))?;
         fault::point("the revocation")?;
         free(&Registry::new(&self.kv, ""))?;
-        let ops = [keys::node(host), keys::vtep(host)].map(Op::delete);
+        let ops = [keys::node(host), keys::vtep(host), keys::drain(host)].map(Op::delete);
         self.kv.txn(&Txn::all(ops))?;
         // The host may have had its user made again meanwhile, by repeating its join. See `Admin::grant`.
         node.iter().try_for_each(|node| self.revoke(node.key))?;

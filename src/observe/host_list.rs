@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::context::agent;
+use crate::ops::router::drain;
 use crate::registry::host::{self, AgentRecord};
 
 /// The store's hosts, each with its agent if one is running.
@@ -14,6 +15,7 @@ pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
         .into_iter()
         .map(|name| (name, None))
         .collect();
+    all.extend(drain::all(ctx)?.into_keys().map(|name| (name, None)));
     let agents = host::agents(kv)?;
     all.extend(agents.into_iter().map(|(name, agent)| (name, Some(agent))));
     // With an embedded store the agent holds no lease, so ask it directly.

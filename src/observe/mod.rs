@@ -3,6 +3,7 @@
 pub mod access;
 mod connections;
 pub mod doctor;
+pub mod drain;
 pub mod elsewhere;
 pub mod fabric;
 pub mod graph;

@@ -71,6 +71,9 @@ impl Registry<'_> {
             estate.records.extend(named);
         }
         for pair in self.kv.prefix(&keys::all_addresses())? {
+            if keys::parse_drain(&pair.key).is_some_and(|drained| drained == host) {
+                estate.records.push(("drains".into(), host.into()));
+            }
             if let Ok(held) = decode::<AddressRecord>(&pair.key, &pair.value)
                 && let Some((space, ip)) = keys::parse_address(&pair.key)
                 && held.involves(host)
@@ -86,7 +89,8 @@ impl Registry<'_> {
     /// finds that the store lacks its changes, and brings them back.
     pub fn retire(&self, host: &str, estate: &Estate) -> Result<()> {
         let records = keys::of_host(host).map(Op::delete_prefix);
-        let own = [keys::host, keys::mark, keys::presence_mark].map(|key| Op::delete(key(host)));
+        let own = [keys::host, keys::mark, keys::presence_mark, keys::drain]
+            .map(|key| Op::delete(key(host)));
         let is_off = Txn::when([Compare::missing(keys::agent(host))]);
         let txn = is_off.then(records.into_iter().chain(own));
         if !self.kv.txn(&txn)?.succeeded {

@@ -22,6 +22,17 @@ pub struct Hub {
     pub peers: BTreeMap<u16, WireguardPeer>,
 }
 
+impl Hub {
+    /// The TTL of its answers while other hosts must not trust the records of this host's backends. A ping has no
+    /// other field that the answering kernel can be told to set.
+    pub const TTL_NOT_READY: u8 = 128;
+
+    pub fn set_ready(&mut self, is_ready: bool) {
+        let ttl = if is_ready { "64" } else { "128" };
+        self.items.insert(Item::global("ipv4/ip_default_ttl", ttl));
+    }
+}
+
 impl Overlay {
     pub fn hub(&self, hosts: &Hosts, store: StoreId) -> Hub {
         let mut hub = Hub {

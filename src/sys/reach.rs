@@ -1,16 +1,18 @@
 //! Whether packets get to an address from the calling thread's namespace, and an answer back.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::sockopt::{Ipv6DontFrag, ReceiveTimeout};
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, bind,
-    connect as to_peer, recv, send, setsockopt, socket,
+    connect as to_peer, recv, send, sendto, setsockopt, socket,
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
@@ -68,6 +70,50 @@ pub fn widest(mut sizes: Range<u32>, passes: impl Fn(u32) -> bool + Sync) -> u32
         sizes = start..sizes.end.min(start + step);
     }
     sizes.start
+}
+
+/// Pings many IPv4 addresses through one socket, and returns the TTL of each answer. An address that has not
+/// answered after half the time is asked again. A late answer to an earlier call counts too.
+pub fn echo_all(all: &BTreeSet<IpAddr>, patience: Duration) -> nix::Result<BTreeMap<IpAddr, u8>> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket(
+        AddressFamily::Inet,
+        SockType::Raw,
+        flags,
+        SockProtocol::Icmp,
+    )?;
+    let (id, mut answers) = ((echo_id(), 0), BTreeMap::new());
+    let collect = |answers: &mut BTreeMap<IpAddr, u8>| {
+        let mut heard = [0; 128];
+        while let Ok(length) = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty()) {
+            // The offsets of the source and the TTL in the IP header (RFC 791).
+            let from = IpAddr::from([heard[12], heard[13], heard[14], heard[15]]);
+            if all.contains(&from) && is_reply(from, &heard[..length], id) {
+                answers.insert(from, heard[8]);
+            }
+        }
+    };
+    for _ in 0..2 {
+        for &to in all {
+            if !answers.contains_key(&to) {
+                let (packet, address) = (request(to, 0, id), SocketAddr::new(to, 0));
+                let address = SockaddrStorage::from(address);
+                // A packet that cannot be sent is lost like any other.
+                let _ = sendto(socket.as_raw_fd(), &packet, &address, MsgFlags::empty());
+            }
+            // The socket's buffer is too small for the answers of a large fabric.
+            collect(&mut answers);
+        }
+        let end = Instant::now() + patience / 2;
+        while answers.len() < all.len() && Instant::now() < end {
+            let left = end.saturating_duration_since(Instant::now());
+            let left = PollTimeout::try_from(left.max(Duration::from_millis(1)));
+            let mut watched = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
+            let _ = poll(&mut watched, left.unwrap_or(PollTimeout::MAX));
+            collect(&mut answers);
+        }
+    }
+    Ok(answers)
 }
 
 /// The identifier in this process's echo requests.

@@ -158,7 +158,11 @@ impl Uninstall {
 
     #[cfg(feature = "cluster")]
     fn leave(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
-        let (_, warnings) = crate::fabric::leave(&self.options, false, interrupt)?;
+        let wait = crate::observe::drain::Wait {
+            timeout: crate::observe::drain::TIMEOUT,
+            progress: &crate::sys::patience::tell,
+        };
+        let (_, warnings) = crate::fabric::leave(&self.options, false, wait, interrupt)?;
         warnings.iter().for_each(|text| warn(text));
         Ok(())
     }

@@ -102,6 +102,7 @@ fn upgrade(machine: &Machine) {
     assert_eq!(machine.sh(links), before);
     machine.sh(&format!(
         "{}; {}; netpipe check
+        systemctl is-active netpipe-drain; systemctl is-enabled netpipe-drain
         [[ /proc/$({AGENT})/exe -ef /usr/bin/netpipe ]]
         [[ $(systemctl show -P FragmentPath netpipe-agent) == /usr/lib/* ]]",
         all_are("active"),

@@ -2,7 +2,8 @@
 
 use crate::machine::Machine;
 
-const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
+const UNITS: &str =
+    "netpipe-boot.service netpipe-agent.socket netpipe-agent.service netpipe-drain.service";
 const AGENT_PID: &str = "systemctl show --value -p MainPID netpipe-agent";
 
 /// One that `netpipe setup` has set up, with a container on a network of Docker's driver.
@@ -170,16 +171,16 @@ fn a_member_starts_first_and_stops_last() {
     all_run(&machine, &format!("netpipe-member.service {UNITS}"));
     let order = |boot: i32, words: &str| {
         machine.sh(&format!(
-            "journalctl -b {boot} -o cat _PID=1 | grep -oP '^({words}) \\K(netpipe-\\w+|docker)(?=.service)' | tail -n 4 | xargs"
+            "journalctl -b {boot} -o cat _PID=1 | grep -oP '^({words}) \\K(netpipe-\\w+|docker)(?=.service)' | tail -n 5 | xargs"
         ))
     };
     assert_eq!(
         order(0, "Started|Finished"),
-        "netpipe-member netpipe-boot netpipe-agent docker"
+        "netpipe-member netpipe-boot netpipe-agent docker netpipe-drain"
     );
     assert_eq!(
         order(-1, "Stopped"),
-        "docker netpipe-agent netpipe-boot netpipe-member"
+        "netpipe-drain docker netpipe-agent netpipe-boot netpipe-member"
     );
     machine.sh("! journalctl -b -1 -u docker | grep 'Force shutdown'");
     machine.until("netpipe list | grep 10.2.0.");

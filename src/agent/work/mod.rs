@@ -6,6 +6,7 @@ mod leases;
 mod object;
 mod ports;
 mod presence;
+mod reboot;
 mod services;
 mod settings;
 mod store;
@@ -97,6 +98,7 @@ fn subject(key: &Key) -> Subject {
     match key {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
         Key::Answer(_) => Subject::new("store", "answer to another host"),
+        Key::Reboot => Subject::new("store", "backends of the last boot"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
@@ -148,6 +150,7 @@ impl Work {
             Key::KeptNetworks => docker::kept_networks(self),
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
+            Key::Reboot => reboot::correct(self),
             Key::Presence => self.renew_presence(),
             Key::Answer(about) => Ok(self.answer(*about)),
         };
@@ -173,7 +176,7 @@ impl Work {
         let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
-            .chain([Key::DeclaredNetworks, Key::UnusedNetworks])
+            .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);

@@ -9,7 +9,7 @@ use crate::ops::Context;
 use crate::ops::context::settings_file::SettingsFile;
 use crate::ops::context::{Settings, agent};
 use crate::ops::setup::systemd::{self, Unit};
-use crate::ops::setup::units::{AGENT, BOOT, MEMBER, SOCKET};
+use crate::ops::setup::units::{AGENT, BOOT, DRAIN, MEMBER, SOCKET};
 use crate::ops::setup::{self, Places, devices, files};
 use crate::resolve::Abilities;
 use crate::resolve::abilities::Devices;
@@ -97,7 +97,7 @@ fn services(places: &Places, has_member: bool) -> Vec<Check> {
             None => of_file,
         }
     };
-    [MEMBER, BOOT, SOCKET, AGENT]
+    [MEMBER, BOOT, SOCKET, AGENT, DRAIN]
         .into_iter()
         .filter_map(check)
         .collect()

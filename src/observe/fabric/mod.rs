@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::records::membership::{File, Membership};
-use crate::ops::router::{self, mesh};
+use crate::ops::router::{self, drain, mesh};
 use crate::registry::fabric::{NodeRecord, VtepRecord};
 use crate::registry::host;
 use crate::router::{names, relay, relays};
@@ -65,6 +65,8 @@ pub struct Host {
     pub member_keeps_up: Option<bool>,
     /// Whether its agent runs; none while the store does not answer.
     pub agent: Option<bool>,
+    /// Whether `netpipe host drain` or a shutdown has taken its backends out.
+    pub drained: bool,
     /// The MTU of containers' packets to it.
     pub mtu: u32,
     /// None for this host, and if none was sent.
@@ -167,6 +169,7 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
     let agents = (!ctx.records.is_offline())
         .then(|| host::agents(ctx.records.kv()?))
         .transpose()?;
+    let drained = drain::all(ctx)?;
     let (own_records, relays) = (overlay.records(&all), relays(&all));
     let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
         let (node, vtep) = records;
@@ -182,6 +185,7 @@ fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
             member_fails: vtep.member_fails,
             member_keeps_up: None,
             agent: agents.as_ref().map(|all| all.contains_key(name)),
+            drained: drained.contains_key(name),
             mtu: overlay.mtu_to(vtep.mtu),
             probe: None,
             name: name.clone(),

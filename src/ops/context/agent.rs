@@ -63,6 +63,8 @@ pub enum What {
     HostUndrained,
     /// A backend of any host has a new state.
     Backend,
+    HostUnreachable,
+    HostReachable,
     Warning,
     Failed,
     Contested,

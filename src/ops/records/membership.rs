@@ -58,6 +58,8 @@ pub enum File {
     Stale,
     /// The ports on every host, as the agent last knew them.
     Ports,
+    /// The other hosts that do not answer the agent's probes.
+    Unreachable,
     /// The data directory of its member of the store.
     Member,
     /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
@@ -119,6 +121,7 @@ impl File {
             Self::Awaited => "mesh-awaited.json",
             Self::Stale => "stale-addresses.json",
             Self::Ports => "ports.json",
+            Self::Unreachable => "unreachable.json",
             Self::Member => "member",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",

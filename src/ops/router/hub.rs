@@ -2,7 +2,7 @@
 
 use super::change::{Change, Plan};
 use super::inside::{self, Comparison};
-use super::{lookup, mesh, transport, wireguard};
+use super::{lookup, mesh, readiness, transport, wireguard};
 use crate::error::Result;
 use crate::ops::Context;
 use crate::plan::{RouterStep, Step, Within};
@@ -33,7 +33,11 @@ pub(super) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     };
     let known = mesh::read(ctx, &[])?;
     let is_current = known.is_current;
-    let hub = overlay.hub(&known.mesh.hosts, ctx.store_id()?);
+    let mut hub = overlay.hub(&known.mesh.hosts, ctx.store_id()?);
+    // A host that is ready stays so until its next boot, so most plans read no attachment.
+    if (open.as_ref()).map_or(Ok(true), |open| readiness::is_withheld(&open.netns))? {
+        hub.set_ready(readiness::is_ready(ctx)?);
+    }
     // The namespace is the sign that there may be a table, and the table guards what the rest opens.
     let mut changes = Vec::from_iter(open.is_none().then(|| inside::namespace(&name)));
     changes.extend(transport::table(ctx, &known.mesh.hosts, is_current)?);

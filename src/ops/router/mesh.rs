@@ -239,7 +239,10 @@ impl Copied {
             mesh.members = members(own, all.clone(), held);
         }
         let services = self.services.iter().map(|(key, value)| (&key[..], value));
-        mesh.services = Offers::of(Catalog::of(services.chain(all)));
+        let mut catalog = Catalog::of(services.chain(all));
+        // The drain of this host's shutdown is over at the next boot, even if the store cannot be told then.
+        (catalog.drained).retain(|host, drain| host != own || drain.boot.is_none());
+        mesh.services = Offers::of(catalog);
         let mesh = completed(mesh, self.awaited.as_ref(), (state_dir, own));
         (Saved { mesh, moment }, self.awaited)
     }

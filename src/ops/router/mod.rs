@@ -9,6 +9,7 @@
 pub mod access;
 pub mod awaited;
 mod change;
+pub mod drain;
 pub mod exit;
 pub mod exit_faults;
 pub mod fabric_ports;
@@ -23,6 +24,7 @@ mod nat;
 mod pair;
 mod policy;
 pub mod port_claims;
+pub mod readiness;
 pub mod services;
 mod tables;
 mod tenant;

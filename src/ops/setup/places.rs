@@ -41,6 +41,11 @@ impl Places {
             .join("etc/containers/systemd/container.d/netpipe.conf")
     }
 
+    /// A drop-in for all units whose names begin as Podman's scopes do (systemd.unit(5)).
+    pub(super) fn podman_scopes(&self) -> PathBuf {
+        self.unit("libpod-.scope.d/netpipe.conf")
+    }
+
     pub(super) fn daemon(&self) -> PathBuf {
         self.root.join("etc/docker/daemon.json")
     }
@@ -89,7 +94,10 @@ pub fn program_in(path: &Path) -> Result<Option<PathBuf>> {
         }
         Err(_) => {
             let mut lines = text.lines();
-            let command = lines.find_map(|line| line.strip_prefix("ExecStart="));
+            let command = lines.find_map(|line| {
+                let start = line.strip_prefix("ExecStart=");
+                start.or_else(|| line.strip_prefix("ExecStop=-"))
+            });
             command.and_then(|line| Some(shlex::split(line)?.first()?.into()))
         }
     };

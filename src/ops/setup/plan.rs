@@ -214,6 +214,7 @@ impl Plan {
             if self.is_undo {
                 // It stays if it has keys or settings.
                 let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));
+                let _ = self.places.podman_scopes().parent().map(fs::remove_dir);
             } else if self.has_networks {
                 devices::refresh(&self.ctx);
             }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::units::{AGENT, SOCKET};
+use super::units::{AGENT, DRAIN, SOCKET};
 use crate::error::{Context as _, Error, Result};
 
 /// The path at which Docker looks for the plugin.
@@ -106,7 +106,10 @@ pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()
         }
         // Docker's calls wait in the socket while the agent restarts.
         let again = unit.is_outdated || unit.name != SOCKET && changed(unit.name);
-        let started = systemctl(&[if again { "restart" } else { "start" }], &[unit.name]);
+        let mut words = vec![if again { "restart" } else { "start" }];
+        // Its order only matters at the shutdown, and an engine may be waiting for the unit that runs this setup.
+        words.extend((unit.name == DRAIN).then_some("--job-mode=ignore-dependencies"));
+        let started = systemctl(&words, &[unit.name]);
         started.map_err(|_| not_started(unit.name))?;
     }
     Ok(())

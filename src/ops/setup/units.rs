@@ -13,18 +13,23 @@ pub const MEMBER: &str = "netpipe-member.service";
 pub const BOOT: &str = "netpipe-boot.service";
 pub const SOCKET: &str = "netpipe-agent.socket";
 pub const AGENT: &str = "netpipe-agent.service";
+pub const DRAIN: &str = "netpipe-drain.service";
 
 /// In the order in which they start.
-pub(super) const UNITS: [(&str, &str); 4] = [
+pub(super) const UNITS: [(&str, &str); 5] = [
     (MEMBER, include_str!("netpipe-member.service")),
     (BOOT, include_str!("netpipe-boot.service")),
     (SOCKET, include_str!("netpipe-agent.socket")),
     (AGENT, include_str!("netpipe-agent.service")),
+    (DRAIN, include_str!("netpipe-drain.service")),
 ];
 
 /// Quadlet's units have names of their own, so netpipe's cannot name them. `Before=network-online.target`
 /// would be a cycle where /var is a network mount.
-const QUADLET: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agent.service\n";
+const QUADLET: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agent.service\nBefore=netpipe-drain.service\n";
+
+/// At a shutdown, systemd itself stops the scopes of Podman's other containers. It leaves Docker's to the daemon.
+const SCOPES: &str = "# Written by `netpipe setup`.\n[Unit]\nBefore=netpipe-drain.service\n";
 
 /// The start of a written unit's last line, which has the checksum of all before it.
 const SEAL: &str = "# `netpipe setup` leaves this file alone once it is edited. ";
@@ -54,7 +59,8 @@ pub(super) fn steps(places: &Places, program: &Path, options: &[String]) -> Resu
         }
     });
     let quadlet = Step::write(places.quadlet(), QUADLET.into());
-    steps.into_iter().chain([quadlet]).collect()
+    let scopes = Step::write(places.podman_scopes(), SCOPES.into());
+    steps.into_iter().chain([quadlet, scopes]).collect()
 }
 
 pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
@@ -65,8 +71,8 @@ pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
             false => Step::remove(own),
         })
     });
-    let quadlet = Ok(Step::remove(places.quadlet()));
-    steps.into_iter().chain([quadlet]).collect()
+    let drop_ins = [places.quadlet(), places.podman_scopes()].map(|it| Ok(Step::remove(it)));
+    steps.into_iter().chain(drop_ins).collect()
 }
 
 fn sealed(text: &str) -> String {

@@ -12,14 +12,16 @@ use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
-const FILES: [&str; 7] = [
+const FILES: [&str; 9] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
     "etc/systemd/system/netpipe-member.service",
     "etc/systemd/system/netpipe-boot.service",
     "etc/systemd/system/netpipe-agent.socket",
     "etc/systemd/system/netpipe-agent.service",
+    "etc/systemd/system/netpipe-drain.service",
     "etc/containers/systemd/container.d/netpipe.conf",
+    "etc/systemd/system/libpod-.scope.d/netpipe.conf",
 ];
 
 const MANUAL: [&str; 4] = [
@@ -222,7 +224,7 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
     }
     // As an earlier release has left them.
     site.host.sh(&format!(
-        "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/*; {setup}"
+        "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/netpipe*; {setup}"
     ));
     assert_eq!(site.host.sh(&modes).trim(), "d755\nf644");
     site.host.sh(&format!("chmod 777 {root}/etc/cdi"));

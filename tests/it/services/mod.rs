@@ -1,5 +1,6 @@
 //! Services: one address for several containers.
 
+mod hosts;
 mod names;
 mod ports;
 mod records;

@@ -1,0 +1,233 @@
+//! A host's backends leave their services when the host is drained, cannot be reached, or has just booted.
+
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+use super::scene::spread;
+use crate::access;
+use crate::fabric::outage::{cut_off, heal};
+use crate::fabric::scene::{FAILOVER, Guest, PORT, Scene};
+use crate::support::poll::until_within;
+use crate::support::{Namespaces, Run};
+use crate::tenants::sockets::{Client, PATIENCE, Protocol};
+
+const API: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 254));
+
+/// The backend `shop-N` of the service `api` on each host N, and a client on h1.
+fn with_backends(scene: &Scene) -> (Vec<Guest>, Guest) {
+    scene.tenant(1, "shop", "");
+    let backend = |number: usize| {
+        let guest = scene.guest(number, "shop", 10 + u8::try_from(number).unwrap());
+        let (name, [four, six]) = (&guest.name, [guest.ips[0], guest.ips[1]]);
+        let line = format!("attach netns:{name} net:shop {four}/24,{six}/64 --service api");
+        scene.does(number, &line);
+        guest
+    };
+    let all = (1..=scene.wan.hosts.len()).map(backend).collect();
+    (all, scene.guest(1, "shop", 99))
+}
+
+/// Asks by TCP alone, because a drain would wait for UDP flows to expire.
+#[track_caller]
+fn spreads(place: &Namespaces, port: u16, names: &str) {
+    until_within(FAILOVER, names, || {
+        let found = spread(place, Protocol::Tcp, SocketAddr::new(API, port));
+        (found == names).then_some(()).ok_or(found)
+    });
+}
+
+#[track_caller]
+fn is_served_by(client: &Guest, names: &str) {
+    spreads(client.container.place(), PORT, names);
+}
+
+/// An open connection to this backend through the service's address.
+fn hold(client: &Guest, backend: &str) -> Client {
+    until_within(FAILOVER, "the backend gets no connection", || {
+        let to = SocketAddr::new(API, PORT);
+        let open = Client::open(client.container.place(), Protocol::Tcp, None, to, PATIENCE);
+        let is_it = |it: &Client| it.ask("who").is_ok_and(|(name, _)| name == backend);
+        open.ok().filter(is_it).ok_or("another one")
+    })
+}
+
+/// Starts a command, and returns once it waits for a connection of `shop-12`.
+#[track_caller]
+fn waiting(scene: &Scene, number: usize, line: &str) -> Child {
+    let mut child = scene.call(number, line).spawn_piped();
+    let mut lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    let found = lines.any(|it| it.unwrap().contains("open (1 to `netns:shop-12`)"));
+    assert!(found, "`{line}` does not wait");
+    child
+}
+
+fn interrupt(child: Child) -> Run {
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).unwrap();
+    Run::wait(child, "an interrupted command", FAILOVER)
+}
+
+/// The names of the hosts for which `host list` on h1 has this flag.
+fn flagged(scene: &Scene, flag: &str) -> String {
+    let all = scene.does(1, "host list --json").json();
+    let all = all.as_array().unwrap().iter().filter(|it| it[flag] == true);
+    Vec::from_iter(all.map(|it| it["host"].as_str().unwrap())).join(" ")
+}
+
+fn events(scene: &Scene, name: &str) -> Vec<String> {
+    let log = std::fs::read_to_string(scene.host(1).directory().join("agent.log")).unwrap();
+    let all = log
+        .lines()
+        .filter_map(|it| serde_json::from_str::<Value>(it).ok());
+    let all = all.filter(|it| it["event"] == name);
+    all.map(|it| it["host"].as_str().unwrap().into()).collect()
+}
+
+/// Gives a host whose power was cut a new boot id, and runs what `netpipe-boot.service` runs.
+fn boot(scene: &Scene, number: usize) {
+    scene.host(number).sh(
+        "new=$(mktemp -p /run); cat /proc/sys/kernel/random/uuid > $new; \
+         mount --bind $new /proc/sys/kernel/random/boot_id",
+    );
+    until_within(FAILOVER, "an uplink is left", || {
+        !scene.host(number).sh("ip -o link").contains(": npr")
+    });
+    scene.does(number, "check --host --repair");
+}
+
+#[test]
+fn a_single_host_is_drained_without_an_agent() {
+    let mut scene = access::scene::Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("api1", "shop", &["--service", "api"]);
+    scene.attach("web", "shop", &[]);
+    let (web, host) = (scene.container("web"), &scene.host);
+    let open = Client::open(web.place(), Protocol::Tcp, None, (API, 80).into(), PATIENCE);
+    let open = open.unwrap();
+    open.ask("before").unwrap();
+
+    host.netpipe("host drain --timeout 0")
+        .status(1)
+        .stderr_has("service `api` of tenant `acme` has no healthy backend on another host")
+        .stderr_has("1 connection is open (1 to `netns:api1`)")
+        .stderr_has("the host stays drained");
+    spreads(web.place(), 80, "refused");
+    open.ask("after").unwrap();
+    drop(open);
+    let done = host.netpipe("host drain --json").status(0).json();
+    let facts = ["changed", "backends", "connections"].map(|it| done[it].clone());
+    assert_eq!(facts, [json!(false), json!(1), json!(0)]);
+    assert_eq!(
+        done["unserved"],
+        json!([{ "tenant": "acme", "service": "api" }])
+    );
+    host.netpipe("host list").stdout_has("drained");
+
+    host.netpipe("host drain --undo")
+        .status(0)
+        .stdout_has("undone");
+    spreads(web.place(), 80, "api1");
+    for line in ["host drain --undo", "host drain --shutdown"] {
+        host.netpipe(line).status(0).stdout_has("unchanged");
+    }
+    host.netpipe("host drain --undo --no-wait").status(2);
+}
+
+#[test]
+fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
+    let scene = Scene::joined(2, 2, "");
+    let (_backends, client) = with_backends(&scene);
+    let open = hold(&client, "shop-12");
+    let refused = scene.netpipe(1, "host drain H2").status(4);
+    refused.stderr_has("did you mean `h2`?");
+
+    let stopped = interrupt(waiting(&scene, 1, "host drain h2"));
+    stopped.stderr_has("the host stays drained");
+    is_served_by(&client, "shop-11");
+    assert_eq!(flagged(&scene, "drained"), "h2");
+    scene.netpipe(2, "fabric status").stdout_has("(drained)");
+    let command = waiting(&scene, 1, "host drain h2");
+    open.ask("still there").unwrap();
+    drop(open);
+    let done = Run::wait(command, "host drain h2", FAILOVER);
+    done.status(0).stdout_has("drained: host h2");
+
+    // The shutdown leaves the administrator's drain alone.
+    scene.does(2, "host drain --shutdown").stdout_has("drained");
+    scene.cut_power(2);
+    boot(&scene, 2);
+    scene.start_agent(2);
+    scene.does(2, "check");
+    assert_eq!(flagged(&scene, "drained"), "h2");
+    scene.does(2, "host drain --undo");
+    is_served_by(&client, "shop-11 shop-12");
+
+    let open = hold(&client, "shop-12");
+    interrupt(waiting(&scene, 2, "fabric leave"));
+    assert_eq!(flagged(&scene, "drained"), "");
+    is_served_by(&client, "shop-11 shop-12");
+    let command = waiting(&scene, 2, "fabric leave");
+    is_served_by(&client, "shop-11");
+    open.ask("still there").unwrap();
+    drop(open);
+    Run::wait(command, "fabric leave", FAILOVER).status(0);
+    assert!(scene.keys(1, "addresses/:hosts").is_empty());
+    is_served_by(&scene.guest(2, "shop", 98), "shop-12");
+}
+
+#[test]
+fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
+    let scene = Scene::joined(3, 3, "");
+    scene.settles(1, "h1 h2 h3");
+    let (_backends, client) = with_backends(&scene);
+    is_served_by(&client, "shop-11 shop-12 shop-13");
+
+    // The store is gone, h2 runs no process of netpipe, and h3 is off the network.
+    cut_off(&scene, "7471-7473");
+    scene.kill(2);
+    scene
+        .wan
+        .router("nft 'add rule inet cut store iifname to3 drop'");
+    let began = Instant::now();
+    until_within(FAILOVER, "h3 is not missed", || {
+        !events(&scene, "host-unreachable").is_empty()
+    });
+    let took = began.elapsed();
+    assert!(
+        (Duration::from_secs(3)..Duration::from_secs(10)).contains(&took),
+        "{took:?}"
+    );
+    is_served_by(&client, "shop-11 shop-12");
+    // A new agent knows it without the store, and notices the return.
+    scene.stop_agent(1, Signal::SIGTERM);
+    scene.start_agent(1);
+    is_served_by(&client, "shop-11 shop-12");
+    heal(&scene);
+    scene.start_agent(2);
+    is_served_by(&client, "shop-11 shop-12 shop-13");
+    assert_eq!(events(&scene, "host-unreachable"), ["h3"]);
+    assert_eq!(events(&scene, "host-reachable"), ["h3"]);
+
+    // After a boot the hub answers again, while the store still has the backend of the last boot.
+    scene.does(3, "host drain --shutdown").stdout_has("drained");
+    is_served_by(&client, "shop-11 shop-12");
+    scene.cut_power(3);
+    boot(&scene, 3);
+    until_within(FAILOVER, "h3 is trusted", || {
+        flagged(&scene, "unreachable") == "h3"
+    });
+    let in_hub = "ip netns exec $(cd /run/netns; echo netpipe.fabric-*) cat /proc/sys/net/ipv4/ip_default_ttl";
+    assert_eq!(scene.host(3).sh(in_hub).trim(), "128");
+    assert_eq!(flagged(&scene, "drained"), "h3");
+    scene.start_agent(3);
+    is_served_by(&client, "shop-11 shop-12 shop-13");
+
+    scene.does(1, "host drain h3 --no-wait");
+    scene.does(1, "host del h3 --force");
+    assert!(scene.keys(1, "addresses/:hosts").is_empty());
+}
