@@ -49,7 +49,7 @@ pub(crate) fn near_miss<'n>(
     let word = word.to_lowercase();
     let wrong = |name: &str| {
         let name = name.to_lowercase();
-        match name.split(SIGNS).any(|part| part == word) {
+        match name.split(SIGNS).any(|part| part == word) && name != word {
             true => 1,
             false => strsim::osa_distance(&word, &name),
         }

@@ -329,4 +329,5 @@ fn near_misses_of_names() {
     ] {
         assert_eq!(near_miss(word, names), meant, "{word}");
     }
+    assert_eq!(near_miss("H2", ["h1", "h2"]), Some("h2"));
 }
