@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::scene::spread;
 use crate::access;
@@ -36,7 +36,7 @@ fn with_backends(scene: &Scene) -> (Vec<Guest>, Guest) {
 /// Asks by TCP alone, because a drain would wait for UDP flows to expire.
 #[track_caller]
 fn spreads(place: &Namespaces, port: u16, names: &str) {
-    until_within(FAILOVER, names, || {
+    until_within(FAILOVER / 3, names, || {
         let found = spread(place, Protocol::Tcp, SocketAddr::new(API, port));
         (found == names).then_some(()).ok_or(found)
     });
@@ -79,13 +79,14 @@ fn flagged(scene: &Scene, flag: &str) -> String {
     Vec::from_iter(all.map(|it| it["host"].as_str().unwrap())).join(" ")
 }
 
+/// The hosts in the events of this name that the agents of h1 have logged.
 fn events(scene: &Scene, name: &str) -> Vec<String> {
     let log = std::fs::read_to_string(scene.host(1).directory().join("agent.log")).unwrap();
-    let all = log
-        .lines()
-        .filter_map(|it| serde_json::from_str::<Value>(it).ok());
-    let all = all.filter(|it| it["event"] == name);
-    all.map(|it| it["host"].as_str().unwrap().into()).collect()
+    let host = |line: &str| {
+        let rest = line.strip_prefix(name)?.strip_prefix(": ")?;
+        rest.split(' ').next().map(String::from)
+    };
+    log.lines().filter_map(host).collect()
 }
 
 /// Gives a host whose power was cut a new boot id, and runs what `netpipe-boot.service` runs.
