@@ -165,16 +165,18 @@ impl Engine {
         Ok(Vitals::of(&found, signals, is_podmans))
     }
 
-    /// The ids of the containers that Podman is stopping. `podman stop` sends no event until the container has
+    /// Those of these containers that Podman is stopping. `podman stop` sends no event until the container has
     /// ended (`stop` in libpod/container_internal.go).
-    pub fn stopping(&mut self, interrupt: &Interrupt) -> Result<Vec<String>> {
+    pub fn stopping(&mut self, ids: &[&str], interrupt: &Interrupt) -> Result<Vec<String>> {
         let options = ListContainersOptions {
             all: true,
-            filters: filters(&[("status", &["stopping"])]),
+            // The filter `status` does not know this state.
+            filters: filters(&[("id", ids)]),
             ..Default::default()
         };
         let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
-        Ok(all.into_iter().filter_map(|(one, _)| one.id).collect())
+        let stopping = all.into_iter().filter(|(_, state)| state == "stopping");
+        Ok(stopping.filter_map(|(one, _)| one.id).collect())
     }
 }
 

@@ -311,12 +311,10 @@ impl Follower {
             return Outcome::Done;
         }
         let ctx = self.work.reader(Some(socket));
-        let stopping = ctx.and_then(|ctx| ctx.engine()?.stopping(&ctx.interrupt));
-        let stopping = stopping.unwrap_or_default();
-        for id in ids {
-            if stopping.iter().any(|it| it.starts_with(&id)) {
-                self.add(Job::Ask(id), Duration::ZERO);
-            }
+        let ids = Vec::from_iter(ids.iter().map(String::as_str));
+        let stopping = ctx.and_then(|ctx| ctx.engine()?.stopping(&ids, &ctx.interrupt));
+        for id in stopping.unwrap_or_default() {
+            self.change(&id, |state| state.note(Sign::Unclear));
         }
         self.add(Job::Poll(socket.into()), POLL);
         Outcome::Done

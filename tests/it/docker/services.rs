@@ -179,9 +179,9 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     for network in [
         "back --tenant acme --subnet 10.2.0.0/24 --internal",
         "flat --tenant acme --subnet 10.3.0.0/24 --layer2",
-        "shop --tenant acme --subnet 10.1.0.0/24 --subnet fd01::/64",
-        "side --tenant acme --subnet 10.4.0.0/24",
-        "blog --tenant emca --subnet 10.5.0.0/24",
+        "shop --tenant acme --subnet 10.1.0.0/24",
+        "side --tenant acme --subnet 10.4.0.0/24 --subnet fd04::/64",
+        "blog --tenant emca --subnet 10.5.0.0/24 --subnet fd05::/64",
     ] {
         add(&site, network);
     }
@@ -193,7 +193,8 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
             &format!("--network {network}"),
         );
     }
-    let networks = "--network back --network flat --network shop --network name=side,gw-priority=1";
+    // Docker connects `shop` first, and then moves the ports of `-p` to `side`, which has both families.
+    let networks = "--network back --network flat --network name=shop,gw-priority=1 --network side";
     let offer = format!("{API} -l netpipe.publish=8081:80");
     for name in ["one", "two"] {
         start(&site, name, &format!("{networks} {offer} -p 8080:80"));

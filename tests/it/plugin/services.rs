@@ -50,7 +50,9 @@ spread 'a b'
 
 # The server ignores SIGTERM, and Podman sends no event until it has ended.
 podman root stop -t 100 a &
+SECONDS=0
 spread b
+test $SECONDS -lt 30
 podman root kill a
 wait $!
 podman root start a
