@@ -172,37 +172,46 @@ pub fn hosts(ctx: &Context) -> Result<Hosts> {
     }
 }
 
-/// The mesh of all tenants in a cache. The attachments are only copied, so that the cache does not wait while they
-/// are decoded.
+/// Keys and their values.
+type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+
+fn each(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pairs.iter().map(|(key, value)| (&key[..], &value[..]))
+}
+
+/// The mesh of all tenants in a cache. Addresses and attachments are only copied, so that the cache does not wait
+/// while they are decoded.
 pub struct Copied {
     saved: Saved,
-    attachments: Vec<(Vec<u8>, Vec<u8>)>,
+    addresses: BTreeMap<NetworkName, Pairs>,
+    attachments: Pairs,
     with_members: bool,
     /// The keys about services.
-    services: Vec<(Vec<u8>, Vec<u8>)>,
+    services: Pairs,
     /// After a restore, the hosts that are still awaited.
     pub awaited: Option<Awaited>,
 }
 
 impl Copied {
     pub fn of(all: &Contents, (state_dir, own): (&Path, &str), with_members: bool) -> Self {
-        let mut mesh = Mesh {
+        let mesh = Mesh {
             hosts: Hosts::of(all.prefix(&keys::of_fabric())),
             ..Mesh::default()
         };
+        let copy = |prefix: Vec<u8>| {
+            let pairs = all.prefix(&prefix);
+            Vec::from_iter(pairs.map(|(key, value)| (key.to_vec(), value.into_owned())))
+        };
+        let mut addresses = BTreeMap::new();
         for (key, value) in all.prefix(&keys::networks()) {
             let record = decode::<NetworkRecord>(key, &value);
             if let Some(name) = keys::parse_network(key)
                 && record.is_ok_and(|record| record.spec.tenant.is_some())
             {
-                let found = places(own, all.prefix(&keys::addresses(&name)));
-                mesh.places.insert(name, found);
+                let found = copy(keys::addresses(&name));
+                addresses.insert(name, found);
             }
         }
-        let copy = |prefix: Vec<u8>| {
-            let pairs = all.prefix(&prefix);
-            Vec::from_iter(pairs.map(|(key, value)| (key.to_vec(), value.into_owned())))
-        };
         let (services, mut attachments) = (copy(keys::of_services()), Vec::new());
         if with_members || !services.is_empty() {
             attachments = copy(keys::all_attachments());
@@ -216,6 +225,7 @@ impl Copied {
         let moment = Some((restored.map_or(0, |it| it.at), all.revision()));
         Self {
             saved: Saved { mesh, moment },
+            addresses,
             attachments,
             with_members,
             services,
@@ -223,7 +233,7 @@ impl Copied {
         }
     }
 
-    /// Decodes the attachments, and adds the awaited hosts.
+    /// Decodes what was copied, and adds the awaited hosts.
     pub fn finish(
         self,
         cache: &Cache,
@@ -231,15 +241,13 @@ impl Copied {
     ) -> (Saved, Option<Awaited>) {
         let Saved { mut mesh, moment } = self.saved;
         let held = |key: &[u8]| cache.read(|all| decode::<AddressRecord>(key, &all.get(key)?).ok());
-        let all = self
-            .attachments
-            .iter()
-            .map(|(key, value)| (&key[..], value));
-        if self.with_members {
-            mesh.members = members(own, all.clone(), held);
+        for (name, all) in self.addresses {
+            mesh.places.insert(name, places(own, each(&all)));
         }
-        let services = self.services.iter().map(|(key, value)| (&key[..], value));
-        let mut catalog = Catalog::of(services.chain(all));
+        if self.with_members {
+            mesh.members = members(own, each(&self.attachments), held);
+        }
+        let mut catalog = Catalog::of(each(&self.services).chain(each(&self.attachments)));
         // The drain of this host's shutdown is over at the next boot, even if the store cannot be told then.
         (catalog.drained).retain(|host, drain| host != own || drain.boot.is_none());
         mesh.services = Offers::of(catalog);

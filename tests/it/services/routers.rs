@@ -134,12 +134,33 @@ fn a_changed_table_is_found_and_repaired() {
     scene.attach("c", "shop", &["--service", "api"]);
     is_spread(web.place(), &api, 80, "a b c").unwrap();
 
-    let _agent = Agent::start(&scene.host);
+    let log = [("NETPIPE_LOG", "netpipe::ops::router=debug")];
+    let agent = Agent::settled_with(&scene.host, &log);
     for damage in [&damages[1], &damages[4]] {
         scene.in_router("acme", damage);
         until(damage, || scene.host.netpipe("check").succeeded());
     }
     is_spread(web.place(), &api, 80, "a b c").unwrap();
+
+    // The comparisons after the last repair may fall into the first tries.
+    let comparisons = || agent.logged("comparing all services");
+    assert!(comparisons() > 0);
+    until("each change of a backend has all compared", || {
+        let before = comparisons();
+        for options in [&["--no-service"][..], &["--service", "api"]] {
+            let words = scene.attaching("b", "shop", options);
+            scene.host.netpipe(&words[..]).status(0);
+        }
+        agent.restores_mark();
+        comparisons() == before
+    });
+
+    // A backend whose namespace has ended still has a healthy record.
+    scene.host.sh("ip netns add short");
+    let short = "attach netns:short net:shop --service api";
+    scene.host.netpipe(short).status(0);
+    scene.host.sh("ip netns del short");
+    spreads(web.place(), &api, 80, "a b c");
 }
 
 #[test]
