@@ -159,7 +159,7 @@ fn wanted_lists(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRe
 }
 
 /// The file's services, or else those of the record unless they are pruned. Those of a container's labels stay.
-fn wanted_services(
+pub(super) fn wanted_services(
     survey: &Survey<'_>,
     request: &Attachment,
     record: &AttachmentRecord,
@@ -324,7 +324,20 @@ fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord)
         let asked = served::as_asked(record, network.map(|known| &known.spec));
         found.conflicts.extend(difference(request, &asked).extras);
     }
+    // Two services cannot share a port, so backends that do cannot change their service one after the other.
+    let moves = record.service_of_ports() != wanted_services(survey, request, record).first();
+    if moves && shares_port(survey, record) {
+        let why = "it shares a port with another backend of its service";
+        found.conflicts.push(why.into());
+    }
     found
+}
+
+fn shares_port(survey: &Survey<'_>, record: &AttachmentRecord) -> bool {
+    let clashes = |port| record.publish.iter().any(|own| own.clash(port).is_some());
+    let mut others = survey.attachments.values().flatten();
+    record.backend.is_some()
+        && others.any(|other| other.owner != record.owner && other.publish.iter().any(clashes))
 }
 
 fn may_replace(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> bool {

@@ -477,7 +477,11 @@ pub(super) fn hand_over(ctx: &Context, plans: &mut [TargetPlan]) {
         let (Verdict::Anew, Some(record)) = (&item.verdict, &item.record) else {
             continue;
         };
-        let own = &item.request.publish;
+        // The ports of one service are not those of another.
+        let own = match record.service_of_ports() == item.request.services.first() {
+            true => item.request.publish.as_slice(),
+            false => &[],
+        };
         let mut kept = record.publish.clone();
         kept.retain(|port| {
             !wanted

@@ -217,6 +217,42 @@ fn a_topology_has_services() {
 }
 
 #[test]
+fn a_topology_moves_shared_ports_to_another_service() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = host();
+    let with = |verb: &str, services: &str| {
+        let ports = "publish: ['fabric:443:8000', '8080:80']";
+        let link = format!("[{{link: 'net:shop', ifname: eth1, {ports}, {services}}}]");
+        let file =
+            format!("version: 1\nname: t\nattachments: {{'netns:a': {link}, 'netns:b': {link}}}\n");
+        host.call(format!("{verb} -f -")).input(&file).run()
+    };
+    with("apply", "service: api").status(0);
+    let exported = host
+        .netpipe("export --name t")
+        .stdout_has("fabric:443:8000");
+    let again = host
+        .call("plan -f - --exit-code --prune")
+        .input(&exported.out);
+    again.run().status(0);
+    with("plan", "service: web").status(0);
+    with("apply", "service: web")
+        .status(0)
+        .stdout_has("backend of web");
+    with("plan --exit-code", "").status(0);
+    let before = host.snapshot();
+    with("apply --prune", "")
+        .status(2)
+        .stderr_has("needs a service");
+    before.assert_same(&host.snapshot());
+    host.netpipe("check").status(0);
+    host.netpipe("gc")
+        .stdout_has("service api of acme: removed");
+}
+
+#[test]
 fn a_host_brings_its_services_into_a_fabric_and_takes_them_along() {
     if !needs("nftables") {
         return;

@@ -61,12 +61,17 @@ fn asked<'s>(survey: &'s Survey<'_>, problems: &mut Problems) -> Vec<Asked<'s>> 
         for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
             let record = at.and_then(|at| records.get(at));
             match request {
-                Ok(request) => all.push(Asked {
-                    item,
-                    service: publish::service_of(&request, tenant_of(&request), record),
-                    request,
-                    record,
-                }),
+                Ok(mut request) => {
+                    if let Some(record) = record {
+                        request.config.services = assess::wanted_services(survey, &request, record);
+                    }
+                    all.push(Asked {
+                        item,
+                        service: publish::service_of(&request, tenant_of(&request), None),
+                        request,
+                        record,
+                    });
+                }
                 Err(error) if error.kind() == Kind::Usage => {
                     problems.add(item.spot, &item.path, error);
                 }
