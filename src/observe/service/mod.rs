@@ -196,6 +196,18 @@ impl Services {
     fn take(&mut self, host: &str, mut report: Report) {
         report.connections.retain(|one| one.owner.host == host);
         self.set_connections(&report.connections);
+        for conflict in report.conflicts.into_iter().filter(|it| !it.is_open) {
+            let mut all = self.all.iter_mut();
+            let its = all.find(|it| it.tenant == conflict.tenant && it.name == conflict.service);
+            if let Some(service) = its {
+                service.conflicts.push(Taken {
+                    host: host.to_owned(),
+                    protocol: conflict.protocol,
+                    port: conflict.port,
+                    holder: conflict.holder,
+                });
+            }
+        }
     }
 
     fn set_connections(&mut self, counted: &[Open]) {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Context as _, Result};
 use crate::ops::Context;
 use crate::ops::records::question::Subject;
+use crate::ops::router::fabric_ports::{self, Conflict};
 use crate::ops::router::lookup::open_router;
 use crate::registry::host;
 use crate::registry::keys;
@@ -21,6 +22,8 @@ pub struct Report {
     version: u32,
     /// One entry for each backend of the host.
     pub connections: Vec<Open>,
+    /// The ports on every host that something else holds on this one.
+    pub conflicts: Vec<Conflict>,
 }
 
 /// The inbound connections of a backend, whichever address they were made to.
@@ -41,6 +44,7 @@ impl Report {
         Ok(Self {
             version: VERSION,
             connections: connections(ctx)?,
+            conflicts: fabric_ports::conflicts(ctx)?,
         })
     }
 }

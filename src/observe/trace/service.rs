@@ -11,9 +11,9 @@ use super::far::{self, Destination};
 use super::published::translated;
 use super::wiring::Wiring;
 use super::{Spot, Stop, Trace, Walk, follow, named};
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, Result};
 use crate::observe::service::{Backend, Service, lack};
-use crate::ops::router::{mesh, services};
+use crate::ops::router::{fabric_ports, mesh, services};
 use crate::registry::record::AttachmentRecord;
 use crate::router::services::Front as InRouter;
 use crate::spec::{Protocol, Target, listed};
@@ -93,7 +93,7 @@ fn to_address(
 
 /// The traces to a port that the backends of a service publish; none if it is no such port.
 pub(super) fn at_port(wiring: &Wiring<'_>, from: &End, outer: SocketAddr) -> Result<Vec<Trace>> {
-    let (ip, port) = (outer.ip(), outer.port());
+    let (here, ip, port) = (wiring.ctx.host.as_str(), outer.ip(), outer.port());
     if wiring.services.all.is_empty() {
         return Ok(Vec::new());
     }
@@ -124,7 +124,9 @@ pub(super) fn at_port(wiring: &Wiring<'_>, from: &End, outer: SocketAddr) -> Res
             .iter()
             .filter_map(|it| front.denied(it, (&host, port))),
     );
-    let stop = if healthy.is_empty() {
+    let stop = if let Some(stop) = (host == here).then(|| front.taken(port)).flatten() {
+        Some(stop)
+    } else if healthy.is_empty() {
         Some(front.refusal(&lack(backends), Some(port))?)
     } else if !denied.is_empty() {
         return Ok(with_service(denied, service));
@@ -171,11 +173,11 @@ pub(super) fn or_foreign(wiring: &Wiring<'_>, (from, to): (&End, &Spot), error: 
             .any(|it| it.tenant.as_ref() == Some(&one.tenant))
     };
     match services.find(|one| one.name.as_str().eq_ignore_ascii_case(&name) && !is_in(one)) {
-        Some(service) if error.kind() == Kind::NotFound => error.hint(format!(
+        Some(service) => error.hint(format!(
             "`{name}` is a service of tenant `{}`, which `{}` is not in: trace from a container of that tenant",
             service.tenant, from.name
         )),
-        _ => error,
+        None => error,
     }
 }
 
@@ -250,6 +252,18 @@ impl Front<'_> {
                 format!("{}, but its address still answers", stop.why),
             ),
         })
+    }
+
+    /// The stop at a port on every host that this host has left to another holder.
+    fn taken(&self, port: u16) -> Option<Stop> {
+        let ctx = self.wiring.ctx;
+        let mut all = fabric_ports::conflicts(ctx).ok()?.into_iter();
+        let found =
+            all.find(|one| one.protocol == Protocol::Tcp && one.port == port && !one.is_open)?;
+        let (name, holder) = (&self.service.name, found.holder);
+        let why =
+            format!("port {port} does not lead to service `{name}` here: it is taken by {holder}");
+        Some(Stop::new(&ctx.host, why, "free the port, or use another host").apart())
     }
 
     /// The trace to a backend behind a host's port, if an access list stops it.

@@ -37,6 +37,7 @@ fn names_of_the_host_are_offered() {
         ("attach web net:", "", "lan shop"),
         ("list --tenant a", "a", "acme"),
         ("tenant show a", "a", "acme"),
+        ("service show api --tenant a", "a", "acme"),
         ("attach web macvlan:u", "u", "up0"),
         ("attach web veth:netns:w", "w", "web"),
         ("attach web br0 auto --network=l", "l", "lan"),

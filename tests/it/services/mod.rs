@@ -6,3 +6,4 @@ mod ports;
 mod records;
 mod routers;
 pub mod scene;
+mod views;
