@@ -10,7 +10,13 @@ use crate::{checkout, lists};
 const PAGE: &str = include_str!("../../docs/fabric.md");
 
 /// A network namespace, which ends with this or with the test.
-struct Router(Child);
+pub struct Router(Child);
+
+impl Router {
+    pub fn pid(&self) -> u32 {
+        self.0.id()
+    }
+}
 
 impl Drop for Router {
     fn drop(&mut self) {
@@ -19,17 +25,23 @@ impl Drop for Router {
     }
 }
 
-/// Host N is at 198.18.N.10. The third has Podman too.
-fn host(program: &str, number: usize, router: u32) -> Machine {
-    let machine = Machine::with(&[program, &format!("{program}-member")]);
+/// Connects a host's LAN to the router. Packets for a host that is not connected vanish.
+pub fn plug(machine: &Machine, number: usize, router: u32) {
     machine
         .lan(&format!(
             "until [ $(cat /proc/{router}/comm) = cat ]; do sleep 0.02; done
             ip link add uplink master lan up type veth peer h{number} netns {router}
             nsenter -t {router} -n sh -ec 'ip address add 198.18.{number}.1/24 dev h{number}
-              ip link set h{number} up; sysctl -qw net.ipv4.ip_forward=1'"
+              ip link set h{number} up; sysctl -qw net.ipv4.ip_forward=1
+              ip route replace blackhole 198.18.{number}.0/24 metric 1'"
         ))
         .status(0);
+}
+
+/// Host N is at 198.18.N.10. The third has Podman too.
+fn host(program: &str, number: usize, router: u32) -> Machine {
+    let machine = Machine::with(&[program, &format!("{program}-member")]);
+    plug(&machine, number, router);
     let eth0 = format!("address 198.18.{number}.10/24\n gateway 198.18.{number}.1");
     machine.write(
         "/etc/network/interfaces",
@@ -47,7 +59,7 @@ fn host(program: &str, number: usize, router: u32) -> Machine {
 }
 
 /// Runs the page's lines that begin with `hN# `.
-fn follow_the_page(hosts: &[Machine]) {
+pub fn follow_the_page(hosts: &[Machine]) {
     let (mut token, mut count) = (String::new(), 0);
     for line in PAGE.lines().take_while(|line| !line.starts_with("## ")) {
         let Some((number, line)) = on_host(line) else {
@@ -96,7 +108,7 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
 }
 
 /// Three hosts that start with this `netpipe`, and their router.
-fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
+pub fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
     let mut unshare = Command::new("unshare");
     let router = Router(
         unshare
@@ -105,7 +117,7 @@ fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
             .spawn()
             .unwrap(),
     );
-    let pid = router.0.id();
+    let pid = router.pid();
     let hosts = thread::scope(|scope| {
         let all = [1, 2, 3].map(|number| scope.spawn(move || host(program, number, pid)));
         all.map(|thread| thread.join().unwrap())
@@ -147,7 +159,7 @@ fn two_commands_join_hosts_and_containers_move_and_keep_their_lists() {
         host.no_unit_has_failed();
     }
     // This saves the boots of three more machines.
-    lists::packets_agree_with_the_model(&hosts, router.0.id());
+    lists::packets_agree_with_the_model(&hosts, router.pid());
 }
 
 #[test]
@@ -156,7 +168,7 @@ fn explore_lists() {
     let (router, hosts) = three_hosts(checkout::program());
     follow_the_page(&hosts);
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
-    lists::packets_agree_with_the_model(&hosts, router.0.id());
+    lists::packets_agree_with_the_model(&hosts, router.pid());
 }
 
 /// Waits until each host's ping has had some more answers.

@@ -153,7 +153,19 @@ impl Machine {
     /// Kills all of its processes at once, and waits for the end of the next boot. The LAN is new too.
     #[track_caller]
     pub fn power_cut(&self) {
+        self.cut();
+        self.power_on();
+    }
+
+    /// The first half of a [`Self::power_cut`].
+    #[track_caller]
+    pub fn cut(&self) {
         self.script("cut", &[]).status(0);
+    }
+
+    /// Its second half.
+    #[track_caller]
+    pub fn power_on(&self) {
         self.script("start", &[]).status(0);
     }
 

@@ -1,0 +1,164 @@
+//! Steady HTTP requests. Each has its own connection and thread, so one that hangs does not hold up the next.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use nix::sched::{CloneFlags, unshare};
+
+use crate::namespaces::Namespaces;
+use crate::poll::until_within;
+
+/// The time between two requests of one client.
+const INTERVAL: Duration = Duration::from_millis(50);
+
+/// The kernel makes a connection, however busy the programs are. This leaves time to repeat a dropped packet.
+pub const PATIENT: Duration = Duration::from_secs(5);
+
+/// A connection fails unless its first packet is answered, because the second follows after a second.
+pub const FIRST_TRY: Duration = Duration::from_millis(900);
+
+/// The wait for an answer. A slow answer is not a lost one.
+const ANSWER: Duration = Duration::from_secs(60);
+
+const LONGEST_WAIT: Duration = Duration::from_secs(180);
+
+/// The number of answers that show which backends a client gets.
+const SAMPLE: usize = 16;
+
+#[derive(Clone)]
+pub struct Client {
+    /// The file of its network namespace.
+    pub netns: String,
+    /// The directory with its /etc/resolv.conf.
+    pub root: String,
+    /// A name or an address, with a port. Each request looks the name up again.
+    pub server: String,
+}
+
+#[derive(Debug, Clone)]
+pub struct Request {
+    pub server: String,
+    /// It is taken before the first packet, so a client that waits for a processor makes no request look later.
+    pub began: Instant,
+    /// The backend that has answered, or the failure. None while the request runs.
+    pub outcome: Option<Result<String, String>>,
+}
+
+/// The requests go on until this is finished or dropped.
+pub struct Load {
+    servers: Vec<String>,
+    requests: Arc<Mutex<Vec<Request>>>,
+    has_ended: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// The name of the backend, which must have seen the client's own address.
+fn get(server: &str, patience: Duration) -> io::Result<String> {
+    let address = server.to_socket_addrs()?.next().unwrap();
+    let mut stream = TcpStream::connect_timeout(&address, patience)?;
+    let (own, mut answer) = (stream.local_addr()?.ip().to_string(), String::new());
+    stream.set_read_timeout(Some(ANSWER))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut answer)?;
+    let body = answer.lines().last().and_then(|it| it.split_once(' '));
+    match body {
+        Some((name, seen)) if answer.starts_with("HTTP/1.1 200 ") && seen == own => Ok(name.into()),
+        _ => Err(io::Error::other(format!("{own} got {answer:?}"))),
+    }
+}
+
+impl Client {
+    /// New threads inherit the namespace and the root.
+    fn run(&self, patience: Duration, all: &Arc<Mutex<Vec<Request>>>, has_ended: &AtomicBool) {
+        unshare(CloneFlags::CLONE_FS).unwrap();
+        std::os::unix::fs::chroot(&self.root).unwrap();
+        while !has_ended.load(Ordering::Relaxed) {
+            let (server, all) = (self.server.clone(), all.clone());
+            let mut requests = all.lock().unwrap();
+            let nth = requests.len();
+            requests.push(Request {
+                server: server.clone(),
+                began: Instant::now(),
+                outcome: None,
+            });
+            drop(requests);
+            thread::spawn(move || {
+                let outcome = get(&server, patience).map_err(|error| error.to_string());
+                all.lock().unwrap()[nth].outcome = Some(outcome);
+            });
+            thread::sleep(INTERVAL);
+        }
+    }
+}
+
+impl Load {
+    /// `patience` limits the wait for a connection.
+    pub fn start(clients: &[Client], patience: Duration) -> Self {
+        let (requests, has_ended) = (Arc::default(), Arc::<AtomicBool>::default());
+        let start = |client: &Client| {
+            let (client, all, ended) = (client.clone(), Arc::clone(&requests), has_ended.clone());
+            let place = Namespaces::open(&client.netns);
+            thread::spawn(move || place.run(|| client.run(patience, &all, &ended)))
+        };
+        Self {
+            servers: clients.iter().map(|it| it.server.clone()).collect(),
+            threads: clients.iter().map(start).collect(),
+            requests,
+            has_ended,
+        }
+    }
+
+    /// The requests that have begun after a moment.
+    pub fn since(&self, moment: Instant) -> Vec<Request> {
+        let all = self.requests.lock().unwrap();
+        Vec::from_iter(all.iter().filter(|it| it.began > moment).cloned())
+    }
+
+    /// Waits until each client's latest requests are all answered, by exactly these backends.
+    #[track_caller]
+    pub fn reaches(&self, backends: &[&str]) {
+        let (now, wanted) = (Instant::now(), backends.iter().map(|it| Ok(it.to_string())));
+        let wanted = BTreeSet::from_iter(wanted);
+        until_within(LONGEST_WAIT, &format!("requests to {backends:?}"), || {
+            let all = self.since(now);
+            self.servers.iter().try_for_each(|server| {
+                let own = all.iter().rev().filter(|it| it.server == *server);
+                let last = Vec::from_iter(own.filter_map(|it| it.outcome.clone()).take(SAMPLE));
+                let (is_enough, found) = (last.len() == SAMPLE, BTreeSet::from_iter(last));
+                (is_enough && found == wanted)
+                    .then_some(())
+                    .ok_or((server, found))
+            })
+        });
+    }
+
+    /// Begins no more requests, and claims that all which have begun after a moment are answered.
+    #[track_caller]
+    pub fn loses_none_after(&mut self, moment: Instant, what: &str) {
+        self.has_ended.store(true, Ordering::Relaxed);
+        self.threads.drain(..).for_each(|it| it.join().unwrap());
+        let all = until_within(LONGEST_WAIT, "a request does not end", || {
+            let all = self.since(moment);
+            let open = all.iter().filter(|it| it.outcome.is_none()).count();
+            (open == 0).then_some(all).ok_or(open)
+        });
+        let lost = Vec::from_iter(all.iter().filter_map(|it| {
+            let (error, after) = (it.outcome.clone()?.err()?, it.began - moment);
+            Some(format!("{after:.2?} later, {}: {error}", it.server))
+        }));
+        eprintln!("{what}: {} of {} requests lost", lost.len(), all.len());
+        assert!(!all.is_empty(), "{what}: no request was made");
+        assert!(lost.is_empty(), "{what}:\n{}", lost.join("\n"));
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+}
