@@ -1,7 +1,7 @@
 //! All containers keep sending datagrams to every address that any container has had, and note what arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -10,12 +10,30 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::judge::{Arrival, Arrivals, Tag};
 use super::lists::{CLOSED, NAMED, OPEN};
+use super::services;
 use super::step::Name;
 use crate::support::Namespaces;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
 const PORTS: [u16; 3] = [OPEN, NAMED, CLOSED];
+
+/// So many new flows miss one of four backends once in a hundred looks, and a look is repeated.
+const FLOWS: usize = 20;
+
+fn text(Tag { name, tenant, host }: Tag, to: IpAddr) -> String {
+    format!("{name} {tenant} {host} {to}")
+}
+
+/// Sends datagrams from new ports. They arrive like all others.
+pub fn begin_flows(from: Tag, place: &Namespaces, targets: &[SocketAddr]) {
+    place.run(|| {
+        for to in targets.iter().flat_map(|to| [to; FLOWS]) {
+            let socket = UdpSocket::bind(("::", 0)).unwrap();
+            let _ = socket.send_to(text(from, to.ip()).as_bytes(), to);
+        }
+    });
+}
 
 /// Its thread ends with the value.
 pub struct Beacons(Arc<Mutex<Air>>);
@@ -30,11 +48,10 @@ struct Air {
 
 impl Air {
     fn send(&self, port: u16) {
-        for (Tag { name, tenant, host }, [socket, ..]) in self.sockets.values() {
+        for (tag, [socket, ..]) in self.sockets.values() {
             for ip in &self.addresses {
                 // Most addresses are not there, and a container may have no link.
-                let text = format!("{name} {tenant} {host} {ip}");
-                let _ = socket.send_to(text.as_bytes(), (*ip, port));
+                let _ = socket.send_to(text(*tag, *ip).as_bytes(), (*ip, port));
             }
         }
     }
@@ -64,7 +81,8 @@ impl Air {
 impl Beacons {
     pub fn start() -> Self {
         // A broadcast shows a leak in one direction, in which no ARP request would be answered.
-        let addresses = [IpAddr::from([10, 2, 0, 255])].into();
+        let mut addresses = BTreeSet::from([IpAddr::from([10, 2, 0, 255])]);
+        addresses.extend(services::ADDRESSES);
         let air = Arc::new(Mutex::new(Air {
             addresses,
             ..Air::default()

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 
+use super::services;
 use super::state::{Addresses, Ended, Standing, State};
 use super::step::{Action, Kill, Name, Network, Plan, Step, Store, Verb};
 
@@ -34,6 +35,8 @@ const MOST_GUESTS: usize = 9;
 
 struct Draw {
     random: Rng,
+    /// Drains have their own, so they do not change a seed's other steps.
+    drains: Rng,
     state: State,
     networks: BTreeSet<Network>,
     names: Name,
@@ -55,6 +58,7 @@ pub fn plan(seed: u64) -> Plan {
     let (hosts, etcd_stops) = (random.usize(least..=5), random.usize(..cards.len()));
     let mut draw = Draw {
         random,
+        drains: Rng::with_seed(!seed),
         state: State::new(store, hosts),
         networks: BTreeSet::new(),
         names: 0,
@@ -218,8 +222,27 @@ impl Draw {
         }
     }
 
+    /// Perhaps drains a host with a backend, or ends its drain. A drain that lasts meets the next cards.
+    fn drain(&mut self) {
+        let all = self.state.promised();
+        let all = all.filter(|(name, it)| services::is_backend(*name, it.network));
+        let chosen = self
+            .drains
+            .choice(Vec::from_iter(all.map(|(_, it)| it.host)));
+        let mut members = self.state.members().into_iter();
+        let action = match members.find(|host| self.state.hosts[host].is_drained) {
+            Some(host) => Some(Action::On(Verb::UndoDrain, host)),
+            None => chosen.map(|host| Action::On(Verb::Drain, host)),
+        };
+        let kill = (self.drains.u8(..4) == 0).then(|| Kill::After(self.drains.u64(10..200)));
+        if let Some(action) = action.filter(|_| self.drains.bool()) {
+            self.push(action, kill);
+        }
+    }
+
     /// What follows a card: work, and perhaps the end of some faults or of all.
     fn go_on(&mut self) {
+        self.drain();
         (0..self.random.u8(1..=3)).for_each(|_| self.work());
         match self.random.u8(..6) {
             0 => drop(self.on_any(Verb::Boot)),

@@ -100,7 +100,7 @@ pub fn command(state: &State, action: Action, ended: Ended) -> Verdict {
 
 /// The promised containers, without those that had to give their address up. That is right only if the store
 /// has forgotten the address, and another container has it.
-fn keepers<'a>(state: &'a State, addresses: &Addresses) -> Vec<(Name, &'a Guest)> {
+pub fn keepers<'a>(state: &'a State, addresses: &Addresses) -> Vec<(Name, &'a Guest)> {
     let has = |name: &Name, ip: &IpAddr| addresses.get(name).is_some_and(|ips| ips.contains(ip));
     let has_yielded = |name: &Name, guest: &Guest| {
         let rivals = state.guests.iter().filter(|(other, it)| {
@@ -203,14 +203,14 @@ pub fn owners(state: &State, hosts: &BTreeSet<usize>) -> Verdict {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::super::step::Plan;
     use super::*;
 
     const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 2));
 
     /// The state after steps that all succeed, and in which container N gets 10.1.0.N+1.
-    fn after(steps: &str) -> (State, Addresses) {
+    pub fn after(steps: &str) -> (State, Addresses) {
         let plan = Plan::parse(&format!(
             "members 3: join h2; join h3; attach h1 c1 a1 auto; attach h2 c2 a1 auto; {steps}"
         ));
@@ -237,7 +237,7 @@ mod tests {
         }
     }
 
-    fn rule(verdict: Verdict) -> &'static str {
+    pub fn rule(verdict: Verdict) -> &'static str {
         verdict.err().map_or("none", |broken| broken.rule)
     }
 

@@ -6,6 +6,7 @@ mod choose;
 mod judge;
 mod lists;
 mod play;
+mod services;
 mod state;
 mod step;
 mod world;
@@ -60,6 +61,24 @@ fn those_seeds_have_containers_with_access_lists() {
             if !lists::allow(0, (name, network), lists::CLOSED))
     });
     assert!(guarded.count() >= 9);
+}
+
+#[test]
+fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
+    let steps = SEEDS.map(|seed| choose::plan(seed).steps).concat();
+    let (mut backends, mut drained, mut heals) = (0, 0, 0);
+    for step in steps {
+        match step.action {
+            step::Action::Attach(_, name, network, _) => {
+                backends += usize::from(services::is_backend(name, network));
+            }
+            step::Action::On(step::Verb::Drain, _) => drained += 1,
+            step::Action::On(step::Verb::UndoDrain, _) => drained -= 1,
+            step::Action::Heal => heals += usize::from(drained > 0),
+            _ => {}
+        }
+    }
+    assert!(backends >= 9 && heals >= 3, "{backends}, {heals}");
 }
 
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.

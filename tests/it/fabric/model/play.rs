@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::judge::{self, Broken, STATUS, Tag, Verdict, WAY_BACK};
-use super::lists;
 use super::state::{Ended, Power, State};
 use super::step::{Action, Kill, Name, Network, Plan, Step, Verb};
 use super::world::World;
+use super::{lists, services};
 use crate::support::Run;
 
 /// A fabric is whole this long after its last fault has ended. docs/design/testing.md states both times.
@@ -153,7 +153,8 @@ impl Player {
                     last.map(|it| format!("10.{number}.0.{it}/24,fd00:10:{number}::{it}/64"));
                 let addresses = given.unwrap_or("auto".into());
                 let line = format!("attach netns:c{name} net:{network} {addresses}");
-                (host, line + &lists::of_container(name, network))
+                let line = line + &lists::of_container(name, network);
+                (host, line + &services::of_container(name, network))
             }
             Action::Detach(name) => {
                 let host = self.state.guests[&name].host;
@@ -172,7 +173,10 @@ impl Player {
                 let token = token.filter(|run| run.code() == Some(0));
                 token.map(|it| self.run(host, &format!("fabric join {}", it.out.trim()), kill))
             }
-            Verb::Leave => Some(self.run(host, "fabric leave", kill)),
+            // The beacons keep the backends' connections open for ever.
+            Verb::Leave => Some(self.run(host, "fabric leave --timeout 0", kill)),
+            Verb::Drain => self.drains(host, "--no-wait", kill),
+            Verb::UndoDrain => self.drains(host, "--undo", kill),
             Verb::Remove | Verb::Expel => {
                 let force = if verb == Verb::Expel { " --force" } else { "" };
                 match self.manages(host, &format!("host del h{host}{force}"), kill) {
@@ -242,6 +246,14 @@ impl Player {
         let others = self.managers().into_iter().filter(|host| *host != about);
         let manager = others.min_by_key(|host| self.state.is_impaired(*host))?;
         Some(self.run(manager, line, kill))
+    }
+
+    /// Runs `host drain` for a host, if possible on another member.
+    fn drains(&mut self, about: usize, option: &str, kill: Option<Kill>) -> Option<Run> {
+        let all = self.state.members().into_iter();
+        let all = all.filter(|host| self.state.has_power(*host));
+        let host = all.min_by_key(|host| (self.state.is_impaired(*host), *host == about))?;
+        Some(self.run(host, &format!("host drain h{about} {option}"), kill))
     }
 
     /// Runs a command on this host if it is a manager, and otherwise on one that is.
@@ -352,13 +364,34 @@ impl Player {
         let names = || {
             let mut pairs = judge::pairs(state, &addresses).into_iter();
             pairs.try_for_each(|pair @ [(asker, guest), (name, _)]| {
-                let answer = self.world.resolve((asker, guest.network), name);
+                let answer = self
+                    .world
+                    .resolve((asker, guest.network), &format!("c{name}"));
                 judge::name(pair, answer.as_deref())
             })
         };
         Ok(judge::holders(state, &addresses)
             .and_then(|()| judge::reach(state, &addresses, &arrivals))
             .and_then(|()| names()))
+    }
+
+    /// Whether new flows to each service reach just the right backends at this moment.
+    fn is_served(&self) -> Result<Verdict, Broken> {
+        let (state, addresses) = (&self.state, self.world.addresses());
+        let senders = services::senders(state, &addresses);
+        self.always()?;
+        senders.iter().for_each(|it| self.world.call_service(*it));
+        let arrivals = self.world.beacons.sound();
+        judge::always(state, &arrivals)?;
+        let mut askers = senders.iter().filter(|it| it.name != services::OUTSIDE);
+        Ok(
+            services::spread(state, &addresses, &arrivals).and_then(|()| {
+                askers.try_for_each(|asker| {
+                    let from = (asker.name, state.guests[&asker.name].network);
+                    services::name(state, *asker, || self.world.resolve(from, services::NAME))
+                })
+            }),
+        )
     }
 
     /// During faults, a host may claim a whole fabric only for as long as it takes to notice them.
@@ -379,9 +412,16 @@ impl Player {
             for action in player.state.unfinished() {
                 player.act(action.into())?;
             }
+            for action in player.state.doubtful_drains() {
+                player.act(action.into())?;
+            }
             let left = player.state.unfinished().into_iter();
+            let left = left.chain(player.state.doubtful_drains());
             let left = left.map(|action| format!("`{}` keeps failing", Step::from(action)));
-            let verdict = judge::unless(WAY_BACK, left).and(player.is_reachable()?);
+            let mut verdict = judge::unless(WAY_BACK, left).and(player.is_reachable()?);
+            if verdict.is_ok() {
+                verdict = player.is_served()?;
+            }
             let (state, arrivals) = (&player.state, player.sound()?);
             Ok(verdict
                 .and_then(|()| judge::kept_out(state, &arrivals, |it| !state.is_member(it)))

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use super::services;
 use super::step::{Action, Name, Network, Store, Verb};
 
 /// The addresses that each container has in the kernel.
@@ -41,6 +42,11 @@ pub struct Machine {
     pub power: Power,
     /// Whether no packet of its containers may reach a member any more.
     pub is_shut_out: bool,
+    /// Whether the last command about its drain has begun one.
+    pub is_drained: bool,
+    /// Whether the store may not agree with that. Healing repeats the command.
+    is_drain_in_doubt: bool,
+    was_ever_drained: bool,
     image: Option<Image>,
 }
 
@@ -66,6 +72,8 @@ pub struct State {
     pub store: Store,
     pub hosts: BTreeMap<usize, Machine>,
     pub guests: BTreeMap<Name, Guest>,
+    /// The tenants that may have got a service.
+    pub served: BTreeSet<char>,
     /// The faults since the last healing. Those of etcd have host 0.
     faults: BTreeSet<(Verb, usize)>,
     /// Whether the store may have lost writes since the last healing, and so have given an address out again.
@@ -90,12 +98,16 @@ impl State {
             unfinished: None,
             power: Power::On,
             is_shut_out: number != 1,
+            is_drained: false,
+            is_drain_in_doubt: false,
+            was_ever_drained: false,
             image: None,
         };
         Self {
             store,
             hosts: (1..=hosts).map(|it| (it, machine(it))).collect(),
             guests: BTreeMap::new(),
+            served: BTreeSet::new(),
             faults: BTreeSet::new(),
             may_have_forgotten: false,
             has_backup: false,
@@ -150,6 +162,17 @@ impl State {
             .collect()
     }
 
+    /// The commands that end all doubt about the members' drains.
+    pub fn doubtful_drains(&self) -> Vec<Action> {
+        let all = self.members().into_iter();
+        let all = all.filter(|host| self.hosts[host].is_drain_in_doubt);
+        let verb = |host| match self.hosts[&host].is_drained {
+            true => Verb::Drain,
+            false => Verb::UndoDrain,
+        };
+        all.map(|host| Action::On(verb(host), host)).collect()
+    }
+
     /// The containers that must be reachable.
     pub fn promised(&self) -> impl Iterator<Item = (Name, &Guest)> + Clone {
         let all = self.guests.iter().map(|(name, guest)| (*name, guest));
@@ -192,6 +215,7 @@ impl State {
                 let has_voters = verb == Verb::Restore || self.store == Store::Members;
                 self.has_backup && has_voters && is_free && self.unfinished().is_empty()
             }
+            Verb::Drain | Verb::UndoDrain => is_member,
             Verb::LoseStore | Verb::Destroy => false,
             Verb::Recover => {
                 let has_voters = self.store == Store::Members && members > 2 && is_settled;
@@ -251,6 +275,11 @@ impl State {
     pub fn learn(&mut self, action: Action, ended: Ended, addresses: &Addresses) {
         self.time += 1;
         let of = |name| addresses.get(&name).cloned().unwrap_or_default();
+        if let Action::Attach(_, name, network, _) = action
+            && services::is_backend(name, network)
+        {
+            self.served.insert(network.tenant);
+        }
         match (action, ended) {
             (Action::Attach(_, name, ..), Ended::Refused | Ended::Failed)
                 if of(name).is_empty() => {}
@@ -277,9 +306,15 @@ impl State {
                 self.has_backup &= verb != Verb::Expel;
                 self.change(verb, host, ended, addresses);
             }
-            (Action::On(Verb::Recover, _), _) => self.may_have_forgotten = true,
+            (Action::On(verb @ (Verb::Drain | Verb::UndoDrain), host), _) => {
+                let machine = self.machine(host);
+                (machine.is_drained, machine.was_ever_drained) = (verb == Verb::Drain, true);
+                machine.is_drain_in_doubt = ended != Ended::Done;
+            }
+            (Action::On(Verb::Recover, _), _) => self.forget(),
             (Action::On(Verb::Restore, host), _) => {
-                (self.may_have_forgotten, self.changed) = (true, self.time);
+                self.forget();
+                self.changed = self.time;
                 let machine = self.machine(host);
                 (machine.standing, machine.is_shut_out) = (Standing::Member, false);
             }
@@ -296,6 +331,14 @@ impl State {
             (Action::StopEtcd, _) => drop(self.faults.insert((Verb::Crash, 0))),
             (Action::Heal, _) => self.heal(addresses),
             _ => {}
+        }
+    }
+
+    /// The store may have lost writes.
+    fn forget(&mut self) {
+        self.may_have_forgotten = true;
+        for machine in self.hosts.values_mut() {
+            machine.is_drain_in_doubt |= machine.was_ever_drained;
         }
     }
 
@@ -323,6 +366,9 @@ impl State {
             (_, Ended::Done) if before == Standing::Member => Standing::Removed,
             _ => before,
         };
+        machine.is_drained &= machine.standing == Standing::Member;
+        // `leave` drains first, and cannot undo that if it is killed or has no store.
+        machine.is_drain_in_doubt |= verb == Verb::Leave && ended != Ended::Done;
         // A removed host has lost its addresses. It brings along those that its containers still have.
         if before == Standing::Removed {
             for (name, guest) in self.guests_of(host) {
@@ -342,7 +388,7 @@ impl State {
                 self.guests.retain(|_, guest| guest.host != host);
                 let machine = self.machine(host);
                 (machine.standing, machine.power) = (Standing::Outside, Power::Off);
-                machine.image = None;
+                (machine.image, machine.is_drained) = (None, false);
             }
             _ => {}
         }
@@ -353,7 +399,9 @@ impl State {
         let (image, is_member) = (self.hosts[&host].image.unwrap(), self.is_member(host));
         let is_only_copy = self.members().len() < 3 || !self.is_sound_but_for(host);
         let forgets = self.store == Store::Members && is_member && is_only_copy;
-        self.may_have_forgotten |= forgets;
+        if forgets {
+            self.forget();
+        }
         for (_, guest) in self.guests_of(host) {
             guest.is_promised &= is_member && (!forgets || guest.since < image.time);
         }

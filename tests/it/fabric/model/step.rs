@@ -55,6 +55,9 @@ pub enum Verb {
     /// The same with `--force`.
     Expel,
     RotateCa,
+    /// Another member runs `host drain` for this host.
+    Drain,
+    UndoDrain,
     Backup,
     /// The voters, or etcd, lose the store's data. The last backup is restored on this host, which is a new machine
     /// if it is outside the fabric.
@@ -84,12 +87,14 @@ pub enum Verb {
     Destroy,
 }
 
-pub const VERBS: [(Verb, &str); 21] = [
+pub const VERBS: [(Verb, &str); 23] = [
     (Verb::Join, "join"),
     (Verb::Leave, "leave"),
     (Verb::Remove, "remove"),
     (Verb::Expel, "expel"),
     (Verb::RotateCa, "rotate-ca"),
+    (Verb::Drain, "drain"),
+    (Verb::UndoDrain, "undo-drain"),
     (Verb::Backup, "backup"),
     (Verb::Restore, "restore"),
     (Verb::Rebuild, "rebuild"),

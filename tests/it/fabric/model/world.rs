@@ -1,7 +1,7 @@
 //! The machines of a run: their power, disks, links and containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::Child;
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ use simple_dns::{CLASS, Packet, PacketFlag, Question, TYPE};
 
 use super::super::recovery::readdress;
 use super::super::scene::{FAILOVER, Scene};
-use super::beacons::Beacons;
+use super::beacons::{Beacons, begin_flows};
 use super::judge::Tag;
+use super::lists::OPEN;
+use super::services;
 use super::state::{Addresses, Power};
 use super::step::{Name, Network, Store};
 use crate::checkout;
@@ -44,6 +46,8 @@ pub struct World {
     /// The machine after the hosts, if it has the store.
     etcd: Option<usize>,
     moves: u8,
+    /// The last number of each host's address, if that has changed.
+    moved: BTreeMap<usize, u8>,
     pub scene: Scene,
 }
 
@@ -58,6 +62,7 @@ impl World {
             off: BTreeSet::new(),
             etcd,
             moves: 0,
+            moved: BTreeMap::new(),
             scene: Scene::new(etcd.unwrap_or(hosts)),
         };
         world.scene.wan.router(&format!("nft '{CUTS}'"));
@@ -211,6 +216,7 @@ impl World {
     pub fn readdress(&mut self, host: usize) {
         self.moves += 1;
         readdress(&self.scene, host, 10 + self.moves);
+        self.moved.insert(host, 10 + self.moves);
     }
 
     pub fn end_faults(&mut self) {
@@ -260,13 +266,25 @@ impl World {
         all
     }
 
-    /// The IPv4 addresses that a container's gateway gives for another container's name, if it answers.
-    pub fn resolve(&self, (asker, network): (Name, Network), name: Name) -> Option<Vec<IpAddr>> {
+    /// Begins new flows to a tenant's service: from a container, or from the outside at a host's port.
+    pub fn call_service(&self, from: Tag) {
+        if from.name == services::OUTSIDE {
+            let (host, last) = (from.host, self.moved.get(&from.host).unwrap_or(&2));
+            let to = format!("192.0.{host}.{last}:{}", services::port(from.tenant));
+            begin_flows(from, self.scene.wan.place(), &[to.parse().unwrap()]);
+        } else if let Some(container) = &self.guests[&from.name].1 {
+            let targets = services::ADDRESSES.map(|ip| SocketAddr::new(ip, OPEN));
+            begin_flows(from, container.place(), &targets);
+        }
+    }
+
+    /// The IPv4 addresses that a container's gateway gives for a name of its tenant, if it answers.
+    pub fn resolve(&self, (asker, network): (Name, Network), name: &str) -> Option<Vec<IpAddr>> {
         let place = self.guests[&asker].1.as_ref()?.place();
         let socket = place.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         let patience = Some(Duration::from_secs(2));
         socket.set_read_timeout(patience).unwrap();
-        let (name, mut query) = (format!("c{name}.netpipe.internal"), Packet::new_query(7));
+        let (name, mut query) = (format!("{name}.netpipe.internal"), Packet::new_query(7));
         let name = simple_dns::Name::new_unchecked(&name);
         let question = Question::new(name, TYPE::A.into(), CLASS::IN.into(), false);
         query.questions.push(question);

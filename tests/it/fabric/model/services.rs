@@ -1,0 +1,152 @@
+//! The services of a run, and the rules about them. As with the lists, backends follow from the names of containers
+//! and networks. No I/O.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::judge::{self, Arrivals, Tag, Verdict, unless};
+use super::lists::OPEN;
+use super::state::{Addresses, State};
+use super::step::{Name, Network};
+
+pub const SPREAD: &str = "each host spreads over exactly the backends that run and are not drained";
+pub const STABLE: &str = "a service keeps its address";
+
+/// Each tenant's only service.
+pub const NAME: &str = "api";
+
+/// The highest addresses of the routed networks. All tenants' services have them, so a packet that strays finds a
+/// backend.
+pub const ADDRESSES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 1, 0, 254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0x10, 1, 0, 0, 0, 1, 0)),
+];
+
+/// The name of the sender outside the fabric, which no container has.
+pub const OUTSIDE: Name = 0;
+
+pub fn is_backend(name: Name, network: Network) -> bool {
+    network.number == 1 && !name.is_multiple_of(4)
+}
+
+/// The port on every host of a tenant's service.
+pub fn port(tenant: char) -> u16 {
+    7000 + u16::try_from(tenant).unwrap()
+}
+
+/// The options of `attach`.
+pub fn of_container(name: Name, network: Network) -> String {
+    let publish = format!("fabric:{}:{OPEN}/udp", port(network.tenant));
+    match is_backend(name, network) {
+        true => format!(" --service {NAME} --publish {publish}"),
+        false => String::new(),
+    }
+}
+
+/// For each tenant that has had a backend, one container on each host, and the outside at each member.
+pub fn senders(state: &State, addresses: &Addresses) -> Vec<Tag> {
+    let mut all = Vec::<Tag>::new();
+    for &tenant in &state.served {
+        for host in state.members() {
+            let mut guests = judge::keepers(state, addresses).into_iter();
+            let guest = guests.find(|(_, it)| (it.host, it.network.tenant) == (host, tenant));
+            let names = guest.map(|(name, _)| name).into_iter().chain([OUTSIDE]);
+            all.extend(names.map(|name| Tag { name, tenant, host }));
+        }
+    }
+    all
+}
+
+/// The backends of a tenant that must get new connections, and all that may: an `attach` or `detach` that was killed
+/// may have had its effect.
+fn expected(state: &State, addresses: &Addresses, tenant: char) -> [BTreeSet<Name>; 2] {
+    let may = state.guests.iter().filter(|(name, it)| {
+        let is_serving = state.is_member(it.host) && !state.hosts[&it.host].is_drained;
+        it.network.tenant == tenant && is_backend(**name, it.network) && is_serving
+    });
+    let may = BTreeSet::from_iter(may.map(|(name, _)| *name));
+    let kept = judge::keepers(state, addresses).into_iter().map(|it| it.0);
+    [kept.filter(|name| may.contains(name)).collect(), may]
+}
+
+/// Judges the arrivals of many new flows from each of the [`senders`].
+pub fn spread(state: &State, addresses: &Addresses, arrivals: &Arrivals) -> Verdict {
+    let mut offences = Vec::new();
+    for from in senders(state, addresses) {
+        let [must, may] = expected(state, addresses, from.tenant);
+        let Tag { name, tenant, host } = from;
+        let (sender, targets) = match name {
+            OUTSIDE => ("the outside".into(), vec![None]),
+            _ => (format!("c{name}"), ADDRESSES.map(Some).to_vec()),
+        };
+        for target in targets {
+            let own = arrivals.iter();
+            let own = own.filter(|it| it.from == from && target.is_none_or(|ip| ip == it.at));
+            let found = BTreeSet::from_iter(own.map(|it| it.to.name));
+            if !must.is_subset(&found) || !found.is_subset(&may) {
+                let at = target.map_or("its port".into(), |ip| ip.to_string());
+                offences.push(format!(
+                    "{sender} reaches {found:?} of {tenant} by h{host} at {at}, and not {must:?}"
+                ));
+            }
+        }
+    }
+    unless(SPREAD, offences)
+}
+
+/// Judges the IPv4 addresses that a container gets for its service's name, if the tenant has a backend.
+pub fn name(state: &State, asker: Tag, answer: impl FnOnce() -> Option<Vec<IpAddr>>) -> Verdict {
+    let mut all = state.promised();
+    if !all.any(|(name, it)| it.network.tenant == asker.tenant && is_backend(name, it.network)) {
+        return Ok(());
+    }
+    let (answer, Tag { name, host, .. }) = (answer(), asker);
+    let is_wrong = answer.as_deref() != Some(&ADDRESSES[..1]);
+    let told = is_wrong.then(|| format!("c{name} on h{host} is told {answer:?} for {NAME}"));
+    unless(STABLE, told)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::judge::Arrival;
+    use super::super::judge::tests::{after, rule};
+    use super::*;
+
+    /// The verdict if each sender reaches these backends at each address. Container N is on host N.
+    fn verdict(steps: &str, backends: &[Name]) -> &'static str {
+        let (state, addresses) = after(steps);
+        let mut arrivals = Arrivals::new();
+        for from in senders(&state, &addresses) {
+            for &name in backends {
+                let (host, port) = (name.into(), OPEN);
+                let to = Tag { name, host, ..from };
+                arrivals.extend(ADDRESSES.map(|at| Arrival { from, to, at, port }));
+            }
+        }
+        rule(spread(&state, &addresses, &arrivals))
+    }
+
+    #[test]
+    fn a_backend_too_many_or_too_few_is_found() {
+        for (steps, right, wrong) in [
+            ("heal", &[1, 2][..], &[1][..]),
+            ("drain h2", &[1], &[1, 2]),
+            ("drain h2; undo-drain h2", &[1, 2], &[1]),
+            ("drain h2; leave h2; join h2", &[1, 2], &[1]),
+            ("remove h2", &[1], &[1, 2]),
+            ("detach c1; detach c2", &[], &[1]),
+        ] {
+            assert_eq!(verdict(steps, right), "none", "{steps}");
+            assert_eq!(verdict(steps, wrong), SPREAD, "{steps}");
+        }
+    }
+
+    #[test]
+    fn another_address_is_found() {
+        let (state, addresses) = after("heal");
+        let asker = senders(&state, &addresses)[0];
+        let verdict = |ip| rule(name(&state, asker, || Some(vec![ip])));
+        assert_eq!(verdict(ADDRESSES[0]), "none");
+        assert_eq!(verdict([10, 1, 0, 253].into()), STABLE);
+    }
+}
