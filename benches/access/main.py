@@ -3,25 +3,20 @@
 import argparse
 import contextlib
 import functools
-import json
 import os
-import re
 import shutil
-import statistics
-import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../tenants")
 from agent import Agent
 from hand import sh
-from report import NO_SLOWER, Result, asked, conclude, goal
-from run import Engine, fail, in_turn, named_netns, timed
+from report import NO_SLOWER, Result, asked, conclude
+from run import Engine, fail, named_netns, timed
 from traffic import within
+from web import CONNECTIONS, await_answer, compare, inside, nginx, rate, unpack
 
 LEAST_REQUESTS = 0.9  # of those without lists
 SLOWEST_START = 1.1  # times that without lists
@@ -29,13 +24,6 @@ STARTS = 4  # for each round of requests, because single starts scatter more
 ENTRIES = 10
 PLAIN, GUARDED = "plain", "guarded"
 SUBNET, SERVER = "10.1.0.0/16", "10.1.200.1"
-CONNECTIONS = {"kept": "", "new": "-H 'Connection: close'"}
-NGINX = (
-    "daemon off; master_process off; events {} http { access_log off; keepalive_requests 100000000;"
-    " server { listen 80 backlog=4096; return 200 hello; } }"
-)
-# Client and server share one processor, in whose time the kernel forwards their packets too.
-PINNED = f"taskset -c {max(os.sched_getaffinity(0))}"
 
 
 @dataclass
@@ -76,74 +64,26 @@ def entries(nth: int, has_one_port: bool = False) -> str:
     return ", ".join([*others, f"80 from {GUARDED}-client"])
 
 
-def unpack(image: str, root: str) -> None:
-    """The programs run in a copy of the image that ends with this mount namespace."""
-    sh(f"mount --mkdir -t tmpfs apps {root}; tar -C {root} -xf {image}")
-    sh(f"cp -a /dev/null /dev/urandom {root}/dev")
-
-
-def inside(root: str, netns: str) -> str:
-    return f"nsenter --net=/run/netns/{netns} {PINNED} chroot {root}"
-
-
 @contextlib.contextmanager
 def serving(root: str, tenant: str) -> Iterator[None]:
-    Path(root, f"{tenant}.conf").write_text(f"pid /{tenant}.pid; {NGINX}", encoding="utf-8")
-    line = f"{inside(root, f'{tenant}-server')} nginx -c /{tenant}.conf"
-    with subprocess.Popen(line.split()) as nginx:
-        try:
-            curl = "curl -fsS --noproxy '*' --retry 20 --retry-delay 1 --retry-connrefused"
-            sh(f"{inside(root, f'{tenant}-client')} {curl} {SERVER}")
-            yield
-        finally:
-            nginx.terminate()
-
-
-def rate(root: str, header: str, tenant: str, _: int) -> float:
-    said = sh(f"{inside(root, f'{tenant}-client')} wrk -t 1 -c 16 -d 1s {header} http://{SERVER}/")
-    found = re.search(r"Requests/sec: +([0-9.]+)", said)
-    if not found or "Non-2xx" in said or re.search(r"Socket errors: connect [1-9]", said):
-        fail(f"wrk in {tenant}: {said}")
-    return float(found[1])
+    with nginx(root, f"{tenant}-server"):
+        await_answer(root, f"{tenant}-client", SERVER)
+        yield
 
 
 def started(engine: Engine, tenant: str, nth: int) -> float:
-    """The milliseconds of a new container's start."""
     labels = {"netpipe.in": entries(100_000 + nth)} if tenant == GUARDED else {}
-    wanted = {"Image": "local/busybox", "Labels": labels, "HostConfig": {"NetworkMode": tenant}}
-    engine.ask("POST", "/containers/create?name=bench", json.dumps(wanted))
-    begin = time.perf_counter()
-    engine.ask("POST", "/containers/bench/start")
-    spent = (time.perf_counter() - begin) * 1000
-    engine.ask("DELETE", "/containers/bench?force=1")
-    return spent
-
-
-def compare(
-    row: str,
-    rounds: int,
-    measure: Callable[[str, int], float],
-    tenants: tuple[str, str],
-    bound: tuple[str, float],
-) -> Result:
-    """The ratio is the median of each round's own, because the machine's speed drifts."""
-    samples = in_turn(rounds, {one: functools.partial(measure, one) for one in tenants})
-    ratios = sorted(own / peer for own, peer in zip(*samples.values(), strict=True))
-    ratio = statistics.median(ratios)
-    medians = "  ".join(f"{one:<7} {statistics.median(samples[one]):8.1f}" for one in tenants)
-    line = (
-        f"{row:<28} {medians}  {ratio:.2f} "
-        f"({ratios[0]:.2f} to {ratios[-1]:.2f}; goal {bound[0]} {bound[1]:.2f})"
-    )
-    print(f"measured: {row}", file=sys.stderr)
-    return [line], [goal(f"{row}: {tenants[0]} ÷ {tenants[1]}", ratio, *bound)]
+    return engine.timed_start(tenant, labels)
 
 
 def requests(
     name: str, root: str, rounds: int, tenants: tuple[str, str], least: float
 ) -> list[Result]:
+    def measure(header: str, tenant: str, _: int) -> float:
+        return rate(root, f"{tenant}-client", SERVER, header)
+
     with serving(root, tenants[0]), serving(root, tenants[1]):
-        rows = {kind: functools.partial(rate, root, header) for kind, header in CONNECTIONS.items()}
+        rows = {kind: functools.partial(measure, header) for kind, header in CONNECTIONS.items()}
         return [
             compare(f"requests/s, {name}, {kind}", rounds, row, tenants, ("≥", least))
             for kind, row in rows.items()

@@ -2,6 +2,7 @@
 
 import ctypes
 import http.client
+import json
 import os
 import socket
 import sys
@@ -57,6 +58,20 @@ class Engine:
         if answer.status // 100 != 2:
             fail(f"{method} {path}: {answer.status} {text!r}")
         return text
+
+    def timed_start(self, network: str, labels: dict[str, str]) -> float:
+        """The milliseconds of a new container's start."""
+        config = {
+            "Image": "local/busybox",
+            "Labels": labels,
+            "HostConfig": {"NetworkMode": network},
+        }
+        self.ask("POST", "/containers/create?name=bench", json.dumps(config))
+        begin = time.perf_counter()
+        self.ask("POST", "/containers/bench/start")
+        spent = (time.perf_counter() - begin) * 1000
+        self.ask("DELETE", "/containers/bench?force=1")
+        return spent
 
 
 def in_turn(rounds: int, rows: Mapping[str, Callable[[int], float]]) -> dict[str, list[float]]:

@@ -60,12 +60,12 @@ class Host:
     def netpipe(self, line: str, stdin: str = "") -> str:
         return until([*self.command, *line.split()], stdin)
 
-    def attach(self, name: str, address: str) -> None:
+    def attach(self, name: str, address: str, options: str = "") -> None:
         """A new container in the tenant's network, which this program knows by that name too."""
         named_netns(name)
         link = Path(f"/proc/{self.keeper.pid}/root/run/netns/{name}")
         link.symlink_to(f"/proc/{os.getpid()}/root/run/netns/{name}")
-        self.netpipe(f"attach netns:{name} net:shop {address}/16")
+        self.netpipe(f"attach netns:{name} net:shop {address}/16 {options}")
 
     def end(self) -> None:
         self.agent.terminate()
@@ -75,13 +75,13 @@ class Host:
 
 
 @contextlib.contextmanager
-def fabric(program: str, directory: Path, count: int) -> Iterator[list[Host]]:
+def fabric(program: str, directory: Path, count: int, first: int = 101) -> Iterator[list[Host]]:
     """So many hosts in a fabric with the network `shop`. After a failure their logs stay."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     hosts: list[Host] = []
     with contextlib.ExitStack() as stack:
-        for number in range(101, 101 + count):
+        for number in range(first, first + count):
             hosts.append(Host(program, directory, number))
             stack.callback(hosts[-1].end)
         token = json.loads(hosts[0].netpipe("fabric init --json"))["token"]

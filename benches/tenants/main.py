@@ -45,14 +45,7 @@ class Setting:
 
 
 def started(engine: Engine, network: str, _: int) -> float:
-    """The milliseconds of a new container's start."""
-    wanted = {"Image": "local/busybox", "HostConfig": {"NetworkMode": network}}
-    engine.ask("POST", "/containers/create?name=bench", json.dumps(wanted))
-    begin = time.perf_counter()
-    engine.ask("POST", "/containers/bench/start")
-    spent = (time.perf_counter() - begin) * 1000
-    engine.ask("DELETE", "/containers/bench?force=1")
-    return spent
+    return engine.timed_start(network, {})
 
 
 def start(setting: Setting) -> Result:

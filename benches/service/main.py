@@ -1,0 +1,179 @@
+"""The cost of services: requests a second, and a change of backends. See scripts/bench."""
+
+import argparse
+import contextlib
+import functools
+import json
+import socket
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+sys.path.insert(1, f"{sys.path[0]}/../attach")
+sys.path.insert(2, f"{sys.path[0]}/../tenants")
+sys.path.insert(3, f"{sys.path[0]}/../fabric")
+sys.path.insert(4, f"{sys.path[0]}/../access")
+from hand import sh
+from hosts import PATIENCE, Host, fabric
+from report import Result, asked, conclude, goal
+from run import fail, in_turn
+from traffic import within
+from web import CONNECTIONS, PINNED, await_answer, nginx, rate, ratio_of, running, unpack
+
+LEAST_REQUESTS = {"direct": 0.95, "HAProxy": 1.0}  # a service's, divided by these
+SLOWEST_CHANGE = 100  # ms
+SLOWEST_WITH_MANY = 1.1  # times that with few services: the rest is noise
+FEW = 10
+CHANGES = 4  # for each round of requests, because single changes scatter more
+PAUSE = 0.001  # between two attempts to connect
+BACKEND, PROXY, CLIENT = "10.1.0.2", "10.1.0.3", "10.1.0.4"
+# Its mode for TCP does the same work as a service address, and is faster than that for HTTP.
+HAPROXY = f"""
+defaults
+  mode tcp
+  maxconn 1000
+  timeout connect 5s
+  timeout client 5s
+  timeout server 5s
+listen api
+  bind :80
+  server api {BACKEND}:80
+"""
+
+
+def service_address(host: Host) -> str:
+    address: str = json.loads(host.netpipe("service show api --json"))["address"]
+    return address
+
+
+def requests(program: str, directory: Path, root: str, rounds: int) -> list[Result]:
+    """All three ways lead to the same nginx. On one host, no tunnel's cost hides theirs."""
+    with fabric(program, directory, 1) as (host,):
+        host.attach("backend", BACKEND, "--service api")
+        host.attach("proxy", PROXY)
+        host.attach("client", CLIENT)
+        ways = {"service": service_address(host), "direct": BACKEND, "HAProxy": PROXY}
+        (directory / "haproxy.cfg").write_text(HAPROXY, encoding="utf-8")
+        proxy = f"nsenter --net=/run/netns/proxy {PINNED} haproxy -db -f {directory}/haproxy.cfg"
+
+        def measure(address: str, header: str, _: int) -> float:
+            return rate(root, "client", address, header)
+
+        results = []
+        with nginx(root, "backend"), running(proxy):
+            for address in ways.values():
+                await_answer(root, "client", address)
+            for kind, header in CONNECTIONS.items():
+                rows = {way: functools.partial(measure, to, header) for way, to in ways.items()}
+                rates = in_turn(rounds, rows)
+                for peer, least in LEAST_REQUESTS.items():
+                    pair = {way: rates[way] for way in ("service", peer)}
+                    results.append(ratio_of(f"requests/s, {kind}", pair, ("≥", least)))
+    return results
+
+
+@dataclass
+class Service:
+    """A service with one backend, and a client on another host."""
+
+    host: Host
+    backend: str
+    server: socket.socket
+    client: str
+    address: str
+
+    def answers(self) -> bool:
+        with within(self.client), socket.socket() as client:
+            client.settimeout(PATIENCE)
+            try:
+                client.connect((self.address, 80))
+            except ConnectionRefusedError:
+                return False
+        self.server.accept()[0].close()
+        return True
+
+    def await_state(self, is_served: bool) -> None:
+        end = time.monotonic() + PATIENCE
+        while self.answers() != is_served:
+            if time.monotonic() > end:
+                fail(f"the change of {self.backend} is not in force")
+            time.sleep(PAUSE)
+
+    def change(self, joins: bool, _: int) -> float:
+        """The milliseconds from the start of the command until the client meets its effect."""
+        options = ["--service", "api"] if joins else ["--no-service"]
+        argv = [*self.host.command, "attach", f"netns:{self.backend}", "net:shop", *options]
+        begin = time.perf_counter()
+        with subprocess.Popen(argv, stdout=subprocess.DEVNULL) as command:
+            self.await_state(joins)
+            spent = (time.perf_counter() - begin) * 1000
+        if command.returncode:
+            fail(f"{' '.join(argv)}: status {command.returncode}")
+        return spent
+
+
+@contextlib.contextmanager
+def among(count: int, program: str, directory: Path, first: int) -> Iterator[Service]:
+    """Three hosts with so many services, each with its own backend."""
+    with fabric(program, Path(f"{directory}-{first}"), 3, first) as hosts:
+        backend, client = f"backend{first}", f"client{first}"
+        hosts[1].attach(backend, BACKEND, "--service api")
+        hosts[2].attach(client, CLIENT)
+        for nth in range(count - 1):
+            address = f"10.1.{1 + nth // 250}.{1 + nth % 250}"
+            hosts[nth % 3].attach(f"other{first}-{nth}", address, f"--service s{nth}")
+        # This takes about as long as the agents' own work, which would disturb the first changes.
+        for host in hosts:
+            host.netpipe("check")
+        with within(backend):
+            server = socket.create_server(("", 80))
+        with server:
+            service = Service(hosts[1], backend, server, client, service_address(hosts[1]))
+            service.await_state(True)
+            yield service
+
+
+def changes(program: str, directory: Path, rounds: int, count: int) -> list[Result]:
+    sizes, kinds = (str(count), str(FEW)), {"leaves": False, "joins": True}
+    with among(count, program, directory, 111) as many, among(FEW, program, directory, 121) as few:
+        rows = {
+            f"{kind} {size}": functools.partial(service.change, joins)
+            for kind, joins in kinds.items()
+            for size, service in zip(sizes, (many, few), strict=True)
+        }
+        samples = in_turn(rounds, rows)
+    results = [
+        ratio_of(
+            f"a backend {kind}, ms",
+            {f"of {size}": samples[f"{kind} {size}"] for size in sizes},
+            ("≤", SLOWEST_WITH_MANY),
+        )
+        for kind in kinds
+    ]
+    slowest = max(statistics.median(row) for row in samples.values())
+    line = f"a change is in force on another host after {slowest:.1f} ms (goal {SLOWEST_CHANGE})"
+    return [*results, ([line], [goal("ms for a change", slowest, "≤", SLOWEST_CHANGE)])]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    for name in ("bin", "dir", "rounds", "image", "services", "out"):
+        parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("only", nargs="*")
+    args = parser.parse_args()
+    directory, rounds, results = Path(args.dir, "service"), int(args.rounds), []
+    sh("ip link set lo up; sysctl -qw net.ipv4.ip_forward=1")
+    if asked("requests", args.only):
+        unpack(args.image, f"{directory}-root")
+        results += requests(args.bin, directory, f"{directory}-root", rounds)
+    if asked("change", args.only):
+        results += changes(args.bin, directory, CHANGES * rounds, int(args.services))
+    conclude(results, args.out, f"{args.dir}/service.json")
+
+
+if __name__ == "__main__":
+    main()
