@@ -1,16 +1,19 @@
-//! Moves the UDP flows of services when their backends change.
+//! Moves the UDP flows and the unanswered connections of services when their backends change.
 
 use crate::error::{Context as _, Result};
 use crate::router::services::Stale;
-use crate::sys::conntrack;
+use crate::sys::conntrack::{self, Flow};
 use crate::sys::firewall::patch::Patch;
 
 /// Deletes the entries of connection tracking that a patch has made stale, in the namespace of this thread. UDP has
-/// no end, so a client would otherwise keep a backend that has left.
+/// no end, so a client would otherwise keep a backend that has left. An unanswered TCP connection stays for two
+/// minutes, and would lead each new connection from its client's port to the dead backend.
 pub(super) fn forget_flows(patch: &Patch) -> Result<()> {
     let stale = Stale::after(&patch.edit);
+    let is_stale = |flow: &Flow| stale.has(flow.transport, flow.destination, flow.answerer);
     for family in stale.families() {
-        conntrack::forget_udp(family, |flow| stale.has(flow.destination, flow.answerer))
+        conntrack::forget_udp(family, is_stale)
+            .and_then(|_| conntrack::forget_unanswered(family, is_stale))
             .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
     }
     Ok(())

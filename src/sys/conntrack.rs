@@ -2,6 +2,7 @@
 //!
 //! Source: linux/netfilter/nfnetlink_conntrack.h, net/netfilter/nf_conntrack_netlink.c.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,6 +26,7 @@ const CTA_TIMEOUT: u16 = 7;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
+const CTA_STATUS_MASK: u16 = 26;
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_F_CTA_PROTO_NUM: u32 = 1 << 3;
 const CTA_TUPLE_IP: u16 = 1;
@@ -41,6 +43,9 @@ const TCP_OPEN: [u8; 2] = [2, 3];
 
 /// The seconds after its last packet in which a flow of UDP counts as open.
 const RECENT: u32 = 5;
+
+/// A server that runs has answered a connection of this age. The kernel gives whole seconds, so it is over 1 s old.
+const OVERDUE: u32 = 2;
 
 /// The body of a request for all connections.
 const ALL: [u8; 4] = [0; 4];
@@ -157,14 +162,19 @@ pub fn forget(mut is_stale: impl FnMut(&Flow) -> bool) -> KernelResult<usize> {
     })
 }
 
-/// The same for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
-/// TCP cost little.
-pub fn forget_udp(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelResult<usize> {
+/// The start of a request for the connections of one family.
+fn all_of(family: Family) -> Writer {
     let family = match family {
         Family::V4 => libc::AF_INET,
         Family::V6 => libc::AF_INET6,
     };
-    let mut filter = Writer::after(&[family as u8, 0, 0, 0]);
+    Writer::after(&[family as u8, 0, 0, 0])
+}
+
+/// Like [`forget`], for the UDP flows of one family. Since Linux 5.8 the kernel lists no others, so the many connections of
+/// TCP cost little.
+pub fn forget_udp(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelResult<usize> {
+    let mut filter = all_of(family);
     filter.nest(CTA_TUPLE_ORIG, |tuple| {
         tuple.nest(CTA_TUPLE_PROTO, |it| {
             it.put(CTA_PROTO_NUM, &[Transport::Udp as u8])
@@ -178,6 +188,29 @@ pub fn forget_udp(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelRes
     });
     delete(&filter.0, Flow::read, |flow| {
         (flow.transport == Transport::Udp && is_stale(&flow)).then_some(flow.name)
+    })
+}
+
+/// Like [`forget`], for the unanswered TCP connections of servers that have an overdue one. Those of other servers
+/// stay, because their answers may be on the way. Since Linux 5.15 the kernel lists no answered connections.
+pub fn forget_unanswered(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelResult<usize> {
+    let full = number("net/netfilter/nf_conntrack_tcp_timeout_syn_sent").unwrap_or(120);
+    let mut filter = all_of(family);
+    filter.put(CTA_STATUS, &0_u32.to_be_bytes());
+    filter.put(CTA_STATUS_MASK, &IPS_SEEN_REPLY.to_be_bytes());
+    let silent = RefCell::new(BTreeSet::new());
+    let read = |body: &[u8]| {
+        let (flow, all) = (Flow::read(body)?, Attributes(body.get(4..)?));
+        let is_unanswered = all.be32(CTA_STATUS)? & IPS_SEEN_REPLY == 0;
+        let is_meant = flow.transport == Transport::Tcp && is_unanswered && is_stale(&flow);
+        if is_meant && full.saturating_sub(all.be32(CTA_TIMEOUT)?) >= OVERDUE {
+            silent.borrow_mut().insert(flow.answerer.ip());
+        }
+        is_meant.then_some(flow)
+    };
+    delete(&filter.0, read, |flow| {
+        let is_silent = silent.borrow().contains(&flow.answerer.ip());
+        is_silent.then_some(flow.name)
     })
 }
 

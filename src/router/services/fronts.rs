@@ -104,7 +104,7 @@ impl Fronts {
     }
 }
 
-/// The UDP flows that a change of the table leaves with a wrong backend, or with none.
+/// The flows that a change of the table leaves with a wrong backend, or with none.
 #[derive(Debug, Default)]
 pub struct Stale {
     /// The backends that have left their fronts.
@@ -117,12 +117,7 @@ impl Stale {
     pub fn after(edit: &Edit) -> Self {
         let backends = |all: &[Element]| {
             let backend = |it: &Element| Some((Front::of_element(it)?.0, target_in(it)?));
-            let mut all = BTreeSet::from_iter(all.iter().filter_map(backend));
-            all.retain(|(front, _)| match front {
-                Front::Address(_) => true,
-                Front::Port(_, by, _) | Front::FabricPort(_, by, _) => *by == Transport::Udp,
-            });
-            all
+            BTreeSet::from_iter(all.iter().filter_map(backend))
         };
         // The addresses whose number of backends is in these elements, and is not 0.
         let served = |all: &[Element]| {
@@ -144,13 +139,13 @@ impl Stale {
     }
 
     /// Whether it has the flow to a destination whose answers come from `answerer`.
-    pub fn has(&self, to: SocketAddr, answerer: SocketAddr) -> bool {
+    pub fn has(&self, by: Transport, to: SocketAddr, answerer: SocketAddr) -> bool {
         let address = Front::Address(to.ip());
         if to == answerer {
             return self.first.contains(&address);
         }
-        let (family, udp) = (Family::of(to.ip()), Transport::Udp);
-        let ports = [Front::Port, Front::FabricPort].map(|front| front(family, udp, to.port()));
+        let family = Family::of(to.ip());
+        let ports = [Front::Port, Front::FabricPort].map(|front| front(family, by, to.port()));
         let backend = SocketAddr::new(answerer.ip(), 0);
         self.left.contains(&(address, backend))
             || ports

@@ -58,15 +58,16 @@ fn only_the_flows_of_a_backend_that_has_left_are_stale() {
     // The two others move up by one position.
     let stale = stale(&[1, 2, 3], &[2, 3]);
     for (to, port) in [(at(254, 80), 80), (at(99, 53), 5353)] {
-        let found = [1, 2, 3].map(|last| stale.has(to, at(last, port)));
+        let found = [1, 2, 3].map(|last| stale.has(Transport::Udp, to, at(last, port)));
         assert_eq!(found, [true, false, false]);
     }
-    assert!(!stale.has(at(1, 80), at(1, 80)));
+    assert!(!stale.has(Transport::Tcp, at(99, 53), at(1, 5353)));
+    assert!(!stale.has(Transport::Udp, at(1, 80), at(1, 80)));
 }
 
 #[test]
 fn untranslated_flows_are_stale_when_the_first_backend_comes() {
-    assert!(stale(&[], &[1]).has(at(254, 80), at(254, 80)));
+    assert!(stale(&[], &[1]).has(Transport::Udp, at(254, 80), at(254, 80)));
     assert!(stale(&[2], &[1, 2]).families().is_empty());
 }
 
