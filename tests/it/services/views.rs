@@ -141,6 +141,7 @@ fn a_trace_examines_each_backend() {
     );
     assert_eq!(found["others"].as_array().unwrap().len(), 5, "{found}");
     let address = found["address"].as_str().unwrap();
+    scene.container("b").sh("ip link set lo up");
     host.netpipe(format!("trace netns:b {address}:81"))
         .status(0);
     host.netpipe("trace netns:web api").status(0);
