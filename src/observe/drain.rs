@@ -24,7 +24,8 @@ const NAMED: usize = 5;
 #[derive(Debug, Default)]
 pub struct Impact {
     pub backends: BTreeSet<Owner>,
-    /// Those of which a service has a healthy backend on another host.
+    /// Those of which a service has a healthy backend on another host. Clients elsewhere may reach a host that this one
+    /// does not, so only the records count.
     pub replaced: BTreeSet<Owner>,
     /// The services whose only healthy backends are on that host.
     pub unserved: Vec<(TenantName, ServiceName)>,
@@ -40,9 +41,13 @@ impl Impact {
                 entry.backends.iter().partition(|it| it.owner.host == host);
             let running = own.iter().filter(|it| state(it) != State::Stopped);
             let running = Vec::from_iter(running.map(|it| it.owner.clone()));
-            if others.iter().any(|it| state(it) == State::Healthy) {
+            let is_healthy =
+                |it: &&AttachmentRecord| catalog.state(it, &BTreeSet::new()) == State::Healthy;
+            if others.iter().any(is_healthy) {
                 impact.replaced.extend(running.iter().cloned());
-            } else if (own.iter()).any(|it| matches!(state(it), State::Healthy | State::Drained)) {
+            }
+            let serves = |it| matches!(state(it), State::Healthy | State::Drained);
+            if own.iter().any(serves) && !others.iter().any(|it| state(it) == State::Healthy) {
                 impact.unserved.push(name.clone());
             }
             impact.backends.extend(running);

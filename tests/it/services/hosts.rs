@@ -137,6 +137,12 @@ fn a_single_host_is_drained_without_an_agent() {
         host.netpipe(line).status(0).stdout_has("unchanged");
     }
     host.netpipe("host drain --undo --no-wait").status(2);
+
+    let other = host.call("host drain --no-wait").env("NETPIPE_HOST", "old");
+    other.run().status(0).stdout("draining: host old\n");
+    host.netpipe("host list").stdout_has("drained");
+    host.netpipe("host del old").status(0);
+    host.netpipe("host list").stdout_lacks("drained");
 }
 
 #[test]
@@ -195,6 +201,13 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
         .wan
         .router("nft 'add rule inet cut store iifname to3 drop'");
     let began = Instant::now();
+    // Some of these connections go to h3, and their entries in the router must not outlast its backend.
+    let is_answered = |port: u16, wait| {
+        let (own, to) = (Some((client.ips[0], port).into()), (API, PORT).into());
+        Client::open(client.container.place(), Protocol::Tcp, own, to, wait).is_ok()
+    };
+    let moment = Duration::from_millis(30);
+    let lost = Vec::from_iter((20_000..20_030).filter(|port| !is_answered(*port, moment)));
     until_within(FAILOVER, "h3 is not missed", || {
         !events(&scene, "host-unreachable").is_empty()
     });
@@ -204,6 +217,11 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
         "{took:?}"
     );
     is_served_by(&client, "shop-11 shop-12");
+    for port in lost {
+        until_within(FAILOVER / 5, "a client's port still leads to h3", || {
+            is_answered(port, Duration::from_secs(1))
+        });
+    }
     // A new agent knows it without the store, and notices the return.
     scene.stop_agent(1, Signal::SIGTERM);
     scene.start_agent(1);
@@ -227,8 +245,5 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
     assert_eq!(flagged(&scene, "drained"), "h3");
     scene.start_agent(3);
     is_served_by(&client, "shop-11 shop-12 shop-13");
-
-    scene.does(1, "host drain h3 --no-wait");
-    scene.does(1, "host del h3 --force");
-    assert!(scene.keys(1, "addresses/:hosts").is_empty());
+    assert_eq!(flagged(&scene, "drained"), "");
 }
