@@ -128,9 +128,12 @@ impl Source {
         // The devices and the copy have all networks.
         self.inbox.add(Key::Store, Duration::ZERO);
         self.inbox.add(Key::UnusedNetworks, DOUBT);
-        let outbound = |value| decode::<NetworkRecord>(key, value).ok()?.spec.outbound;
-        if before.and_then(outbound) != now.and_then(outbound) {
-            // The list decides whether Docker's DNS server is closed in the network's containers.
+        let outbound = |value: Option<&[u8]>| {
+            let record = value.and_then(|value| decode::<NetworkRecord>(key, value).ok());
+            record.map_or((None, None), |it| (it.spec.outbound, it.spec.exit))
+        };
+        if outbound(before) != outbound(now) {
+            // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
             self.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
         }
         let records = before.into_iter().chain(now);

@@ -5,6 +5,9 @@ use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use crate::sys::netlink::NetlinkSocket;
+use crate::sys::way;
+
 const PORT: u16 = 53;
 
 /// The servers that systemd-resolved asks.
@@ -44,9 +47,15 @@ impl Upstream {
             behind.retain(|server| !found.servers.contains(server));
             found.servers.extend(behind);
         }
+        // A server at the host's own address, such as a container's published port, asks on by the host's route.
+        let mut netlink = NetlinkSocket::open().ok();
+        let mut is_elsewhere = |ip| {
+            let netlink = netlink.as_mut();
+            netlink.is_some_and(|it| !way::get(it, ip, None).is_ok_and(|way| way.is_own))
+        };
         found.servers.retain(|server| match server.ip() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
-            ip => !ip.is_loopback() && !ip.is_unspecified(),
+            ip => !ip.is_loopback() && !ip.is_unspecified() && is_elsewhere(ip),
         });
         found
     }

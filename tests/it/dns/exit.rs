@@ -47,6 +47,19 @@ fn the_agent_asks_for_a_tenant_only_by_its_exit() {
     assert_eq!(told(&page, "far.test"), "192.0.2.99");
     assert!(app.sh("nft list tables").contains("netpipe-dns-guard"));
 
+    // So would a resolver in a container, at a published port of the host.
+    host.netpipe("attach netns:page net:blog --publish 10.8.0.2:53:5353/udp")
+        .status(0);
+    let resolver = page
+        .place()
+        .run(|| UdpSocket::bind("0.0.0.0:5353"))
+        .unwrap();
+    resolver.set_nonblocking(true).unwrap();
+    scene.set_resolv_conf("nameserver 10.8.0.2\noptions timeout:1");
+    assert_eq!(told(&app, "secret.test"), failure);
+    assert!(resolver.recv(&mut [0; 512]).is_err());
+    scene.set_resolv_conf("nameserver 127.0.0.53");
+
     // The VPN's server comes behind one that the exit does not reach.
     host.sh(
         "set -e; mkdir -p /run/systemd/resolve
