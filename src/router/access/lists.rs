@@ -223,7 +223,9 @@ fn clients(
         }
         Who::Host => {
             let own = Term::In(host_set(family).name, vec![Field::Peer(family, Source)]);
-            vec![published(&[own]), vec![is_named(family, "host")]]
+            // Through another host's port, the containers of all tenants have this host's address too.
+            let directly = Term::Connection(Connection::HasMark(ingress::OUTSIDE));
+            vec![vec![directly, own], vec![is_named(family, "host")]]
         }
         Who::Subnet(subnet) => Vec::from_iter(within(family, Source, *subnet)),
         Who::Network(name) => {

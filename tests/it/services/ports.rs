@@ -392,6 +392,12 @@ impl Fabric {
             .does(2, "denied")
             .stdout_has(FAR[0])
             .stdout_has(FAR[1]);
+
+        // Through h1's port, every container of h2 has h2's address.
+        self.guard("80 80/udp from host");
+        let h2 = self.scene.host(2).place();
+        self.answers(h2, &self.at(2, 8443), ["192.0.2.2", "fd00:2::2"]);
+        is_silent(h2, &self.at(1, 8443).map(|to| (None, to)));
         self.guard("any");
     }
 }
