@@ -104,7 +104,7 @@ pub fn run(
         interrupt: interrupt.clone(),
         engines,
         inbox: inbox.clone(),
-        reporter: reporter.clone(),
+        reporter,
         watches,
         docker: docker.clone(),
         switches: Default::default(),

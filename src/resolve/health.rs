@@ -48,7 +48,7 @@ pub(super) fn verdict(word: &str) -> Option<Health> {
 pub(super) fn check_of(found: &ContainerInspectResponse) -> Option<Health> {
     let status = || found.state.as_ref()?.health.as_ref()?.status.as_ref();
     let test = || found.config.as_ref()?.healthcheck.as_ref()?.test.as_deref();
-    let result = status().and_then(|status| verdict(&status.to_string()));
+    let result = status().and_then(|status| verdict(status.as_ref()));
     result.or_else(|| is_check(test()).then_some(Health::Starting))
 }
 

@@ -177,7 +177,7 @@ pub fn forget_udp(family: Family, is_stale: impl Fn(&Flow) -> bool) -> KernelRes
     let mut filter = all_of(family);
     filter.nest(CTA_TUPLE_ORIG, |tuple| {
         tuple.nest(CTA_TUPLE_PROTO, |it| {
-            it.put(CTA_PROTO_NUM, &[Transport::Udp as u8])
+            it.put(CTA_PROTO_NUM, &[Transport::Udp as u8]);
         });
     });
     filter.nest(CTA_FILTER, |it| {

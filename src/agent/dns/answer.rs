@@ -130,7 +130,7 @@ impl Server {
             router: None,
         };
         let client = match &policy.by_exit_of {
-            Some(tenant) => self.by_exit(tenant, client, container.as_ref()),
+            Some(tenant) => self.by_exit(tenant, &client, container.as_ref()),
             None => client,
         };
         Some(match (rivals, name.filter(|_| own.is_none())) {
@@ -147,7 +147,7 @@ impl Server {
     fn by_exit(
         &self,
         tenant: &TenantName,
-        client: Client,
+        client: &Client,
         container: Option<&Container>,
     ) -> Client {
         let router = locked(&self.routers).get(tenant).cloned();
@@ -156,7 +156,7 @@ impl Server {
             server: None,
             asks_host: client.asks_host && router.is_some(),
             router,
-            ..client
+            ..client.clone()
         }
     }
 }

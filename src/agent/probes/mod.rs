@@ -86,7 +86,7 @@ pub fn start(
         let mut index = locked(&index);
         match change {
             Change::Key { key, now, .. } if key.starts_with(&attachments) => {
-                index.set(&own, key, now)
+                index.set(&own, key, now);
             }
             Change::Listed => {
                 index.0.clear();

@@ -57,7 +57,7 @@ impl Freed<'_> {
                         return Err(registry.hint_at_absent(&name, error));
                     }
                     Note::Docker(..) | Note::Service(_) if held.owner.is_none() => {
-                        kept.push((name, ip, note))
+                        kept.push((name, ip, note));
                     }
                     _ => has_others = true,
                 }

@@ -17,7 +17,7 @@ use crate::spec::{NetworkName, NetworkSpec};
 /// The work for one network.
 #[derive(Debug)]
 pub(super) enum Wanted {
-    Add(NetworkName, NetworkSpec),
+    Add(NetworkName, Box<NetworkSpec>),
     Change(NetworkName, Box<(NetworkRecord, NetworkRecord)>),
     Repair(Repairs),
 }
@@ -39,7 +39,7 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
         let wanted = match survey.network(name) {
             None => {
                 change.action = Action::Add;
-                Ok(Wanted::Add(name.clone(), spec.clone()))
+                Ok(Wanted::Add(name.clone(), Box::new(spec.clone())))
             }
             Some(known) if is_same(survey.ctx, &known.spec, spec) => {
                 match gateway(survey.ctx, spec, &mut compared) {
@@ -162,7 +162,7 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
 
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     match wanted {
-        Wanted::Add(name, spec) => network::add(ctx, name, spec.clone()).map(drop),
+        Wanted::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
         Wanted::Change(name, records) => {
             let (before, after) = &**records;
             let doing = format!("cannot change network `{name}`");

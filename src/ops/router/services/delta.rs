@@ -151,7 +151,7 @@ fn apply(ctx: &Context, tenant: &TenantName, found: Found) -> Result<bool> {
     if let Found::Changes(changes) = found {
         match Plan::from(changes).run(ctx, None) {
             Err(error) if is_misfit(&error) => {
-                tracing::debug!(%error, "a change of backends has failed")
+                tracing::debug!(%error, "a change of backends has failed");
             }
             done => return done,
         }
