@@ -233,7 +233,9 @@ fn only_a_host_that_does_not_answer_or_has_booted_loses_its_backends() {
     assert_eq!(events(&scene, "host-reachable"), ["h3"]);
 
     // After a boot the hub answers again, while the store still has the backend of the last boot.
-    scene.does(3, "host drain --shutdown").stdout_has("drained");
+    // The connections that were half open at the cut would keep the drain waiting for a minute.
+    let shutdown = scene.does(3, "host drain --shutdown --timeout 0");
+    shutdown.stdout_has("drained");
     is_served_by(&client, "shop-11 shop-12");
     scene.cut_power(3);
     boot(&scene, 3);
