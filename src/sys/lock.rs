@@ -30,7 +30,7 @@ pub struct Lock {
 }
 
 /// Takes the lock of one host object, `class` being `fabric`, `switch`, `docker`, `compose`, `cni`, `ports`, `target`, `tunnel`,
-/// `bridge`, `routes`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
+/// `bridge`, `routes`, `services`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
 /// in this order, and several of a class by [`bucket`], so none can wait in a circle.
 pub fn take(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
     let modes = [FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive];

@@ -77,7 +77,7 @@ pub fn set_health(
     after.set_health(health);
     if after != before {
         registry.update(&before, &after)?;
-        router::converge(ctx, router::Scope::Attachments(&[&before, &after]))?;
+        router::services::attachments(ctx, &[&before, &after])?;
     }
     Ok(Some(after))
 }

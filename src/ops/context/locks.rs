@@ -133,6 +133,12 @@ impl Context {
         lock::take(state_dir, "routes", "all", interrupt)
     }
 
+    /// Locks the routers' tables of services. A stopping backend must not wait for the routes, which every start and
+    /// stop with a published port holds.
+    pub fn lock_services(&self) -> Result<Lock> {
+        lock::take(&self.state_dir, "services", "all", &self.interrupt)
+    }
+
     pub fn lock_tunnel(&self, name: &IfName) -> Result<Lock> {
         lock::take(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }

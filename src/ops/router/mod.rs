@@ -302,7 +302,7 @@ fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
         if let (Some(tenant), Some(_)) = (&record.tenant, ctx.overlay())
             && lookup::open_router(ctx, tenant)?.is_none()
         {
-            let _lock = ctx.lock_routes()?;
+            let _locks = [ctx.lock_routes()?, ctx.lock_services()?];
             let changes = tenant::plan(ctx, &lookup::networks(ctx)?, tenant, &[], Leeway::Make)?;
             changed |= run_tenant(ctx, tenant, changes, Some(&[]))?;
         }
@@ -396,8 +396,8 @@ fn whole_nat(ctx: &Context, focus: Focus<'_>) -> Result<bool> {
     Ok(changed || has_moved)
 }
 
-/// Locks the host's links of the NAT networks and of a tenant, and then the routes. Returns the networks as they
-/// are under the locks.
+/// Locks the host's links of the NAT networks and of a tenant, then the routes, and for a tenant the services.
+/// Returns the networks as they are under the locks.
 fn lock(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -413,6 +413,7 @@ fn lock(
     let links = bridges.chain(&uplink).collect();
     let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
     locks.push(ctx.lock_routes()?);
+    locks.extend(tenant.map(|_| ctx.lock_services()).transpose()?);
     Ok((lookup::networks(ctx)?, locks))
 }
 

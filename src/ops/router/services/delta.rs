@@ -146,7 +146,7 @@ impl Delta {
 }
 
 /// Makes the changes. If they do not fit the table, somebody has changed it, and a whole comparison repairs that. The
-/// caller holds the lock of the routes.
+/// caller holds the lock of the services.
 fn apply(ctx: &Context, tenant: &TenantName, found: Found) -> Result<bool> {
     if let Found::Changes(changes) = found {
         match Plan::from(changes).run(ctx, None) {
@@ -245,7 +245,7 @@ pub fn attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
         if given.iter().any(|it| it.backend.is_some())
             || has_ports && table::of_tenant(ctx, tenant)?.is_some()
         {
-            let _lock = ctx.lock_routes()?;
+            let _lock = ctx.lock_services()?;
             let found = Delta::plan(ctx, tenant, |it| of_attachments(ctx, it, tenant, &given))?;
             changed |= apply(ctx, tenant, found)?;
         }
@@ -309,7 +309,7 @@ pub fn follow(
     is_drained: impl Fn(&str) -> bool,
 ) -> Result<bool> {
     // A whole comparison, or the creation of a router, that has read the store before these changes ends first.
-    let _lock = ctx.lock_routes()?;
+    let _lock = ctx.lock_services()?;
     let wanted = |delta: &mut Delta| {
         let touched = all.iter().flat_map(|moved| match moved {
             Moved::Opened(ip) => vec![Front::Address(*ip)],

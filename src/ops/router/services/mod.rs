@@ -1,6 +1,6 @@
 //! Keeps the table of a router's services as the records want it.
 //!
-//! Every change of the table holds the lock of the routes.
+//! Every change of the table holds the lock of the services.
 
 mod delta;
 mod local;

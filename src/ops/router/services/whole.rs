@@ -153,7 +153,7 @@ impl Site<'_> {
     }
 }
 
-/// Converges the whole table of a router, if that exists. The caller holds the lock of the routes.
+/// Converges the whole table of a router, if that exists. The caller holds the lock of the services.
 pub(super) fn converge(
     ctx: &Context,
     served: &Networks,
@@ -180,7 +180,7 @@ pub fn converge_all(ctx: &Context) -> Result<bool> {
     if lookup::routers(ctx)?.is_empty() {
         return Ok(false);
     }
-    let _lock = ctx.lock_routes()?;
+    let _lock = ctx.lock_services()?;
     let (served, known) = (lookup::networks(ctx)?, OnceCell::new());
     // The fault of one router must not keep the backends of a dead host in the others.
     let routers = lookup::routers(ctx)?;
