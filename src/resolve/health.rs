@@ -162,7 +162,11 @@ impl Engine {
             };
             Ok((found, signals, is_podmans))
         })?;
-        Ok(Vitals::of(&found, signals, is_podmans))
+        let mut vitals = Vitals::of(&found, signals, is_podmans);
+        if is_podmans && vitals.cookie.is_some() && !self.stopping(&[id], interrupt)?.is_empty() {
+            vitals.health = Health::Stopping;
+        }
+        Ok(vitals)
     }
 
     /// Those of these containers that Podman is stopping. `podman stop` sends no event until the container has
@@ -175,7 +179,10 @@ impl Engine {
             ..Default::default()
         };
         let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
-        let stopping = all.into_iter().filter(|(_, state)| state == "stopping");
+        // From Podman 5.6 on, the state of such a container is `running`, and only its status differs.
+        let stopping = all.into_iter().filter(|(one, state)| {
+            state == "stopping" || one.status.as_deref() == Some("Stopping")
+        });
         Ok(stopping.filter_map(|(one, _)| one.id).collect())
     }
 }

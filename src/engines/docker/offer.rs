@@ -4,6 +4,7 @@
 //! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use super::{Driver, records};
 use crate::engines::one_line;
@@ -72,6 +73,13 @@ pub(super) fn join(
             new => new?,
         };
         offer::retire(ctx, &new, &links);
+        if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
+            ctx.warn_once(format!(
+                "container `{}` gets no connections of its service until the agent reaches Docker's API; if Docker \
+                 has another socket, name it with `netpipe setup --engine`",
+                shown(&found.container.name)
+            ));
+        }
         Ok(())
     });
     match joined {
