@@ -114,15 +114,18 @@ impl Networks {
         let leaving = rule!("to other hosts" => overlay(Destination), other(Source, UPLINK), Jump(members.name));
         // The tunnel would choose the host's route by it.
         let unmark = rule!("the mark stays here" => overlay(Destination), Term::Mark(Mark::Set(0)));
-        let senders = senders(own, hosts);
+        let (senders, zones) = (senders(own, hosts), zones(own, hosts));
+        let is_client = Term::Mark(Mark::Is(OUTSIDE));
+        let apart = rule!("each host's clients" => overlay(Source), is_client, Jump(zones.name));
         let chains = vec![
-            chain("source", At::Prerouting, RAW - 1, vec![source]),
+            chain("source", At::Prerouting, RAW - 1, vec![source, apart]),
             chain("arriving", At::Prerouting, MANGLE, arriving(senders.name)),
             chain("own", At::Output, MANGLE, vec![answers()]),
             chain("forward", At::Forward, FILTER, vec![leaving]),
             chain("leaving", At::Postrouting, MANGLE, vec![unmark]),
             chain("translate", At::Postrouting, SRCNAT, translate(own)),
             senders,
+            zones,
             members,
         ];
         Some(table(TABLE, store, chains))
@@ -134,7 +137,6 @@ fn answers() -> LastingRule {
     rule!("the way back" => answer, is_from_outside(), Term::Mark(Mark::FromConnection), Accept)
 }
 
-/// Each packet of the client renews the mark, because its address may move to another host.
 fn arriving(senders: &'static str) -> Vec<LastingRule> {
     let sent = || Term::Connection(Connection::SentBy(Source));
     let next_hops = names::prefixed(names::next_hop(0, false), names::NEXT_HOPS);
@@ -156,6 +158,17 @@ fn senders(own: &Overlay, hosts: &Hosts) -> LastingChain {
     let mut rules = Vec::from_iter(own.peers(hosts).map(|(node, _)| note(node.number)));
     rules.push(rule!("no way back" => Drop));
     branch("senders", rules)
+}
+
+/// A client may use one port of its own towards two hosts. At one backend, both connections then have the same ends.
+/// In zones of their own they stay apart, and the kernel gives the second another port.
+fn zones(own: &Overlay, hosts: &Hosts) -> LastingChain {
+    let zone = |number| {
+        let from = Term::Mark(Mark::SentFrom(names::host_mac(number)));
+        rule!("a host" => from, Term::Mark(Mark::ClientZone(number)), Accept)
+    };
+    let rules = own.peers(hosts).map(|(node, _)| zone(node.number));
+    branch("zones", rules.collect())
 }
 
 /// The host's loopback and its containers have the same addresses on all hosts, so a backend could not tell their

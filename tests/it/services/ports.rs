@@ -271,6 +271,27 @@ impl Fabric {
         self.answers(self.far.place(), &self.at(host, 8443), FAR);
     }
 
+    fn one_port_of_a_client_reaches_two_hosts(&self) {
+        for (nth, own) in FAR.into_iter().enumerate() {
+            let (far, own) = (
+                self.far.place(),
+                SocketAddr::new(own.parse().unwrap(), 20_000),
+            );
+            let open = |host| {
+                Client::open(
+                    far,
+                    Protocol::Tcp,
+                    Some(own),
+                    self.at(host, 8443)[nth],
+                    PATIENCE,
+                )
+            };
+            for client in [1, 3].map(|host| open(host).unwrap()) {
+                client.ask("still there").unwrap();
+            }
+        }
+    }
+
     fn guard(&self, list: &str) {
         let line = ["attach", "netns:api", "net:acme", "--in", list];
         self.scene.netpipe(2, &line[..]).status(0);
@@ -436,6 +457,7 @@ fn every_host_opens_the_port_and_the_backend_sees_the_client() {
         .unwrap();
     scene.join(3, &scene.token(""));
     fabric.opens(3);
+    fabric.one_port_of_a_client_reaches_two_hosts();
     let conflict = "port 8444/tcp of service `api` in tenant `acme` is taken by process `";
     scene.answered(3, "check").status(1).stdout_has(conflict);
     scene.netpipe(3, "doctor").stdout_has("8444/tcp");

@@ -129,6 +129,7 @@ impl Client {
         setsockopt(&socket, sockopt::SendTimeout, &wait)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &wait)?;
         if let Some(own) = own {
+            setsockopt(&socket, sockopt::ReuseAddr, &true)?;
             bind(socket.as_raw_fd(), &SockaddrStorage::from(own))?;
         }
         connect(socket.as_raw_fd(), &SockaddrStorage::from(to))?;

@@ -1,13 +1,17 @@
 //! The matches and actions by which a router answers through the host that a connection came by.
 //!
-//! Source: net/netfilter/nft_meta.c and nft_fib.c.
+//! Source: net/netfilter/nft_meta.c, nft_ct.c and nft_fib.c.
 
-use super::write::{compare, expression, keep_bits, load, load_meta, name_bytes, set_meta};
+use super::write::{
+    compare, expression, immediate, keep_bits, load, load_meta, name_bytes, set_meta,
+};
 use crate::spec::Mac;
 use crate::sys::firewall::uapi::*;
 use crate::sys::netlink::attribute::Writer;
 
 const NFT_FIB_RESULT_OIFNAME: u32 = 2;
+const NFT_CT_ZONE: u32 = 17;
+const IP_CT_DIR_ORIGINAL: u8 = 0;
 
 /// The offset of the sender's MAC in an Ethernet header.
 const SENDER: u32 = 6;
@@ -25,6 +29,8 @@ pub enum Mark {
     SentFrom(Mac),
     /// Gives the packet the mark of its connection.
     FromConnection,
+    /// Tracks the client's packets in this zone. The server's answers need none.
+    ClientZone(u16),
 }
 
 impl Mark {
@@ -52,6 +58,14 @@ impl Mark {
             Self::SentFrom(mac) => {
                 load(list, NFT_PAYLOAD_LL_HEADER, SENDER, 6);
                 compare(list, NFT_CMP_EQ, &mac.0);
+            }
+            Self::ClientZone(zone) => {
+                immediate(list, &zone.to_ne_bytes());
+                expression(list, "ct", |data| {
+                    data.be32(NFTA_CT_KEY, NFT_CT_ZONE);
+                    data.put(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+                    data.be32(NFTA_CT_SREG, NFT_REG32_00);
+                });
             }
             Self::FromConnection => {
                 load_connection_mark(list);
