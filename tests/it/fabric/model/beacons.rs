@@ -42,12 +42,20 @@ pub struct Beacons(Arc<Mutex<Air>>);
 struct Air {
     /// One for each port. Only the first sends, so a datagram to another port is never the answer to one.
     sockets: BTreeMap<Name, (Tag, [UdpSocket; 3])>,
+    /// The sockets of the lasting flows to the service. From the port of a direct flow to the same backend, NAT would
+    /// have to choose another low port, and could take one of the three.
+    callers: BTreeMap<Name, (Tag, UdpSocket)>,
     addresses: BTreeSet<IpAddr>,
     arrivals: Arrivals,
 }
 
 impl Air {
     fn send(&self, port: u16) {
+        for (tag, socket) in self.callers.values() {
+            for ip in services::ADDRESSES {
+                let _ = socket.send_to(text(*tag, ip).as_bytes(), (ip, port));
+            }
+        }
         for (tag, [socket, ..]) in self.sockets.values() {
             for ip in &self.addresses {
                 // Most addresses are not there, and a container may have no link.
@@ -81,8 +89,7 @@ impl Air {
 impl Beacons {
     pub fn start() -> Self {
         // A broadcast shows a leak in one direction, in which no ARP request would be answered.
-        let mut addresses = BTreeSet::from([IpAddr::from([10, 2, 0, 255])]);
-        addresses.extend(services::ADDRESSES);
+        let addresses = [IpAddr::from([10, 2, 0, 255])].into();
         let air = Arc::new(Mutex::new(Air {
             addresses,
             ..Air::default()
@@ -110,20 +117,24 @@ impl Beacons {
 
     pub fn add(&self, tag: Tag, place: &Namespaces) {
         let sockets = place.run(|| PORTS.map(|port| UdpSocket::bind(("::", port)).unwrap()));
-        for socket in &sockets {
+        let caller = place.run(|| UdpSocket::bind(("::", 0)).unwrap());
+        for socket in sockets.iter().chain([&caller]) {
             socket.set_nonblocking(true).unwrap();
             socket.set_broadcast(true).unwrap();
             // Datagrams that wait for a neighbour's answer count against the sender.
             setsockopt(socket, sockopt::SndBufForce, &(4 << 20)).unwrap();
             setsockopt(socket, sockopt::RcvBufForce, &(4 << 20)).unwrap();
         }
-        self.air().sockets.insert(tag.name, (tag, sockets));
+        let mut air = self.air();
+        air.sockets.insert(tag.name, (tag, sockets));
+        air.callers.insert(tag.name, (tag, caller));
     }
 
     pub fn remove(&self, name: Name) {
         let mut air = self.air();
         air.receive();
         air.sockets.remove(&name);
+        air.callers.remove(&name);
     }
 
     pub fn aim_at(&self, addresses: impl IntoIterator<Item = IpAddr>) {
