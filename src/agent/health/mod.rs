@@ -18,9 +18,9 @@ use super::queue::{GATHER, Notice, Outcome, Priority, Ranked};
 use super::run::{self, Message, Runner};
 use super::work::Work;
 use crate::error::{Context as _, Kind, Result};
-use crate::ops::Context;
 use crate::ops::attachment::backend;
 use crate::ops::context::agent::{self, What};
+use crate::ops::{Context, router};
 use crate::registry::keys;
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::awake;
@@ -43,6 +43,8 @@ const POLL: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
     Write(String),
+    /// Has the routers follow all records that have been written.
+    Route,
     Ask(String),
     /// Has the containers of all backends asked about.
     Review,
@@ -63,6 +65,9 @@ pub struct Follower {
     connected: Mutex<BTreeSet<PathBuf>>,
     /// The containers of backends that each Podman has.
     polled: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
+    /// The written records that the routers have yet to follow. One batch for each would make the last of many
+    /// stopping replicas wait for all others.
+    unrouted: Mutex<Vec<AttachmentRecord>>,
     writes: UnboundedSender<Message<Job>>,
     questions: UnboundedSender<Message<Job>>,
 }
@@ -74,6 +79,7 @@ pub fn start(work: Arc<Work>, host: &str) -> Result<Arc<Follower>> {
         containers: Mutex::default(),
         connected: Mutex::default(),
         polled: Mutex::default(),
+        unrouted: Mutex::default(),
         writes,
         questions,
     });
@@ -123,11 +129,17 @@ impl Runner<Job> for Arc<Follower> {
     }
 
     fn notice(&self, job: Job, (): (), notice: Notice) {
-        if let (Job::Write(id) | Job::Ask(id), Notice::Failed(why)) = (job, notice) {
-            let text = format!("cannot record the health of container {id}: {why}");
-            let event = agent::Event::new(What::Warning, &text);
-            self.work.reporter.report(&event);
-        }
+        let text = match (job, notice) {
+            (Job::Write(id) | Job::Ask(id), Notice::Failed(why)) => {
+                format!("cannot record the health of container {id}: {why}")
+            }
+            (Job::Route, Notice::Failed(why)) => {
+                format!("cannot change the backends of a service: {why}")
+            }
+            _ => return,
+        };
+        let event = agent::Event::new(What::Warning, &text);
+        self.work.reporter.report(&event);
     }
 }
 
@@ -194,7 +206,7 @@ impl Follower {
 
     fn add(&self, job: Job, delay: Duration) {
         let queue = match job {
-            Job::Write(_) => &self.writes,
+            Job::Write(_) | Job::Route => &self.writes,
             _ => &self.questions,
         };
         // A send fails only when the loop has ended.
@@ -204,6 +216,7 @@ impl Follower {
     fn on(&self, job: &Job) -> Outcome {
         let outcome = match job {
             Job::Write(id) => self.write(id),
+            Job::Route => self.route(),
             Job::Ask(id) => self.ask(id),
             Job::Review => self.review(),
             Job::Poll(socket) => Ok(self.poll(socket)),
@@ -240,13 +253,25 @@ impl Follower {
                 continue;
             };
             let ctx = self.work.context(None)?;
-            let written = backend::set_health(&ctx, &record.owner, health);
+            let written = backend::record_health(&ctx, &record.owner, health);
+            if let Ok(Some(record)) = &written {
+                locked(&self.unrouted).push(record.clone());
+                self.add(Job::Route, Duration::ZERO);
+            }
             if self.work.finish(&ctx, written)?.is_none() {
                 // The record has just been renamed or removed.
                 outcome = Outcome::Again(GATHER);
             }
         }
         Ok(outcome)
+    }
+
+    /// A failure is not repeated here, because the agent compares each changed backend a second later.
+    fn route(&self) -> Result<Outcome> {
+        let ctx = self.work.context(None)?;
+        let records = std::mem::take(&mut *locked(&self.unrouted));
+        let followed = router::services::attachments(&ctx, &Vec::from_iter(&records));
+        self.work.finish(&ctx, followed).map(|_| Outcome::Done)
     }
 
     fn ask(&self, id: &str) -> Result<Outcome> {

@@ -67,6 +67,17 @@ pub fn set_health(
     owner: &Owner,
     health: Health,
 ) -> Result<Option<AttachmentRecord>> {
+    let after = record_health(ctx, owner, health)?;
+    router::services::attachments(ctx, &Vec::from_iter(&after))?;
+    Ok(after)
+}
+
+/// The same without the router, for a caller that has it follow several backends at once.
+pub fn record_health(
+    ctx: &Context,
+    owner: &Owner,
+    health: Health,
+) -> Result<Option<AttachmentRecord>> {
     let _target = ctx.lock_target(&owner.target)?;
     let registry = ctx.registry()?;
     let before = registry.attachment(owner)?;
@@ -77,7 +88,6 @@ pub fn set_health(
     after.set_health(health);
     if after != before {
         registry.update(&before, &after)?;
-        router::services::attachments(ctx, &[&before, &after])?;
     }
     Ok(Some(after))
 }

@@ -108,9 +108,12 @@ fn only_healthy_backends_get_connections() {
     // Events arrive in order, so the pause shows that these signals have been seen.
     does(&site, "kill -s HUP one");
     does(&site, "kill -s TERM one");
+    // Other containers that stop hold this lock while their ports are removed.
+    let routes = crate::support::lock::take(&site.host, "routes", "all");
     does(&site, "pause two");
     becomes(&site, "two", "shop:paused");
     serve(&site, "client", "one");
+    drop(routes);
     does(&site, "unpause two");
     becomes(&site, "two", "shop:healthy");
     does(&site, "kill -s QUIT one");
