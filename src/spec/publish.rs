@@ -177,8 +177,7 @@ impl FromStr for Publish {
 
     fn from_str(text: &str) -> Result<Self> {
         let refuse = |why: &str| {
-            let hint =
-                "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80 or 127.0.0.1:5353:53/udp";
+            let hint = "write [ADDRESS:]HOST-PORT:PORT[/udp], such as 8080:80, 127.0.0.1:5353:53/udp or fabric:443:8000";
             refused(text, format_args!("a published port: {why}"), hint)
         };
         let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));

@@ -9,6 +9,7 @@
 services:
   api:
     image: ${IMAGE:-nginx}
+    restart: unless-stopped
     deploy: { replicas: 3 }
     labels: { netpipe.service: api, netpipe.publish: "fabric:443:8000" }
     healthcheck:
