@@ -348,7 +348,7 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
     if served.is_some_and(|spec| spec.internal) {
         route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }
-    let answers = match record.routes.iter().any(|route| route.table.is_some()) {
+    let answers = match record.backend.is_some() || !record.labelled_ports.is_empty() {
         true => ifname::place(&sandbox.to_string_lossy())
             .and_then(|place| offer::route_answers(ctx, &record, &place)),
         false => Ok(()),

@@ -15,12 +15,13 @@ use crate::ops::attachment::{backend, multihomed, publish};
 use crate::ops::context::undo::done;
 use crate::ops::ipam::service;
 use crate::ops::targets::site::Site;
-use crate::plan::{Step, policy_step};
+use crate::plan::{DevRoute, Step, policy_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::connected::Endpoints;
 use crate::resolve::{Place, Starting, Wait, created};
-use crate::spec::{Health, Offer, Publish, Target, shown};
+use crate::spec::{Health, NetworkSpec, Offer, Publish, Target, shown};
 use crate::sys::lock::locked;
+use crate::sys::netns::Netns;
 
 /// The other links that the container with this id has, or is getting, in the namespace with this cookie.
 fn other_links(
@@ -39,6 +40,30 @@ fn other_links(
     Ok(links)
 }
 
+/// Whether Docker has yet to connect a container to further networks than these and the one that it is connecting.
+fn gets_more(found: &Starting, others: &[AttachmentRecord]) -> bool {
+    others.iter().filter(|link| link.is_dockers()).count() + 1 < found.naming.user_networks()
+}
+
+/// Whether a joining link cannot be a backend, and a later link of its container may become one. Docker connects a
+/// container's networks in any order.
+pub(super) fn awaits_backend(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+    netns: &Netns,
+) -> Result<bool> {
+    if !record.awaits_engine() || record.dns.is_none() || network.why_unrouted().is_none() {
+        return Ok(false);
+    }
+    let Some(found) = Starting::in_namespace(netns).filter(|it| Offer::is_backend(&it.labels))
+    else {
+        return Ok(false);
+    };
+    let links = other_links(ctx, record, (&found.container.id, netns.cookie()?))?;
+    Ok(gets_more(&found, &links))
+}
+
 /// Gives a link that joins the namespace with this cookie its share of the labels. An error fails the start of a
 /// backend. Other containers start without the label's ports, as they did when the label had no effect here.
 pub(super) fn join(
@@ -55,8 +80,7 @@ pub(super) fn join(
             return Ok(());
         }
         let links = other_links(ctx, record, (&found.container.id, cookie))?;
-        let joined = links.iter().filter(|link| link.is_dockers()).count() + 1;
-        let choose = match joined < found.naming.user_networks() {
+        let choose = match gets_more(found, &links) {
             true => offer::share,
             false => offer::last_share,
         };
@@ -64,7 +88,7 @@ pub(super) fn join(
         let own = choose(&offer, &network, &Other::of_records(ctx, &links)?);
         let claimed = service::missing(ctx, record.network.as_ref(), &own.services)?;
         locked(&driver.new_services).insert(records::endpoint_id(record).into(), claimed);
-        let attempt = || give(ctx, record, &own, Health::Starting);
+        let attempt = || give(ctx, (record, &links), &own, Health::Starting);
         let new = match attempt() {
             // A container that has ended may still have the port.
             Err(error) if error.kind() == Kind::Conflict => {
@@ -113,7 +137,7 @@ pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: boo
 /// Gives a link the services and ports that it lacks of `own`. With new services, it gets this health.
 fn give(
     ctx: &Context,
-    record: &AttachmentRecord,
+    (record, others): (&AttachmentRecord, &[AttachmentRecord]),
     own: &Offer,
     health: Health,
 ) -> Result<AttachmentRecord> {
@@ -122,7 +146,13 @@ fn give(
     }
     let _lock = ctx.lock_target(&record.owner.target)?;
     let network = offer::network_of(ctx, record)?;
-    let mut now = note(ctx, record, |it| multihomed::add_answers(it, &network))?;
+    let addresses = offer::addresses(ctx, &network, &own.services)?;
+    let mut now = note(ctx, record, |it| {
+        multihomed::add_answers(it, &network);
+        if own.services != it.service_names() {
+            multihomed::add_service_routes(it, &network, &addresses, others);
+        }
+    })?;
     if let Some(sandbox) = &now.sandbox {
         let place = Place::in_sandbox(&now.owner.target, sandbox, &Wait::default())?;
         route_answers(ctx, &now, &place)?;
@@ -171,7 +201,7 @@ fn note(
     Ok(after)
 }
 
-/// Adds the routing table for a link's answers, if Docker has moved the link to this place.
+/// Adds the routing table for a link's answers and the routes to its services, if Docker has moved the link to this place.
 pub(super) fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
     let mut links = site.inside.links.iter();
@@ -181,7 +211,17 @@ pub(super) fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Pl
     let mut moved = record.clone();
     moved.owner.ifname = link.name.parse()?;
     let steps = policy_step::missing(&moved, &site.inside).into_iter();
-    let steps = Vec::from_iter(steps.map(Step::Policy));
+    let mut steps = Vec::from_iter(steps.map(Step::Policy));
+    for spec in record
+        .routes
+        .iter()
+        .filter(|it| multihomed::leads_to_service(it))
+    {
+        let (dev, route) = (moved.owner.ifname.clone(), (*spec).into());
+        if !site.inside.has_route(&dev, &route) {
+            steps.push(Step::AddRoute(DevRoute { dev, route }));
+        }
+    }
     done(site.executor(ctx).run_all(&steps))
 }
 
@@ -212,7 +252,12 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     // The agent finds out when a link that is still joining can have connections.
     let health = health.filter(|_| !record.awaits_engine());
     set_ports(ctx, former, &[])?;
-    let new = give(ctx, record, &own, health.unwrap_or(Health::Starting))?;
+    let new = give(
+        ctx,
+        (record, &links),
+        &own,
+        health.unwrap_or(Health::Starting),
+    )?;
     offer::retire(ctx, &new, &links);
     Ok(())
 }
@@ -237,7 +282,12 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
         let links = other_links(ctx, &record, (&found.id, record.netns_cookie))?;
         let network = offer::network_of(ctx, &record)?;
         let own = offer::share(&offer, &network, &Other::of_records(ctx, &links)?);
-        match give(ctx, &record, &own, found.check.unwrap_or(Health::Healthy)) {
+        match give(
+            ctx,
+            (&record, &links),
+            &own,
+            found.check.unwrap_or(Health::Healthy),
+        ) {
             Ok(new) if !own.services.is_empty() => offer::retire(ctx, &new, &links),
             Ok(_) => {}
             Err(error) if error.kind() == Kind::Unreachable => return Err(error),

@@ -12,9 +12,10 @@ use serde_json::Value;
 use super::bindings::{self, Port};
 use super::endpoint::{Request, past_ended};
 use super::{Driver, offer, read, records};
-use crate::error::{Error, Result};
+use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
 use crate::ops::attachment::multihomed::INTERNAL;
+use crate::ops::targets::target_state::{self, TargetState};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::connected::Endpoints;
 use crate::resolve::ports::Binding;
@@ -64,12 +65,42 @@ pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<(
         }
         ctx.warn(error.to_string());
     }
+    if !ports.is_empty() && has_ended(ctx, &record) {
+        return Ok(());
+    }
     if !ports.is_empty()
         && let Some(netns) = sandbox()
     {
         offer::take_over(ctx, &record, netns.cookie()?)?;
+        if offer::awaits_backend(ctx, &record, &spec, &netns)? {
+            return update_unless_taken(ctx, endpoint, &ports, &gateways);
+        }
     }
     past_ended(driver, ctx, || update(ctx, endpoint, &ports, &gateways))
+}
+
+/// Docker takes the endpoints of an ended container away one by one, and passes its ports on to the next each time.
+fn has_ended(ctx: &Context, record: &AttachmentRecord) -> bool {
+    !record.awaits_engine() && matches!(target_state::of(ctx, record), Ok(TargetState::Gone(_)))
+}
+
+/// [`update`] for an endpoint that cannot share ports, and may have them only until the next one joins.
+fn update_unless_taken(
+    ctx: &Context,
+    endpoint: &str,
+    ports: &[Port],
+    gateways: &[IpAddr],
+) -> Result<()> {
+    match update(ctx, endpoint, ports, gateways) {
+        Err(error) if error.kind() == Kind::Conflict => {
+            ctx.warn(format!(
+                "{error}; a backend shares its ports only if a routed network of its tenant gets the default \
+                 route, so give that network a higher `gw_priority` than the others"
+            ));
+            update(ctx, endpoint, &[], gateways)
+        }
+        done => done,
+    }
 }
 
 /// `RevokeExternalConnectivity`: removes Docker's ports and default routes from an endpoint's record.

@@ -62,6 +62,46 @@ pub fn add_answers(record: &mut AttachmentRecord, network: &NetworkSpec) {
     }
 }
 
+/// The highest metric of a backend's routes to its own services. Each later link of the container gets the next lower one.
+const TO_SERVICE: u32 = 0x6e70;
+
+/// Whether [`add_service_routes`] has made this route.
+pub fn leads_to_service(route: &RouteSpec) -> bool {
+    let is_host = route.destination == IpNetwork::from(route.destination.ip());
+    is_host
+        && route
+            .metric
+            .is_some_and(|it| (TO_SERVICE / 2..=TO_SERVICE).contains(&it))
+}
+
+/// Has a backend reach these addresses of its services by its own link. By another link, a connection that the router
+/// gives to the backend itself would arrive from one of its own addresses, and the kernel would drop that.
+pub fn add_service_routes(
+    record: &mut AttachmentRecord,
+    network: &NetworkSpec,
+    addresses: &[IpAddr],
+    others: &[AttachmentRecord],
+) {
+    let earlier = others.iter().flat_map(|other| &other.routes);
+    let earlier = earlier.filter(|route| leads_to_service(route));
+    let lowest = earlier.filter_map(|route| route.metric).min();
+    let metric = Some(lowest.map_or(TO_SERVICE, |it| it - 1));
+    record.routes.retain(|route| !leads_to_service(route));
+    for address in addresses {
+        let mut own = record.addresses.iter();
+        let via = own.find(|own| own.is_ipv4() == address.is_ipv4());
+        // The route to its own subnet is enough, unless it has to win over the route of an earlier link.
+        let is_near = lowest.is_none() && via.is_some_and(|own| own.contains(*address));
+        if let Some(via) = via
+            .and_then(|own| network.gateway_for(*own))
+            .filter(|_| !is_near)
+        {
+            let route = RouteSpec::new((*address).into(), Some(via));
+            record.routes.push(RouteSpec { metric, ..route });
+        }
+    }
+}
+
 /// A table that leads all packets from these addresses to the network's gateways.
 fn table_of(
     addresses: impl Iterator<Item = IpNetwork>,

@@ -3,6 +3,8 @@
 //! Engines connect a container's networks one by one. The container is a backend once in each tenant, and one link
 //! has the ports. A backend's ports belong to its service, so both are on the same link.
 
+use std::net::IpAddr;
+
 use super::{backend, health, multihomed, publish};
 use crate::error::Result;
 use crate::ops::targets::site::Site;
@@ -145,6 +147,20 @@ pub fn retire(ctx: &Context, new: &AttachmentRecord, others: &[AttachmentRecord]
     }
 }
 
+/// The addresses of those services that exist. The others will get theirs in the network of their first backend.
+pub fn addresses(
+    ctx: &Context,
+    network: &NetworkSpec,
+    services: &[ServiceName],
+) -> Result<Vec<IpAddr>> {
+    let mut all = Vec::new();
+    for (tenant, name) in network.tenant.iter().cycle().zip(services) {
+        let found = ctx.registry()?.service(tenant, name)?;
+        all.extend(found.into_iter().flat_map(|it| it.addresses));
+    }
+    Ok(all)
+}
+
 /// Changes the services of an attachment. A new backend with further links gets the routes for its answers, which the
 /// repair then adds.
 pub(super) fn with_services(
@@ -156,6 +172,8 @@ pub(super) fn with_services(
     let (network, inside) = (network_of(ctx, record)?, &site.inside);
     let own = inside.link(&record.owner.ifname).map(|link| link.index);
     let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
+    let addresses = addresses(ctx, &network, services)?;
+    let others = ctx.registry()?.of_target(&record.owner.target)?;
     backend::change(ctx, &record.owner, |now| {
         let is_new = now.backend.is_none();
         now.set_services(services);
@@ -164,6 +182,9 @@ pub(super) fn with_services(
         }
         if is_new && has_others {
             multihomed::add_answers(now, &network);
+        }
+        if has_others {
+            multihomed::add_service_routes(now, &network, &addresses, &others);
         }
         Ok(())
     })

@@ -196,7 +196,11 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
             &format!("--network {network}"),
         );
     }
-    // Docker connects `shop` first, and then moves the ports of `-p` to `side`, which has both families.
+    // The service gets its address in `back`, and the backends must not reach it by their links there.
+    start(&site, "first", &format!("--network back {API}"));
+    site.agent.awaits("attached: first ");
+    does(&site, "rm -f first");
+    // Docker connects them in any order, and in the end gives the ports of `-p` to `side`, which has both families.
     let networks = "--network back --network flat --network name=shop,gw-priority=1 --network side";
     let offer = format!("{API} -l netpipe.publish=8081:80");
     for name in ["one", "two"] {
@@ -204,6 +208,7 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
         becomes(&site, name, "side:healthy");
     }
     serve(&site, "in-back", "one two");
+    serve(&site, "two", "one two");
     serve_at(&world, 8080, "one two");
 
     // The default route goes to another tenant, and Docker revokes the ports of `-p` in this one.

@@ -10,7 +10,7 @@ use super::{gateway, member, served};
 use crate::error::{Error, Result};
 use crate::ops::Context;
 use crate::ops::attachment::link::{displaced, names, nic, phys, steps, veth};
-use crate::ops::attachment::{health, labels, multihomed};
+use crate::ops::attachment::{health, labels, multihomed, offer};
 use crate::ops::context::links;
 use crate::ops::host::bridge::filtering;
 use crate::ops::host::manager;
@@ -52,6 +52,8 @@ pub struct Draft {
     networks: Rc<Networks>,
     /// Whether the network's default routes get a higher metric than those of another interface.
     yields: bool,
+    /// The other attachments of a backend's target.
+    others: Vec<AttachmentRecord>,
 }
 
 /// The owner of the new attachment, if its interface name is free.
@@ -130,6 +132,7 @@ impl Draft {
         health::begin(ctx, site.place, &mut record);
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
+            others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
             network,
             networks: Rc::clone(&common.networks),
             record,
@@ -216,6 +219,14 @@ impl Draft {
         };
         self.record.addresses = wanted_addresses(ctx, site, request, &all, &source)?;
         served::route(&mut self.record, self.network.as_ref(), request.own_routes)?;
+        if let Some(network) = self
+            .network
+            .as_ref()
+            .filter(|_| self.record.backend.is_some())
+        {
+            let addresses = offer::addresses(ctx, network, &request.services)?;
+            multihomed::add_service_routes(&mut self.record, network, &addresses, &self.others);
+        }
         let found = gateway::find(&mut site.host, &self.record, &self.attach_point)?;
         self.record.gateways.extend(found);
         if self.yields && !self.record.gateways.is_empty() {

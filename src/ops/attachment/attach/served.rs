@@ -188,7 +188,9 @@ pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> Attach
             multihomed::answers(record, spec),
         ]
         .concat();
-        asked.routes.retain(|route| !implied.contains(route));
+        asked
+            .routes
+            .retain(|route| !implied.contains(route) && !multihomed::leads_to_service(route));
         asked.gateways.retain(|ip| !spec.gateways.contains(ip));
         asked
             .metric
