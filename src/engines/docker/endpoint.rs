@@ -236,6 +236,7 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
         offer::join(driver, ctx, &record, (found, *cookie), || {
             delete_ended(driver, ctx)
         })?;
+        offer::make_way(driver, ctx, &record, &ifname::place(&call.sandbox_key)?)?;
     }
     let served = records::served_by(ctx, &record)?;
     let routers = match &served {
@@ -348,11 +349,7 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
     if served.is_some_and(|spec| spec.internal) {
         route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
     }
-    let answers = match record.backend.is_some() || !record.labelled_ports.is_empty() {
-        true => ifname::place(&sandbox.to_string_lossy())
-            .and_then(|place| offer::route_answers(ctx, &record, &place)),
-        false => Ok(()),
-    };
+    let answers = offer::put_back(driver, ctx, &record, &sandbox);
     renamed
         .and(answers)
         .and(dns::has_joined(driver, ctx, &record, &sandbox))

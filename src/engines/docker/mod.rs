@@ -40,6 +40,7 @@ use crate::ops::ipam::service::Claimed;
 use crate::ops::records::BOOT_TIMEOUT;
 use crate::ops::records::membership::{File, SWITCH};
 use crate::ops::{Context, Purpose};
+use crate::plan::DevRoute;
 use crate::spec::{NetworkName, shown};
 use crate::sys::lock;
 use crate::sys::signal::Interrupt;
@@ -95,6 +96,8 @@ pub struct Driver {
     unclaimed: Mutex<BTreeMap<PathBuf, (Instant, sync::Unclaimed)>>,
     /// For each endpoint, the services that its `Join` has created. They go again if the start fails.
     new_services: Mutex<BTreeMap<String, Claimed>>,
+    /// For each joining endpoint, the routes of other links that have made way for its addresses.
+    lifted: Mutex<BTreeMap<String, Vec<DevRoute>>>,
     spared: gateway::Spared,
     pending: tenant::pending::Pending,
     pub boot: reboot::Boot,

@@ -4,9 +4,10 @@
 //! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use super::{Driver, records};
+use super::{Driver, ifname, records};
 use crate::engines::one_line;
 use crate::error::{Error, Kind, Result};
 use crate::ops::Context;
@@ -19,7 +20,7 @@ use crate::plan::{DevRoute, Step, policy_step};
 use crate::registry::record::AttachmentRecord;
 use crate::resolve::connected::Endpoints;
 use crate::resolve::{Place, Starting, Wait, created};
-use crate::spec::{Health, NetworkSpec, Offer, Publish, Target, shown};
+use crate::spec::{Health, NetworkSpec, Offer, Publish, RouteSpec, Target, shown};
 use crate::sys::lock::locked;
 use crate::sys::netns::Netns;
 
@@ -128,6 +129,7 @@ fn warn(ctx: &Context, container: &str, error: &Error) {
 
 /// Forgets an endpoint that has been deleted. If its container never ran, the services go that its `Join` created.
 pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: bool) {
+    locked(&driver.lifted).remove(endpoint);
     let claimed = locked(&driver.new_services).remove(endpoint);
     if let Some(claimed) = claimed.filter(|_| !has_run) {
         claimed.undo(ctx);
@@ -202,7 +204,7 @@ fn note(
 }
 
 /// Adds the routing table for a link's answers and the routes to its services, if Docker has moved the link to this place.
-pub(super) fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
+fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
     let mut links = site.inside.links.iter();
     let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
@@ -222,6 +224,59 @@ pub(super) fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Pl
             steps.push(Step::AddRoute(DevRoute { dev, route }));
         }
     }
+    done(site.executor(ctx).run_all(&steps))
+}
+
+/// Removes a backend's routes to its services that lie in the subnets of a joining link, until [`put_back`]. Docker
+/// refuses to give a link an address whose subnet has a route (`checkRouteConflict` in libnetwork/osl).
+pub(super) fn make_way(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    place: &Place,
+) -> Result<()> {
+    let mut site = Site::open(ctx, place, |_| Vec::new())?;
+    let mut lifted = Vec::new();
+    for route in &site.inside.routes {
+        let spec = RouteSpec {
+            metric: Some(route.metric),
+            ..RouteSpec::new(route.destination, route.gateway)
+        };
+        let mut own = record
+            .addresses
+            .iter()
+            .copied()
+            .chain(record.local_address());
+        if multihomed::leads_to_service(&spec)
+            && own.any(|own| own.contains(route.destination.ip()))
+            && let Some(name) = site.inside.name_of(route.link)
+        {
+            let (dev, route) = (name.parse()?, route.clone());
+            lifted.push(DevRoute { dev, route });
+        }
+    }
+    let steps = Vec::from_iter(lifted.iter().cloned().map(Step::DelRoute));
+    if !lifted.is_empty() {
+        locked(&driver.lifted).insert(records::endpoint_id(record).into(), lifted);
+    }
+    done(site.executor(ctx).run_all(&steps))
+}
+
+/// Restores the routes of [`make_way`], and adds those of the link itself. After a failed `Join`, a repair does that.
+pub(super) fn put_back(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    sandbox: &Path,
+) -> Result<()> {
+    let lifted = locked(&driver.lifted).remove(records::endpoint_id(record));
+    if lifted.is_none() && record.backend.is_none() && record.labelled_ports.is_empty() {
+        return Ok(());
+    }
+    let place = ifname::place(&sandbox.to_string_lossy())?;
+    route_answers(ctx, record, &place)?;
+    let steps = Vec::from_iter(lifted.into_iter().flatten().map(Step::AddRoute));
+    let mut site = Site::open(ctx, &place, |_| Vec::new())?;
     done(site.executor(ctx).run_all(&steps))
 }
 

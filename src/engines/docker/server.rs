@@ -108,6 +108,7 @@ pub(crate) fn start(
         is_serving: found.is_some(),
         sandboxes: Default::default(),
         api_responds: false.into(),
+        lifted: Default::default(),
         new_services: Default::default(),
         deletes_ended: ().into(),
         allocated: Default::default(),

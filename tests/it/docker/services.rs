@@ -211,6 +211,10 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
     serve(&site, "two", "one two");
     serve_at(&world, 8080, "one two");
 
+    does(&site, "network disconnect back two");
+    does(&site, "network connect back two");
+    serve(&site, "two", "one two");
+
     // The default route goes to another tenant, and Docker revokes the ports of `-p` in this one.
     does(&site, "rm -f two");
     does(&site, "network connect --gw-priority 2 blog one");
