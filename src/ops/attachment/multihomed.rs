@@ -71,7 +71,7 @@ pub fn leads_to_service(route: &RouteSpec) -> bool {
     is_host
         && route
             .metric
-            .is_some_and(|it| (TO_SERVICE / 2..=TO_SERVICE).contains(&it))
+            .is_some_and(|it| (TO_SERVICE - 256..=TO_SERVICE).contains(&it))
 }
 
 /// Has a backend reach these addresses of its services by its own link. By another link, a connection that the router
