@@ -14,7 +14,7 @@ use crate::reconcile::Kind;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::registry::record::{AttachmentRecord, decode};
-use crate::registry::service::ServiceRecord;
+use crate::registry::service::{ServiceRecord, may_be_backend};
 use crate::router::services::Offer;
 use crate::spec::TenantName;
 use crate::sys::signal::Interrupt;
@@ -27,11 +27,6 @@ enum Changed {
     Service(Vec<u8>, Vec<u8>),
     /// It may concern any service.
     Other,
-}
-
-/// Tells without decoding that most attachments are no backends.
-pub(super) fn may_be_backend(value: &[u8]) -> bool {
-    std::str::from_utf8(value).is_ok_and(|text| text.contains("\"backend\":{"))
 }
 
 /// A context that never waits for the store. During an outage, only the local copy has this host's newest records.

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use super::backends::may_be_backend;
 use super::inbox::{Inbox, Key};
 use crate::error::Result;
 use crate::exec::overlay;
@@ -18,6 +17,7 @@ use crate::reconcile::Kind;
 use crate::registry::cache::RecordCache;
 use crate::registry::keys;
 use crate::registry::record::{AddressRecord, NetworkRecord, decode};
+use crate::registry::service::may_be_backend;
 use crate::router::{Overlay, names, place};
 use crate::spec::{IfName, StoreId, TenantName};
 use crate::sys::static_route::StaticRoute;

@@ -8,8 +8,8 @@ use crate::error::{Kind, Result};
 use crate::ops::Context;
 use crate::ops::router::{mesh, unreachable};
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::registry::service::{Catalog, State};
-use crate::spec::{ServiceName, TenantName, listed, shown};
+use crate::registry::service::{Catalog, ServiceId, State};
+use crate::spec::{listed, shown};
 
 /// The usual limit of the wait.
 pub const TIMEOUT: Duration = Duration::from_mins(1);
@@ -28,7 +28,7 @@ pub struct Impact {
     /// does not, so only the records count.
     pub replaced: BTreeSet<Owner>,
     /// The services whose only healthy backends are on that host.
-    pub unserved: Vec<(TenantName, ServiceName)>,
+    pub unserved: Vec<ServiceId>,
 }
 
 impl Impact {

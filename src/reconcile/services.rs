@@ -21,7 +21,7 @@ struct Lost {
 
 pub(super) fn lost(ctx: &Context) -> Result<Objects> {
     let registry = ctx.registry()?;
-    let mut backends = registry.attachments_naming(&["\"backend\":{"])?;
+    let mut backends = registry.own_backends()?;
     backends.retain(|record| !record.is_unfinished());
     if backends.is_empty() {
         return Ok(Vec::new());

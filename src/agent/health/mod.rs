@@ -309,7 +309,7 @@ impl Follower {
 
     fn review(&self) -> Result<Outcome> {
         let reader = self.work.reader(None)?;
-        let all = reader.registry()?.attachments_naming(&["\"backend\":{"])?;
+        let all = reader.registry()?.own_backends()?;
         for id in all.iter().filter_map(AttachmentRecord::short_id) {
             let message = Message::Add(Job::Ask(id.into()), Duration::ZERO, Priority::Background);
             let _ = self.questions.send(message);

@@ -8,7 +8,8 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::ops::attachment::backend;
 use crate::ops::router::{self, Part, Scope, drain, lookup, readiness};
-use crate::registry::service::{DrainRecord, Health};
+use crate::registry::service::DrainRecord;
+use crate::spec::Health;
 use crate::sys::boot::{self, Phase};
 
 /// The time between two looks at the backends that start while the store is unreachable.

@@ -16,7 +16,7 @@ use crate::ops::Context;
 use crate::ops::router::{mesh, unreachable};
 use crate::registry::host;
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::registry::service::{Catalog, Entry, State};
+use crate::registry::service::{Catalog, Entry, ServiceId, State};
 use crate::router::services::Offer;
 use crate::spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
 
@@ -220,11 +220,7 @@ impl Services {
 }
 
 impl Service {
-    fn new(
-        (tenant, name): (TenantName, ServiceName),
-        entry: Entry,
-        states: &BTreeMap<Owner, State>,
-    ) -> Self {
+    fn new((tenant, name): ServiceId, entry: Entry, states: &BTreeMap<Owner, State>) -> Self {
         let first = entry.backends.first();
         let copy = first.and_then(|record| record.services().find(|it| it.name == name));
         let copy = copy.map(|it| &it.addresses);

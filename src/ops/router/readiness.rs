@@ -7,18 +7,13 @@ use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::keys;
 use crate::registry::record::AttachmentRecord;
-use crate::registry::service::State;
 use crate::router::Hub;
 use crate::sys::netns::Netns;
 use crate::sys::sysctl;
 
-fn is_healthy(record: &AttachmentRecord) -> bool {
-    State::of(record, false, false) == Some(State::Healthy)
-}
-
 /// Whether a record describes a healthy backend of an earlier boot.
 pub fn is_outdated(record: &AttachmentRecord, boot: &str) -> bool {
-    is_healthy(record) && record.boot_id != boot
+    record.is_healthy_backend() && record.boot_id != boot
 }
 
 /// This host's backends.
@@ -35,7 +30,7 @@ pub fn is_ready(ctx: &Context) -> Result<bool> {
     let (now, boot) = (backends(ctx)?, ctx.boot_id()?);
     let is_back = |old: &AttachmentRecord| {
         now.iter().any(|new| {
-            is_healthy(new)
+            new.is_healthy_backend()
                 && (&new.tenant, &new.addresses) == (&old.tenant, &old.addresses)
                 && new.services().eq(old.services())
         })

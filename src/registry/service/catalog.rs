@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{DrainRecord, FabricPort, FabricPorts, Health, ServiceRecord};
+use super::{BACKEND_FIELD, DrainRecord, FabricPort, FabricPorts, ServiceId, ServiceRecord};
 use crate::error::Result;
 use crate::registry::lifecycle::Phase;
 use crate::registry::record::{AttachmentRecord, decode};
 use crate::registry::{found, keys};
-use crate::spec::{ServiceName, TenantName};
+use crate::spec::Health;
 use netpipe_store::Kv;
 
 /// Whether a backend gets new connections from this host, or else why not.
@@ -68,7 +68,7 @@ pub struct Entry {
 /// All that a store has about services. Reading it costs as much as all attachments, so no start of a container does.
 #[derive(Debug, Clone, Default)]
 pub struct Catalog {
-    pub services: BTreeMap<(TenantName, ServiceName), Entry>,
+    pub services: BTreeMap<ServiceId, Entry>,
     pub ports: Vec<FabricPort>,
     pub drained: BTreeMap<String, DrainRecord>,
 }
@@ -107,9 +107,8 @@ impl Catalog {
         let Some(record) = AttachmentRecord::backend_at(key, value) else {
             return;
         };
-        for (tenant, service) in record.tenant.iter().cycle().zip(record.services()) {
-            let name = (tenant.clone(), service.name.clone());
-            let entry = self.services.entry(name).or_default();
+        for id in record.service_ids() {
+            let entry = self.services.entry(id).or_default();
             entry.backends.push(record.clone());
         }
     }
@@ -122,13 +121,20 @@ impl Catalog {
     }
 }
 
+/// Tells without decoding that most attachments are no backends.
+pub fn may_be_backend(value: &[u8]) -> bool {
+    std::str::from_utf8(value).is_ok_and(|text| text.contains(BACKEND_FIELD))
+}
+
 impl AttachmentRecord {
     /// The attachment in a key and its value, if it is a backend. Other attachments are not decoded.
     pub fn backend_at(key: &[u8], value: &[u8]) -> Option<Self> {
-        let text = std::str::from_utf8(value).ok()?;
-        let record = text
-            .contains("\"backend\":{")
-            .then(|| found::read(key, value));
+        let record = may_be_backend(value).then(|| found::read(key, value));
         record?.ok().filter(|record| record.backend.is_some())
+    }
+
+    /// Whether its record lets it have new connections. Its host may still be drained or unreachable.
+    pub fn is_healthy_backend(&self) -> bool {
+        State::of(self, false, false) == Some(State::Healthy)
     }
 }

@@ -4,8 +4,7 @@ mod catalog;
 mod claims;
 mod store;
 
-pub use crate::spec::Health;
-pub use catalog::{Catalog, Entry, State};
+pub use catalog::{Catalog, Entry, State, may_be_backend};
 pub use claims::Claims;
 pub use store::{Backends, ServiceId};
 
@@ -15,7 +14,10 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::record::AttachmentRecord;
-use crate::spec::{NetworkName, Protocol, ServiceName, TenantName};
+use crate::spec::{Health, NetworkName, Protocol, ServiceName, TenantName};
+
+/// The text by which the record of a backend is found without decoding it.
+const BACKEND_FIELD: &str = "\"backend\":{";
 
 /// A service of a tenant. Its addresses are reserved in that network, and stay while it has no backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

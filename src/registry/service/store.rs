@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::ServiceRecord;
+use super::{BACKEND_FIELD, ServiceRecord};
 use crate::error::Result;
 use crate::registry::as_read::Disk;
 use crate::registry::note::Note;
@@ -104,6 +104,11 @@ impl Registry<'_> {
         Ok(all.collect())
     }
 
+    /// This host's readable attachments that are backends, or that replace one.
+    pub fn own_backends(&self) -> Result<Vec<AttachmentRecord>> {
+        self.attachments_naming(&[BACKEND_FIELD])
+    }
+
     /// Reads the attachments of all hosts. One that is being replaced still counts, because it may come back.
     pub fn backends(&self) -> Result<Backends> {
         let read = self
@@ -112,7 +117,7 @@ impl Registry<'_> {
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for pair in &read.kvs {
             let text = String::from_utf8_lossy(&pair.value);
-            let record = text.contains("\"backend\":{");
+            let record = text.contains(BACKEND_FIELD);
             let record = record.then(|| decode::<AttachmentRecord>(&pair.key, &pair.value));
             let Some(Ok(record)) = record else { continue };
             let both = [&record].into_iter().chain(record.replaces.as_deref());

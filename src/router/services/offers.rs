@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::fronts::Fronts;
 use super::maps::{Front, Holder};
 use crate::registry::record::{AttachmentRecord, Owner};
-use crate::registry::service::{Catalog, FabricPort, State};
+use crate::registry::service::{Catalog, FabricPort};
 use crate::router::ports::{direct, transport};
 use crate::spec::{Protocol, Publish, TenantName};
 use crate::sys::firewall::Family;
@@ -51,7 +51,7 @@ impl Offer {
 
     /// That of another host's attachment, if its record lets it have new connections.
     pub fn if_healthy(record: &AttachmentRecord) -> Option<Self> {
-        Self::of(record).filter(|_| State::of(record, false, false) == Some(State::Healthy))
+        Self::of(record).filter(|_| record.is_healthy_backend())
     }
 
     /// The fronts that it serves, each with the address to which that front sends.

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use crate::error::Result;
 use crate::ops::Context;
 use crate::registry::record::AttachmentRecord;
-use crate::registry::service::Health;
 use crate::router::Networks;
 use crate::router::services::{Front, Fronts, Holder, Offer};
-use crate::spec::{IfName, TenantName};
+use crate::spec::{Health, IfName, TenantName};
 use crate::sys::firewall::Family;
 
 /// The port of a backend that gets new connections if that port exists and its host is not drained. The phase of the
