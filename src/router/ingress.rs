@@ -58,11 +58,7 @@ impl Networks {
         let Some(number) = self.tenants.get(tenant) else {
             return Vec::new();
         };
-        let has = |ipv6: &bool| {
-            let open = self.networks_of(tenant).filter(|(_, it)| it.has_way_out());
-            let mut subnets = open.flat_map(|(_, spec)| &spec.subnets);
-            subnets.any(|subnet| subnet.is_ipv6() == *ipv6)
-        };
+        let has = |ipv6: &bool| self.has_outbound(tenant, *ipv6);
         let forward = |ipv6| Forward {
             address: None,
             transport: transport(protocol),

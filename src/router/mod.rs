@@ -115,6 +115,13 @@ impl Networks {
         let all = self.networks.iter();
         all.filter(move |(_, spec)| spec.tenant.as_ref() == Some(tenant))
     }
+
+    /// Whether one of a tenant's networks has outbound access in this address family.
+    fn has_outbound(&self, tenant: &TenantName, ipv6: bool) -> bool {
+        let open = self.networks_of(tenant).filter(|(_, it)| it.has_way_out());
+        let mut subnets = open.flat_map(|(_, spec)| &spec.subnets);
+        subnets.any(|subnet| subnet.is_ipv6() == ipv6)
+    }
 }
 
 /// A network's router, as an attachment needs it. None for a network without a tenant.

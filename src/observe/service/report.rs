@@ -34,12 +34,6 @@ pub struct Open {
 }
 
 impl Report {
-    /// The open connections of all backends of the host.
-    pub fn open(&self) -> usize {
-        let all = self.connections.iter();
-        all.fold(0, |sum, one| one.open.saturating_add(sum))
-    }
-
     fn read(ctx: &Context) -> Result<Self> {
         Ok(Self {
             version: VERSION,

@@ -49,11 +49,7 @@ impl Networks {
             let Some(&number) = self.tenants.get(tenant) else {
                 continue;
             };
-            let has = |ipv6: &bool| {
-                let open = self.networks_of(tenant).filter(|(_, it)| it.has_way_out());
-                let mut subnets = open.flat_map(|(_, spec)| &spec.subnets);
-                subnets.any(|subnet| subnet.is_ipv6() == *ipv6)
-            };
+            let has = |ipv6: &bool| self.has_outbound(tenant, *ipv6);
             all.extend([false, true].into_iter().filter(has).map(|ipv6| Outbound {
                 tenant: tenant.clone(),
                 number,
