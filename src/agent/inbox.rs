@@ -66,11 +66,11 @@ pub enum Key {
     Ports,
     /// Whether such a port has lost its last backend, on any host.
     UnusedPorts,
-    /// The services of an engine's containers.
+    /// The addresses that an engine's containers announce with `netpipe.service=NAME:PORT`.
     Services(PathBuf),
     /// Whether the records still have backends or a drain of the host's last boot.
     Reboot,
-    /// The lease under which other hosts see this one and its services.
+    /// The lease under which other hosts see this one and its announced addresses.
     Presence,
     /// The answer to another host that asks about this one.
     Answer(crate::ops::records::question::Subject),

@@ -114,7 +114,7 @@ pub(super) fn join(
     Ok(())
 }
 
-/// Whether a container cannot do without these labels.
+/// Whether an error in these labels fails the container's start.
 fn is_binding(labels: &BTreeMap<String, String>) -> bool {
     let is_everywhere = |offer: Offer| offer.ports.iter().any(|port| port.fabric);
     Offer::is_backend(labels) || Offer::of_labels(labels).is_ok_and(is_everywhere)
@@ -127,7 +127,7 @@ fn warn(ctx: &Context, container: &str, error: &Error) {
     ));
 }
 
-/// Forgets an endpoint that has been deleted. If its container never ran, the services go that its `Join` created.
+/// Drops the state of a deleted endpoint. If its container never ran, removes the services that its `Join` created.
 pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: bool) {
     locked(&driver.lifted).remove(endpoint);
     let claimed = locked(&driver.new_services).remove(endpoint);

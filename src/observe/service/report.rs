@@ -75,7 +75,7 @@ fn in_router(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usiz
     counted.or_failed(|| format!("cannot list the connections of tenant `{tenant}`"))
 }
 
-/// Tells the hosts that ask.
+/// Writes this host's report to the store, for the hosts that have asked for it.
 pub fn answer(ctx: &Context) -> Result<()> {
     let value = encode(&Report::read(ctx)?)?;
     ctx.records.answer(Subject::Services, value)

@@ -15,7 +15,8 @@ pub(super) fn begin(ctx: &Context, place: &Place, record: &mut AttachmentRecord)
     }
 }
 
-/// A container that nobody follows counts as healthy, because it would otherwise never get a connection.
+/// Outside Docker's networks, a container that no agent follows counts as healthy, because it would otherwise never get
+/// a connection.
 fn initial(ctx: &Context, place: &Place) -> Health {
     let expected = match (ctx.origin.network().map(|it| &it.name), place.check) {
         // The agent itself is Docker's driver.

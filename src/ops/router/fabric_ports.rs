@@ -60,7 +60,7 @@ pub struct Share {
     pub forwards: BTreeSet<Forward>,
     /// Whether NAT lacks one of them.
     pub is_due: bool,
-    /// Sockets have no names in these.
+    /// A socket is not named here; [`conflicts`] looks up its process.
     pub conflicts: Vec<Conflict>,
 }
 

@@ -15,7 +15,7 @@ use crate::registry::service::Claims;
 use crate::registry::{host, keys};
 use crate::spec::{Protocol, shown};
 
-/// The ports that this host opens for its fabric, at the price of one small read. Outside a fabric there are none.
+/// The ports that this host opens for its fabric, with one small read. Outside a fabric there are none.
 pub fn read(ctx: &Context) -> Result<Claims> {
     if ctx.overlay().is_none() {
         return Ok(Claims::default());
@@ -153,7 +153,7 @@ pub fn unclaimed(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
     Ok(own)
 }
 
-/// Claims those, and fails only after it has tried all.
+/// Claims the ports of the [`unclaimed`] backends, and fails only after it has tried all.
 pub fn claim_again(ctx: &Context) -> Result<()> {
     let outcomes = Vec::from_iter(unclaimed(ctx)?.iter().map(|record| claim(ctx, record)));
     outcomes.into_iter().collect()

@@ -1,4 +1,4 @@
-//! The records of services. docs/design/services.md has the reasons.
+//! The records of services. docs/design/records.md has the reasons.
 
 mod catalog;
 mod claims;

@@ -49,7 +49,7 @@ impl Offer {
         })
     }
 
-    /// That of another host's attachment, if its record lets it have new connections.
+    /// The offer of another host's attachment, if its record lets it have new connections.
     pub fn if_healthy(record: &AttachmentRecord) -> Option<Self> {
         Self::of(record).filter(|_| record.is_healthy_backend())
     }
@@ -76,7 +76,7 @@ impl Offer {
             .collect()
     }
 
-    /// Those fronts, and the same in a family that it lacks.
+    /// The fronts of its services and ports, also those in a family in which it has no address.
     pub fn fronts(&self) -> impl Iterator<Item = Front> {
         let ports = self.ports.iter();
         let ports = ports.flat_map(|it| everywhere(it.protocol, it.host_ports()));
