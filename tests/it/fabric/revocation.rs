@@ -315,7 +315,10 @@ fn the_ca_is_replaced_by_a_command_and_when_a_manager_is_removed_by_force() {
     scene.start_agent(4);
     scene.settles(4, "h2 h3 h4");
     assert_eq!((ca(&scene, 4), id(4)), (ca(&scene, 2), first_id));
-    assert!(!arrives(&all[0], &all[2]));
+    // Its agent starts again with the new certificate, and only then removes h1.
+    until_within(FAILOVER, "the removed host's packets still get in", || {
+        (!arrives(&all[0], &all[2])).then_some(()).ok_or("arrives")
+    });
     scene.stop_agent(1, Signal::SIGTERM);
     scene.join(5, &scene.token(""));
     scene.guest(5, "acme", 15).reaches(&all[2]);
