@@ -34,7 +34,7 @@ fn wanted() -> bool {
     let is = |name: &str, value: &str| env::var(name).is_ok_and(|found| found == value);
     is("CARGO_CFG_TARGET_OS", "linux")
         && is("CARGO_CFG_TARGET_ENV", "gnu")
-        && env::var("HOST") == env::var("TARGET")
+        && compiler().is_some()
         && env::var_os("NETPIPE_DYNAMIC").is_none()
 }
 
@@ -67,9 +67,18 @@ fn scripts(directory: &Path, libraries: &[(&str, Vec<&String>)]) -> io::Result<(
     })
 }
 
+/// The C compiler that links the programs. For another architecture, only cargo's settings can name it.
+fn compiler() -> Option<String> {
+    if env::var("HOST") == env::var("TARGET") {
+        Some("cc".to_owned())
+    } else {
+        env::var("RUSTC_LINKER").ok()
+    }
+}
+
 /// Where the C compiler finds a library.
 fn archive(name: &str) -> Option<String> {
-    let output = Command::new("cc")
+    let output = Command::new(compiler()?)
         .arg(format!("-print-file-name={name}"))
         .output()
         .ok()?;
