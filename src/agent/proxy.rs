@@ -15,17 +15,17 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Has a proxy listen at a socket for as long as this process runs.
 pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<()> {
     let shared = shared.ok_or_else(|| {
-        Error::usage("--kv-proxy needs a store that hosts share")
-            .hint("name its members with --kv (NETPIPE_KV)")
+        Error::usage("--kv-proxy needs a shared store")
+            .hint("specify its members with --kv (NETPIPE_KV)")
     })?;
     let url = KvUrl::socket(socket)
-        .ok_or_else(|| Error::usage("--kv-proxy takes the full path of a socket"))?;
+        .ok_or_else(|| Error::usage("--kv-proxy needs the absolute path of a socket"))?;
     if !socket.parent().is_some_and(Path::is_dir) {
         let text = format!(
             "there is no directory for the socket `{}`",
             socket.display()
         );
-        return Err(Error::not_found(text).hint("make it, or give --kv-proxy another path"));
+        return Err(Error::not_found(text).hint("create it, or pass another path to --kv-proxy"));
     }
     let program = std::env::current_exe().or_failed(|| "cannot find this program's file".into())?;
     let mut words = shared.words()?;
@@ -46,7 +46,7 @@ pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<(
             }
             // At the end of both, nobody is left to say so.
             thread::sleep(AGAIN);
-            tracing::warn!("the store's proxy has ended, and is started again");
+            tracing::warn!("the store's proxy has stopped, and is being restarted");
         }
     });
     Ok(())

@@ -136,7 +136,7 @@ impl Executor<'_> {
             let why = format!("the bridge port `{port}` does not forward after {seconds} s");
             return Err(Error::failed(why)
                 .hint("see `bridge -d link`: the spanning tree takes twice the forward delay")
-                .hint("give a longer --dhcp-timeout, or none"));
+                .hint("pass a longer --dhcp-timeout, or none"));
         }
         let from = match question.limited {
             true => start,
@@ -275,7 +275,7 @@ impl Executor<'_> {
         let silent =
             format!("no router advertised a prefix for addresses on `{dev}` in {seconds} s");
         Err(Error::failed(silent)
-            .hint("see that a router serves that link, or give --dhcp-timeout to wait longer"))
+            .hint("check that a router serves that link, or pass --dhcp-timeout to wait longer"))
     }
 
     fn forget(&mut self, question: &Question) -> Result<bool> {

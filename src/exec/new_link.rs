@@ -109,7 +109,7 @@ fn explain(wanted: &NewLink, error: KernelError) -> Error {
     };
     match (errno, parent) {
         (libc::EEXIST, _) => failed.hint(format!(
-            "`{ifname}` in the target is there already; give another name with --ifname"
+            "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
         (libc::EOPNOTSUPP, _) => {
             failed.hint(format!("kernel has no {module} support: modprobe {module}"))
@@ -131,10 +131,10 @@ fn explain_ipoib(child: &IpoibChild, error: KernelError) -> Error {
     let failed = refused(format!("cannot make `{ifname}`"), error);
     match errno {
         libc::EEXIST => failed.hint(format!(
-            "`{ifname}` in the target is there already; give another name with --ifname"
+            "`{ifname}` already exists in the target; specify another name with --ifname"
         )),
         libc::ENOTUNIQ => failed.hint(format!(
-            "`{parent}` has a link of that partition already; give another --pkey"
+            "`{parent}` has a link of that partition already; pass another --pkey"
         )),
         libc::EOPNOTSUPP => failed.hint("kernel has no IPoIB support: modprobe ib_ipoib"),
         libc::ENODEV => failed.hint(format!("or `{parent}` is not an InfiniBand interface")),

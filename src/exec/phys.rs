@@ -35,8 +35,8 @@ impl Executor<'_> {
         let cannot = || format!("cannot move `{}` into the target", nic.name);
         let Some(found) = self.marked(Side::Host, nic)? else {
             return Err(Error::failed(cannot()).hint(format!(
-                "something else took `{}` away while netpipe worked: see what does, and repeat \
-                 the command",
+                "another program removed `{}` while netpipe was working: find that program, and \
+                 repeat the command",
                 nic.name
             )));
         };
@@ -47,7 +47,7 @@ impl Executor<'_> {
         {
             return Err(Error::conflict(cannot())
                 .because(Error::failed(format!("`{}` is there already", nic.ifname)))
-                .hint("give another name with --ifname"));
+                .hint("specify another name with --ifname"));
         }
         let netns = netns.as_fd().try_clone_to_owned().or_failed(cannot)?;
         match nic.home.radio {
@@ -68,7 +68,7 @@ impl Executor<'_> {
         let cannot = || format!("cannot name `{}` in the target", nic.ifname);
         let named = match self.marked(Side::Target, nic)? {
             None => Err(Error::failed(cannot())
-                .hint("something else took it away while netpipe worked: see what does")),
+                .hint("another program removed it while netpipe was working: find that program")),
             Some(found) if found.name == nic.ifname.as_str() => Ok(()),
             Some(found) => link::set_name(self.netlink(Side::Target)?, found.index, &nic.ifname)
                 .or_failed(cannot),

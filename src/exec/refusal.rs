@@ -20,8 +20,8 @@ pub(super) fn refused(what: impl Into<String>, error: KernelError) -> Error {
 /// Says of a link that a plan counted on, and that is not there, what became of it.
 pub(super) fn vanished(error: Error) -> Error {
     error.hint(
-        "something else deleted that link while netpipe worked: see what does, and repeat \
-         the command",
+        "another program deleted that link while netpipe was working: find that program, and \
+         repeat the command",
     )
 }
 

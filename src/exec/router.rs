@@ -46,7 +46,7 @@ impl Executor<'_> {
         }
         let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
             return Err(Error::failed(format!("the router `{name}` is gone"))
-                .hint("make it again: netpipe check --repair"));
+                .hint("create it again: netpipe check --repair"));
         };
         let done = match step {
             RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),

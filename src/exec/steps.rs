@@ -283,7 +283,7 @@ fn explain(step: &Step, error: KernelError) -> Error {
     let failed = refused(what, error);
     match (errno, step) {
         (libc::EEXIST, Step::AddVeth(pair)) => failed.hint(format!(
-            "`{}` on the host or `{}` in the target is there already; give another name with \
+            "`{}` already exists on the host, or `{}` in the target; specify another name with \
              --host-ifname or --ifname",
             pair.host_ifname, pair.ifname
         )),
@@ -293,7 +293,9 @@ fn explain(step: &Step, error: KernelError) -> Error {
         (libc::EOPNOTSUPP, Step::AddVeth(_)) => {
             failed.hint("kernel has no veth support: modprobe veth")
         }
-        (libc::EBUSY, Step::AddVeth(_)) => failed.hint("the bridge has 1023 ports, its most"),
+        (libc::EBUSY, Step::AddVeth(_)) => {
+            failed.hint("the bridge has 1023 ports, which is the limit")
+        }
         _ => failed,
     }
 }
@@ -315,7 +317,7 @@ mod tests {
             let error = explain(&step, KernelError { errno, text: None });
             error.hints().join("; ")
         };
-        assert!(hints(libc::ENODEV).contains("something else deleted that link"));
+        assert!(hints(libc::ENODEV).contains("another program deleted that link"));
         assert_eq!(hints(libc::EINVAL), "");
     }
 }

@@ -67,7 +67,7 @@ fn explain(pair: &VethPair, error: KernelError) -> Error {
     let failed = refused(cannot, error);
     match errno {
         libc::EEXIST => failed.hint(format!(
-            "`{ifname}` or, at the other end, `{peer_ifname}` is there already; give another name \
+            "`{ifname}` or, at the other end, `{peer_ifname}` already exists; specify another name \
              with --ifname or --peer-ifname"
         )),
         libc::EOPNOTSUPP => failed.hint("kernel has no veth support: modprobe veth"),

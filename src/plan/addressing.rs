@@ -286,7 +286,7 @@ fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<D
                 _ => Err(Error::conflict(format!(
                     "the default route `{rival}` has several next hops or a next-hop object, and could not be restored"
                 ))
-                .hint("give --metric to add a default route beside it")),
+                .hint("pass --metric to add a default route beside it")),
             }
         })
         .collect()

@@ -67,7 +67,7 @@ fn tbf(shape: &Shape, rate: Rate, mtu: u32) -> Result<Tbf> {
                 "a burst of {} holds no packet of the link's MTU, {mtu}: none would be sent",
                 Size(burst)
             ))
-            .hint(format!("give at least {least}b")));
+            .hint(format!("specify at least {least}b")));
         }
         Some(Size(burst)) => burst,
         None => u32::try_from(rate.0 / HZ).unwrap_or(u32::MAX).max(least),
@@ -78,7 +78,7 @@ fn tbf(shape: &Shape, rate: Rate, mtu: u32) -> Result<Tbf> {
             Size(burst),
             u64::from(u32::MAX) * TICK / 1_000_000_000
         ))
-        .hint("give a higher rate or a smaller burst"));
+        .hint("specify a higher rate or a smaller burst"));
     }
     let latency = shape.latency.unwrap_or(LATENCY);
     let waiting = u128::from(rate.0) * u128::from(latency.0) / 1_000_000_000;

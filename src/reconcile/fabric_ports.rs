@@ -28,7 +28,7 @@ impl Object for Ports {
         let lost = port_claims::unclaimed(checker.ctx)?;
         let lost = lost.iter().map(port_claims::describe);
         let mut diff = Diff::of(Vec::from_iter(
-            lost.map(|it| format!("the store lacks a port of {it}")),
+            lost.map(|it| format!("the store does not have a port of {it}")),
         ));
         for conflict in fabric_ports::conflicts(checker.ctx)? {
             diff.lines.push(conflict.to_string());

@@ -56,7 +56,7 @@ impl Object for Lost {
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
         let Service { name, addresses } = &self.service;
         let line = match checker.ctx.registry()?.service(&self.tenant, name)? {
-            None => "the store lacks the service".to_owned(),
+            None => "the store does not have the service".to_owned(),
             // The repair of another backend has given it back.
             Some(stored) if stored.addresses == *addresses => return Ok(Diff::default()),
             Some(stored) => format!(

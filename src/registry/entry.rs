@@ -101,7 +101,7 @@ impl Entry {
                     "if this host replaces it: netpipe kv del {whole}{key}"
                 ))
                 .hint(format!(
-                    "or, to begin without its records, on another host: netpipe host del {host}"
+                    "or, to start without its records, on another host: netpipe host del {host}"
                 )),
         )
     }

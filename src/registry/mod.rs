@@ -97,8 +97,8 @@ impl From<Taken> for Error {
         let note = Note::from(held.note.as_deref().unwrap_or_default());
         let network = held.of.as_ref().unwrap_or(&network);
         let free = |of: &str, command: String| match of == host {
-            true => format!("give another address, or free it: {command}"),
-            false => format!("give another address, or free it on host `{of}`: {command}"),
+            true => format!("specify another address, or free it: {command}"),
+            false => format!("specify another address, or free it on host `{of}`: {command}"),
         };
         let belongs = format!("belongs to {}", held.described());
         let (holder, hint) = match (&held.holder, &held.owner, note) {
@@ -113,19 +113,19 @@ impl From<Taken> for Error {
             }
             (_, None, Note::Compose(service)) => (
                 format!("is reserved for the Compose service `{service}`"),
-                "give another address, or take the service down: docker compose down".to_owned(),
+                "specify another address, or take the service down: docker compose down".to_owned(),
             ),
             (_, None, Note::Service(_)) => (
                 belongs,
-                "give another address; `netpipe gc` frees this one once the service has no backends".to_owned(),
+                "specify another address; `netpipe gc` frees this one once the service has no backends".to_owned(),
             ),
             (_, None, Note::Other) if held.is_engines() => (
                 belongs,
-                "give another address, or remove the container".to_owned(),
+                "specify another address, or remove the container".to_owned(),
             ),
             (_, None, Note::Other) => (
                 "is reserved with `netpipe ip reserve`".to_owned(),
-                format!("give another address, or free it: netpipe ip release {network} {ip}"),
+                format!("specify another address, or free it: netpipe ip release {network} {ip}"),
             ),
         };
         let error = Self::conflict(format!("address {ip} of network `{network}` {holder}"));

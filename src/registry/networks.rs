@@ -334,7 +334,7 @@ impl Registry<'_> {
                 ))
                 .hint(format!(
                     "see `netpipe ip list {name}`; detach the containers that have them, or run \
-                     `netpipe gc` if they are gone"
+                     `netpipe gc` if they were deleted"
                 ));
                 return Err(self.hint_at_absent(name, error));
             }

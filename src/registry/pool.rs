@@ -92,7 +92,7 @@ impl<'a> Pool<'a> {
             return Err(
                 Error::usage(format!("network `{name}` has no subnet to choose from")).hint(
                     format!(
-                        "give --subnet, or register one: netpipe network add {name} --subnet SUBNET"
+                        "pass --subnet, or register one: netpipe network add {name} --subnet SUBNET"
                     ),
                 ),
             );

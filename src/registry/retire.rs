@@ -39,7 +39,9 @@ fn runs(host: &str) -> Error {
 /// The hint for what another host holds.
 pub fn hint(host: &str) -> String {
     let host = shown(host);
-    format!("if host `{host}` is gone for good, free all that it had: netpipe host del {host}")
+    format!(
+        "if host `{host}` was removed permanently, free all that it had: netpipe host del {host}"
+    )
 }
 
 impl Registry<'_> {

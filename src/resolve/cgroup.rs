@@ -51,7 +51,7 @@ pub fn find(name: &str) -> Result<(PinnedProcess, Netns)> {
             Err(Error::conflict(format!(
                 "several control groups are called `{name}`: {paths}"
             ))
-            .hint("give more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
+            .hint("specify more of the path, as in `cgroup:lxc/web`, or `pid:N`"))
         }
     }
 }

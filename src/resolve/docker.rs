@@ -191,7 +191,7 @@ fn ambiguous(prefix: &str, candidates: &[String]) -> Error {
     Error::usage(format!(
         "`{prefix}` matches the ids of several containers{of}{named}"
     ))
-    .hint("give a longer prefix, or a name")
+    .hint("specify a longer prefix, or a name")
 }
 
 async fn arrival(interrupt: &Interrupt) {

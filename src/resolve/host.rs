@@ -100,9 +100,8 @@ pub fn attach_point(
         Some(LinkKind::Dummy) => return Ok(AttachPoint::Nothing),
         Some(LinkKind::Veth) => return Ok(AttachPoint::Veth),
         Some(LinkKind::Routed) => {
-            return Err(
-                Error::usage("a routed link needs its network").hint("name that: `net:NAME`")
-            );
+            return Err(Error::usage("a routed link needs its network")
+                .hint("specify that network: `net:NAME`"));
         }
         _ => {}
     }
@@ -128,7 +127,7 @@ fn of_the_kernel(spec: &LinkSpec, found: Option<Link>) -> Result<AttachPoint> {
             let kind = link.kind.unwrap_or_else(|| "network interface".into());
             Err(
                 Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-                    .hint("name a bridge, or a new name that starts with `br` to create one"),
+                    .hint("specify a bridge, or a new name that starts with `br` to create one"),
             )
         }
         (Some(link), kind) => {
@@ -151,7 +150,7 @@ fn no_link(LinkSpec { kind, name }: &LinkSpec) -> Error {
     let is_nic = NICS.iter().any(|start| name.as_str().starts_with(start));
     match kind {
         None if !is_nic => missing.hint(format!("to create a Linux bridge, write `bridge:{name}`")),
-        _ => missing.hint("see `ip link` for those there are"),
+        _ => missing.hint("see `ip link` for the existing links"),
     }
 }
 
@@ -159,7 +158,7 @@ fn nic(link: Link, kind: LinkKind) -> Result<AttachPoint> {
     if link.is_loopback() {
         return Err(
             Error::usage(format!("`{}` is the loopback interface", link.name))
-                .hint("name a network interface of the host; see `ip link`"),
+                .hint("specify a network interface of the host; see `ip link`"),
         );
     }
     if kind == LinkKind::Ipoib && link.hardware != libc::ARPHRD_INFINIBAND {
@@ -192,14 +191,14 @@ pub fn nic_with(netlink: &mut NetlinkSocket, mac: Mac) -> Result<IfName> {
         [] => Err(Error::not_found(format!(
             "no network interface of this host has the MAC {mac}"
         ))
-        .hint("see `ip link` for those there are")),
+        .hint("see `ip link` for the existing links")),
         [nic] => nic.name.parse(),
         several => {
             let mut names: Vec<_> = several.iter().map(|link| link.name.as_str()).collect();
             names.sort_unstable();
             Err(
                 Error::conflict(format!("{} have the address {mac}", names.join(", ")))
-                    .hint("give one by name"),
+                    .hint("specify one by name"),
             )
         }
     }

@@ -181,7 +181,7 @@ impl Inside {
             let holder = self.name_of(same.link).unwrap_or("another interface");
             return Err(
                 Error::conflict(format!("`{}` is already on `{holder}`", address.ip()))
-                    .hint("give another address"),
+                    .hint("specify another address"),
             );
         }
         if may {
@@ -203,8 +203,8 @@ impl Inside {
         Err(Error::conflict(format!(
             "`{address}` conflicts with the route `{route} dev {holder}`"
         ))
-        .hint("give an address of another subnet, or remove that route")
-        .hint("to have two interfaces in one subnet, give --same-subnet"))
+        .hint("specify an address of another subnet, or remove that route")
+        .hint("to have two interfaces in one subnet, pass --same-subnet"))
     }
 }
 

@@ -235,7 +235,7 @@ impl Place {
         let target = &self.target;
         let hint = match self.container {
             Some(_) => "it runs with the host's network; start it with a network of its own",
-            None => "name the namespace of a container",
+            None => "specify the namespace of a container",
         };
         Err(Error::usage(format!("`{target}` is in the host's own network namespace")).hint(hint))
     }

@@ -83,7 +83,7 @@ fn named(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
         .or_failed(|| format!("cannot look up the link `{dev}`"))?
         .ok_or_else(|| {
             Error::not_found(format!("there is no link `{dev}` on this host"))
-                .hint("--dev names the link that the tunnel's packets leave by; see `ip link`")
+                .hint("--dev specifies the outgoing link of the tunnel's packets; see `ip link`")
         })
 }
 
@@ -96,7 +96,7 @@ fn way_to(netlink: &mut NetlinkSocket, remote: IpAddr, dev: Option<&Link>) -> Re
     match found.is_own {
         true => Err(
             Error::usage(format!("--remote `{remote}` is an address of this host"))
-                .hint("give the other host's address"),
+                .hint("specify the other host's address"),
         ),
         false => Ok(found),
     }
@@ -178,7 +178,7 @@ pub fn foreign(link: &Link) -> Error {
         "there is a link `{}`, a {kind}, and it is not this tunnel",
         link.name
     ))
-    .hint("give another name, or remove that link if nothing needs it")
+    .hint("specify another name, or remove that link if nothing needs it")
 }
 
 /// How a tunnel's local address stands to the host's addresses.

@@ -119,7 +119,7 @@ pub fn refuse_clash<'n>(
         return Err(Error::usage(format!(
             "subnet {own} overlaps {kept}, which is kept for links between routers and hosts"
         ))
-        .hint("give another --subnet, or none"));
+        .hint("pass another --subnet, or none"));
     }
     let mut siblings = 0;
     for (name, other) in others.filter(|(_, other)| spec.is_served() || other.is_served()) {
@@ -132,7 +132,7 @@ pub fn refuse_clash<'n>(
             return Err(Error::conflict(format!(
                 "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the VLAN for one network alone"
             ))
-            .hint("give another --vlan, or `auto`"));
+            .hint("pass another --vlan, or `auto`"));
         }
         let is_sibling = spec.tenant.is_some() && spec.tenant == other.tenant;
         siblings += usize::from(is_sibling);
@@ -146,7 +146,7 @@ pub fn refuse_clash<'n>(
             return Err(Error::conflict(format!(
                 "subnet {own} overlaps {theirs} of network `{name}`, {why}"
             ))
-            .hint("give another --subnet, or none"));
+            .hint("pass another --subnet, or none"));
         }
     }
     if siblings >= MOST_NETWORKS {

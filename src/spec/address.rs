@@ -138,7 +138,7 @@ pub fn check_gateway(address: IpNetwork, gateway: Gateway) -> Result<()> {
     if gateway == address.ip() {
         return Err(
             Error::usage(format!("gateway `{gateway}` is the address itself"))
-                .hint("give the address of the router"),
+                .hint("specify the address of the router"),
         );
     }
     if is_link_local(gateway) {
@@ -150,7 +150,7 @@ pub fn check_gateway(address: IpNetwork, gateway: Gateway) -> Result<()> {
             Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).hint(
                 format!(
                     "a gateway must be in the subnet of the address; if it is on the link anyway, \
-                     give --gateway {gateway} --route {}",
+                     pass --gateway {gateway} --route {}",
                     IpNetwork::from(gateway)
                 ),
             ),

@@ -165,7 +165,7 @@ impl Attachment {
         if self.wants_auto() && self.no_register {
             return Err(
                 Error::usage("`auto` needs the registry, which --no-register turns off")
-                    .hint("give the address itself, or leave --no-register out"),
+                    .hint("specify the address itself, or leave --no-register out"),
             );
         }
         self.check_reserved()?;
@@ -173,7 +173,7 @@ impl Attachment {
         self.check_mtu(has_ipv6 || self.asks_network(false))?;
         if self.vlan_filtering && self.port_vlan().is_none() {
             return Err(Error::usage("--vlan-filtering needs a port with VLANs")
-                .hint("give --vlan or --trunk as well"));
+                .hint("pass --vlan or --trunk as well"));
         }
         self.check_dhcp()?;
         self.check_sysctls()?;
@@ -197,7 +197,7 @@ impl Attachment {
         }
         if self.may_be_reserved().is_empty() {
             return Err(Error::usage("--reserved needs a fixed address")
-                .hint("give the reserved address, such as 10.0.0.5/24"));
+                .hint("specify the reserved address, such as 10.0.0.5/24"));
         }
         Ok(())
     }
@@ -212,7 +212,7 @@ impl Attachment {
                 "both ends of the veth pair would be in `{}`",
                 self.target
             ))
-            .hint("name another target behind `veth:`"));
+            .hint("specify another target behind `veth:`"));
         }
         if self.port_vlan().is_some() {
             return Err(Error::usage("a veth pair between two targets has no VLANs")
@@ -284,7 +284,7 @@ impl Attachment {
             return Err(Error::usage(
                 "the --dhcp options need the address `dhcp`, `dhcp6` or `slaac`",
             )
-            .hint("give `dhcp` as ADDRESS"));
+            .hint("specify `dhcp` as ADDRESS"));
         }
         for kind in [AddressSpec::Dhcp, AddressSpec::Dhcp6, AddressSpec::Slaac] {
             let times = self.addresses.iter().filter(|one| **one == kind).count();
@@ -316,7 +316,7 @@ impl Attachment {
         const MOST: usize = 256;
         if self.addresses.is_empty() {
             return Err(Error::usage("no ADDRESS was given")
-                .hint("give one such as 10.0.0.5/24, or `auto`, or `none` for a bare link"));
+                .hint("specify one such as 10.0.0.5/24, or `auto`, or `none` for a bare link"));
         }
         if self.addresses.len() > MOST_ADDRESSES {
             return Err(Error::usage(format!(
@@ -324,8 +324,8 @@ impl Attachment {
                 self.addresses.len()
             ))
             .hint(
-                "attach with some of them, then give the others to a second attach with the \
-                   same --ifname",
+                "attach with some of them, then pass the others to a second attach with the same \
+                   --ifname",
             ));
         }
         if self.routes.len() > MOST || self.sysctls.len() > MOST || self.aliases.len() > MOST {
@@ -345,7 +345,7 @@ impl Attachment {
             .filter(|one| **one == AddressSpec::Auto);
         if autos.count() > 1 {
             return Err(Error::usage("`auto` is given twice")
-                .hint("one `auto` gives an address of each of the network's subnets"));
+                .hint("one `auto` assigns an address from each of the network's subnets"));
         }
         if !self.subnets.is_empty() && !self.wants_auto() {
             return Err(Error::usage("--subnet is for `auto`, which was not given"));
@@ -382,7 +382,7 @@ impl Attachment {
                 return Err(Error::usage(format!(
                     "two default gateways: `{first}` and `{second}`"
                 ))
-                .hint("give at most one for IPv4 and one for IPv6"));
+                .hint("specify at most one for IPv4 and one for IPv6"));
             }
         }
         for gateway in &self.gateways {
@@ -390,7 +390,7 @@ impl Attachment {
         }
         if self.metric.is_some() && given.is_empty() && !self.default_route && !self.wants_lease() {
             return Err(Error::usage("--metric needs a default route")
-                .hint("give --gateway or --default-route, or `--route DST,metric=N`"));
+                .hint("pass --gateway or --default-route, or `--route DST,metric=N`"));
         }
         Ok(())
     }
@@ -412,7 +412,7 @@ impl Attachment {
         }
         Err(reasons.into_iter().next().unwrap_or_else(|| {
             Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
-                .hint("give an address of its subnet as well")
+                .hint("specify an address of its subnet as well")
         }))
     }
 
@@ -425,7 +425,7 @@ impl Attachment {
         Err(Error::usage(format!(
             "the table of route `{to}` needs an address of the same family on the interface"
         ))
-        .hint("give an ADDRESS of its family, or leave `table=` out"))
+        .hint("specify an ADDRESS of its family, or leave `table=` out"))
     }
 
     fn check_routes(&self) -> Result<()> {

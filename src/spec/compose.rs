@@ -108,7 +108,7 @@ impl SegmentBridge {
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
         {
             return Err(Error::usage(format!("`{kind}` is not a kind of bridge"))
-                .hint("give a bare name, `bridge:NAME` or `ovs:NAME`"));
+                .hint("specify a bare name, `bridge:NAME` or `ovs:NAME`"));
         }
         if self.datapath.is_some() && !self.is_ovs() {
             return Err(
@@ -147,17 +147,17 @@ impl Segment {
     pub fn validated(mut self) -> Result<Self> {
         if self.bridge.is_none() && self.network.is_none() && self.tunnel.is_none() {
             return Err(Error::usage("the service has no options")
-                .hint("give one of the options bridge, network and tunnel"));
+                .hint("specify one of the options bridge, network and tunnel"));
         }
         self.bridge.as_ref().map_or(Ok(()), SegmentBridge::check)?;
         if self.vlan.is_some() && self.bridge.is_none() {
             return Err(Error::usage("option `vlan` needs a bridge")
-                .hint("give the option `bridge` as well"));
+                .hint("specify the option `bridge` as well"));
         }
         self.network = match self.network.take() {
             Some((name, spec)) if spec.subnets.is_empty() => {
                 return Err(Error::usage(format!("network `{name}` has no subnet"))
-                    .hint("give the option `subnet`, such as 10.1.0.0/24"));
+                    .hint("specify the option `subnet`, such as 10.1.0.0/24"));
             }
             Some((name, spec)) => Some((name, spec.validated()?)),
             None => None,
@@ -182,7 +182,7 @@ impl Segment {
                 Some(first) => Err(Error::usage(format!(
                     "there is no network in which to reserve `{first}`"
                 ))
-                .hint("give the options `network` and `subnet` as well")),
+                .hint("specify the options `network` and `subnet` as well")),
             };
         };
         self.check_in(name, spec)
@@ -197,7 +197,7 @@ impl Segment {
                 Some(ip) if !fits(&ip) => {
                     return Err(
                         Error::usage(format!("{ip} is in no subnet of network `{name}`"))
-                            .hint("add its subnet, or give another address"),
+                            .hint("add its subnet, or specify another address"),
                     );
                 }
                 Some(ip) if !ips.insert(ip) => {

@@ -60,7 +60,7 @@ impl FromStr for DhcpClientId {
 
     fn from_str(text: &str) -> Result<Self> {
         let wrong = |why: &str| {
-            let hint = "give a text such as web-1, or the octets with their type: \
+            let hint = "specify a text such as web-1, or the octets with their type: \
                         01:02:00:00:00:00:01";
             Err(refused(text, format_args!("a client id: {why}"), hint))
         };

@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 /// Enough for both families on each host of a large fabric.
 const MOST_ADDRESSES: usize = 512;
 
-const HINT: &str = "give an address of the host, such as 192.0.2.11, or a link, such as wg0";
+const HINT: &str = "specify an address of the host, such as 192.0.2.11, or a link, such as wg0";
 
 /// In JSON it is a list: one name, or the addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl Exit {
                 }
                 if all.len() > MOST_ADDRESSES {
                     let why = format!("an exit has at most {MOST_ADDRESSES} addresses");
-                    return Err(Error::usage(why).hint("name the link that has them"));
+                    return Err(Error::usage(why).hint("specify the link that has them"));
                 }
                 Ok(Self::Addresses(all))
             }
@@ -51,7 +51,7 @@ impl Exit {
             (one, other) => Err(Error::usage(format!(
                 "the exits `{one}` and `{other}` cannot be combined"
             ))
-            .hint("give either one link, or addresses")),
+            .hint("specify either one link, or addresses")),
         }
     }
 
@@ -72,7 +72,9 @@ impl Exit {
             word.contains('.') && word.bytes().all(|it| it.is_ascii_digit() || it == b'.');
         match word.parse::<IfName>() {
             _ if word.contains('/') => refuse("an address has no prefix length here"),
-            Ok(name) if name.as_str() == "lo" => refuse("the loopback leads nowhere"),
+            Ok(name) if name.as_str() == "lo" => {
+                refuse("the loopback interface does not lead to any network")
+            }
             Ok(name) if !is_numeric => Ok(Self::Link(name)),
             _ => refuse("it is neither an address nor the name of a link"),
         }

@@ -184,7 +184,7 @@ impl LinkConfig {
             && given.access() != network
         {
             let why = format!("the network is in VLAN {own}, not in `{given}`");
-            let hint = "leave --vlan and --trunk out, or name the bridge itself";
+            let hint = "leave --vlan and --trunk out, or specify the bridge itself";
             return Err(Error::usage(why).hint(hint));
         }
         self.vlan = self.vlan.or(network);

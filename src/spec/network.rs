@@ -168,7 +168,7 @@ impl NetworkSpec {
     /// A usage error that names the part that does not fit.
     pub fn validated(self) -> Result<Self> {
         if self.vlan.is_some() && self.bridge.is_none() {
-            return Err(Error::usage("a VLAN needs a bridge").hint("give --bridge as well"));
+            return Err(Error::usage("a VLAN needs a bridge").hint("pass --bridge as well"));
         }
         for (nth, subnet) in self.subnets.iter().enumerate() {
             check_subnet(*subnet)?;
@@ -176,7 +176,7 @@ impl NetworkSpec {
             if let Some(other) = before.find(|other| overlap(**other, *subnet)) {
                 return Err(
                     Error::usage(format!("subnets {other} and {subnet} overlap"))
-                        .hint("give subnets that share no address"),
+                        .hint("specify subnets that share no address"),
                 );
             }
         }
@@ -193,7 +193,9 @@ impl NetworkSpec {
         }
         if self.default_route && self.gateways.is_empty() && !self.is_served() {
             let error = Error::usage("--default-route needs the network's router");
-            return Err(error.hint("name it with --gateway, or make the host one with --nat"));
+            return Err(
+                error.hint("specify it with --gateway, or make the host the router with --nat")
+            );
         }
         self.check_served()?;
         self.lists().check(&"the network", &self)?;
@@ -273,7 +275,7 @@ fn check_subnet(subnet: IpNetwork) -> Result<()> {
     if subnet.ip().is_unspecified() || subnet.ip().is_multicast() || subnet.ip().is_loopback() {
         return Err(
             Error::usage(format!("`{subnet}` is not a subnet for hosts"))
-                .hint("give one such as 10.0.0.0/24 or fd00::/64"),
+                .hint("specify one such as 10.0.0.0/24 or fd00::/64"),
         );
     }
     Ok(())

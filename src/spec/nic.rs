@@ -91,18 +91,18 @@ impl LinkConfig {
         }
         if self.svlan.is_some() && self.port_vlan().is_none() {
             return Err(
-                Error::usage("--svlan needs --vlan").hint("give both: --svlan 100 --vlan 10")
+                Error::usage("--svlan needs --vlan").hint("specify both: --svlan 100 --vlan 10")
             );
         }
         match (self.nic_mode(), self.source_macs.is_empty()) {
             (Some(NicMode::Source), true) => Err(Error::usage(
                 "mode `source` needs the MACs whose frames it accepts",
             )
-            .hint("give --source-mac MAC, as often as there are MACs")),
+            .hint("pass --source-mac MAC once for each MAC")),
             (Some(NicMode::Source), false) | (_, true) => Ok(()),
             (_, false) => Err(
                 Error::usage("--source-mac is for a macvlan in mode `source`")
-                    .hint("give --mode source as well"),
+                    .hint("pass --mode source as well"),
             ),
         }
     }

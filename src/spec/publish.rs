@@ -159,7 +159,7 @@ impl Publish {
             return Err(Error::usage(format!(
                 "no port can be published at {address}: the kernel does not forward from there"
             ))
-            .hint("give 127.0.0.1, another address of the host, or none"));
+            .hint("specify 127.0.0.1, another address of the host, or none"));
         }
         Ok(())
     }

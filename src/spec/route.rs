@@ -70,8 +70,8 @@ impl RouteSpec {
                 let table = digits(number).filter(|table| !KERNELS.contains(table));
                 self.table = Some(table.ok_or_else(|| {
                     bad("the number of a table").hint_instead(
-                        "a table has a number from 1 to 252, or a larger one than 255: the others are \
-                         the kernel's",
+                        "a table has a number from 1 to 252, or above 255: the kernel reserves the \
+                         others",
                     )
                 })?);
             }
@@ -151,7 +151,7 @@ impl FromStr for RouteSpec {
         if via.is_ipv4() != route.destination.is_ipv4() {
             return Err(
                 Error::usage(format!("`{}` mixes address families", shown(text)))
-                    .hint("give a gateway of the destination's family"),
+                    .hint("specify a gateway of the destination's family"),
             );
         }
         if via.is_unspecified() || via.is_multicast() {

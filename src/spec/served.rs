@@ -61,7 +61,7 @@ impl NetworkRequest {
         if self.ipv6 && !self.spec.is_served() {
             return Err(
                 Error::usage("--ipv6 is for a network with --tenant or --nat")
-                    .hint("give the subnet with --subnet"),
+                    .hint("specify the subnet with --subnet"),
             );
         }
         let given = self.spec.vlan;
@@ -149,31 +149,31 @@ impl NetworkSpec {
         if self.internal && !tenant {
             return refuse(
                 "--internal is for a tenant's network",
-                "give --tenant; any other network has no way out unless it has --nat",
+                "pass --tenant; any other network has no outbound access unless it has --nat",
             );
         }
         if self.exit.is_some() && !tenant {
             return refuse(
                 "--exit is for a tenant's network",
-                "give --tenant, which has NAT too",
+                "pass --tenant, which has NAT too",
             );
         }
         if self.layer2 && !tenant {
             return refuse(
                 "--layer2 is for a tenant's network",
-                "give --tenant; a network on a bridge has broadcasts anyway",
+                "pass --tenant; a network on a bridge has broadcasts anyway",
             );
         }
         if self.nat && (!bridge || vlan) {
             return refuse(
                 "--nat needs a bridge without a VLAN, which gets the gateway",
-                "give only --bridge, or --tenant in the place of --nat",
+                "pass only --bridge, or --tenant instead of --nat",
             );
         }
         if tenant && bridge && !vlan {
             return refuse(
                 "a tenant's network on a bridge needs a VLAN, which keeps others out",
-                "give --vlan N or --vlan auto, or leave --bridge out",
+                "pass --vlan N or --vlan auto, or leave --bridge out",
             );
         }
         if !self.is_served() {
@@ -189,7 +189,7 @@ impl NetworkSpec {
                 return Err(Error::usage(format!(
                     "subnet {subnet} has no room for a gateway and a container"
                 ))
-                .hint("give a larger one"));
+                .hint("specify a larger one"));
             }
         }
         let is_outside = |ip: &&_| !self.subnets.iter().any(|subnet| subnet.contains(**ip));
@@ -197,7 +197,7 @@ impl NetworkSpec {
             Some(gateway) => Err(Error::usage(format!(
                 "gateway `{gateway}` is in no subnet of the network"
             ))
-            .hint("leave --gateway out: netpipe takes the subnet's first address")),
+            .hint("leave --gateway out: netpipe uses the subnet's first address")),
             None => Ok(()),
         }
     }

@@ -32,7 +32,7 @@ impl ServiceName {
     pub fn difference(has: &[Self], wanted: &[Self]) -> Option<String> {
         let [is, should] = [has, wanted].map(|all| listed(all.iter().map(|it| format!("`{it}`"))));
         (has != wanted).then(|| match (has, wanted) {
-            ([], _) => format!("it is no backend of {should}"),
+            ([], _) => format!("it is not a backend of {should}"),
             (_, []) => format!("it is a backend of {is}"),
             _ => format!("it is a backend of {is}, not of {should}"),
         })

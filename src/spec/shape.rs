@@ -107,21 +107,21 @@ impl Shape {
             false => Ok(()),
         };
         let rate = ("rate", self.rate.is_some());
-        let hint = "a burst is sent at full speed after a pause, before the rate applies: give \
+        let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \
                     --rate as well";
         needs(("burst", self.burst.is_some()), rate, hint)?;
         let hint = "the latency is the longest time in the queue of --rate; to delay all packets, \
-                    give --delay";
+                    pass --delay";
         needs(("latency", self.latency.is_some()), rate, hint)?;
         let delay = ("delay", self.delay.is_some());
-        let hint = "jitter varies the delay: give --delay as well";
+        let hint = "jitter varies the delay: pass --delay as well";
         needs(("jitter", self.jitter.is_some()), delay, hint)?;
-        let hint = "reordered packets overtake delayed ones: give --delay as well";
+        let hint = "reordered packets overtake delayed ones: pass --delay as well";
         needs(("reorder", self.reorder.is_some()), delay, hint)?;
         match self.jitter {
             Some(jitter) if jitter > LONGEST_JITTER => {
                 Err(Error::usage(format!("a jitter of {jitter} is too long"))
-                    .hint(format!("the kernel takes up to {LONGEST_JITTER}")))
+                    .hint(format!("the kernel accepts up to {LONGEST_JITTER}")))
             }
             _ => Ok(self),
         }

@@ -152,7 +152,7 @@ fn cgroup(text: &str) -> Result<Target> {
 
 fn path(text: &str) -> Result<Target> {
     if text.contains(char::is_control) || text.len() > 4095 {
-        let hint = "give the path of a namespace file, such as /proc/4242/ns/net";
+        let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
         return Err(refused(text, "a usable path", hint));
     }
     let below = Path::new(text).strip_prefix(NETNS_DIR).ok();

@@ -84,20 +84,20 @@ impl TunnelSpec {
     fn check_ends(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {
-            check_end("--local", local, "give an address of this host")?;
+            check_end("--local", local, "specify an address of this host")?;
         }
         if let Some(remote) = self.remote {
             check_end(
                 "--remote",
                 remote,
-                "give the other host's address; a multicast group of VXLAN goes to --group",
+                "specify the other host's address; pass a multicast group of VXLAN to --group",
             )?;
         }
         self.check_group()?;
         if self.local.is_some() && self.local == self.remote {
             return Err(usage(
                 "--remote is the same address as --local",
-                "give the other host's address as --remote",
+                "specify the other host's address as --remote",
             ));
         }
         if *kind == TunnelKind::Geneve && dev.is_some() {
@@ -115,7 +115,7 @@ impl TunnelSpec {
         match self.group {
             Some(_) if *kind != TunnelKind::Vxlan => Err(usage(
                 format!("a {kind} tunnel has no multicast group"),
-                "give --remote; only vxlan takes --group",
+                "pass --remote; only vxlan accepts --group",
             )),
             Some(_) if self.remote.is_some() => Err(usage(
                 "--group and --remote exclude each other",
@@ -127,15 +127,15 @@ impl TunnelSpec {
             )),
             Some(_) if dev.is_none() => Err(usage(
                 "--group needs --dev",
-                "say by which link the group is reached: --dev eth0",
+                "specify the link that reaches the group: --dev eth0",
             )),
             None if self.remote.is_none() && *kind != TunnelKind::Vxlan => Err(usage(
                 format!("a {kind} tunnel needs --remote"),
-                "give the other host's address",
+                "specify the other host's address",
             )),
             None if self.remote.is_none() && self.local.is_none() => Err(usage(
                 "the tunnel has no other end",
-                "give --remote or --group, or --local and then `netpipe tunnel peer add`",
+                "pass --remote or --group, or --local and then `netpipe tunnel peer add`",
             )),
             _ => Ok(()),
         }
@@ -148,19 +148,19 @@ impl TunnelSpec {
         if families.any(|family| family != ipv6) {
             return Err(usage(
                 "the tunnel's ends are of different address families",
-                "give both as IPv4 or both as IPv6 addresses",
+                "specify both as IPv4 or both as IPv6 addresses",
             ));
         }
         if self.kind == TunnelKind::Ip6gretap && !ipv6 {
             return Err(usage(
                 "an ip6gretap tunnel goes over IPv6, and its ends are IPv4 addresses",
-                "write gretap, or give IPv6 addresses",
+                "write gretap, or specify IPv6 addresses",
             ));
         }
         if ends.iter().flatten().any(|ip| is_link_local(*ip)) && self.dev.is_none() {
             return Err(usage(
                 "a link-local end needs --dev",
-                "say which link it is on: --dev eth0",
+                "specify the link that it is on: --dev eth0",
             ));
         }
         Ok(())
@@ -189,7 +189,7 @@ impl TunnelSpec {
         } else if self.vni.is_none() {
             return Err(usage(
                 format!("a {kind} tunnel needs --vni"),
-                "give the number of its network, 1 to 16777215, the same on all hosts",
+                "specify the number of its network, 1 to 16777215, the same on all hosts",
             ));
         }
         if !self.learning && kind != TunnelKind::Vxlan {
@@ -241,7 +241,7 @@ impl TunnelSpec {
         if let Some(address) = self.addresses.iter().find(|one| one.gateway.is_some()) {
             return Err(usage(
                 format!("`{address}` names a gateway"),
-                "the address of a tunnel has no gateway; give --route SUBNET",
+                "the address of a tunnel has no gateway; pass --route SUBNET",
             ));
         }
         if let Some(route) = self.routes.iter().find(|one| one.ip() != one.network()) {
@@ -255,7 +255,7 @@ impl TunnelSpec {
         match self.mtu {
             Some(mtu) if ipv6 && mtu.0 < LEAST_MTU_OF_IPV6 => Err(usage(
                 format!("IPv6 needs an MTU of at least {LEAST_MTU_OF_IPV6}"),
-                "give a larger --mtu",
+                "pass a larger --mtu",
             )),
             _ => Ok(()),
         }

@@ -166,7 +166,7 @@ impl FromStr for Trunk {
         if tagged.is_empty() {
             return Err(refuse(
                 "it has no VLAN but the native one",
-                "for a port in one VLAN, untagged, give --vlan",
+                "for a port in one VLAN, untagged, pass --vlan",
             ));
         }
         Ok(Self { tagged, native })

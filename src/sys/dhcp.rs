@@ -232,7 +232,7 @@ fn silence(asking: &Asking, tap: &Tap, patience: Duration) -> Error {
         ))
         .hint("check the server's configuration, and whether another server answers on that link"),
         None => Error::failed(format!("no DHCP server answered on `{dev}` in {seconds} s"))
-            .hint("see that one serves that link, or give --dhcp-timeout to wait longer"),
+            .hint("check that a server serves that link, or pass --dhcp-timeout to wait longer"),
     }
 }
 

@@ -114,7 +114,7 @@ pub fn ask(
                 asking.dev,
                 patience.as_secs()
             ))
-            .hint("see that one serves that link, or give --dhcp-timeout to wait longer")),
+            .hint("check that a server serves that link, or pass --dhcp-timeout to wait longer")),
             given = asked(asking) => given.map(Some),
         }
     })

@@ -120,7 +120,7 @@ fn bind(from: &Path, over: &Path, flags: MsFlags) -> nix::Result<()> {
 
 fn taken(name: &str) -> Error {
     Error::conflict(format!("there is a network namespace `{name}` already")).hint(format!(
-        "give another name, or remove it: netpipe netns del {name}"
+        "specify another name, or remove it: netpipe netns del {name}"
     ))
 }
 

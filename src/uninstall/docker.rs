@@ -65,11 +65,11 @@ pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
     let all = listed(ctx)?;
     let is_served = agent::status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
     if !all.is_empty() && !is_served {
-        let why = "Docker can remove its networks of netpipe only while the agent answers it";
+        let why = "Docker can remove its netpipe networks only while the agent's plugin is running";
         return Err(Error::conflict(why).hint("run `netpipe setup` first"));
     }
     if sockets(ctx).is_empty() && is_installed() && !ctx.registry()?.docker_networks()?.is_empty() {
-        let why = "Docker has networks of netpipe, and cannot remove them while it is stopped";
+        let why = "Docker has netpipe networks, and cannot remove them while it is stopped";
         return Err(Error::conflict(why).hint("start Docker first"));
     }
     Ok(all)

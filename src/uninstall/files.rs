@@ -35,7 +35,7 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
         return Ok(());
     };
     if !is_own(state_dir) {
-        keep(state_dir, "it may have other files than netpipe's");
+        keep(state_dir, "it may contain files that are not netpipe's");
         return Ok(());
     }
     let cannot = |path: &Path| format!("cannot remove `{}`", path.display());
@@ -48,7 +48,7 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
         if !about.is_dir() {
             fs::remove_file(&path).or_failed(|| cannot(&path))?;
         } else if about.dev() != own.dev() {
-            keep(&path, "it is a mount");
+            keep(&path, "it is a mount point");
         } else if has_members_data(&path) {
             keep(&path, "it has the data of a member");
         } else {

@@ -131,7 +131,7 @@ fn end(config: &Config, ending: &Ending) -> Result<()> {
             tell(config, &ending.to_string());
             Ok(())
         }
-        Ending::Failed(_) => Err(Error::failed(format!("the member ended: {ending}"))),
+        Ending::Failed(_) => Err(Error::failed(format!("the member stopped: {ending}"))),
     }
 }
 
@@ -220,7 +220,7 @@ pub(super) async fn listen(
         let failed = || format!("cannot listen on {url}");
         let tcp = bind_url(url).await.or_failed(failed);
         let tcp =
-            tcp.map_err(|error| error.hint(format!("give {flag} another address or port")))?;
+            tcp.map_err(|error| error.hint(format!("set {flag} to another address or port")))?;
         let address = tcp.local_addr().or_failed(failed)?;
         let tls = tls::for_listener(flag, url.tls, address, tls.as_ref(), insecure)?;
         url.port = address.port();

@@ -98,7 +98,8 @@ pub(super) async fn follow(server: &Arc<Server>, mut notices: UnboundedReceiver<
             }
             Ok(_) => {}
             Err(error) => {
-                tracing::warn!(%error, "a container's 127.0.0.11 knows only this host's names");
+                tracing::warn!(%error, "the DNS server at 127.0.0.11 of a container resolves only \
+                    this host's containers");
             }
         }
     }

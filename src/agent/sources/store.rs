@@ -226,7 +226,7 @@ impl Source {
 
     fn note_stale(&self, contents: &Contents) {
         if let Err(error) = stale::follow(&self.state_dir, &self.host, contents) {
-            tracing::warn!(%error, "new containers may get addresses that an absent host knows by name");
+            tracing::warn!(%error, "new containers may get addresses that an offline host still has in its DNS records");
         }
     }
 

@@ -68,6 +68,6 @@ pub(super) fn refuse_lists(call: &Call, config: &Config) -> Result<()> {
     if lists(call, config)?.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
         return Ok(());
     }
-    let why = "access lists cannot hold, because another plugin makes the link";
-    Err(Error::usage(why).hint("write `\"type\": \"netpipe\"`, and name a tenant's `network`"))
+    let why = "access lists cannot be enforced, because another plugin creates the link";
+    Err(Error::usage(why).hint("write `\"type\": \"netpipe\"`, and specify a tenant's `network`"))
 }

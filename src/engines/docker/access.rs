@@ -66,7 +66,7 @@ pub(super) fn join(
     let has_lists = !lists.is_empty();
     match access::set(ctx, record, lists, |after| after.dns = Some(Box::new(dns))) {
         Err(error) if has_lists => return Err(error),
-        Err(error) => ctx.warn(format!("cannot record a container's names: {error}")),
+        Err(error) => ctx.warn(format!("cannot record a container's DNS names: {error}")),
         Ok(_) => {}
     }
     let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());
@@ -85,8 +85,8 @@ fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) 
         return Ok(());
     }
     ctx.warn(format!(
-        "cannot read the labels of a starting container, so its link is closed until Docker reports the \
-         start: {why}"
+        "cannot read the labels of a starting container, so its traffic is blocked until Docker \
+         reports the start: {why}"
     ));
     access::set(ctx, record, CLOSED, |_| {}).map(drop)
 }
@@ -143,7 +143,7 @@ pub(super) fn follow(
     let lists = Lists::of_labels(&labels?).unwrap_or_else(|error| {
         let why = one_line(&error);
         ctx.warn(format!(
-            "container `{name}` can make and get no connection: {why}"
+            "all connections to and from container `{name}` are blocked: {why}"
         ));
         CLOSED
     });

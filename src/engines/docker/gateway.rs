@@ -173,8 +173,8 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
             network.gateways.push(ip);
         } else if is_doubtful {
             ctx.warn(format!(
-                "no router answers at {ip} on `{link}`, so the container does not get that gateway; \
-                 without one, Docker connects it to the outside through this host"
+                "no router answers at {ip} on `{link}`, so the container does not get that \
+                 gateway; without one, Docker connects it to external networks through this host"
             ));
             is_settled = false;
         }

@@ -100,8 +100,9 @@ pub(super) fn join(
         offer::retire(ctx, &new, &links);
         if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
             ctx.warn_once(format!(
-                "container `{}` gets no connections of its service until the agent reaches Docker's API; if Docker \
-                 has another socket, name it with `netpipe setup --engine`",
+                "container `{}` gets no connections for its service until the agent reaches \
+                 Docker's API; if Docker uses another socket, specify it with `netpipe setup \
+                 --engine`",
                 shown(&found.container.name)
             ));
         }
@@ -123,7 +124,7 @@ fn is_binding(labels: &BTreeMap<String, String>) -> bool {
 fn warn(ctx: &Context, container: &str, error: &Error) {
     let (name, why) = (shown(container), one_line(error));
     ctx.warn_once(format!(
-        "container `{name}` runs without a part of its labels: {why}"
+        "container `{name}` is running, but some of its labels were not applied: {why}"
     ));
 }
 

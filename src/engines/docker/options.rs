@@ -194,8 +194,8 @@ fn take_lists(all: &mut Map, has_tenant: bool) -> Result<Lists> {
     if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
         let why = format!("the option `{key}` needs the option `tenant`");
         return Err(Error::usage(why).hint(format!(
-            "access lists hold only in tenants; for an existing tenant's network: \
-             netpipe network add NAME --{key} LIST"
+            "access lists work only in tenants; for an existing tenant's network: netpipe network \
+             add NAME --{key} LIST"
         )));
     }
     Ok(Given::new(given).take::<LinkConfig>()?.lists())

@@ -52,7 +52,7 @@ impl<'l> Labels<'l> {
         let lists = Lists::of_labels(all)?;
         for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
             if !LABELS.contains(&name.as_str()) {
-                let error = Error::usage(format!("netpipe knows no label `{}`", shown(name)));
+                let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
                 let near = near_miss(name, LABELS).unwrap_or(ATTACH);
                 return Err(error.hint(format!("did you mean `{near}`?")));
             }
@@ -155,8 +155,8 @@ impl<'l> Labels<'l> {
             request.services = left.services;
         } else if !left.ports.is_empty() {
             let error = Error::usage("none of the container's links can publish ports").hint(
-                "give it `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with --nat, \
-                 or with --tenant and without --internal",
+                "pass `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with \
+                 --nat, or with --tenant and without --internal",
             );
             return Err(in_label(PUBLISH, error));
         }
@@ -204,9 +204,9 @@ impl<'l> Labels<'l> {
             Some(address) => Err(in_label(
                 ADDRESS,
                 Error::usage(format!(
-                    "`{address}` is in no network that the container has a device of"
+                    "`{address}` is in none of the networks that the container's devices select"
                 ))
-                .hint("give it `--device netpipe/net=NETWORK`"),
+                .hint("pass `--device netpipe/net=NETWORK`"),
             )),
         }
     }

@@ -66,7 +66,7 @@ pub fn run(
     }
     let error = match error.kind() {
         Kind::Interrupted(libc::SIGALRM) => {
-            Error::failed(format!("its links were not made within {LIMIT} s"))
+            Error::failed(format!("its links were not created within {LIMIT} s"))
         }
         _ => error,
     };
@@ -77,7 +77,7 @@ pub fn run(
 
 /// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
 pub fn list_agent(json: &str) -> Result<()> {
-    let cannot = || "a container does not ask the agent for names".to_owned();
+    let cannot = || "cannot set the agent as a container's DNS server".to_owned();
     let listing: Listing = serde_json::from_str(json).or_failed(cannot)?;
     let done = listing.wait().or_failed(cannot);
     done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))

@@ -123,7 +123,7 @@ fn choose_link(ctx: &Context, network: &mut Network) -> Result<Link> {
         let named = |name: &&IfName| translated.all.values().any(|value| value == name.as_str());
         if let Some(name) = translated.interface.as_ref().filter(|name| !named(name)) {
             ctx.warn(format!(
-                "the interface name `{name}` is not used: an option names the link"
+                "the interface name `{name}` is not used, because an option specifies the link"
             ));
         }
         builtin::split_parent(ctx, &mut options)?;
@@ -267,14 +267,17 @@ fn assume_gateways(ctx: &Context, network: &mut Network) -> Result<Vec<IpAddr>> 
 fn warn_of_limits(ctx: &Context, network: &Network, link: Link) {
     if link == Link::Own && !network.internal {
         ctx.warn(
-            "this network has no NAT: its containers reach each other and the host, but not the \
-             outside; `netpipe network add` with --nat or --tenant makes one that has"
+            "this network has no NAT: its containers reach each other and the host, but not \
+             external networks; `netpipe network add` with --nat or --tenant creates a network \
+             with NAT"
                 .into(),
         );
     }
     if link == Link::Own && network.dns_enabled {
         ctx.warn(
-            "names of containers resolve in this network only while `netpipe agent` runs".into(),
+            "DNS names of containers resolve in this network only while `netpipe agent` \
+             runs"
+                .into(),
         );
     }
     let subnets = subnets(network);

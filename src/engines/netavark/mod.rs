@@ -166,8 +166,8 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labe
     };
     if !found.is_read {
         let warning = format!(
-            "cannot find Podman's database, so the labels {IN} and {OUT} of `{}` have no effect; give the \
-             lists as options instead: --network NETWORK:in=LIST,out=LIST",
+            "cannot find Podman's database, so the labels {IN} and {OUT} of `{}` have no effect; \
+             pass the lists as options instead: --network NETWORK:in=LIST,out=LIST",
             shown(&call.container_name)
         );
         syslog::warn(&warning);

@@ -111,7 +111,7 @@ impl Network {
         let mut all = self.options.clone().unwrap_or_default();
         if all.contains_key(TENANT) {
             // netavark tells a plugin nothing when a network is removed.
-            return Err(Error::usage("a network of Podman's cannot create a tenant").hint(
+            return Err(Error::usage("a Podman network cannot create a tenant").hint(
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network too",
             ));
         }

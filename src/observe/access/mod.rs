@@ -117,12 +117,12 @@ impl Survey {
             for (tenant, own) in &notes.full {
                 let why = match own {
                     None => format!(
-                        "has noted {MOST_NOTED} pairs of tenant `{tenant}`, which is the limit, \
-                         and notes no new ones until some expire"
+                        "has recorded {MOST_NOTED} pairs of tenant `{tenant}`, which is the limit, \
+                         and records no new ones until some expire"
                     ),
                     Some(ip) => format!(
-                        "has noted {NOTED_AT_ONCE} pairs or more for a list of `{}`, and may have \
-                         missed others: it now adds only one a minute",
+                        "has recorded {NOTED_AT_ONCE} pairs or more for a list of `{}`, and may \
+                         have missed others: it now adds only one a minute",
                         self.members.name_or_address(tenant, *ip)
                     ),
                 };

@@ -53,7 +53,8 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
             let detail =
                 format!("{seen}, so tenant `{tenant}` hides {address} of the route to {to}");
             let fix = format!(
-                "choose another range, which ends tenants' connections with the outside: {again}"
+                "choose another range, which closes the tenants' connections to external networks: \
+                 {again}"
             );
             Check::new(NAME, Status::Warn, detail).fix(fix)
         }

@@ -85,7 +85,7 @@ fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
         Some(one.counts.as_ref()?.usage?.entries)
     });
     let name = "netpipe_tenant_max_connections";
-    let help = "The limit on a tenant's open connections from this host to the outside.";
+    let help = "The limit on a tenant's open connections from this host to external networks.";
     text.each((Kind::Gauge, name, help), all, |one| {
         Some(one.max_connections)
     });

@@ -205,7 +205,10 @@ impl<'a> Gates<'a> {
     pub fn notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
         let mut all = Vec::from_iter(self.0.iter().filter_map(|gate| gate.note(has_passed)));
         if !has_passed && self.0.iter().any(Gate::has_dns_names) && !agent_answers(ctx) {
-            all.push("no agent answers DNS, so the names in a list `out` open no address".into());
+            all.push(
+                "no agent answers DNS queries, so the DNS names in a list `out` allow no address"
+                    .into(),
+            );
         }
         all
     }

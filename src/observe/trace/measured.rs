@@ -275,7 +275,7 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let tenant = tenant.map_or("TENANT", |name| name.as_str());
     let (why, hint) = match is_isolation {
         _ if connections::is_limit(rule) => (
-            format!("tenant `{tenant}` has reached its limit on connections to the outside"),
+            format!("tenant `{tenant}` has reached its limit on outbound connections"),
             connections::raise_limit(tenant),
         ),
         _ if rule.table == access::TABLE => (

@@ -174,10 +174,10 @@ fn refuse_gateways(wanted: &Wanted<'_>) -> Result<()> {
         return Ok(());
     };
     let error = Error::conflict(format!("{ip} is the gateway of network `{network}`"))
-        .hint("give another address");
+        .hint("specify another address");
     Err(match wanted.taker {
         Taker::Attachment(_) => error.hint(
-            "if this is the network's router, give --reserved, or `reserved: true` in a topology",
+            "if this is the network's router, pass --reserved, or `reserved: true` in a topology",
         ),
         _ => error,
     })

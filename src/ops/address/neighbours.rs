@@ -61,7 +61,9 @@ pub(crate) fn ask(ctx: &Context) -> Result<bool> {
             return Err(Error::conflict(format!(
                 "neighbours on `{name}` answer for each of {taken} unregistered addresses"
             ))
-            .hint("a router may answer for others (proxy ARP): give an address, or --no-probe"));
+            .hint(
+                "a router may answer for others (proxy ARP): specify an address, or --no-probe",
+            ));
         }
     }
     Ok(any)
@@ -143,7 +145,7 @@ pub(super) fn check(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
             };
             let error = in_use(*ip, holder, link);
             let Taker::Attachment(reserved) = wanted.taker else {
-                return Err(error.hint("give another address"));
+                return Err(error.hint("specify another address"));
             };
             // For a recorded holder, the reservation fails later with a better message than a MAC.
             let bars = |taken: &Taken| {
@@ -153,8 +155,8 @@ pub(super) fn check(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
             };
             if !rivals::recorded(ctx, wanted)?.iter().any(bars) {
                 return Err(error
-                    .hint("give another address, or `auto`")
-                    .hint("to use it anyway, give --no-probe"));
+                    .hint("specify another address, or `auto`")
+                    .hint("to use it anyway, pass --no-probe"));
             }
         }
     }

@@ -68,14 +68,14 @@ pub(super) fn refuse_of_host(
         };
         let error = Error::conflict(format!("{ip} is an address {whose}"));
         if !matches!(wanted.taker, Taker::Attachment(_)) {
-            return Err(error.hint("give another address"));
+            return Err(error.hint("specify another address"));
         }
-        let error = error.hint("give another address, or `auto`");
+        let error = error.hint("specify another address, or `auto`");
         let recorded = rivals::recorded(ctx, wanted)?.into_iter();
         let mut holders = recorded.filter(|taken| taken.ip == *ip);
         return Err(match holders.find_map(|taken| taken.held.holder) {
             Some(holder) => error.hint(format!("it belongs to {holder}")),
-            None => error.hint("to use it anyway, give --no-probe"),
+            None => error.hint("to use it anyway, pass --no-probe"),
         });
     }
     Ok(())
@@ -128,8 +128,8 @@ fn taken(mac: Mac, holder: &str) -> Error {
     Error::conflict(format!(
         "the MAC {mac} is on this segment already: {holder} has it"
     ))
-    .hint("give another --mac, or leave it out")
-    .hint("to use it anyway, give --no-probe")
+    .hint("pass another --mac, or leave it out")
+    .hint("to use it anyway, pass --no-probe")
 }
 
 /// Whether two attachments share a segment. A veth pair or a dummy link is a segment of its own.

@@ -151,7 +151,7 @@ fn for_link(taken: Taken) -> Error {
         "`{ifname}` of `{target}` has the address {}{place}",
         taken.ip
     ))
-    .hint("give another address; `netpipe ip list` shows those that are taken");
+    .hint("specify another address; `netpipe ip list` shows the addresses in use");
     gone.into_iter().fold(error, Error::hint)
 }
 
@@ -171,7 +171,7 @@ fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
         return Ok(());
     }
     let error = Error::conflict(format!("{ip} is in use: {} has it", held.described()))
-        .hint("give another gateway; `netpipe ip list` shows the addresses that are taken");
+        .hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
     let gone = held.host().filter(|host| *host != ctx.host);
     let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
     Err(match is_bound {

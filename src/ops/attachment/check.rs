@@ -205,7 +205,7 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
                 nothing.hint(format!("for the network: netpipe network show {target}"))
             }
             Some(near) => nothing.hint(format!("did you mean `{}`?", shown(&near))),
-            None => nothing.hint("`netpipe list` shows what is"),
+            None => nothing.hint("`netpipe list` shows all attachments"),
         });
     }
     renamed::tell(ctx, &records);

@@ -25,7 +25,7 @@ pub fn check(ports: &[Publish], service: Option<&ServiceId>) -> Result<()> {
         (Some(port), None) => Err(Error::usage(format!(
             "port {port} cannot be published: a port on every host needs a service"
         ))
-        .hint("name one with --service or the label netpipe.service, or leave `fabric:` out")),
+        .hint("specify one with --service or the label netpipe.service, or leave `fabric:` out")),
         (_, Some(service)) => port_claims::check_count(&Claims::of_ports(service, ports)),
         (None, None) => Ok(()),
     }

@@ -23,8 +23,8 @@ pub fn complete(ctx: &Context, place: &Place, asked: Lists) -> Result<Lists> {
     let lists = asked.or(labelled.clone());
     if !ctx.origin.is_engine() && labelled.or(lists.clone()) != lists {
         ctx.warn_once(format!(
-            "the given access list replaces the label of `{}` on this link, but the label may apply \
-             again at the container's next start",
+            "the specified access list replaces the label of `{}` on this link, but the label may \
+             apply again at the container's next start",
             place.target
         ));
     }
@@ -120,8 +120,8 @@ fn gaps(
         });
         found.extend((!is_netpipes).then(|| {
             format!(
-                "its access lists have no effect on network `{}`, which is not netpipe's; connect it \
-                 only to networks of `netpipe network add`",
+                "its access lists have no effect on network `{}`, which is not netpipe's; connect \
+                 it only to networks created with `netpipe network add`",
                 shown(network)
             )
         }));
@@ -176,9 +176,9 @@ fn unoffered(
     let why = if container.network_mode.starts_with("container:") {
         "it uses the network of another container or of a pod; give the label to that container or pod"
     } else if can_serve {
-        "it was not applied at the start; restart the container, or for a link of `netpipe attach`, give --service"
+        "it was not applied at the start; restart the container, or for a link of `netpipe attach`, pass --service"
     } else {
-        "none of its networks is a routed network of a tenant; connect it to one of `netpipe network add`"
+        "none of its networks is a routed network of a tenant; connect it to one created with `netpipe network add`"
     };
     let label = ServiceLabel::NAME;
     Ok(Some(format!(
@@ -187,8 +187,9 @@ fn unoffered(
 }
 
 /// Why the lists of a sidecar, or of a member of a pod, have no effect.
-pub(super) const SHARED: &str = "its access lists cannot hold, because it uses the network of another \
-                                 container or of a pod; give the labels to that container or pod";
+pub(super) const SHARED: &str = "its access lists cannot be enforced, because it uses the network \
+                                 of another container or of a pod; give the labels to that \
+                                 container or pod";
 
 /// Whether a link has exactly these lists, as far as they are given.
 pub(super) fn has_all(link: &AttachmentRecord, lists: &Lists) -> bool {

@@ -37,7 +37,7 @@ pub fn check(
         Some(spec) if spec.internal => {
             return Err(
                 Error::usage("ports cannot be published: the network is internal")
-                    .hint("publish them on a network of the tenant that has a way out"),
+                    .hint("publish them on a network of the tenant that has outbound access (NAT)"),
             );
         }
         _ => {
@@ -222,7 +222,7 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             return Err(Error::usage(format!(
                 "port {one} cannot be published: {ip} is the host's address inside a tenant"
             ))
-            .hint("give another address of the host, or none"));
+            .hint("specify another address of the host, or none"));
         }
         let transport = crate::router::transport(one.protocol);
         if (one.fabric || !is_bound)
@@ -343,7 +343,7 @@ impl FreePorts {
             "the host has no port left for port {}: netpipe chooses at most the ports {first} to {last}",
             wanted.port
         ))
-        .hint("name the host's ports, as in -p 8000-8009:8000-8009"))
+        .hint("specify the host's ports, as in -p 8000-8009:8000-8009"))
     }
 }
 

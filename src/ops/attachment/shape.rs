@@ -59,8 +59,8 @@ fn find(ctx: &Context, target: &Target, ifname: &IfName) -> Result<End> {
     veth.map(|record| End { record, far: true }).ok_or_else(|| {
         let what = format!("nothing of netpipe's is attached to `{target}` as `{ifname}`");
         Error::not_found(what).hint(format!(
-            "`netpipe list` shows what is; to shape another link: netpipe tc {target} qdisc add \
-             dev {ifname} …"
+            "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
+             qdisc add dev {ifname} …"
         ))
     })
 }
@@ -225,7 +225,7 @@ pub fn only_interface(ctx: &Context, target: &Target) -> Result<IfName> {
                 "`{target}` has several interfaces: {}",
                 crate::spec::listed(all)
             );
-            Err(Error::usage(why).hint(format!("name one: netpipe shape {target} {first} …")))
+            Err(Error::usage(why).hint(format!("specify one: netpipe shape {target} {first} …")))
         }
     }
 }

@@ -462,7 +462,7 @@ fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
             "the bridge `{name}` was there before and has no address {ip}"
         ))
         .hint(format!(
-            "add it with `ip address add {ip} dev {name}`, or name another bridge"
+            "add it with `ip address add {ip} dev {name}`, or specify another bridge"
         )));
     }
     let mut ports = asked.ports.iter();
@@ -471,7 +471,7 @@ fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
             "the bridge `{name}` was there before and has no port `{port}`"
         ))
         .hint(format!(
-            "add it with `netpipe bridge port add {name} {port}`, or name another bridge"
+            "add it with `netpipe bridge port add {name} {port}`, or specify another bridge"
         )));
     }
     Ok(())

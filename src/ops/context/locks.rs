@@ -30,7 +30,7 @@ impl Context {
             false => lock::take(&self.state_dir, "target", &name, &self.interrupt)?,
             true => lock::try_take(&self.state_dir, "target", &name)?.ok_or_else(|| {
                 Error::failed(format!("another netpipe works on `{target}`"))
-                    .hint("repeat the command when it has ended")
+                    .hint("repeat the command when that process has finished")
             })?,
         };
         Ok(self.held.add(bucket, taken))

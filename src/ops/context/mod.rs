@@ -184,7 +184,7 @@ impl Context {
     pub fn require_kernel(&self) -> Result<()> {
         if self.host_cookie == 0 {
             return Err(
-                Error::failed("the kernel is too old: it lacks SO_NETNS_COOKIE")
+                Error::failed("the kernel is too old: it does not have SO_NETNS_COOKIE")
                     .hint("use Linux 5.14 or later"),
             );
         }

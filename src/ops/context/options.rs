@@ -277,7 +277,7 @@ impl RemoteOptions {
                 Err(Error::usage(
                     "engines and services cannot get the store's password from this command",
                 )
-                .hint("give --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key"))
+                .hint("pass --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key"))
             }
             _ => Ok(()),
         }
@@ -317,8 +317,9 @@ impl RemoteOptions {
             ("--kv-timeout", self.kv_timeout.is_some()),
         ];
         match given.into_iter().find(|(_, given)| *given) {
-            Some((name, _)) => Err(Error::usage(format!("{name} says how to use --kv"))
-                .hint("give --kv URL, or NETPIPE_KV, or leave it out (see also the environment)")),
+            Some((name, _)) => Err(Error::usage(format!("{name} says how to use --kv")).hint(
+                "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
+            )),
             None => Ok(None),
         }
     }
@@ -337,7 +338,7 @@ impl RemoteOptions {
         let password = given.or(from_file).or_else(from_environment);
         let password = password.ok_or_else(|| {
             Error::usage(format!("the password of `{name}` is missing"))
-                .hint("set NETPIPE_KV_PASSWORD, or give --kv-password-file")
+                .hint("set NETPIPE_KV_PASSWORD, or pass --kv-password-file")
         })?;
         let name = name.to_owned();
         Ok(Some(User { name, password }))

@@ -70,7 +70,7 @@ impl Context {
                 Ok(false)
             }
             Err(error) => Err(error
-                .while_doing("cannot tell whether a container is named `host`")
+                .while_doing("cannot determine whether a container is named `host`")
                 .hint(format!("for this host itself, write `{HOST_PATH}`"))),
         }
     }
@@ -154,7 +154,7 @@ impl Context {
                 return Err(Error::usage(format!(
                     "`{prefix}` matches the ids of several containers"
                 ))
-                .hint("give a longer prefix, or a name"));
+                .hint("specify a longer prefix, or a name"));
             }
             found = Some(record);
         }

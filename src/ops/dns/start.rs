@@ -90,7 +90,7 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
     }
     .now_or_later();
     if let Err(error) = done {
-        ctx.warn(format!("it does not ask {server} for names: {error}"));
+        ctx.warn(format!("cannot set {server} as its DNS server: {error}"));
     }
 }
 
@@ -196,7 +196,7 @@ impl Listing {
                 done => return done.map(drop),
             }
         }
-        Err(io::Error::other("its engine has named no servers"))
+        Err(io::Error::other("its engine has set no DNS servers"))
     }
 }
 

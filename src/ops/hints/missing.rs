@@ -36,7 +36,7 @@ pub fn target(ctx: &Context, request: &Attachment, error: Error) -> Error {
         && let Some(other) = other_engine(ctx, name)
     {
         return error.hint_instead(format!(
-            "another engine has it: give --engine unix://{other}"
+            "another engine has it: pass --engine unix://{other}"
         ));
     }
     if matches!(request.target, Target::Netns(_)) {

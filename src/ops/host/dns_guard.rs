@@ -147,7 +147,7 @@ fn follow(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
             // A link that is created later gets its guard then.
             Ok(_) => {}
             Err(error) => ctx.warn(format!(
-                "DNS in `{}` follows the change only after `netpipe check --repair`: {error}",
+                "DNS in `{}` is updated only after `netpipe check --repair`: {error}",
                 record.owner.target
             )),
         }

@@ -133,7 +133,7 @@ pub fn refuse_elsewhere(ctx: &Context, record: &impl Resource) -> Result<()> {
         false => Ok(()),
         true => Err(
             Error::failed("it was made in another network namespace of this boot")
-                .hint("run netpipe there, or give another --state-dir here"),
+                .hint("run netpipe there, or pass another --state-dir here"),
         ),
     }
 }

@@ -40,7 +40,7 @@ fn del_inner(ctx: &Context, name: &str) -> Result<()> {
     if !netns_file::exists(name) {
         return Err(
             Error::not_found(format!("there is none at `{NETNS_DIR}/{name}`"))
-                .hint("`netpipe netns list` shows those there are"),
+                .hint("`netpipe netns list` shows the existing ones"),
         );
     }
     let attached = ctx.registry()?.of_target(&target)?;

@@ -18,7 +18,7 @@ pub fn admit(
     lists.check_network(network)?;
     if agent::is_outdated(&ctx.state_dir) {
         return Err(Error::conflict(
-            "the agent of this host is of an earlier release, which does not know access lists",
+            "the agent of this host is of an earlier release, which does not support access lists",
         )
         .hint("restart it: systemctl restart netpipe-agent"));
     }

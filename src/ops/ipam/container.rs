@@ -166,7 +166,7 @@ impl<'a> Request<'a> {
             used.extend(answered);
         }
         Err(Error::failed("the chosen addresses are all in use")
-            .hint("try again, or give an address"))
+            .hint("try again, or specify an address"))
     }
 }
 

@@ -36,7 +36,7 @@ pub fn refuse_other(ctx: &Context, tenant: &TenantName, wanted: Option<&Exit>) -
     };
     let option = wanted.map_or("--no-exit".into(), |exit| format!("--exit {exit}"));
     Err(Error::conflict(format!(
-        "tenant `{tenant}` has the exit `{has}`, which holds for all its networks"
+        "tenant `{tenant}` has the exit `{has}`, which applies to all its networks"
     ))
     .hint(format!(
         "leave the exit out, or change it first: netpipe tenant set {tenant} {option}"
@@ -53,7 +53,7 @@ pub(super) fn admit(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Re
     }
     Hosts::refuse_defaults(&older_hosts(ctx)?, name)?;
     if agent::is_outdated(&ctx.state_dir) {
-        let why = "the agent of this host is of an earlier release, which does not know exits";
+        let why = "the agent of this host is of an earlier release, which does not support exits";
         return Err(Error::conflict(why).hint("restart it: systemctl restart netpipe-agent"));
     }
     refuse_unknown(ctx, exit)
@@ -67,7 +67,9 @@ fn is_tenants_link(name: &str) -> bool {
 pub fn refuse_unknown(ctx: &Context, exit: &Exit) -> Result<()> {
     if let Some(name) = exit.link().filter(|it| is_tenants_link(it.as_str())) {
         let why = format!("`{name}` leads into a tenant, so it cannot be an exit");
-        return Err(Error::usage(why).hint("name a link that leads outside, such as wg0"));
+        return Err(
+            Error::usage(why).hint("specify a link that leads to external networks, such as wg0")
+        );
     }
     if ctx.overlay().is_some() || ctx.records.knows_other_hosts() {
         return Ok(());

@@ -91,7 +91,7 @@ pub fn of_other_tenant(name: &NetworkName, known: &NetworkSpec) -> Error {
         None => "no tenant".into(),
     };
     Error::conflict(format!("network `{name}` exists and belongs to {owner}"))
-        .hint("all tenants share the names of networks, so choose another name")
+        .hint("network names are shared by all tenants, so choose another name")
 }
 
 /// The checks of [`add`] that follow those of [`super::served::complete`]. Changes nothing.
@@ -242,8 +242,8 @@ fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Resu
     let kind = link.kind.unwrap_or_else(|| "network interface".into());
     Err(
         Error::conflict(format!("`{bridge}` is a {kind}, not a bridge")).hint(format!(
-            "leave --bridge out, and name both to attach: netpipe attach TARGET {bridge} auto \
-             --network {name}"
+            "leave --bridge out, and specify both when you attach: netpipe attach TARGET {bridge} \
+             auto --network {name}"
         )),
     )
 }
@@ -341,7 +341,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
         ),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
-                .hint("name the link itself, with --network for the addresses"));
+                .hint("specify the link itself, with --network for the addresses"));
         }
     };
     Ok(Meant {
@@ -402,7 +402,7 @@ pub fn of_request(
             Err(Error::usage(format!(
                 "several networks are registered for the bridge `{link}`: {names}"
             ))
-            .hint("name one with --network, or as the link: `net:NAME`"))
+            .hint("specify one with --network, or as the link: `net:NAME`"))
         }
     }
 }

@@ -219,7 +219,7 @@ impl Used {
         Err(Error::conflict(format!(
             "subnet {subnet} overlaps a network of the host, which has the {what} {ip} on `{link}`"
         ))
-        .hint("give another --subnet, or none"))
+        .hint("pass another --subnet, or none"))
     }
 }
 
@@ -298,7 +298,7 @@ fn free_vlan(
         .find(|id| !tagged.contains(*id))
         .or_else(|| free.next());
     found.ok_or_else(|| {
-        Error::conflict(format!("`{bridge}` has no free VLAN")).hint("give another --bridge")
+        Error::conflict(format!("`{bridge}` has no free VLAN")).hint("pass another --bridge")
     })
 }
 
@@ -315,7 +315,7 @@ fn refuse_vlan(
     let refuse = |who: String| {
         Err(
             Error::conflict(format!("{who} is in VLAN {vlan} of `{bridge}`"))
-                .hint("give another --vlan, or `auto`"),
+                .hint("pass another --vlan, or `auto`"),
         )
     };
     let mut members = memberships(ctx, host, bridge)?.into_iter();

@@ -90,7 +90,7 @@ pub fn admit(ctx: &Context, names: &[ServiceName], network: Option<Network<'_>>)
     }
     if agent::is_outdated(&ctx.state_dir) {
         return Err(Error::conflict(
-            "the agent of this host is of an earlier release, which does not know services",
+            "the agent of this host is of an earlier release, which does not support services",
         )
         .hint("restart it: systemctl restart netpipe-agent"));
     }

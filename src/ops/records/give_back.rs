@@ -96,7 +96,7 @@ impl Plan {
             if let Err(error) = clash(&record, &all)
                 && addresses(known, &name).next().is_none()
             {
-                let line = format!("network `{name}` is not given back: {error}");
+                let line = format!("network `{name}` is not restored to the store: {error}");
                 plan.conflicts.push(line);
                 continue;
             }

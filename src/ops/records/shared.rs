@@ -54,7 +54,7 @@ fn timeout(purpose: Purpose, is_known_outage: impl FnOnce() -> bool) -> Option<D
 /// In a fabric, one command knows the way back from each state in which the store is unreachable.
 pub fn with_way_back(error: Error) -> Error {
     if error.kind() == Kind::Unreachable {
-        error.hint_instead("`netpipe fabric status` says what helps")
+        error.hint_instead("`netpipe fabric status` shows how to fix this")
     } else {
         error
     }

@@ -157,7 +157,7 @@ fn route_changes(all: &[Outbound], there: &[TableRoute]) -> Vec<Change> {
     for (tenant, bound) in all.iter().filter_map(|it| Some((it, it.bound()?))) {
         for missing in tenant.routes().filter(|it| !there.contains(&key(it))) {
             let line = format!(
-                "the exit of tenant `{}` lacks route `{}`",
+                "the exit of tenant `{}` does not have route `{}`",
                 tenant.tenant, missing.route
             );
             changes.push(change(
@@ -182,7 +182,7 @@ fn rule_changes(ctx: &Context, all: &[Outbound]) -> Result<Vec<Change>> {
         for rule in tenant.rules(&others) {
             if !surplus.remove(&rule) {
                 let line = format!(
-                    "the exit of tenant `{}` lacks the routing rule `{rule}`",
+                    "the exit of tenant `{}` does not have the routing rule `{rule}`",
                     tenant.tenant
                 );
                 changes.push(change(line, ExitStep::AddRule(rule)));

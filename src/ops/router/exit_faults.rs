@@ -26,7 +26,7 @@ impl Fault {
     /// The fault of one family, if it has any.
     pub fn of(outbound: &Outbound) -> Option<Self> {
         let (tenant, family) = (&outbound.tenant, Family::of(outbound.address));
-        let closed = format!("tenant `{tenant}` sends no {family} to the outside");
+        let closed = format!("tenant `{tenant}` has no outbound access over {family}");
         let other = format!("netpipe tenant set {tenant} --exit");
         let (what, hint) = match (&outbound.way, outbound.bound()) {
             (Err(lack), _) => {
@@ -139,7 +139,7 @@ fn dns_fault(state: &HostState, own: &[&Outbound], servers: &[SocketAddr]) -> Op
         ),
     };
     Some(Fault {
-        what: format!("tenant `{tenant}` may resolve no outside names: {why}"),
+        what: format!("tenant `{tenant}` may be unable to resolve external DNS names: {why}"),
         hint: "give its containers a server that the exit reaches: docker run --dns ADDRESS".into(),
     })
 }

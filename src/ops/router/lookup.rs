@@ -144,7 +144,7 @@ pub fn gateway(ctx: &Context, network: Option<&NetworkName>) -> Result<(IfName, 
     }
     Err(
         Error::usage("a routed link needs a routed network of a tenant")
-            .hint("name it as the link, `net:NAME`; see `netpipe network list`"),
+            .hint("specify it as the link, `net:NAME`; see `netpipe network list`"),
     )
 }
 

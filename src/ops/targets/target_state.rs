@@ -151,7 +151,7 @@ pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> 
     Err(Error::failed(format!(
         "`{ifname}` of `{target}` was attached from another host network namespace"
     ))
-    .hint("run netpipe there, or give another --state-dir here"))
+    .hint("run netpipe there, or pass another --state-dir here"))
 }
 
 /// The state of a container whose engine supplied the namespace. After a restart it has another
@@ -340,14 +340,14 @@ fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result
         Some(made) if *made != asked => Err(Error::failed(format!(
             "its container belongs to the engine at {made}, but only the one at {asked} answers"
         ))
-        .hint("start it, or give --engine if it has another socket now")),
+        .hint("start it, or pass --engine if it has another socket now")),
         None if has_link(ctx, record)? => Err(Error::failed(format!(
             "the engine at {asked} has no such container, but its link for `{}` still exists, and \
              the record does not name the engine",
             record.owner.ifname
         ))
         .hint(format!(
-            "give the --engine on which it runs; if the container is gone: netpipe detach {} --all",
+            "pass the --engine on which it runs; if the container is gone: netpipe detach {} --all",
             record.owner.target
         ))),
         _ => Ok(()),

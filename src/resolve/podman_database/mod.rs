@@ -33,7 +33,7 @@ const LONGEST: u64 = 128 << 20;
 /// The start of a container's document (`ContainerConfig` in libpod/container_config.go).
 const BEGIN: &str = r#"{"spec":"#;
 
-const INSTEAD: &str = "give the lists as options instead: --network NETWORK:in=LIST,out=LIST";
+const INSTEAD: &str = "pass the lists as options instead: --network NETWORK:in=LIST,out=LIST";
 
 type Labels = BTreeMap<String, String>;
 
@@ -188,7 +188,7 @@ impl Found {
             if let Some((label, _)) = wanted.iter().find(differs) {
                 let (label, name) = (shown(label), shown(&member.name));
                 return Err(Error::usage(format!(
-                    "the label `{label}` of `{name}` cannot hold, because the containers of a pod share one link"
+                    "the label `{label}` of `{name}` cannot be enforced, because the containers of a pod share one link"
                 ))
                 .hint("give the label to the pod: podman pod create --label"));
             }
@@ -233,8 +233,8 @@ impl Found {
         let stores = stores.filter(|store| store.to_string_lossy().ends_with("-images"));
         let found = stores.map(|store| store.join(image)).find(|it| it.is_dir());
         let found = found.ok_or_else(|| {
-            let why = "cannot tell the container's labels from those of its image, which is not in \
-                       Podman's own store";
+            let why = "cannot distinguish the container's labels from those of its image, which is \
+                       not in Podman's own store";
             Error::not_found(why).hint(INSTEAD)
         })?;
         let read = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();

@@ -169,8 +169,8 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
         // The builder of an image does not decide which links its containers get on this host.
         let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
             error
-                .while_doing("cannot tell the container's labels from those of its image")
-                .hint("create the container again, or give `--annotation` in place of the labels")
+                .while_doing("cannot distinguish the container's labels from those of its image")
+                .hint("create the container again, or use `--annotation` instead of the labels")
         })?;
         labels.retain(|name, value| of_image.get(name) != Some(value));
     }

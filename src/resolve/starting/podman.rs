@@ -74,7 +74,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
     if !found.is_read {
         let name = shown(name(&listed));
         syslog::warn(&format!(
-            "container {name}: Podman's database was not found, so only annotations can give access lists"
+            "container {name}: Podman's database was not found, so only annotations can set access lists"
         ));
     }
     Ok(Starting {
@@ -127,7 +127,7 @@ fn of_image(storage: &Path, bundle: &Bundle, image: &str) -> Result<BTreeMap<Str
         .find(|file| file.exists());
     let found = found.ok_or_else(|| {
         Error::not_found("its image is not in Podman's own store, so the image's annotations are not known")
-            .hint("pull the image into that store, or give `--device netpipe/net=NETWORK` without annotations")
+            .hint("pull the image into that store, or pass `--device netpipe/net=NETWORK` without annotations")
     })?;
     Ok(read_json::<Manifest>(&found)?.annotations)
 }

@@ -46,13 +46,13 @@ impl Who {
             "internet" => Self::Internet,
             "host" => Self::Host,
             "none" | "watch" => {
-                let hint = format!("`{word}` is an entry of its own: put a comma before it");
+                let hint = format!("`{word}` is a separate entry: put a comma before it");
                 return Err(refused(word, "a client", hint));
             }
             _ if word.starts_with("net:") => Self::Network(written["net:".len()..].parse()?),
             _ if looks_like_address(word) => Self::Subnet(subnet(word)?),
             _ if Ports::are_meant(word) => {
-                let hint = "ports stand before `from`, as in `80 443 from proxy`";
+                let hint = "ports come before `from`, as in `80 443 from proxy`";
                 return Err(refused(word, "a client", hint));
             }
             _ => match word.parse() {
@@ -83,7 +83,11 @@ impl Entry for InEntry {
             from: from.collect::<Result<_>>()?,
         };
         match entry.from.is_empty() {
-            true => Err(refused(written, "an entry: it names no client", CLIENTS)),
+            true => Err(refused(
+                written,
+                "an entry: it specifies no client",
+                CLIENTS,
+            )),
             false => Ok(entry),
         }
     }

@@ -69,7 +69,7 @@ fn mistyped(name: &str, value: &str, label: &str) -> Error {
     let Lists { inbound, outbound } = corrected.unwrap_or_default();
     let list = inbound.map(|list| list.to_string());
     let list = list.or(outbound.map(|list| list.to_string()));
-    let error = Error::usage(format!("netpipe knows no label `{}`", shown(name)));
+    let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
     let error = error.hint(format!("did you mean `{label}`?"));
     match list.filter(|list| list.len() <= LONGEST_HINT) {
         Some(list) => error.hint(format!("write `{label}={list}`")),

@@ -63,7 +63,7 @@ impl Lists {
                 Some(format!("its list `{key}` is `{is}`, not `{wanted}`"))
             }
             (Some(is), None) => Some(format!("it has the list `{key}`: {is}")),
-            (None, Some(wanted)) => Some(format!("it lacks the list `{key}`: {wanted}")),
+            (None, Some(wanted)) => Some(format!("it does not have the list `{key}`: {wanted}")),
             _ => None,
         })
         .collect()

@@ -108,8 +108,8 @@ fn read<E: Entry>(text: &str) -> Result<List<E>> {
     }
     let count: usize = list.entries.iter().map(E::weight).sum();
     if has_none && count > 0 {
-        return Err(Error::usage("`none` cannot stand beside other entries")
-            .hint("leave it out: a list stops all that it does not name"));
+        return Err(Error::usage("`none` cannot be combined with other entries")
+            .hint("leave it out: a list denies everything that it does not allow"));
     }
     if !has_none && !list.watch && count == 0 {
         // An unset variable in a Compose file must not open a container.
@@ -154,7 +154,7 @@ fn subnet(word: &str) -> Result<IpNetwork> {
     }
     if subnet.ip().to_canonical() != subnet.ip() {
         let hint = "write an IPv4 address without `::ffff:`";
-        return Err(refused(word, "an address that packets have", hint));
+        return Err(refused(word, "a usable address", hint));
     }
     Ok(subnet)
 }

@@ -12,8 +12,8 @@ use crate::spec::{Alias, refused, serde_as_text};
 const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
                             with :PORT for one port";
 
-const INSIDE: &str = "`out` is for connections that leave the tenant; for a container or the host, \
-                      name this client in the other's list `in`";
+const INSIDE: &str = "`out` is for connections that leave the tenant; to reach a container or the \
+                      host, add this client to the destination's list `in`";
 
 /// Where a container may connect outside its tenant.
 pub type OutList = List<OutEntry>;

@@ -95,7 +95,7 @@ fn gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
         Some(ip) if ip.ip() == gateway => Err(Error::usage(format!(
             "the gateway `{gateway}` is the address itself"
         ))
-        .hint("give the address of the router")),
+        .hint("specify the address of the router")),
         _ => Ok(gateway),
     }
 }

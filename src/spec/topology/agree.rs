@@ -64,7 +64,9 @@ fn check_veths(topology: &Topology, problems: &mut Problems) {
                 "this is the veth pair of {} again, from its other end",
                 other.path
             ))
-            .hint("list a veth pair at one of its ends; for two pairs, name all four interfaces");
+            .hint(
+                "list a veth pair at one of its ends; for two pairs, specify all four interfaces",
+            );
             problems.add(item.spot, &item.path, error);
         }
         veths.insert((&item.request.target, &peer.target), item);
@@ -148,7 +150,7 @@ fn check_networks(topology: &Topology, problems: &mut Problems) {
         };
         if tunnels.contains(bridge) {
             let error = Error::usage(format!("`{bridge}` is a tunnel, not a bridge"))
-                .hint("name the bridge that the tunnel is a port of");
+                .hint("specify the bridge that the tunnel is a port of");
             problems.add(net.spot, &path(), error);
         }
         // A VLAN that netpipe chooses has no other network.

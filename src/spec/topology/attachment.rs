@@ -118,10 +118,10 @@ fn read_one(
     let before = problems.count();
     let target = own_target(&found, target, problems);
     let link: Option<LinkArg> = found.one("link", problems);
-    found.need("link", "give the link: link: br0", problems);
+    found.need("link", "specify the link: link: br0", problems);
     let mut addresses: Vec<AddressSpec> = found.several("address", problems);
     if found.node("address").is_none() {
-        let hint = "give one, a list, `auto`, or `none` for a bare link";
+        let hint = "specify one, a list, `auto`, or `none` for a bare link";
         match link {
             Some(LinkArg::Network(_)) => addresses.push(AddressSpec::Auto),
             _ => found.missing("address", hint, problems),
@@ -139,7 +139,7 @@ fn read_one(
         peer.shape = shapes[1];
     } else if let Some(key) = keys.find(|key| found.node(key).is_some()) {
         let error = Error::usage(format!("`{key}` needs the link `veth:TARGET`"))
-            .hint("name the other target as the link: link: veth:TARGET");
+            .hint("specify the other target as the link: link: veth:TARGET");
         found.refuse("link", problems, error);
     }
     if problems.count() > before {
@@ -175,7 +175,7 @@ fn own_target(
             None
         }
         (None, None) => {
-            found.missing("target", "give one: target: web", problems);
+            found.missing("target", "specify one: target: web", problems);
             None
         }
         (above, own) => above.cloned().or(own),

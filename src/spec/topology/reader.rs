@@ -89,7 +89,7 @@ pub(super) fn fields<'n>(
             Some(key) if found.iter().any(|(name, _)| *name == key.name) => {
                 let plural = key.plural.unwrap_or(key.name);
                 let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))
-                    .hint("they mean the same: give one, with a list");
+                    .hint("they mean the same: specify one, with a list");
                 problems.add(entry.spot, path, error);
             }
             Some(key) => found.push((key.name, entry)),
@@ -275,7 +275,7 @@ pub(super) fn value<T>(
     let read = match &node.value {
         Value::Text(text) => grammar(text),
         Value::Empty => {
-            Err(Error::usage("there is no value").hint("give one, or leave the key out"))
+            Err(Error::usage("there is no value").hint("specify one, or leave the key out"))
         }
         _ => Err(
             Error::usage(format!("this is {}, not one value", node.kind()))

@@ -133,7 +133,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             outbound: found.access_list("out", problems),
         };
         if !spec.nat && found.node("tenant").is_none() {
-            let hint = "give one, such as subnet: 10.1.0.0/24, or a list for dual stack";
+            let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
             found.need("subnet", hint, problems);
         }
         let request = NetworkRequest {
@@ -169,7 +169,7 @@ pub(super) fn bridges(node: Option<&Node>, problems: &mut Problems) -> Vec<Bridg
         let protocol: Option<VlanProtocol> = found.one("vlan-protocol", problems);
         if protocol.is_some() && !filtering {
             let error = Error::usage("`vlan-protocol` is for a bridge with VLAN filtering")
-                .hint("give vlan-filtering: true as well");
+                .hint("specify vlan-filtering: true as well");
             found.refuse("vlan-protocol", problems, error);
         }
         let datapath = found.one("datapath", problems);
@@ -215,15 +215,15 @@ fn is_ovs(
         Some(LinkKind::Bridge) => false,
         Some(kind) => {
             let error = Error::usage(format!("`{kind}` is not a kind of bridge"))
-                .hint("give a bare name, `bridge:NAME` or `ovs:NAME`");
+                .hint("specify a bare name, `bridge:NAME` or `ovs:NAME`");
             problems.add(found.spot, &found.path, error);
             false
         }
         None => asked || is_ovs_name(name),
     };
     if datapath.is_some() && !ovs {
-        let error =
-            Error::usage("`datapath` is for an Open vSwitch bridge").hint("give ovs: true as well");
+        let error = Error::usage("`datapath` is for an Open vSwitch bridge")
+            .hint("specify ovs: true as well");
         found.refuse("datapath", problems, error);
     }
     ovs
@@ -249,14 +249,14 @@ fn port(node: &Node, path: &str, problems: &mut Problems) -> Option<PortItem> {
         });
     }
     let found = fields(node, path, &PORT, problems)?;
-    found.need("name", "give the link: name: eth0", problems);
+    found.need("name", "specify the link: name: eth0", problems);
     let take = found.flag("take-address", problems);
     let confirm = found.parsed("confirm", problems, |text| {
         seconds(text, 3600, "write a number of seconds from 1 to 3600")
     });
     if confirm.is_some() && !take {
-        let error =
-            Error::usage("`confirm` needs `take-address`").hint("give take-address: true as well");
+        let error = Error::usage("`confirm` needs `take-address`")
+            .hint("specify take-address: true as well");
         found.refuse("confirm", problems, error);
     }
     Some(PortItem {

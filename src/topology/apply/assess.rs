@@ -297,7 +297,7 @@ fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
         Some(other) => error.hint(format!("it belongs to the topology `{other}`")),
         None => error.hint("it does not belong to this topology"),
     };
-    error.hint("give --replace to recreate it, or another ifname")
+    error.hint("pass --replace to recreate it, or another ifname")
 }
 
 fn lacks(found: &Difference) -> Vec<String> {

@@ -33,7 +33,7 @@ fn link_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     }
     let bridge = spec.bridge.clone().ok_or_else(|| {
         Error::usage(format!("network `{name}` names no bridge"))
-            .hint("name the link itself, with `network` for the addresses")
+            .hint("specify the link itself, with `network` for the addresses")
     })?;
     let kind = match bridge_kind(survey.topology, &bridge) {
         Some(kind) => kind,

@@ -124,7 +124,7 @@ pub(super) fn may_change(
         "network `{name}` is registered already, and {}",
         differences(&known.spec, wanted).join("; ")
     ))
-    .hint("give --replace to change it"))
+    .hint("pass --replace to change it"))
 }
 
 /// An earlier release may have recorded the bridge under an alternative name.

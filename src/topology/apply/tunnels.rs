@@ -101,7 +101,7 @@ fn compare_tunnel(
         if !own && !survey.options.replace {
             let error =
                 difference.while_doing(&format!("cannot change tunnel `{}`", item.spec.name));
-            return Some((change, Err(error.hint("or give --replace to recreate it"))));
+            return Some((change, Err(error.hint("or pass --replace to recreate it"))));
         }
         wanted.anew = true;
         return Some((change, Ok(wanted)));

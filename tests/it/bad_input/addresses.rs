@@ -101,7 +101,7 @@ pub const ROWS: &[Bad<'_>] = &[
     address!(
         "10.0.0.5/24@10.0.0.5",
         "gateway `10.0.0.5` is the address itself",
-        "give the address of the router"
+        "specify the address of the router"
     ),
     address!(
         "10.0.0.5/24@fd00::1",
@@ -133,7 +133,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["attach", "netns:blue", "br0"],
         2,
         "no ADDRESS was given",
-        "give one such as 10.0.0.5/24",
+        "specify one such as 10.0.0.5/24",
     ),
     bad(
         &["attach", "netns:blue", "br0", "none", "10.0.0.5/24"],
@@ -151,13 +151,13 @@ pub const ROWS: &[Bad<'_>] = &[
         &["attach", "netns:blue", "br0", "auto", "auto"],
         2,
         "`auto` is given twice",
-        "one `auto` gives an address of each of the network's subnets",
+        "one `auto` assigns an address from each of the network's subnets",
     ),
     bad(
         &["attach", "netns:blue", "br0", "auto", "--no-register"],
         2,
         "`auto` needs the registry",
-        "give the address itself",
+        "specify the address itself",
     ),
     bad(
         &[
@@ -170,14 +170,14 @@ pub const ROWS: &[Bad<'_>] = &[
         ],
         2,
         "two default gateways: `10.0.0.1` and `10.0.0.2`",
-        "give at most one for IPv4 and one for IPv6",
+        "specify at most one for IPv4 and one for IPv6",
     ),
     with!("--gateway", "10.1.0.1", "outside 10.0.0.0/24", "subnet"),
     with!(
         "--gateway",
         "fd00::1",
         "is in no subnet of this link",
-        "give"
+        "specify"
     ),
     with!(
         "--gateway",
@@ -207,7 +207,7 @@ pub const ROWS: &[Bad<'_>] = &[
         "--route",
         "default,via=10.0.0.1,table=254",
         "`table=254` is not the number of a table",
-        "from 1 to 252, or a larger one than 255"
+        "from 1 to 252, or above 255"
     ),
     with!(
         "--route",
@@ -309,7 +309,7 @@ fn more_addresses_than_anybody_needs_are_refused() {
             &args,
             2,
             "125 addresses are more than the 124 that one attach can reserve",
-            "then give the others to a second attach",
+            "then pass the others to a second attach",
         )],
     );
 }

@@ -56,7 +56,7 @@ pub const ROWS: &[Bad<'_>] = &[
     to!(
         ["10.0.0.5/24", "--dhcp-hostname", "web"],
         "--dhcp options need",
-        "give `dhcp`"
+        "specify `dhcp`"
     ),
     to!(
         ["10.0.0.5/24", "--hold"],
@@ -67,7 +67,7 @@ pub const ROWS: &[Bad<'_>] = &[
     to!(
         ["dhcp", "--gateway", "fd00::1"],
         "in no subnet of this link",
-        "give an address of its subnet"
+        "specify an address of its subnet"
     ),
     to!(
         ["slaac", "--mtu", "1000"],

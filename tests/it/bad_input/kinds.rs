@@ -18,7 +18,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["none"],
         2,
         "`lo` is the loopback interface",
-        "name a network interface"
+        "specify a network interface"
     ),
     attach!(
         "phys:lan9",
@@ -53,7 +53,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["10.0.0.5/24"],
         3,
         "the host's default route leaves by `up0`: default via 192.168.3.1",
-        "give --take-default-route"
+        "pass --take-default-route"
     ),
     attach!(
         "phys:nic0",
@@ -109,14 +109,14 @@ pub const ROWS: &[Bad<'_>] = &[
         ["none"],
         2,
         "both ends of the veth pair would be in `netns:blue`",
-        "name another target"
+        "specify another target"
     ),
     attach!(
         "veth:netns:twin",
         ["none"],
         2,
         "are the same network namespace",
-        "name another target"
+        "specify another target"
     ),
     attach!(
         "veth:netns:nobody",
@@ -130,7 +130,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["none"],
         2,
         "is in the host's own network namespace",
-        "name the namespace of a container"
+        "specify the namespace of a container"
     ),
     attach!("veth:", ["none"], 2, "`` is not a container name", "TARGET"),
     attach!(

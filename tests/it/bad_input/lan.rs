@@ -82,7 +82,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["add", "br0", "nic0", "--take-address"],
         3,
         "`nic0` has no address",
-        "leave --take-address away"
+        "leave --take-address out"
     ),
     port!(
         ["add", "lan9", "eth0", "--take-address"],

@@ -78,13 +78,13 @@ pub const ROWS: &[Bad<'_>] = &[
         "bridge:nic0",
         3,
         "`nic0` is a veth, not a bridge",
-        "name a bridge, or a new name that starts with `br` to create one"
+        "specify a bridge, or a new name that starts with `br` to create one"
     ),
     link!(
         "lo",
         2,
         "`lo` is the loopback interface",
-        "name a network interface of the host"
+        "specify a network interface of the host"
     ),
     link!(
         "lan7",
@@ -145,7 +145,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["bridge", "add", "lan9"],
         3,
         "it is not netpipe's",
-        "give another name",
+        "specify another name",
     ),
     bad(
         &["bridge", "del", "lan9"],
@@ -196,7 +196,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["show", "netns:blue"],
         4,
         "nothing is attached to `netns:blue`",
-        "`netpipe list` shows what is",
+        "`netpipe list` shows all attachments",
     ),
     bad(
         &["--host-name", "a b", "list"],

@@ -53,13 +53,13 @@ pub const ROWS: &[Bad<'_>] = &[
         ["nic0", "none", "--mode", "source"],
         2,
         "needs the MACs whose frames",
-        "give --source-mac MAC"
+        "pass --source-mac MAC"
     ),
     to!(
         ["nic0", "none", "--source-mac", "02:00:00:00:00:01"],
         2,
         "--source-mac is for a macvlan in mode `source`",
-        "give --mode source as well"
+        "pass --mode source as well"
     ),
     to!(
         [
@@ -222,13 +222,13 @@ pub const ROWS: &[Bad<'_>] = &[
         ["lo", "none"],
         2,
         "`lo` is the loopback interface",
-        "name a network interface"
+        "specify a network interface"
     ),
     to!(
         ["ipvlan:lo", "none"],
         2,
         "`lo` is the loopback interface",
-        "name a network interface"
+        "specify a network interface"
     ),
     to!(
         ["macvlan:none0", "none"],
@@ -258,7 +258,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["mv0", "none"],
         3,
         "`mv0` is a link of kind macvlan",
-        "name the network interface itself: nic2"
+        "specify the network interface itself: nic2"
     ),
     to!(
         ["nic2", "none", "--mode", "passthru"],
@@ -283,7 +283,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["mac:02:00:00:00:00:aa", "none"],
         3,
         "twin0, twin1 have the address 02:00:00:00:00:aa",
-        "give one by name"
+        "specify one by name"
     ),
 ];
 

@@ -49,7 +49,7 @@ pub const ROWS: &[Bad<'_>] = &[
         "--metric",
         "5",
         "--metric needs a default route",
-        "give --gateway or --default-route"
+        "pass --gateway or --default-route"
     ),
     with!(
         "--sysctl",
@@ -133,7 +133,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["attach", "--reserved", "netns:blue", "br0", "auto"],
         2,
         "--reserved needs a fixed address",
-        "give the reserved address",
+        "specify the reserved address",
     ),
     bad(
         &[

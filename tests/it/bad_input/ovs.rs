@@ -88,7 +88,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["attach", "netns:blue", "bridge:theirs", "none"],
         3,
         "`theirs` is a tun, not a bridge",
-        "name a bridge",
+        "specify a bridge",
     ),
     bad(
         &["bridge", "add", "ovs:lan9"],

@@ -86,7 +86,7 @@ const ROWS: &[Bad<'_>] = &[
     with!(
         ["--latency", "50ms"],
         "--latency needs --rate",
-        "to delay all packets, give --delay"
+        "to delay all packets, pass --delay"
     ),
     with!(
         ["--jitter", "10ms"],
@@ -96,12 +96,12 @@ const ROWS: &[Bad<'_>] = &[
     with!(
         ["--loss", "1%", "--reorder", "25%"],
         "--reorder needs --delay",
-        "give --delay as well"
+        "pass --delay as well"
     ),
     with!(
         ["--delay", "3s", "--jitter", "3s"],
         "a jitter of 3s is too long",
-        "the kernel takes up to 2s"
+        "the kernel accepts up to 2s"
     ),
     with!(
         ["--dry-run"],
@@ -136,7 +136,7 @@ const ROWS: &[Bad<'_>] = &[
         &["shape", "netns:blue", "lo", "--clear"],
         4,
         "nothing of netpipe's is attached to `netns:blue` as `lo`",
-        "`netpipe list` shows what is",
+        "`netpipe list` shows all attachments",
     ),
     bad(
         &["shape", "netns:none", "eth1"],
@@ -150,12 +150,12 @@ const OF_A_LINK: &[Bad<'_>] = &[
     with!(
         ["--rate", "1mbit", "--burst", "1500"],
         "a burst of 1500b holds no packet of the link's MTU, 1500",
-        "give at least 1522b"
+        "specify at least 1522b"
     ),
     with!(
         ["--rate", "1kbit", "--burst", "1mb"],
         "1mb at 1kbit last longer than the kernel can count",
-        "give a higher rate or a smaller burst"
+        "specify a higher rate or a smaller burst"
     ),
 ];
 

@@ -81,7 +81,7 @@ fn the_hosts_own_namespace_is_refused() {
             args,
             2,
             "is in the host's own network namespace",
-            "name the namespace of a container",
+            "specify the namespace of a container",
         )
     });
     refuses_each(&host, &rows);

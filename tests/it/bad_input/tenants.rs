@@ -81,7 +81,7 @@ fn attachments_are_refused() {
         ("attach netns:blue net:shop -p 192.0.2.7:1:1", 2, "not an address of this host", "ip address"),
         ("attach netns:blue net:lan -p 192.0.2.1:8080:1", 3, "8080/tcp is taken by `netns:web`", "detach netns:web eth1"),
         ("attach netns:blue net:shop -p 5003:1/udp", 3, "5003/udp is taken by `netns:web`", "another port"),
-        ("attach netns:blue net:vault -p 1:1", 2, "the network is internal", "way out"),
+        ("attach netns:blue net:vault -p 1:1", 2, "the network is internal", "outbound access"),
         ("attach netns:blue lan9 10.9.0.5/24 -p 1:1", 2, "not the gateway of this link", "--nat"),
         ("attach netns:blue net:shop --alias a..b", 2, "not a DNS name", "letters"),
         ("attach netns:blue net:shop 10.2.0.5/24", 2, "not an address of network `shop`", chosen),

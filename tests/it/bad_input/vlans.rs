@@ -72,7 +72,7 @@ pub const ROWS: &[Bad<'_>] = &[
         "--trunk",
         "5,native=5",
         "it has no VLAN but the native one",
-        "give --vlan"
+        "pass --vlan"
     ),
     with!("--trunk", "1-4095", "`4095` is not a VLAN", VLAN),
     with!("--trunk", "10\n20", "`10\\n20` is not a VLAN", VLAN),
@@ -95,13 +95,13 @@ pub const ROWS: &[Bad<'_>] = &[
         &["attach", "netns:blue", "br0", "none", "--vlan-filtering"],
         2,
         "--vlan-filtering needs a port with VLANs",
-        "give --vlan or --trunk as well",
+        "pass --vlan or --trunk as well",
     ),
     bad(
         &["attach", "netns:blue", "lan9", "none", "--vlan", "10"],
         3,
         "`lan9` has VLAN filtering off, and it is not netpipe's",
-        "give --vlan-filtering to turn it on",
+        "pass --vlan-filtering to turn it on",
     ),
     list!("0", "`0` is not a VLAN", VLAN),
     list!("-5", "`-5` is not a VLAN", VLAN),
@@ -132,7 +132,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["vlan", "add", "lan8", "nic0", "10"],
         4,
         "`nic0` is not a port of `lan8`",
-        "for the host itself, name the bridge twice",
+        "for the host itself, specify the bridge twice",
     ),
     bad(
         &["vlan", "del", "lan8", "none0", "10"],

@@ -45,9 +45,9 @@ fn an_address_belongs_to_one_container_of_a_network() {
         .status(3)
         .stdout("")
         .stderr(
-            "error: cannot attach `netns:red` to `br0`: address 10.0.0.5 of network `br0` \
-             belongs to `eth1` on `netns:blue` of host `h1`\n\
-             hint: give another address, or free it: netpipe detach netns:blue eth1\n",
+            "error: cannot attach `netns:red` to `br0`: address 10.0.0.5 of network `br0` belongs \
+             to `eth1` on `netns:blue` of host `h1`\nhint: specify another address, or free it: \
+             netpipe detach netns:blue eth1\n",
         );
     before.assert_same(&host.snapshot());
     // Another network has addresses of its own.
@@ -86,7 +86,7 @@ fn an_address_that_was_set_aside_is_refused() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24")
         .status(3)
         .stderr_has("is reserved with `netpipe ip reserve`")
-        .stderr_has("hint: give another address, or free it: netpipe ip release br0 10.0.0.5");
+        .stderr_has("hint: specify another address, or free it: netpipe ip release br0 10.0.0.5");
     before.assert_same(&host.snapshot());
     host.netpipe("ip release br0 10.0.0.5").status(0);
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
@@ -115,7 +115,7 @@ fn an_address_of_a_subnet_that_another_interface_has_is_refused() {
         host.netpipe(format!("attach netns:blue br0 {address}"))
             .status(3)
             .stderr_has(what)
-            .stderr_has("hint: give an");
+            .stderr_has("hint: specify an");
         before.assert_same(&host.snapshot());
     }
 }
@@ -127,7 +127,7 @@ fn two_interfaces_are_in_one_subnet_if_that_is_wanted() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24").status(0);
     host.netpipe("attach netns:blue br1 10.0.0.6/24")
         .status(3)
-        .stderr_has("give --same-subnet");
+        .stderr_has("pass --same-subnet");
     host.netpipe("attach netns:blue br1 10.0.0.6/24 --same-subnet")
         .status(0);
     blue.sh("ip link del eth2");

@@ -199,7 +199,7 @@ fn what_others_made_is_left_alone() {
             .status(1)
             .stderr_has("its MTU is 1500, not 1300")
             .stderr_has("hint: it does not belong to this topology")
-            .stderr_has("hint: give --replace");
+            .stderr_has("hint: pass --replace");
     }
     before.assert_same(&host.snapshot());
     apply(&host, differs, &["--replace"])

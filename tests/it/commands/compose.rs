@@ -278,7 +278,7 @@ fn an_address_of_a_service_is_used() {
     host.netpipe(attach)
         .status(3)
         .stderr_has("is reserved for the Compose service `h1/lamp/net`")
-        .stderr_has("give --reserved");
+        .stderr_has("pass --reserved");
     let attach = format!("{attach} --reserved");
     host.netpipe(attach.as_str()).status(0);
     // A second `up` changes nothing, and one that calls it something else keeps it in use.

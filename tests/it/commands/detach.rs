@@ -91,7 +91,7 @@ fn one_of_several_has_to_be_named() {
     host.netpipe("detach netns:blue")
         .status(2)
         .stderr_has("it has several interfaces: eth1, eth2")
-        .stderr_has("hint: name one, or give --all");
+        .stderr_has("hint: specify one, or pass --all");
     before.assert_same(&host.snapshot());
     host.netpipe("detach netns:blue eth1").status(0);
     blue.try_sh("ip link show eth1").status(1);

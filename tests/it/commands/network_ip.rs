@@ -164,7 +164,7 @@ fn a_bridge_and_the_network_registered_for_it_share_one_register() {
     host.netpipe("attach netns:blue br0 auto")
         .status(2)
         .stderr_has("several networks are registered for the bridge `br0`: acme, acme2")
-        .stderr_has("hint: name one with --network");
+        .stderr_has("hint: specify one with --network");
     assert_eq!(network("attach netns:blue br0 10.2.0.5/24 --json"), "acme2");
     host.netpipe("attach netns:red br0 10.2.0.6/24 --network acme2")
         .status(0);

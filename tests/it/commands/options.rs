@@ -42,7 +42,7 @@ fn taken_names_are_conflicts() {
     host.netpipe("attach netns:blue br0 10.0.0.5/24 -i eth1")
         .status(3)
         .stderr_has("the target already has `eth1`, which is not netpipe's")
-        .stderr_has("hint: give another name with --ifname");
+        .stderr_has("hint: specify another name with --ifname");
     host.netpipe("attach netns:blue br0 10.0.0.5/24 --host-ifname taken")
         .status(3)
         .stderr_has("`taken` is on the host already");

@@ -89,7 +89,7 @@ fn without_a_subnet_there_is_nothing_to_choose_from() {
     host.netpipe("attach netns:a br0 auto")
         .status(2)
         .stderr_has("network `br0` has no subnet to choose from")
-        .stderr_has("hint: give --subnet, or register one");
+        .stderr_has("hint: pass --subnet, or register one");
     before.assert_same(&host.snapshot());
 }
 

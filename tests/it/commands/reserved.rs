@@ -65,7 +65,7 @@ fn without_the_option_it_is_refused_with_a_hint() {
     host.netpipe("attach netns:blue br0 10.0.0.9/24")
         .status(3)
         .stderr_has("address 10.0.0.9 of network `br0` is reserved with `netpipe ip reserve`")
-        .stderr_has("hint: to use the reserved address, give --reserved");
+        .stderr_has("hint: to use the reserved address, pass --reserved");
     host.netpipe("attach --subnet 10.0.0.8/30 netns:blue br0 auto --dry-run")
         .status(0)
         .stdout_has("10.0.0.10/30");
@@ -107,7 +107,7 @@ fn an_attachment_is_extended_and_replaced_with_it() {
     // The option was for that address.
     host.netpipe("attach -i eth1 netns:blue br0 10.0.0.8/24")
         .status(3)
-        .stderr_has("give --reserved");
+        .stderr_has("pass --reserved");
     // One attachment takes it over from the other, whatever becomes of the rest.
     host.netpipe("attach --replace --mtu 1400 -i eth1 netns:blue br0 10.0.0.9/24")
         .status(0);
@@ -190,7 +190,7 @@ fn a_wire_has_them_at_both_ends() {
         "attach netns:blue veth:netns:red 10.9.0.1/30 --peer-address 10.9.0.2/30 --network w";
     host.netpipe("ip reserve w 10.9.0.2 --note far").status(0);
     let before = host.snapshot();
-    host.netpipe(wire).status(3).stderr_has("give --reserved");
+    host.netpipe(wire).status(3).stderr_has("pass --reserved");
     host.netpipe(format!("{wire} --reserved").as_str())
         .status(0);
     host.netpipe("detach netns:red").status(0);

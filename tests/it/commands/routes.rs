@@ -115,7 +115,7 @@ fn a_default_route_on_a_bridge_needs_a_router() {
         ))
         .status(2)
         .stderr_has("--default-route needs a gateway")
-        .stderr_has("hint: name it with --gateway IP");
+        .stderr_has("hint: specify it with --gateway IP");
     }
     before.assert_same(&host.snapshot());
     host.netpipe("attach netns:blue br0 10.1.0.5/24 --default-route")

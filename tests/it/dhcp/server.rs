@@ -365,5 +365,5 @@ pub fn gives(ip: [u8; 4], options: Vec<u8>) -> impl FnMut(&Asked) -> Vec<Vec<u8>
 }
 
 /// All that an attach says on stderr if no agent runs.
-pub const UNRENEWED: &str = "warning: nobody renews the lease, because no agent runs: `netpipe setup` \
-    starts it; `netpipe dhcp hold` renews a lease without it\n";
+pub const UNRENEWED: &str = "warning: the lease will not be renewed, because no agent is running: \
+    `netpipe setup` starts it; `netpipe dhcp hold` renews a lease without it\n";

@@ -126,7 +126,8 @@ fn labels_hold_before_the_first_instruction() {
         &format!("run -d --name side {sidecar} local/busybox"),
     )
     .status(0);
-    site.agent.awaits("`side`: its access lists cannot hold");
+    site.agent
+        .awaits("`side`: its access lists cannot be enforced");
     docker(&site, "network connect --ip 10.1.0.8 shop late").status(0);
     script(&site, "exec web", "no 10.1.0.8 80").status(0);
     let doctor = netpipe(&site, "doctor").stdout_has("`late`: its access lists");
@@ -298,7 +299,7 @@ fn before_docker_28_labels_hold_from_the_start_event() {
         "--network shop --ip 10.1.0.8 -l netpipe.In=any",
         "",
     );
-    site.agent.awaits("`typo` can make and get no connection");
+    site.agent.awaits("from container `typo` are blocked");
     comes_to(&site, "api", "no 10.1.0.8 80");
     comes_to(&site, "typo", "no 192.0.2.2 443");
 
@@ -324,7 +325,7 @@ fn a_container_that_cannot_be_identified_starts_closed() {
         &format!("--network shop {OUT}"),
         "no 192.0.2.2 444",
     );
-    site.agent.awaits("its link is closed");
+    site.agent.awaits("its traffic is blocked");
     comes_to(&site, "db", KEPT_IN);
     serve(&site, "plain", "--network shop", "");
     comes_to(&site, "plain", "yes 192.0.2.2 444");

@@ -235,7 +235,7 @@ fn an_id_prefix_that_several_containers_have_is_refused() {
                 .stderr_has(&format!(
                     "`{prefix}` matches the ids of several containers: "
                 ))
-                .stderr_has("hint: give a longer prefix, or a name");
+                .stderr_has("hint: specify a longer prefix, or a name");
             for one in &both {
                 let shown = format!("`{}` ({})", one.name, &one.id[..12]);
                 assert!(run.err.contains(&shown), "{}", run.err);

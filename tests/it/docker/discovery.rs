@@ -66,7 +66,7 @@ fn the_other_one_is_named_if_it_has_the_container() {
     call.run()
         .status(4)
         .stderr_has("there is no container")
-        .stderr_has(&format!("give --engine {}", podman.url));
+        .stderr_has(&format!("pass --engine {}", podman.url));
 }
 
 /// Makes a docker context `lab` in a configuration directory.

@@ -279,7 +279,7 @@ fn other_containers_start(site: &Site) {
     });
     start(site, "twin", "--network shop -l netpipe.publish=8082:80");
     site.agent
-        .awaits("`twin` runs without a part of its labels");
+        .awaits("`twin` is running, but some of its labels");
     start(site, "lost", API);
     site.agent
         .awaits("`lost`: its label netpipe.service has no effect");

@@ -169,7 +169,7 @@ fn a_fabric_without_a_manager_gets_one() {
     scene.settles(2, "h1");
     scene.kill(1);
     let refused = scene.netpipe(2, "network add never").status(1);
-    refused.stderr_has("`netpipe fabric status` says what helps");
+    refused.stderr_has("`netpipe fabric status` shows how to fix this");
 }
 
 #[test]

@@ -289,7 +289,7 @@ fn what_such_a_tunnel_cannot_have_is_refused() {
     host.netpipe("tunnel add vxlan inner0 --vni 7 --remote 192.0.2.2 --bridge ovs0")
         .status(3)
         .stderr_has("`inner0` is a port of the Open vSwitch bridge `ovs0`, and not this tunnel")
-        .stderr_has("hint: give another name");
+        .stderr_has("hint: specify another name");
     host.netpipe("tunnel add vxlan up1 --vni 7 --remote 192.0.2.2 --bridge ovs0")
         .status(3)
         .stderr_has("there is a link `up1`, a veth, and it is not this tunnel");

@@ -116,7 +116,7 @@ fn the_hosts_default_route_is_given_up_only_if_that_is_meant() {
     host.netpipe(MOVE)
         .status(3)
         .stderr_has("the host's default route leaves by `nic0`")
-        .stderr_has("give --take-default-route");
+        .stderr_has("pass --take-default-route");
     before.assert_same(&host.snapshot());
     host.netpipe(format!("{MOVE} --take-default-route"))
         .status(0);

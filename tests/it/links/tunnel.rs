@@ -248,7 +248,7 @@ fn the_holder_of_a_vni_is_named() {
         .stderr_has(
             "VNI 10 on UDP port 4789 is taken by the link `vx10`, which is a tunnel of netpipe's",
         )
-        .stderr_has("hint: give another, or remove that one: netpipe tunnel del vx10");
+        .stderr_has("hint: specify another, or remove that one: netpipe tunnel del vx10");
     // Another port is another network.
     site.netpipe(format!("{other} --port 4790")).status(0);
     site.netpipe("tunnel del vx11").status(0);

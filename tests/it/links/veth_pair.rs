@@ -158,7 +158,7 @@ fn wires_have_addresses_of_their_own() {
     host.netpipe("attach netns:blue veth:netns:green 10.0.9.1/30 --peer-ifname eth2")
         .status(3)
         .stderr_has("`eth2` is in `netns:green` already")
-        .stderr_has("give another name with --peer-ifname");
+        .stderr_has("specify another name with --peer-ifname");
     // One network for several wires, if that is asked for.
     host.netpipe(
         "attach netns:red veth:netns:white 10.0.7.1/30 --peer-address 10.0.7.2/30 --network lab",
@@ -332,7 +332,7 @@ fn a_wire_replaces_and_is_replaced() {
         .status(0);
     host.netpipe(format!("{WIRE} -i eth1"))
         .status(3)
-        .stderr_has("give --replace");
+        .stderr_has("pass --replace");
     host.netpipe(format!("{WIRE} -i eth1 --replace")).status(0);
     is_connected(&blue, &red);
     let green = host.container("green");

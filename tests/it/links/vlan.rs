@@ -199,7 +199,7 @@ fn no_trait_is_taken_away_without_being_asked() {
         .status(3)
         .stderr_has("it is in VLAN 1 already, untagged")
         .stderr_has(
-            "hint: give --untagged too, or take it out first: netpipe vlan del br0 port0 1",
+            "hint: pass --untagged too, or take it out first: netpipe vlan del br0 port0 1",
         );
     before.assert_same(&host.snapshot());
 }
@@ -251,7 +251,7 @@ fn on_a_bridge_of_somebody_elses_only_what_is_asked() {
     host.netpipe("vlan del br9 port0 1-10")
         .status(3)
         .stderr_has("VLAN 1 is its PVID, and the bridge is not netpipe's")
-        .stderr_has("hint: give --pvid to remove it anyway");
+        .stderr_has("hint: pass --pvid to remove it anyway");
     before.assert_same(&host.snapshot());
     host.netpipe("vlan del br9 port0 1-10 --pvid").status(0);
     assert_eq!(vlans(&host, "port0"), "");

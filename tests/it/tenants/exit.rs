@@ -106,16 +106,17 @@ fn an_address_is_the_only_source_of_its_tenant() {
 
     host.sh("ip address del 192.168.7.3/24 dev eth0; ip address del fd00:192:168:7::3/64 dev eth0");
     site.holds(&format!("{CLOSED} {OTHERS}"));
-    let why =
-        "tenant `acme` sends no IPv4 to the outside: this host has none of the exit's addresses";
+    let why = "tenant `acme` has no outbound access over IPv4: this host has none of the exit's \
+               addresses";
     host.netpipe("check --repair").status(0).stderr_has(why);
-    host.netpipe("doctor").stdout_has("sends no IPv6");
+    host.netpipe("doctor")
+        .stdout_has("no outbound access over IPv6");
     host.netpipe("trace netns:a1 203.0.113.1")
         .status(1)
-        .stdout_has("sends no IPv4");
+        .stdout_has("no outbound access over IPv4");
 
     let set = host.netpipe("tenant set acme --exit 192.168.7.2").status(0);
-    set.stderr_has("sends no IPv6 to the outside: the exit has no address");
+    set.stderr_has("has no outbound access over IPv6: the exit has no address");
     site.holds("a1 4 203.0.113.1:82 far 192.168.7.2\n a1 fd00:203:0:113::1:82 -");
 
     host.netpipe("network add shop --no-exit").status(0);
@@ -389,7 +390,7 @@ fn a_topology_names_an_exit_once_and_keeps_it_until_it_is_pruned() {
     let exported = host.netpipe("export").status(0).out;
     assert_eq!(exported.matches("exit: eth1").count(), 3, "{exported}");
     let two = exported.replacen("exit: eth1", "exit: eth0", 1);
-    apply(&two, "").status(2).stderr_has("name it once");
+    apply(&two, "").status(2).stderr_has("specify it once");
     let without = |text: &str| {
         text.lines()
             .filter(|it| !it.contains("exit: eth1"))

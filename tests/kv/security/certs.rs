@@ -37,7 +37,7 @@ fn the_command_tells_what_it_made() {
     }
     let again = certs(&directory, &["--host", "10.0.0.1"]);
     assert_eq!(again.status.code(), Some(3));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("hint: give --force"));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("hint: pass --force"));
     assert_eq!(certs(&directory, &["--force"]).status.code(), Some(2));
     let alice = certs(&directory, &["--client", "alice"]);
     assert!(

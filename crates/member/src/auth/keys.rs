@@ -201,5 +201,5 @@ fn sec1(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 fn missing(what: &str) -> Error {
-    Error::usage(format!("there is no {what}")).hint("name the file: priv-key=FILE")
+    Error::usage(format!("there is no {what}")).hint("specify the file: priv-key=FILE")
 }

@@ -56,7 +56,7 @@ impl Signer {
         let kind = words.next().unwrap_or_default();
         let wrong = |why: String| {
             Error::usage(format!("--auth-token: {why}"))
-                .hint("give simple, or jwt,sign-method=RS256,priv-key=FILE")
+                .hint("use simple, or jwt,sign-method=RS256,priv-key=FILE")
         };
         let mut options = BTreeMap::new();
         for word in words {

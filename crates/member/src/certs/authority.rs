@@ -112,7 +112,7 @@ impl Authority {
     }
 
     pub(super) fn sign(&self, params: &CertificateParams, key: &KeyPair) -> Result<Certificate> {
-        let failed = || Error::failed(format!("the CA {} cannot make a certificate", self.path));
+        let failed = || Error::failed(format!("the CA {} cannot create a certificate", self.path));
         let signed = params
             .signed_by(key, &self.issuer)
             .map_err(|cause| failed().because(cause))?;
@@ -120,7 +120,7 @@ impl Authority {
         self.check(signed.der()).map_err(|cause| {
             failed()
                 .because(cause)
-                .hint("only CAs that `netpipe kv certs` made can be used here")
+                .hint("only CAs that `netpipe kv certs` created can be used here")
         })?;
         Ok(signed)
     }

@@ -19,7 +19,7 @@ impl Directory {
     pub(super) fn open(path: &Path) -> Result<Self> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
         made.map_err(|cause| {
-            Error::failed(format!("cannot make the directory {}", path.display())).because(cause)
+            Error::failed(format!("cannot create the directory {}", path.display())).because(cause)
         })?;
         Ok(Self(path.to_owned()))
     }

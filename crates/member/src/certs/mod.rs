@@ -109,13 +109,13 @@ fn refuse_overwrite(request: &CertRequest, path: &Path) -> Result<()> {
     let path = path.display();
     if !request.force {
         return Err(Error::conflict(format!("{path} exists"))
-            .hint("give --force to renew it with the same CA"));
+            .hint("pass --force to renew it with the same CA"));
     }
     if request.users.is_empty() && request.hosts.is_empty() {
         return Err(Error::usage(format!(
             "{path} exists, and a new one would be only for this host"
         ))
-        .hint("give each --host again, or --host localhost"));
+        .hint("pass each --host again, or --host localhost"));
     }
     Ok(())
 }
@@ -180,7 +180,7 @@ fn dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
     let name = host.strip_prefix("*.").unwrap_or(host);
     let wrong = || {
         Error::usage(format!("`{}` is not a host name or address", shown(host)))
-            .hint("give --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
+            .hint("specify --host as 10.0.0.1, fd00::1 or db1.example.net, without a port")
     };
     DnsName::try_from(name).map_err(|_| wrong())?;
     host.try_into().map_err(|_| wrong())
@@ -224,7 +224,7 @@ impl Leaf {
     }
 
     fn failed(&self, cause: rcgen::Error) -> Error {
-        Error::failed(format!("cannot make the certificate `{}`", self.file)).because(cause)
+        Error::failed(format!("cannot create the certificate `{}`", self.file)).because(cause)
     }
 }
 
@@ -251,7 +251,7 @@ pub fn make_own(directory: &Path, hosts: &[String], days: u32) -> Result<(PathBu
     if cert.exists() && key.exists() {
         return Ok((cert, key));
     }
-    let failed = |cause: rcgen::Error| Error::failed("cannot make a certificate").because(cause);
+    let failed = |cause: rcgen::Error| Error::failed("cannot create a certificate").because(cause);
     let pair = KeyPair::generate().map_err(failed)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name("netpipe");

@@ -222,7 +222,7 @@ fn only_a_whole_ca_of_netpipe_is_used() {
     arguments.extend(["-out", cert.to_str().unwrap()]);
     let (made, text) = openssl(&arguments);
     assert!(made, "{text}");
-    refused("cannot make a certificate");
+    refused("cannot create a certificate");
 }
 
 #[test]

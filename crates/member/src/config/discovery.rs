@@ -72,7 +72,7 @@ impl Values<'_> {
         let fits = |c: char| c.is_ascii_alphanumeric() || c == '-';
         if token.is_empty() || token.len() > 64 || !token.chars().all(fits) {
             return Err(Error::usage("--discovery has no token")
-                .hint("`netpipe kv discovery new --size 3` prints what to give"));
+                .hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
         let mut access = Access::parse(urls)?;
         access.tls.ca = self.file("discovery-cacert");
@@ -114,7 +114,7 @@ impl Values<'_> {
             "the DNS has {} for {domain}, and not this member",
             urls.join(",")
         ))
-        .hint("give --advertise-peer with the URL of this host as the DNS has it"))
+        .hint("pass --advertise-peer with the URL that DNS lists for this host"))
     }
 }
 
@@ -139,7 +139,7 @@ impl Registry {
         let size = size.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.trim().parse().ok());
         size.filter(|size| *size > 0).ok_or_else(|| {
             Error::not_found("there is no cluster of that --discovery token")
-                .hint("make one with `netpipe kv discovery new --size 3`")
+                .hint("create one with `netpipe kv discovery new --size 3`")
         })
     }
 
@@ -247,7 +247,8 @@ async fn changed(connection: &Connection, prefix: &str, revision: i64) -> bool {
 fn cluster<'a>(told: impl Iterator<Item = &'a [u8]>) -> Result<Cluster> {
     let mut cluster = Cluster::new();
     for text in told {
-        let text = std::str::from_utf8(text).or_failed(|| "a member has told nonsense".into())?;
+        let text =
+            std::str::from_utf8(text).or_failed(|| "a member sent an invalid answer".into())?;
         for part in text.split(',') {
             let (name, url) = part.split_once('=').unwrap_or_default();
             let urls = url::list(url, false)?;

@@ -64,7 +64,10 @@ impl Directory {
                 "the Raft log `{}` is in use by another process",
                 path.display()
             ))
-            .hint("a member of this data directory is running: stop it, or name another one")),
+            .hint(
+                "a member is running with this data directory: stop it, or specify another \
+                directory",
+            )),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }
     }

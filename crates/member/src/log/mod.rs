@@ -186,7 +186,7 @@ impl Log {
             wanted.member,
             wanted.cluster
         ))
-        .hint("name the data directory of this member, or an empty one")
+        .hint("specify the data directory of this member, or an empty one")
     }
 
     /// Whether nothing was ever written to it: the member is new, or its directory was wiped.

@@ -100,11 +100,11 @@ fn make(
             "there is already a member state at {}",
             path.display()
         ))
-        .hint("name another data directory, or move this one away"));
+        .hint("specify another data directory, or move this one away"));
     }
     let partial = dir.join(format!("{PARTIAL}made"));
     let failed = |cause: io::Error| {
-        Error::failed(format!("cannot make the state in {}", dir.display())).because(cause)
+        Error::failed(format!("cannot create the state in {}", dir.display())).because(cause)
     };
     if partial.exists() {
         std::fs::remove_file(&partial).map_err(failed)?;

@@ -137,7 +137,7 @@ pub(crate) fn refuse_etcds(directory: &Path) -> Result<()> {
         directory.display()
     ))
     .hint(
-        "have etcd save it (etcdctl snapshot save FILE), and make it a member's in another \
+        "save a snapshot with etcd (etcdctl snapshot save FILE), and restore it into another \
          directory: netpipe kv snapshot restore FILE --data-dir DIR",
     ))
 }

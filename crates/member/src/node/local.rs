@@ -73,10 +73,11 @@ fn leave_note(state_dir: &Path, new: &Path, alone: bool) -> Result<()> {
     let there = here.exists();
     if there && !alone {
         return Err(Error::conflict(format!(
-            "this host has a store of its own in {}, and only one host's can begin a cluster",
+            "this host has a store of its own in {}, and a cluster can start with the store of \
+             only one host",
             state_dir.display()
         ))
-        .hint("begin with a cluster of one on the host whose records shall stay, and add the others to it")
+        .hint("start a cluster of one on the host whose records you want to keep, and add the other hosts to it")
         .hint(format!("or, if nothing in it is needed: mv {0} {0}.old", here.display())));
     }
     let taken = state_dir.join(TAKEN);
@@ -94,7 +95,7 @@ fn leave_note(state_dir: &Path, new: &Path, alone: bool) -> Result<()> {
 
 /// Makes the store of the host of what its member has, which must have stopped.
 pub async fn give_back(state_dir: &Path, data_dir: &Path) -> Result<()> {
-    let failed = || format!("cannot make the store in {}", state_dir.display());
+    let failed = || format!("cannot create the store in {}", state_dir.display());
     if !machine::has_state(data_dir) {
         return Err(Error::not_found(format!(
             "there is no member data in {}",

@@ -78,7 +78,7 @@ pub(super) fn put_log(data_dir: &Path, elsewhere: &Path) -> Result<()> {
     if fs::read_dir(&log).is_ok_and(|mut left| left.next().is_some()) {
         return Err(
             Error::conflict(format!("there is a log already: {}", log.display()))
-                .hint("give --wal-dir a directory that is for this member alone"),
+                .hint("set --wal-dir to a directory that only this member uses"),
         );
     }
     link(data_dir, &elsewhere).or_failed(failed)

@@ -38,7 +38,7 @@ pub fn restore(file: &Path, unsummed: bool, config: &Config) -> Result<Revision>
     if !bolt::verify(file)? && !unsummed {
         return Err(
             Error::failed(format!("`{}` has no checksum at its end", file.display())).hint(
-                "if it is a copy of a database that no server had open: give --skip-hash-check",
+                "if it is a copy of a database that no server had open: pass --skip-hash-check",
             ),
         );
     }
@@ -79,7 +79,7 @@ fn refuse_used(directory: &Path) -> Result<()> {
         "data-dir \"{}\" not empty or could not be read",
         directory.display()
     ))
-    .hint("name another --data-dir, or move this one away"))
+    .hint("specify another --data-dir, or move this one away"))
 }
 
 fn empty(directory: &Path) {
@@ -131,7 +131,7 @@ pub(super) async fn force_new(
     };
     let alone = BTreeMap::from([(own, member)]);
     let membership = Membership::new(vec![BTreeSet::from([own])], alone)
-        .or_failed(|| "cannot make a cluster of this member".into())?;
+        .or_failed(|| "cannot create a cluster from this member".into())?;
     let position = Position {
         applied: Some(last),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(last), membership),

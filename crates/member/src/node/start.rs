@@ -209,7 +209,7 @@ pub(super) fn founders(config: &Config) -> Result<(MemberId, BTreeMap<MemberId, 
             "couldn't find local name \"{}\" in the initial cluster configuration",
             config.name
         ))
-        .hint("name this member in --initial-cluster as in --name")
+        .hint("use the same name for this member in --initial-cluster and in --name")
     })?;
     if member.peer_urls != urls {
         return Err(Error::usage(format!(

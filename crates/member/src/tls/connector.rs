@@ -50,7 +50,7 @@ impl Connector {
             (Some(tls), true) => Some(Arc::clone(tls)),
             (None, true) => {
                 let why = format!("cannot reach the member at {url}: there is no certificate");
-                return Err(Error::usage(why).hint("give --peer-cert-file and --peer-key-file"));
+                return Err(Error::usage(why).hint("pass --peer-cert-file and --peer-key-file"));
             }
         };
         // TLS is the connector's, of which tonic knows nothing.

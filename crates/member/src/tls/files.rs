@@ -239,7 +239,7 @@ fn private_key(path: &Path, provider: &CryptoProvider) -> Result<PrivateKeyDer<'
     match provider.key_provider.load_private_key(key.clone_key()) {
         Ok(_) => Ok(key),
         Err(cause) => Err(unusable(path, cause)
-            .hint("take a key of RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519")),
+            .hint("use an RSA key with 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")),
     }
 }
 

@@ -106,7 +106,7 @@ pub fn for_listener(
         (true, Some(tls)) => Ok(Some(Arc::clone(tls))),
         (true, None) => Err(
             Error::usage(format!("{flag} https://{address} needs a certificate"))
-                .hint("create one with `netpipe kv certs`, and give its files"),
+                .hint("create one with `netpipe kv certs`, and specify its files"),
         ),
         (false, tls) => {
             if tls.is_some() {
@@ -129,6 +129,6 @@ pub fn refuse_plaintext(flag: &str, address: SocketAddr, insecure: bool) -> Resu
     Err(Error::usage(format!(
         "{flag} {address} can be reached from other hosts, and would be without TLS"
     ))
-    .hint("make certificates with `netpipe kv certs` and use https://")
-    .hint("or give --insecure, in a network without other users"))
+    .hint("create certificates with `netpipe kv certs` and use https://")
+    .hint("or pass --insecure, in a network without other users"))
 }

@@ -127,7 +127,7 @@ fn none_spoken(ciphers: &[String]) -> Error {
         "none of the cipher suites `{}` is supported",
         shown(&ciphers.join(","))
     ))
-    .hint(format!("name some of {}", spoken.join(", ")))
+    .hint(format!("choose from {}", spoken.join(", ")))
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ pub fn choose(
             continue;
         }
         if around.is_some() && is_fixed(driver, ctx, name, ip) {
-            let hint = format!("see `netpipe ip list {name}`, and give another address");
+            let hint = format!("see `netpipe ip list {name}`, and specify another address");
             return Err(Error::conflict(format!("{ip} is in use in network `{name}`")).hint(hint));
         }
         let spec = NetworkSpec {

@@ -105,7 +105,7 @@ fn refuse_hosts_subnet(ctx: &Context, subnets: &[IpNetwork]) -> Result<()> {
     builtin::of_host(ctx, subnets)?.map_or(Ok(()), |(subnet, link)| {
         let link = shown(&link.name);
         let why = format!("subnet {subnet} overlaps a network of the host, on `{link}`");
-        Err(Error::conflict(why).hint("give another subnet, or none"))
+        Err(Error::conflict(why).hint("specify another subnet, or none"))
     })
 }
 
@@ -175,7 +175,7 @@ pub fn follow(ctx: &Context) -> Result<()> {
                 if let Err(error) = join(ctx, &mut network) {
                     let name = shown(&found.name);
                     ctx.warn(format!(
-                        "Docker's network `{name}` starts no container: {error}"
+                        "no container can start on the Docker network `{name}`: {error}"
                     ));
                 }
             }

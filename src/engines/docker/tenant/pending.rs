@@ -96,7 +96,7 @@ impl Pending {
         let mut gateways = locked(&self.gateways);
         let at = gateways.iter().position(|(ip, _)| Some(*ip) == gateway);
         at.map(|at| gateways.remove(at).1).ok_or_else(|| {
-            Error::usage("a network with the option `tenant` takes no IPAM options")
+            Error::usage("a network with the option `tenant` accepts no IPAM options")
                 .hint("leave --ipam-opt out")
         })
     }

@@ -81,7 +81,7 @@ fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
     Err(Error::conflict(format!(
         "the engine {engine} has a container `{target}` too, with links of netpipe's"
     ))
-    .hint("give this one another name; if the other one is gone: netpipe gc"))
+    .hint("give this container another name; if the other one was deleted: netpipe gc"))
 }
 
 /// Moves a renamed container's records to its new name.

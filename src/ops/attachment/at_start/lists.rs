@@ -46,8 +46,10 @@ pub(super) fn refuse_unheld(ctx: &Context, place: &Place, labelled: &Lists) -> R
     }
     // Docker connects its networks after the hook, and a user's network may be netpipe's.
     if links.is_empty() && place.has_networks && !starting.gets_dockers_server {
-        let why = "its access lists cannot hold, because none of its networks is netpipe's";
-        return Err(Error::usage(why).hint("give it a network of `netpipe network add`"));
+        let why = "its access lists cannot be enforced, because none of its networks is netpipe's";
+        return Err(
+            Error::usage(why).hint("connect it to a network created with `netpipe network add`")
+        );
     }
     Ok(())
 }

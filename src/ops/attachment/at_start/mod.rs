@@ -52,11 +52,13 @@ pub fn attach_all(
         if made.is_err()
             && let Err(error) = inherit::give_back(ctx, &moved)
         {
-            ctx.warn(format!("the container before it has no links: {error}"));
+            ctx.warn(format!(
+                "the previous container of this name has no links: {error}"
+            ));
         }
         let outcomes = made?;
         if let Err(error) = by_hand(ctx, &place) {
-            ctx.warn(format!("links made by hand are not looked at: {error}"));
+            ctx.warn(format!("cannot check the manually attached links: {error}"));
         }
         Ok(outcomes)
     })
@@ -209,7 +211,7 @@ fn by_hand(ctx: &Context, place: &Place) -> Result<()> {
         if let Err(error) = check::repair(ctx, &record, true) {
             let ifname = &record.owner.ifname;
             let target = &record.owner.target;
-            ctx.warn(format!("`{ifname}` of `{target}` is not there: {error}"));
+            ctx.warn(format!("`{ifname}` of `{target}` is missing: {error}"));
         }
     }
     Ok(())

@@ -34,7 +34,7 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
         }
         let outside = || {
             Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
-                .hint("give an address of its subnet as well")
+                .hint("specify an address of its subnet as well")
         };
         let mut reasons = reasons.into_iter().filter_map(Result::err);
         return Err(reasons.next().unwrap_or_else(outside));
@@ -44,7 +44,7 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
             "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
             record.mtu
         ))
-        .hint("give --mtu, or a link of the host with a larger one"));
+        .hint("pass --mtu, or use a host link with a larger MTU"));
     }
     Ok(())
 }
@@ -210,7 +210,7 @@ fn suggest_subnet(
     };
     let subnet = format!("{}/{}", ip.network(), ip.prefix());
     error.hint_instead(format!(
-        "give --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
+        "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
     ))
 }
 

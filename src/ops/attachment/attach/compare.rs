@@ -188,9 +188,9 @@ pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
         record.owner.ifname
     ));
     if difference.only_resizes() {
-        error.hint("give --replace to attach it again")
+        error.hint("pass --replace to attach it again")
     } else {
-        error.hint("give --replace to attach it again, or another --ifname")
+        error.hint("pass --replace to attach it again, or another --ifname")
     }
 }
 

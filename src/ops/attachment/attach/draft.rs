@@ -268,7 +268,7 @@ fn same_metric(record: &AttachmentRecord, steps: &[Step]) -> Option<String> {
     let metric = record.metric?;
     steps.iter().find_map(|step| match step {
         Step::DelRoute(rival) => Some(format!(
-            "its default route replaces `{} dev {}`, which has the metric {metric} too: give \
+            "its default route replaces `{} dev {}`, which has the metric {metric} too: pass \
              another --metric to have both",
             rival.route, rival.dev
         )),
@@ -363,7 +363,7 @@ fn check_options(request: &Attachment, kind: LinkKind) -> Result<()> {
         LinkKind::Ipoib if has_vlan => Err(Error::usage(
             "--vlan and --trunk are not for an InfiniBand interface",
         )
-        .hint("InfiniBand has partitions instead: give --pkey")),
+        .hint("InfiniBand has partitions instead: pass --pkey")),
         LinkKind::Ipoib => Ok(()),
         _ if request.pkey.is_some() => is_for("--pkey", IPOIB),
         _ if request.ipoib().mode.is_some() => is_for("--mode", IPOIB),
@@ -379,7 +379,7 @@ fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
     match asks.first() {
         Some(first) if kind == LinkKind::Ipoib => {
             Err(Error::usage(format!("`{first}` is for Ethernet links"))
-                .hint("give a fixed address"))
+                .hint("specify a fixed address"))
         }
         Some(first) if request.nic_mode().is_some_and(NicMode::is_routed) => {
             let why = format!(
@@ -405,7 +405,7 @@ fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {
     Err(Error::conflict(format!(
         "the target already has `{ifname}`, which is not netpipe's"
     ))
-    .hint("give another name with --ifname"))
+    .hint("specify another name with --ifname"))
 }
 
 /// The name of the host's end, if there is one. A requested name must be free. pipework's name is
@@ -419,7 +419,7 @@ fn free_host_ifname(
     if let Some(name) = &request.host_ifname {
         if !is_free(name)? {
             return Err(Error::conflict(format!("`{name}` is on the host already"))
-                .hint("give another name with --host-ifname, or leave it out"));
+                .hint("specify another name with --host-ifname, or leave it out"));
         }
     } else if record.kind.has_host_end()
         && let Some(pid) = site.place.pid().filter(|_| request.pid_names)
@@ -478,7 +478,7 @@ fn refuse_far_end(site: &Site<'_>, owner: &Owner) -> Result<()> {
         owner.target, near.ifname, near.target
     ))
     .hint(format!(
-        "give another name with --ifname, or detach that: netpipe detach {} {}",
+        "specify another name with --ifname, or detach that: netpipe detach {} {}",
         near.target, near.ifname
     )))
 }

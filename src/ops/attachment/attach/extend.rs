@@ -88,7 +88,7 @@ pub fn extension(
                 "`{}` has no routes for the subnet of {ip}",
                 record.owner.ifname
             ))
-            .hint("attach it anew with all its addresses, and --replace"));
+            .hint("attach it again with all its addresses, and --replace"));
         }
         steps.splice(..0, kind::routed::routes_to(&pending, router, &added)?);
     }

@@ -105,8 +105,8 @@ fn unknown(
     let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
     Ok(match near {
         Some(gateway) => refused.hint(format!(
-            "name it; the host's own router there is --gateway {gateway}"
+            "specify the gateway; the host's own router there is --gateway {gateway}"
         )),
-        None => refused.hint("name it with --gateway IP, or register it: netpipe network add"),
+        None => refused.hint("specify it with --gateway IP, or register it: netpipe network add"),
     })
 }

@@ -337,7 +337,7 @@ fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecor
     match near {
         Some(record) if error.kind() == Kind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
-            error.hint(format!("to add it to `{ifname}`, give --ifname {ifname}"))
+            error.hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
         }
         _ => error,
     }

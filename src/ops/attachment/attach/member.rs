@@ -38,13 +38,13 @@ pub fn fit(request: &mut Attachment) -> Result<()> {
             "the target is in the host's own network namespace, which can only join a tenant's \
              routed network",
         )
-        .hint("give such a network as `net:NAME`, or name the namespace of a container"));
+        .hint("specify such a network as `net:NAME`, or specify the namespace of a container"));
     };
     let name = names::member(network);
     request.config.ifname.take_if(|given| *given == name);
     if let Some(option) = unfit(&request.config)? {
         let hint = match option.as_str() {
-            "out" => "leave it out: the host reaches the outside by its own routes",
+            "out" => "leave it out: the host reaches external networks through its own routes",
             "publish" => "leave it out; --in opens the host's ports to the tenant",
             "service" => "leave it out: only containers can be backends of a service",
             "ifname" => "leave it out: the firewall's rules depend on the interface's name",
@@ -58,9 +58,9 @@ pub fn fit(request: &mut Attachment) -> Result<()> {
     };
     if !request.addresses.iter().all(is_plain) {
         return Err(Error::usage(
-            "the host takes an address of the network, and no gateway or lease",
+            "the host needs an address of the network, without a gateway or DHCP",
         )
-        .hint("leave the address out, or give one such as 10.0.0.5/24"));
+        .hint("leave the address out, or specify one such as 10.0.0.5/24"));
     }
     request.ifname = Some(name);
     request.own_routes = true;

@@ -287,7 +287,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
         // The reservation changed concurrently.
         (None, true) => Ok(()),
         (None, false) => Err(Error::from(taken).hint(
-            "to use the reserved address, give --reserved, or `reserved: true` in a topology",
+            "to use the reserved address, pass --reserved, or `reserved: true` in a topology",
         )),
         (Some(_), _) => Err(taken.into()),
     }
@@ -429,7 +429,7 @@ fn replace(
     service::admit_in(ctx, &request.services, request.network.as_ref()).map_err(|error| {
         match request.services == record.service_names() {
             true => {
-                error.hint("a replacement keeps the services; to leave them, give --no-service")
+                error.hint("a replacement keeps the services; to leave them, pass --no-service")
             }
             false => error,
         }

@@ -31,7 +31,7 @@ pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<
     if let (None, Some((option, _))) = (&request.peer, of_peer.iter().find(|(_, given)| *given)) {
         let link = &request.link;
         let needs = format!("{option} needs the link `veth:TARGET`, not `{link}`");
-        return Err(Error::usage(needs).hint("name the other target as the link: `veth:TARGET`"));
+        return Err(Error::usage(needs).hint("specify the other target as the link: `veth:TARGET`"));
     }
     super::member::fit(&mut request)?;
     request.validated()

@@ -47,14 +47,14 @@ fn check_link(
             "the addresses would be of network `{name}`, whose gateway is not on this link"
         ))
         .hint(format!(
-            "attach to `net:{name}`, or name another network with --network"
+            "attach to `net:{name}`, or specify another network with --network"
         )));
     }
     match lease.filter(|_| spec.is_routed()) {
         Some(kind) => Err(Error::usage(format!(
             "`{kind}` needs broadcasts, and network `{name}` is routed"
         ))
-        .hint("leave the address out, or give a fixed one")),
+        .hint("leave the address out, or specify a fixed one")),
         None => Ok(()),
     }
 }

@@ -139,7 +139,7 @@ pub(crate) fn far_ends(
 
 fn several<'n>(names: impl Iterator<Item = &'n IfName>) -> Error {
     let names = listed(names);
-    Error::usage(format!("it has several interfaces: {names}")).hint("name one, or give --all")
+    Error::usage(format!("it has several interfaces: {names}")).hint("specify one, or pass --all")
 }
 
 /// Locks a target and the far ends of its selected veth pairs.

@@ -36,8 +36,8 @@ pub fn warn_of_end<'r>(ctx: &Context, records: impl IntoIterator<Item = &'r Atta
     };
     if records.into_iter().any(runs_out) {
         ctx.warn(
-            "nobody renews the lease, because no agent runs: `netpipe setup` starts it; \
-             `netpipe dhcp hold` renews a lease without it"
+            "the lease will not be renewed, because no agent is running: `netpipe setup` starts \
+             it; `netpipe dhcp hold` renews a lease without it"
                 .into(),
         );
     }

@@ -349,7 +349,7 @@ fn recorded(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
             "`{}` has no attachment `{}`",
             owner.target, owner.ifname
         ))
-        .hint("`netpipe list` shows those there are")
+        .hint("`netpipe list` shows all attachments")
     })?;
     meant(&record)?;
     Ok(record)
@@ -362,7 +362,7 @@ fn linked(ctx: &Context, record: &AttachmentRecord, target_state: TargetState) -
     if !record.is_of(ctx.boot_id()?, place.netns.cookie()?) || record.is_unfinished() {
         return Err(
             Error::failed(format!("`{ifname}` is not in `{target}` as it is recorded"))
-                .hint(format!("make it: netpipe check {target} --repair")),
+                .hint(format!("restore it: netpipe check {target} --repair")),
         );
     }
     Ok(*place)

@@ -47,7 +47,7 @@ pub fn on_segment(
         }),
         None => Error::conflict("a host on this link answers for it, and it is not registered")
             .hint("check which host has that MAC, and which addresses the DHCP server assigns")
-            .hint("to use it anyway, give --no-probe"),
+            .hint("to use it anyway, pass --no-probe"),
     };
     let why = told(ip, Some(mac), why);
     Ok(Some(Refusal { ip, why }))

@@ -117,7 +117,7 @@ fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
         link.name, below.name
     ))
     .hint(format!(
-        "name the network interface: {} --vlan {id}",
+        "specify the network interface: {} --vlan {id}",
         below.name
     )))
 }
@@ -213,7 +213,7 @@ fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
             top.name, top.mtu
         ))
         .hint(format!(
-            "give a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
+            "pass a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
             top.name
         )));
     }
@@ -231,8 +231,11 @@ fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Re
             "`{name}` is a link of kind {kind}, not a network interface"
         ));
         return Err(match below.flatten() {
-            Some(nic) => refused.hint(format!("name the network interface itself: {}", nic.name)),
-            None => refused.hint("name the network interface itself; see `ip link`"),
+            Some(nic) => refused.hint(format!(
+                "specify the network interface itself: {}",
+                nic.name
+            )),
+            None => refused.hint("specify the network interface itself; see `ip link`"),
         });
     }
     let Some(master) = parent.master else {

@@ -82,7 +82,7 @@ fn refuse_default_route(nic: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> 
         return Err(Error::conflict(format!(
             "the host's default route leaves by `{name}`: {default}"
         ))
-        .hint("the host may lose its connection; give --take-default-route to move it anyway"));
+        .hint("the host may lose its connection; pass --take-default-route to move it anyway"));
     }
     let Some((_, default)) = of(0) else {
         return Ok(());
@@ -91,7 +91,7 @@ fn refuse_default_route(nic: &Link, all: &[(u32, VerbatimRoute)]) -> Result<()> 
         "the host's default route has a next-hop object: {default}"
     ))
     .hint(format!(
-        "if that does not leave by `{name}`, give --take-default-route; see `ip nexthop`"
+        "if that does not leave by `{name}`, pass --take-default-route; see `ip nexthop`"
     )))
 }
 
@@ -314,7 +314,7 @@ pub fn await_home(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     match wait(ctx, &mut ctx.host_netlink()?, record)? {
         true => Ok(()),
         false => Err(Error::failed(lost(record)).hint(format!(
-            "if it is gone for good: netpipe detach {} {}",
+            "if it was removed permanently: netpipe detach {} {}",
             record.owner.target, record.owner.ifname
         ))),
     }

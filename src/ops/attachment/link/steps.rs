@@ -115,7 +115,7 @@ pub fn addressing_steps(
     let turns_on_ipv6 = |step: &Step| matches!(step, Step::SetSysctl { setting, .. } if setting.key == IPV6_OF_LOOPBACK);
     if record.is_host() && steps.iter().any(turns_on_ipv6) {
         return Err(Error::conflict("IPv6 is turned off on this host")
-            .hint("give only an IPv4 address, or the network's IPv4 subnet as --subnet"));
+            .hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
     let at = announced_at(&steps).unwrap_or(steps.len());
     let policy = policy_step::missing(record, inside).into_iter();

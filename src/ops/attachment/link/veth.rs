@@ -62,7 +62,7 @@ pub fn places(
             "`{}` and `{}` are the same network namespace",
             near.target, far.target
         ))
-        .hint("name another target behind `veth:`"));
+        .hint("specify another target behind `veth:`"));
     }
     Ok((near, Some(far)))
 }
@@ -89,7 +89,7 @@ pub fn end(ctx: &Context, site: &Site<'_>, near: &Owner, request: &Attachment) -
         Some(name) if far.inside.link(name).is_some() || reserved.contains(name) => {
             return Err(
                 Error::conflict(format!("`{name}` is in `{target}` already"))
-                    .hint("give another name with --peer-ifname"),
+                    .hint("specify another name with --peer-ifname"),
             );
         }
         Some(name) => name.clone(),

@@ -104,7 +104,7 @@ pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool)
         return Err(Error::conflict(format!(
             "`{name}` has VLAN filtering off, and it is not netpipe's"
         ))
-        .hint("give --vlan-filtering to turn it on: ports that need tags then need VLANs"));
+        .hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
     }
     if link.knows_vlans {
         let ports = link::ports(netlink, link.index)

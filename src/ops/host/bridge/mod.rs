@@ -301,7 +301,7 @@ fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)
             "there is a bridge `{}`, and it is not netpipe's",
             link.name
         ))
-        .hint("attach to it as it is, or give another name"));
+        .hint("attach to it as it is, or specify another name"));
     }
     refuse_different(&differs, "bridge", &link.name)
 }

@@ -128,7 +128,7 @@ fn check_equal(found: &Found, wanted: &NewBridge) -> Result<()> {
         return Err(Error::conflict(format!(
             "there is an Open vSwitch bridge `{name}`, and it is not netpipe's"
         ))
-        .hint("attach to it as it is, or give another name"));
+        .hint("attach to it as it is, or specify another name"));
     }
     let mut differs = Vec::new();
     let link = found.link.as_ref();

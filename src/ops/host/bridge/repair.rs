@@ -130,7 +130,7 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
     if is_elsewhere(made_in, (ctx.boot_id()?, ctx.host_cookie)) {
         return Err(
             Error::failed("it was made in another network namespace of this boot")
-                .hint("run netpipe there, or give another --state-dir here"),
+                .hint("run netpipe there, or pass another --state-dir here"),
         );
     }
     let mut wanted = NewBridge {

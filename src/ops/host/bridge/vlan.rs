@@ -147,7 +147,7 @@ fn port<'a>(netlink: &mut NetlinkSocket, bridge: &'a Found, name: &IfName) -> Re
     let known = links::find(netlink, name)?;
     Err(match known {
         Some(_) => Error::not_found(format!("`{name}` is not a port of `{of}`")).hint(format!(
-            "see `netpipe bridge show {of}`; for the host itself, name the bridge twice"
+            "see `netpipe bridge show {of}`; for the host itself, specify the bridge twice"
         )),
         None => Error::not_found(format!("there is no link `{name}` on this host"))
             .hint(format!("see `netpipe bridge show {of}`")),
@@ -195,7 +195,7 @@ fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
         let (bridge, port) = (&wanted.bridge, &wanted.port);
         return Err(
             Error::conflict(format!("it is in VLAN {id} already, untagged")).hint(format!(
-                "give --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
+                "pass --untagged too, or take it out first: netpipe vlan del {bridge} {port} {id}"
             )),
         );
     }
@@ -219,7 +219,7 @@ fn removed(before: &PortVlans, wanted: &Change, bridge: &Found, port: &Link) -> 
         return Err(Error::conflict(format!(
             "VLAN {pvid} is its PVID, and the bridge is not netpipe's"
         ))
-        .hint("give --pvid to remove it anyway"));
+        .hint("pass --pvid to remove it anyway"));
     }
     Ok(after)
 }

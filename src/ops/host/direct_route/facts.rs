@@ -101,7 +101,7 @@ impl Facts {
             link.map_or(Ok(()), refuse_down)?;
             let name = self.name(address.link);
             let why = format!("`{via}` is in the subnet of `{name}`, which has no carrier");
-            return Err(Error::conflict(why).hint("see to its cable or its ports"));
+            return Err(Error::conflict(why).hint("check its cable or its ports"));
         }
         Err(Error::conflict(match dev {
             Some(dev) => format!("`{via}` is in no subnet of `{dev}`"),
@@ -114,7 +114,7 @@ impl Facts {
         if self.addresses.iter().any(|address| address.ip.ip() == via) {
             return Err(
                 Error::conflict(format!("`{via}` is this host's own address"))
-                    .hint("give the address of the other host"),
+                    .hint("specify the address of the other host"),
             );
         }
         let Some(name) = dev else {
@@ -122,7 +122,7 @@ impl Facts {
                 IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(Error::usage(format!(
                     "`{via}` is a link-local address, which is ambiguous"
                 ))
-                .hint("name the link with --dev")),
+                .hint("specify the link with --dev")),
                 _ => Ok(()),
             };
         };
@@ -158,7 +158,7 @@ impl Facts {
             return Err(Error::conflict(format!(
                 "it overlaps with the route `{other} dev {name}`"
             ))
-            .hint("remove that one, or give a subnet that no route leads to"));
+            .hint("remove that one, or specify a subnet that no route leads to"));
         }
         Ok(there)
     }
@@ -184,7 +184,7 @@ fn refuse_edge(subnet: IpNetwork, via: IpAddr) -> Result<()> {
             v4.network(),
             v4.prefix()
         ))
-        .hint("give the address of the other host")),
+        .hint("specify the address of the other host")),
         false => Ok(()),
     }
 }

@@ -46,10 +46,10 @@ pub fn new(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Res
             .map_or_else(is_coming, |it| it.alias.is_none())
     {
         return Err(Error::conflict(format!(
-            "the kernel keeps the name `{}` for a link of its own",
+            "the kernel reserves the name `{}` for a link of its own",
             spec.name
         ))
-        .hint("give another name, such as tun1"));
+        .hint("specify another name, such as tun1"));
     }
     if let Some(other) = other {
         return Err(match holder::is_marked(ctx, other.alias.as_deref())? {
@@ -154,13 +154,13 @@ fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Optio
             let kind = link.kind.unwrap_or_else(|| "network interface".into());
             Err(
                 Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-                    .hint("name a bridge, or a new name that starts with `br` to create one"),
+                    .hint("specify a bridge, or a new name that starts with `br` to create one"),
             )
         }
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
             Error::not_found(format!("there is no bridge `{name}` on this host"))
-                .hint(format!("make it first: netpipe bridge add {name}")),
+                .hint(format!("create it first: netpipe bridge add {name}")),
         ),
     }
 }

@@ -42,7 +42,7 @@ pub fn refuse(
             other.name
         ))
         .hint(format!(
-            "give another, or remove that one: netpipe tunnel del {}",
+            "specify another, or remove that one: netpipe tunnel del {}",
             other.name
         ))),
     }
@@ -55,19 +55,19 @@ fn whose(ctx: &Context, other: &Found) -> Result<(&'static str, String)> {
     Ok(match alias {
         Some(_) if is_marked(ctx, alias)? => (
             "a tunnel of netpipe's",
-            format!("give another, or remove that one: netpipe tunnel del {name}"),
+            format!("specify another, or remove that one: netpipe tunnel del {name}"),
         ),
         Some(text) if StoreId::of_mark(text).is_some_and(|id| id != own) => (
             "of another state directory of netpipe's",
-            "give another, or remove it with that --state-dir".into(),
+            "specify another, or remove it with that --state-dir".into(),
         ),
         Some(text) if text.starts_with(MARK) => (
             "of another host's name in this store",
-            "give another, or remove it with that --host-name".into(),
+            "specify another, or remove it with that --host-name".into(),
         ),
         _ => (
             "not netpipe's",
-            format!("give another, or remove it if nothing needs it: ip link del {name}"),
+            format!("specify another, or remove it if nothing needs it: ip link del {name}"),
         ),
     })
 }

@@ -127,14 +127,14 @@ fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
 /// Refuses options that only kernel tunnels support.
 fn check(spec: &TunnelSpec) -> Result<()> {
     let (what, hint) = match spec {
-        TunnelSpec { remote: None, .. } => ("needs --remote", "give the other host's address"),
+        TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
         TunnelSpec { dev: Some(_), .. } => (
             "takes no --dev",
             "the kernel's route to the remote decides; see `ip route get`",
         ),
         TunnelSpec { mtu: Some(_), .. } => (
             "has no MTU of its own",
-            "give --mtu to `netpipe attach` instead, if the derived MTU is too large",
+            "pass --mtu to `netpipe attach` instead, if the derived MTU is too large",
         ),
         TunnelSpec {
             learning: false, ..
@@ -220,7 +220,7 @@ fn taken(bridge: &str, found: &Port) -> Error {
     ));
     match found.mark() == Some(OWN_TUNNEL) {
         true => taken.hint(format!("remove it first: netpipe tunnel del {name}")),
-        false => taken.hint("give another name"),
+        false => taken.hint("specify another name"),
     }
 }
 

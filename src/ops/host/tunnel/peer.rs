@@ -32,7 +32,7 @@ pub struct Peer {
 /// A usage error if the address cannot be a peer of this tunnel; not found if there is no tunnel.
 pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
-        check_end("the peer", host, "give another host's address")?;
+        check_end("the peer", host, "specify another host's address")?;
         let _lock = ctx.lock_tunnel(name)?;
         let record = vxlan(ctx, name)?;
         let mut netlink = ctx.host_netlink()?;
@@ -134,13 +134,14 @@ fn check(netlink: &mut NetlinkSocket, record: &TunnelRecord, host: IpAddr) -> Re
     if host.is_ipv6() != record.encap.is_over_ipv6() {
         return Err(
             Error::usage("the tunnel's other ends are of another address family")
-                .hint("give an address of that family"),
+                .hint("specify an address of that family"),
         );
     }
     let held = addr::list(netlink).or_failed(|| "cannot list the host's addresses".into())?;
     match held.iter().any(|held| held.ip.ip() == host) {
         true => {
-            Err(Error::usage("it is an address of this host").hint("give another host's address"))
+            Err(Error::usage("it is an address of this host")
+                .hint("specify another host's address"))
         }
         false => Ok(()),
     }

@@ -83,8 +83,8 @@ fn check(topology: &Topology, options: &Options) -> Result<()> {
             Error::usage("--prune needs the topology's name, and the file has none")
                 .hint("add one, such as `name: shop`, before you apply the file for the first time")
                 .hint(
-                    "--prune=all removes everything that is not in the file, also objects of \
-                     single commands",
+                    "--prune=all removes everything that is not in the file, including objects \
+                     that other commands created",
                 ),
         );
     }

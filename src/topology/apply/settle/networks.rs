@@ -56,7 +56,7 @@ fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Pr
             let error = Error::usage(format!(
                 "another network gives this tenant the exit `{first}`"
             ))
-            .hint("an exit holds for the whole tenant, so name it once");
+            .hint("an exit applies to the whole tenant, so specify it once");
             problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
         }
     }
@@ -185,7 +185,7 @@ fn beside_links(topology: &Topology, request: &mut NetworkRequest) -> Result<()>
                 return Err(Error::conflict(format!(
                     "subnet {subnet} overlaps a network of the host, which gets the address {own} in this file"
                 ))
-                .hint("give another subnet, or none"));
+                .hint("specify another subnet, or none"));
             }
             if spec.gateway_for(subnet).is_none() {
                 spec.gateways.push(own.ip());

@@ -167,7 +167,7 @@ pub const ROWS: &[Row] = &[
     (
         "version: 1\nnetworks: {lab: {subnet: 10.0.0.0/24, subnets: [10.1.0.0/24]}}\n",
         "both `subnet` and `subnets` are given",
-        "give one",
+        "specify one",
     ),
     (
         "version: 1\nnetworks: {lab: {subnet: 10.0.0.0/24, vlan: 10}}\n",
@@ -366,7 +366,7 @@ pub const OF_ONE: &[Row] = &[
     (
         "{link: br0, address: none, shape: {burst: 1mb}}",
         "shape: --burst needs --rate",
-        "give --rate as well",
+        "pass --rate as well",
     ),
     (
         "{link: br0, address: none, replace: 1}",

@@ -286,7 +286,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["gre", "t0", "--remote", "192.0.2.2", "--dev", "none0"],
         4,
         "there is no link `none0` on this host",
-        "--dev names the link"
+        "--dev specifies the outgoing link"
     ),
     add!(
         [

@@ -171,7 +171,7 @@ pub const ROWS: &[Bad<'_>] = &[
         ["vxlan", "nic0", "--remote", "192.0.2.2", "--vni", "1"],
         3,
         "there is a link `nic0`, a veth, and it is not this tunnel",
-        "give another name"
+        "specify another name"
     ),
     add!(
         ["vxlan", "t0", "--remote", "192.0.2.2", "--vni", "77"],

@@ -53,13 +53,13 @@ fn a_wrong_one_fails_the_start_with_its_place_and_leaves_nothing() {
         (
             "label",
             "netpipe.address=10.7.0.9/24",
-            "in no network that the container has a device of",
+            "in none of the networks that the container's devices select",
         ),
         ("lan", "netpipe.address=10.8.0.9", "label netpipe.address"),
         (
             "lan",
             "netpipe.address=10.8.0.9/24",
-            "`10.8.0.9/24` is in no network that the container has a device of",
+            "`10.8.0.9/24` is in none of the networks that the container's devices select",
         ),
         ("label", &long, "longer than 64 KiB"),
         ("label", &many, "more than 64 lines"),

@@ -90,7 +90,8 @@ fn podmans_images_are_found_beside_the_root_file_system() {
             {{"netpipe.image":"x","netpipe.own":"x"}}}}"#
     );
     let run = host.call("hook").input(&state).run();
-    run.status(2).stderr_has("knows no label `netpipe.own`");
+    run.status(2)
+        .stderr_has("unknown netpipe label `netpipe.own`");
 }
 
 /// As Docker's default runtime, netpipe also gets its plugins and the steps of builds.

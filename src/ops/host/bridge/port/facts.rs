@@ -133,7 +133,7 @@ fn known_bridge<'a>(request: &Request, facts: &'a Facts) -> Result<&'a Link> {
     let name = &request.bridge;
     let bridge = facts.bridge.as_ref().ok_or_else(|| {
         Error::not_found(format!("there is no bridge `{name}`"))
-            .hint(format!("make it first: netpipe bridge add {name}"))
+            .hint(format!("create it first: netpipe bridge add {name}"))
     })?;
     if bridge.is_bridge() {
         return Ok(bridge);
@@ -201,7 +201,7 @@ fn moved(
         all.partition(|address| address.is_of_the_link());
     if addresses.is_empty() && !is_expected {
         return Err(Error::conflict(format!("`{}` has no address", nic.name))
-            .hint("leave --take-address away"));
+            .hint("leave --take-address out"));
     }
     let held = facts.addresses_of(Some(bridge));
     let is_held = |own: &VerbatimAddress| held.iter().any(|held| held.is_same(own));
@@ -263,8 +263,8 @@ fn may_take(ctx: &Context, request: &Request, bridge: &Link) -> Result<()> {
             "bridge `{name}` is not netpipe's, and its MAC would have to change"
         ))
         .hint(format!(
-            "take another one, which `netpipe bridge add` made; or move the addresses yourself, \
-             and then: netpipe bridge port add {name} {}",
+            "use a bridge that `netpipe bridge add` created; or move the addresses yourself, and \
+             then: netpipe bridge port add {name} {}",
             request.nic
         )));
     }
