@@ -20,12 +20,12 @@ use crate::sys::signal::Interrupt;
 use crate::sys::{clock, inherited};
 use crate::telemetry;
 
-/// Hold this host to its records
+/// Run the background service that keeps this host's networks working
 ///
-/// The agent follows the events of Docker and Podman, of the kernel and of the store. It repairs
-/// whatever `netpipe check` would report, connects containers again that have restarted, and frees the
-/// addresses of removed containers after 10 seconds. It follows a change of the host's
-/// settings. If it ends, traffic goes on.
+/// The agent watches the events of Docker, Podman, the kernel and the store. It repairs everything
+/// that `netpipe check` would report, reconnects containers after they restart, and frees the
+/// addresses of removed containers after 10 seconds. It also applies changes to the host's
+/// settings. If the agent stops, traffic keeps flowing.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -34,19 +34,19 @@ Examples:
   netpipe agent pause br0 --for 30m
   netpipe events --json")]
 pub struct Agent {
-    /// Listen here for Docker, which asks for the links and addresses of networks with the
-    /// driver `netpipe` [default: the socket that systemd passes; else, with the default state
-    /// directory, /run/docker/plugins/netpipe.sock]
+    /// The socket on which the agent serves Docker's network and IPAM driver `netpipe` [default:
+    /// the socket that systemd passes; otherwise, with the default state directory,
+    /// /run/docker/plugins/netpipe.sock]
     #[arg(long, value_name = "PATH")]
     docker_plugin: Option<PathBuf>,
-    /// Answer no DNS on the addresses of bridges
+    /// Do not serve DNS on the addresses of bridges
     #[arg(long)]
     no_dns: bool,
-    /// How to write what it does [default: json, a line for each event, unless stdout is a terminal]
+    /// The log format [default: json, one line per event, unless stdout is a terminal]
     #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]
     log_format: Option<LogFormat>,
-    /// Also pass requests on from this socket to the members of the shared store, as `netpipe kv proxy`
-    /// does
+    /// Also forward requests from this socket to the members of the shared store, as `netpipe kv
+    /// proxy` does
     #[cfg(feature = "cluster")]
     #[arg(id = "proxy_socket", long = "kv-proxy", value_name = "PATH")]
     kv_proxy: Option<PathBuf>,
@@ -64,30 +64,31 @@ enum LogFormat {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show whether the agent runs, its engines, what it cannot repair, and its pauses
+    /// Show whether the agent is running, its container engines, failed repairs and pauses
     Status,
-    /// Have the agent leave a thing or the whole host alone for a while
+    /// Pause automatic repairs for one object or for the whole host
     ///
-    /// A link stands for everything that is attached to it too. The pause outlasts a restart of the
-    /// agent; commands such as `netpipe check --repair` work as always.
+    /// Pausing a link also pauses everything that is attached to the link. A pause survives a
+    /// restart of the agent. Commands such as `netpipe check --repair` still work during a pause.
     #[command(after_long_help = "\
 Examples:
   netpipe agent pause web
   netpipe agent pause --for 1h")]
     Pause {
-        /// A target, bridge, tunnel or port, a direct route's subnet, or `devices` [default: the host]
+        /// The object to pause: a target, bridge, tunnel or port, the subnet of a direct route, or
+        /// `devices` [default: the whole host]
         thing: Option<String>,
-        /// For how long, such as 90s, 30m or 2h; at most 168h
+        /// The duration of the pause, such as 90s, 30m or 2h; at most 168h
         #[arg(long = "for", value_name = "TIME", default_value = "10m")]
         #[arg(value_parser = super::seconds::<u64>(1..=604_800))]
         seconds: u64,
     },
-    /// End a pause now
+    /// Resume automatic repairs after a pause
     #[command(after_long_help = "\
 Example:
   netpipe agent resume web")]
     Resume {
-        /// The thing that was paused [default: all pauses]
+        /// The object that was paused [default: all paused objects]
         thing: Option<String>,
     },
 }
@@ -203,12 +204,12 @@ fn recorded(ctx: &Context, thing: &str) -> Result<String> {
     let found = Some(thing.to_owned()).filter(known);
     found.or_else(|| as_target().filter(known)).ok_or_else(|| {
         let error = Error::not_found(format!(
-            "the agent repairs nothing that is called `{}`",
+            "the agent does not manage an object named `{}`",
             shown(thing)
         ));
         match near_miss(thing, names.iter().map(String::as_str)) {
             Some(near) => error.hint(format!("did you mean `{near}`?")),
-            None => error.hint("`netpipe check` lists what the agent repairs"),
+            None => error.hint("`netpipe check` lists the objects that the agent repairs"),
         }
     })
 }
@@ -290,7 +291,7 @@ fn say(event: &Event, before: &str, out: &Output) {
     out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
 }
 
-/// Print what happens: containers and hosts that come and go, repairs, states of backends
+/// Stream live events about containers, hosts, repairs and service backends
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -12,21 +12,21 @@ use crate::ops::attachment::dhcp::hold;
 use crate::ops::{Context, Purpose};
 use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
 
-/// Create what a topology file describes
+/// Create or update the networks, links and attachments that a topology file describes
 ///
-/// The file lists networks, bridges, tunnels and attachments; each key is an option of the command
-/// for that object, with the same grammar. netpipe changes only what differs from the file. It keeps
-/// what was removed from the file, an object as well as an address, gateway or route of one, unless
-/// --prune is given. It reports all errors in the file before it changes anything.
+/// The file lists networks, bridges, tunnels and attachments. Each key is an option of the command
+/// for that object, with the same syntax. netpipe reports all errors in the file before changing
+/// anything, and changes only what differs from the file. Objects, addresses, gateways and routes
+/// that were removed from the file are kept, unless you pass --prune.
 ///
-/// Each target gets all of its attachments, or none: if one fails, netpipe undoes the target's
-/// others and continues with the next target. A signal undoes the current target and stops; the
-/// same command continues from there.
+/// Each target gets all of its attachments or none: if one attachment fails, netpipe rolls back the
+/// target's other attachments and continues with the next target. A signal rolls back the current
+/// target and stops the command; run the same command again to continue.
 ///
-/// A `name` in the file marks the objects that belong to it: --prune removes only those, and
-/// objects that differ are replaced only if they belong to the file, or with --replace. netpipe
-/// changes an attachment with an `ifname` in place, and takes a changed one without it for a new
-/// attachment.
+/// A `name` in the file marks the objects that belong to the topology. --prune removes only those
+/// objects. An object that differs from the file is replaced only if it belongs to the topology, or
+/// if you pass --replace. An attachment with an `ifname` is changed in place; a changed attachment
+/// without an `ifname` is treated as a new attachment.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 File:
@@ -53,7 +53,7 @@ Examples:
 pub struct Apply {
     #[command(flatten)]
     file: FileOptions,
-    /// Print the changes, as `netpipe plan` does, and make none
+    /// Print the changes, as `netpipe plan` does, without applying them
     #[arg(long)]
     dry_run: bool,
 }
@@ -110,7 +110,7 @@ fn show(report: &Report, out: &Output) {
                 attach::line(outcome, out);
                 continue;
             }
-            (Fate::Done, Action::Add) => "made".into(),
+            (Fate::Done, Action::Add) => "created".into(),
             (Fate::Done, Action::Change) => "changed".into(),
             (Fate::Done, Action::Remove) => "removed".into(),
             (Fate::Failed(_), _) => out.toned(Tone::Bad, "failed"),
@@ -149,14 +149,17 @@ fn outcome(report: &Report) -> Result<()> {
     let done = report.count(|fate| matches!(fate, Fate::Done | Fate::Attached(_)));
     if let Some(signal) = report.signal {
         return Err(Error::interrupted(signal).hint(format!(
-            "{done} of {total} changes are done and stand; the same command goes on from there"
+            "{done} of {total} changes were applied and remain in effect; run the same command \
+             again to continue"
         )));
     }
     match total - done {
         0 => Ok(()),
         failed => Err(
-            Error::failed(format!("{failed} of {total} changes were not made"))
-                .hint("the others stand; the same command tries those that are missing again"),
+            Error::failed(format!("{failed} of {total} changes were not applied")).hint(
+                "the other changes remain in effect; run the same command again to retry the \
+                     failed ones",
+            ),
         ),
     }
 }

@@ -17,12 +17,13 @@ use crate::spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetA
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
 
-/// Connect a container to a bridge, a network interface or another container
+/// Connect a container to a network, a bridge, a network interface or another container
 ///
-/// Creates an interface in the network namespace of TARGET, gives it the addresses, and registers
-/// them. If any step fails, netpipe undoes the others. The same command again changes nothing; with
-/// a further address it adds that address. With another --in or --out it changes that access list in
-/// place, and with another --service the services. Without these options they stay.
+/// Creates an interface in the network namespace of TARGET, assigns the addresses, and registers
+/// them. If any step fails, netpipe rolls back the other steps. Repeating the command changes
+/// nothing, and repeating it with an additional address adds that address. A different --in, --out
+/// or --service updates the access list or the services in place. If you omit these options, the
+/// lists and services stay unchanged.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -50,53 +51,53 @@ Examples:
 
 LINK:
   br0, bridge:lan   a bridge, through a veth pair; a missing bridge `br…` is created
-  eth0              a macvlan on that network interface, with a MAC of its own
+  eth0              a macvlan on that network interface, with its own MAC address
   ipvlan:eth0       an ipvlan, with the MAC of the network interface
   mac:MAC           a macvlan on the network interface with that MAC
   phys:eth1         the network interface itself; `detach` returns it to the host, and so
-                    does `gc` if the container is gone. Bridge ports, interfaces with others
-                    on top, and the one of the host's default route are refused
+                    does `gc` after the container is removed. Bridge ports, parents of other
+                    interfaces, and the interface of the host's default route are refused
   veth:TARGET2      a veth pair to another container; `detach` of either end removes it
   ipoib:ib0         a child of an InfiniBand interface; tested without such hardware
   net:acme          a registered network: its tenant's router, or its bridge and VLAN
-  dummy             an interface without a link
+  dummy             an interface that is not connected to anything
 
 ADDRESS:
-  auto              a free address of each subnet of the network
+  auto              a free address from each subnet of the network
   dhcp, dhcp6       from a DHCP server, which gets the container's name as host name
   slaac             from router advertisements
   none              no address
   The kernel removes a dynamic address when its lease ends, unless the agent,
   --hold or `netpipe dhcp hold` renews it.
-  netpipe applies the routes and the MTU of a lease and
-  records its name servers. It adds the default route if the container has none of that
-  family, or with --default-route or --metric.
+  netpipe applies the routes and the MTU of a lease, and records its DNS servers.
+  The lease's default route is added if the container has none for that address
+  family, or if you pass --default-route or --metric.
 
 The host as TARGET:
-  It can join a tenant's routed network, and then reaches the tenant's containers. They know
-  it as host.docker.internal, and reach only the ports that --in names. If a container is
-  named `host`, write /proc/self/ns/net for the host.
+  The host can join a tenant's routed network to reach the tenant's containers. The
+  containers resolve the host as host.docker.internal, and can reach only the ports that
+  --in allows. If a container is named `host`, use /proc/self/ns/net for the host.
 
 VLANs and host access on a network interface:
   --vlan 10 creates eth0.10 if it is missing, and removes it after its last use. With
-  --svlan 100 that is eth0.100.10 (QinQ). The host and the macvlans and ipvlans on its
-  interface cannot reach each other, unless --host-shim adds an interface and routes for
-  that.")]
+  --svlan 100, the interface is eth0.100.10 (QinQ). The host and the macvlans and ipvlans
+  on its interface cannot reach each other. --host-shim adds an interface and routes that
+  connect them.")]
 pub struct Attach {
-    /// The container's name or id, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
-    /// a path. `host` is this host, unless a container has that name
+    /// The container's name or ID, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
+    /// a path. `host` means this host, unless a container has that name
     target: TargetArg,
     #[command(flatten)]
     args: AttachArgs,
-    /// Take the container out of its services, and keep its interface
+    /// Remove the container from its services, but keep its interface
     #[arg(long, conflicts_with = "services")]
     no_service: bool,
-    /// Wait until the container runs, for at most 60 or SECONDS seconds
+    /// Wait until the container is running, for at most SECONDS (60 if omitted)
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = USUAL_WAIT, value_parser = seconds::<u64>(1..=86_400))]
     wait: Option<u64>,
-    /// Stay and renew the leases until the container ends; `--hold=background` does it in a process
-    /// of its own (see netpipe-dhcp(1))
+    /// Keep running and renew the DHCP leases until the container stops; `--hold=background` uses a
+    /// background process (see netpipe-dhcp(1))
     #[arg(long, value_name = "WHERE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "foreground", hide_possible_values = true)]
     hold: Option<dhcp::Manner>,
@@ -127,7 +128,7 @@ impl Run for Attach {
         let ctx = &ctx.for_origin(Origin::Typed(typed::of_process));
         if hold.is_some() && !request.wants_lease() {
             return Err(Error::usage("--hold needs an address with a lease")
-                .hint("give `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
+                .hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
         if dry_run {
             let commands = attach::dry_run(ctx, &request, wait)?;

@@ -15,14 +15,14 @@ use crate::ops::attachment::dhcp::hold;
 /// The most bytes a file may have.
 const LONGEST: u64 = 64 << 20;
 
-/// Attach many containers at once
+/// Attach many containers from a file of attach commands
 ///
-/// Each line of the file is an attach command: `attach web br0 10.0.0.5/24`. netpipe skips blank
-/// lines and lines that start with #, and reads the whole file before it changes anything. If an
-/// attachment fails, netpipe undoes it and continues with the others.
+/// Each line of the file is an attach command, such as `attach web br0 10.0.0.5/24`. netpipe skips
+/// blank lines and lines that start with #, and reads the whole file before it changes anything. If
+/// an attachment fails, netpipe rolls it back and continues with the others.
 #[derive(Debug, Args)]
 pub struct Batch {
-    /// The file; - reads standard input
+    /// The file with the attach commands; use - for standard input
     file: PathBuf,
 }
 
@@ -85,9 +85,9 @@ fn command(number: usize, line: &str) -> Result<Attach> {
     match cli.command {
         Command::Attach(attach) => match attach.special() {
             None => Ok(*attach),
-            Some(option) => Err(refuse(&format!("{option} is not for a batch"))),
+            Some(option) => Err(refuse(&format!("{option} cannot be used in a batch"))),
         },
-        _ => Err(refuse("it is not an attach command")),
+        _ => Err(refuse("the line is not an attach command")),
     }
 }
 

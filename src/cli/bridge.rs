@@ -22,10 +22,10 @@ use crate::sys::ovsdb;
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
 pub enum Bridge {
-    /// Create a bridge that stays until you remove it
+    /// Create a persistent bridge
     #[command(visible_alias = "create")]
     Add(Add),
-    /// Remove a bridge that netpipe created; its other ports stay on the host
+    /// Remove a bridge that netpipe created; the interfaces that were its ports stay on the host
     #[command(visible_alias = "rm")]
     Del(Name),
     /// List the bridges of this host
@@ -40,7 +40,7 @@ pub enum Bridge {
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The bridge
+    /// The name of the bridge
     name: IfName,
 }
 
@@ -53,19 +53,19 @@ Examples:
   netpipe bridge add ovs0
   netpipe bridge add ovs:lan --datapath netdev")]
 pub struct Add {
-    /// The bridge; `ovs…` and `ovs:NAME` are Open vSwitch bridges
+    /// The name of the bridge; `ovs…` and `ovs:NAME` are Open vSwitch bridges
     name: LinkSpec,
-    /// An address of the host on the bridge; repeatable
+    /// An IP address for the host on the bridge; repeatable
     #[arg(long = "address", value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
     addresses: Vec<StaticAddress>,
     /// The MTU in bytes
     #[arg(long)]
     mtu: Option<Mtu>,
-    /// The MAC [default: made from host and name, so that it never changes]
+    /// The MAC address [default: a stable address derived from the host and the bridge name]
     #[arg(long)]
     mac: Option<MacSpec>,
-    /// Run the spanning tree protocol
+    /// Enable the Spanning Tree Protocol (STP)
     #[arg(long)]
     stp: bool,
     /// Create an Open vSwitch bridge
@@ -75,14 +75,14 @@ pub struct Add {
     /// the kernel has it]
     #[arg(long, value_name = "TYPE")]
     datapath: Option<Datapath>,
-    /// Turn on VLAN filtering; ports start in VLAN 1, untagged
+    /// Enable VLAN filtering; new ports are untagged members of VLAN 1
     #[arg(long)]
     vlan_filtering: bool,
     /// The VLAN protocol: 802.1Q, or 802.1ad for the outer tags of QinQ
     #[arg(long, value_name = "PROTOCOL")]
     #[arg(requires = "vlan_filtering", default_value = "802.1Q")]
     vlan_protocol: VlanProtocol,
-    /// An interface of the host that becomes a port; repeatable
+    /// A host interface to add as a port; repeatable
     #[arg(long = "port", value_name = "IF")]
     ports: Vec<IfName>,
     /// Print the equivalent iproute2 or ovs-vsctl commands and change nothing
@@ -141,7 +141,7 @@ fn switched(ctx: &Context) -> Vec<ovs_bridge::Found> {
         return Vec::new();
     }
     ovs_bridge::list(ctx).unwrap_or_else(|error| {
-        ctx.warn(format!("without those of Open vSwitch: {error}"));
+        ctx.warn(format!("Open vSwitch bridges are not listed: {error}"));
         Vec::new()
     })
 }
@@ -188,25 +188,26 @@ impl Add {
         let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
         let ovs = match self.name.kind {
             Some(LinkKind::Bridge) if self.ovs => {
-                let why = "`bridge:` names a Linux bridge, and --ovs another";
-                return refuse(why, "leave one of the two out");
+                let why = "`bridge:` specifies a Linux bridge, but --ovs specifies an Open vSwitch \
+                     bridge";
+                return refuse(why, "use only one of the two");
             }
             Some(LinkKind::Bridge) => false,
             Some(LinkKind::Ovs) => true,
             None => self.ovs || is_ovs_name(&self.name.name),
             Some(kind) => {
                 let why = format!("`{kind}` is not a kind of bridge");
-                return refuse(&why, "give a bare name, `bridge:NAME` or `ovs:NAME`");
+                return refuse(&why, "specify a plain name, `bridge:NAME` or `ovs:NAME`");
             }
         };
         if self.datapath.is_some() && !ovs {
             let why = "--datapath is for an Open vSwitch bridge";
-            return refuse(why, "give --ovs as well");
+            return refuse(why, "pass --ovs as well");
         }
         if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
             return refuse(
                 "--vlan-protocol is for a Linux bridge",
-                "ports of Open vSwitch bridges have their own: `ovs-vsctl set Port … \
+                "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
                  vlan_mode=dot1q-tunnel`",
             );
         }
@@ -217,7 +218,7 @@ impl Add {
         let mut addresses = self.addresses.iter();
         if let Some(address) = addresses.find(|address| address.gateway.is_some()) {
             return Err(Error::usage(format!("`{address}` names a gateway"))
-                .hint("the address of a bridge has no gateway"));
+                .hint("the address of a bridge cannot have a gateway"));
         }
         let ovs = self.is_ovs()?;
         let wanted = NewBridge {

@@ -16,17 +16,19 @@ use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
 use crate::spec::{TargetArg, shown};
 
-/// Compare the records with the kernel, and repair differences
+/// Check that the host's networks match netpipe's records, and optionally repair them
 ///
 /// The exit status is 1 if anything differs or a record is unreadable. --repair restores missing
-/// links, also after a restart gave the container a new network namespace. It also records
-/// links that have netpipe's mark and no record. An address with two holders is only reported.
+/// links, even after a restart gave the container a new network namespace. --repair also records
+/// links that have netpipe's mark but no record. An address with two owners is reported but not
+/// repaired.
 ///
-/// A name or network in an access list that the tenant does not have is only a warning. So is a
-/// tenant's exit that this host cannot use.
+/// An access list that refers to a name or network that the tenant does not have causes only a
+/// warning. So does a tenant's exit that this host cannot use.
 ///
-/// In a fabric, `check` without TARGET and --host also warns about each host that packets do not reach,
-/// or whose agent does not run. That does not change the exit status, as it does for `fabric status`.
+/// In a fabric, `check` without TARGET and --host also warns about each host that is unreachable or
+/// whose agent is not running. Unlike in `fabric status`, these warnings do not change the exit
+/// status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -34,10 +36,10 @@ Examples:
   netpipe check web --repair
   netpipe check --host --repair")]
 pub struct Check {
-    /// Only attachments of this target
+    /// Check only the attachments of this target
     target: Option<TargetArg>,
-    /// Only bridges, their ports, tunnels and direct routes: what containers are plugged into. Also this
-    /// host as a member of networks
+    /// Check only the host's bridges, ports, tunnels and direct routes, and the host's own
+    /// attachments to networks
     #[arg(long, conflicts_with = "target")]
     host: bool,
     /// Restore everything that differs from the records
@@ -185,9 +187,10 @@ impl Check {
         if remedies.contains(&Remedy::Repair) {
             error = error.hint(match self.repair {
                 true if wrong().any(|one| one.kind == Kind::Attachment) => {
-                    "put right what is said of each, or `netpipe detach` them"
+                    "fix the problem reported for each item, or remove the attachment with \
+                     `netpipe detach`"
                 }
-                true => "put right what is said of each; the agent then repairs them",
+                true => "fix the problem reported for each item; the agent then repairs it",
                 false => "`netpipe check --repair` restores them",
             });
         }
@@ -197,20 +200,21 @@ impl Check {
         });
         let stopped = stopped.collect::<Vec<_>>().join(" ");
         if !stopped.is_empty() {
-            error = error.hint(format!("start what does not run: docker start {stopped}"));
+            error = error.hint(format!(
+                "start the stopped containers: docker start {stopped}"
+            ));
         }
         if remedies.contains(&Remedy::Prune) {
-            error = error.hint("`netpipe gc` removes what is recorded of targets that are gone");
+            error = error.hint("`netpipe gc` removes the records of targets that no longer exist");
         }
         if remedies.contains(&Remedy::Choose) {
             error = error.hint(
-                "detach one holder of each address in conflict; if its host is gone for good: \
-                 netpipe host del HOST",
+                "detach one holder of each address in conflict; if its host is permanently lost, \
+                 run: netpipe host del HOST",
             );
         }
         if remedies.contains(&Remedy::FreePort) {
-            error =
-                error.hint("move the holder of the port, or publish the service at another one");
+            error = error.hint("free the port, or publish the service on another port");
         }
         if remedies.contains(&Remedy::Unreadable) {
             error = error.hint("a record that cannot be read is not repaired");

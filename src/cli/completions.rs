@@ -33,9 +33,10 @@ const JOINING: &str = r#"_netpipe() {
 }
 "#;
 
-/// Print shell completions
+/// Print a shell completion script
 ///
-/// The script asks netpipe, so that containers, bridges, networks and tenants are completed too.
+/// The script queries netpipe, so it also completes the names of containers, bridges, networks and
+/// tenants.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -43,7 +44,7 @@ Examples:
   netpipe completions zsh > /usr/share/zsh/vendor-completions/_netpipe
   netpipe completions fish > /usr/share/fish/vendor_completions.d/netpipe.fish")]
 pub struct Completions {
-    /// The shell
+    /// The shell to print completions for
     #[arg(value_parser = PossibleValuesParser::new(["bash", "zsh", "fish"]))]
     shell: String,
 }

@@ -17,8 +17,8 @@ use crate::spec::ComposeName;
 /// Provide bridges, networks and tunnels to Docker Compose
 ///
 /// Compose calls this command for each service with `provider:` and `type: netpipe`, if netpipe is
-/// on the PATH. `down` removes the objects that `up` created, after their last service. Messages
-/// for Compose go to stdout, one JSON object a line.
+/// on the PATH. `down` removes the objects that `up` created when no other service uses them.
+/// Messages for Compose go to stdout, one JSON object per line.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 In compose.yaml:
@@ -43,7 +43,7 @@ Examples:
   netpipe compose list
   netpipe compose --project-name=lamp down net")]
 pub struct Compose {
-    /// The project
+    /// The name of the Compose project
     #[arg(long, value_name = "PROJECT")]
     project_name: Option<ComposeName>,
     #[command(subcommand)]
@@ -52,15 +52,15 @@ pub struct Compose {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print the options of `up` for Compose
+    /// Print the options of `up` in the format that Compose reads
     Metadata,
-    /// Create the objects of a service that are missing
+    /// Create the missing bridge, network and tunnel of a provider service
     Up(Box<Wanted>),
-    /// Remove the objects of a service that no other service uses
+    /// Remove the objects of a provider service that no other service uses
     Down(Service),
-    /// Change nothing: networks cannot stop
+    /// Do nothing; Compose calls this command, but networks cannot be stopped
     Stop(Service),
-    /// List the services of projects on this host
+    /// List the provider services of the Compose projects on this host
     #[command(visible_alias = "ls")]
     List,
 }
@@ -75,7 +75,7 @@ struct Wanted {
 
 #[derive(Debug, Args)]
 struct Service {
-    /// The service
+    /// The name of the provider service
     service: ComposeName,
     /// Print the equivalent netpipe commands and change nothing
     #[arg(long)]
@@ -183,7 +183,7 @@ impl Run for Compose {
 
 fn named(project: Option<ComposeName>) -> Result<ComposeName> {
     project.ok_or_else(|| {
-        Error::usage("no project is named").hint("give --project-name, as Compose does")
+        Error::usage("no project is specified").hint("pass --project-name, as Compose does")
     })
 }
 

@@ -15,13 +15,13 @@ use crate::spec::{Target, listed};
 
 /// Show the connections that access lists have denied, on all hosts
 ///
-/// Each row has a client, a destination and a port, the list that has stopped the packets, and the
-/// entry that would allow them. A list with `watch` stops nothing, and its rows are `watched`. The port
-/// `dns` stands for a name that was not resolved. A row stays until a day after its last packet, or
-/// until the list allows it.
+/// Each row shows a client, a destination, a port, the access list that blocked the packets, and
+/// the entry that would allow them. A list with `watch` blocks nothing, and its rows are marked
+/// `watched`. The port `dns` stands for a DNS name that was not resolved. A row is kept for a day
+/// after its last packet, or until the list allows the traffic.
 ///
-/// The agents of the other hosts are asked through the store. A warning names each host that does not
-/// answer. This host's packets are shown without the agent and the store too.
+/// netpipe queries the agents of the other hosts through the store, and warns about each host that
+/// does not respond. This host's packets are shown even if the agent and the store are unavailable.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 JSON:
@@ -35,10 +35,12 @@ Examples:
   netpipe denied db
   netpipe denied --suggest")]
 pub struct Denied {
-    /// Only the rows with this container or Compose service, of any host, as client or destination
+    /// Show only the rows whose client or destination is this container or Compose service, on any
+    /// host
     #[arg(value_parser = grammar::<Target>)]
     target: Option<Target>,
-    /// Print the labels that would allow all traffic seen, for a Compose file; with TARGET, only its own
+    /// Print Compose labels that would allow all observed traffic; with TARGET, print only the
+    /// labels of that target
     #[arg(long)]
     suggest: bool,
 }
@@ -80,8 +82,8 @@ fn nothing(survey: &Survey, target: Option<&Target>) -> String {
         format!("nothing{of} was denied in the last {hours} hours that the lists do not allow now")
     } else {
         format!(
-            "nothing{of} was denied, because there is no access list; to see who talks to whom: \
-             netpipe network add NETWORK --in watch --out watch"
+            "nothing{of} was denied, because there is no access list; to record connections \
+             without blocking them, run: netpipe network add NETWORK --in watch --out watch"
         )
     }
 }

@@ -10,11 +10,12 @@ use crate::ops::attachment::detach::{self, Which, preview};
 use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, TargetArg};
 
-/// Disconnect a container
+/// Disconnect a container from a network
 ///
 /// Removes the links, addresses and firewall rules that netpipe created, releases the addresses,
-/// and restores the default route. Either end of a veth pair removes both, and a network interface
-/// of the host returns to it. This works for removed containers too.
+/// and restores the default route. Detaching either end of a veth pair removes both ends. A network
+/// interface that was moved into the container returns to the host. The command also works for
+/// containers that were removed.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -23,7 +24,7 @@ Examples:
   netpipe detach web --all
   netpipe detach host")]
 pub struct Detach {
-    /// The container or other target, as for attach
+    /// The container or other target, as in `netpipe attach`
     target: TargetArg,
     /// The interface in the container; required if it has several attachments
     #[arg(conflicts_with = "all")]

@@ -15,13 +15,13 @@ use crate::registry::lease::{FOREVER, Lease, LeaseKind, now};
 use crate::registry::record::{AttachmentRecord, Owner};
 use crate::spec::{IfName, Target};
 
-/// List, renew, keep and release DHCP leases
+/// List, renew and release DHCP leases
 ///
-/// The kernel removes an address when its lease ends. A running agent renews every lease in time, and
-/// applies changes from the server. `hold` does that for one attachment without the agent, and
-/// releases the lease when the container ends, or on SIGINT or SIGTERM. `netpipe attach --hold` does
-/// the same right after an attach. `netpipe check --repair` requests an ended lease again, with the
-/// same address first, and restarts a background process.
+/// The kernel removes an address when its lease expires. A running agent renews every lease in
+/// time, and applies changes from the server. Without the agent, `hold` renews the leases of one
+/// attachment, and releases them when the container stops, or on SIGINT or SIGTERM. `netpipe attach
+/// --hold` does the same right after attaching. `netpipe check --repair` requests an expired lease
+/// again, preferring the same address, and restarts the background process of `hold`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -32,13 +32,13 @@ Examples:
   netpipe dhcp renew web
   netpipe dhcp release web")]
 pub enum Dhcp {
-    /// List the leases, their remaining time, and the process that renews them
+    /// List the DHCP leases, their remaining time, and the process that renews them
     #[command(visible_alias = "ls")]
     List {
-        /// Only leases of this target
+        /// List only the leases of this target
         target: Option<Target>,
     },
-    /// Renew the leases of an attachment until its container ends
+    /// Keep renewing the leases of an attachment until its container stops
     Hold {
         #[command(flatten)]
         which: Which,
@@ -46,27 +46,27 @@ pub enum Dhcp {
         #[arg(long)]
         background: bool,
     },
-    /// Request the leases again, with the same addresses first
+    /// Renew the leases now, keeping the same addresses if possible
     Renew(Which),
-    /// Release the leases; the attachment stays, without their addresses
+    /// Release the leases and remove their addresses, but keep the attachment
     Release(Which),
 }
 
 /// The attachment.
 #[derive(Debug, Args)]
 pub struct Which {
-    /// The container or other target, as for attach
+    /// The container or other target, as in `netpipe attach`
     target: Target,
-    /// The interface [default: the only one with leases]
+    /// The interface in the container [default: the only interface with leases]
     ifname: Option<IfName>,
 }
 
 /// Where the leases of a new attachment are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Manner {
-    /// In this process, until the target ends
+    /// Renew the leases in this process, until the target stops
     Foreground,
-    /// In a process of its own
+    /// Renew the leases in a background process
     Background,
 }
 

@@ -15,16 +15,17 @@ use crate::ops::{Context, Purpose};
 use crate::registry::port::DirectRouteRecord;
 use crate::spec::{IfName, RouteSpec, shown};
 
-/// Route to containers on other hosts of the LAN
+/// Route to containers on other hosts of the LAN, without a tunnel
 ///
-/// Each host needs a container subnet of its own. It gets a route to the subnets of the others,
-/// forwards packets, and allows them in its firewall if that drops forwarded packets.
+/// Each host needs its own container subnet. Each host gets a route to the subnets of the other
+/// hosts and forwards packets. If the host's firewall drops forwarded packets, netpipe adds rules
+/// that allow this traffic.
 #[derive(Debug, Subcommand)]
 pub enum DirectRoute {
     /// Add a route to the container subnet of another host
     #[command(visible_alias = "create")]
     Add(Add),
-    /// Remove a route, and after the last one the forwarding and firewall settings
+    /// Remove a route; removing the last route also restores the forwarding and firewall settings
     #[command(visible_alias = "rm")]
     Del {
         /// The container subnet of the other host
@@ -34,7 +35,7 @@ pub enum DirectRoute {
         #[arg(long)]
         dry_run: bool,
     },
-    /// List the routes
+    /// List the direct routes of this host
     #[command(visible_alias = "ls")]
     List,
 }
@@ -59,7 +60,7 @@ pub struct Add {
     /// The metric of the route
     #[arg(long, value_name = "N")]
     metric: Option<u32>,
-    /// The interface to the other host [default: the one of its subnet]
+    /// The interface that leads to the other host [default: the interface in that host's subnet]
     #[arg(long, value_name = "IF")]
     dev: Option<IfName>,
     /// Do not add firewall rules
@@ -155,14 +156,14 @@ impl Add {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.subnet.is_ipv4() != self.host.is_ipv4() {
             return Err(Error::usage(format!(
-                "{} and `{}` are of two address families",
+                "{} and `{}` belong to different address families",
                 self.subnet, self.host
             ))
-            .hint("give a host's address of the subnet's family"));
+            .hint("specify a host address of the same family as the subnet"));
         }
         if self.subnet.is_ipv6() && self.metric == Some(0) {
-            return Err(Error::usage("0 is not a metric of an IPv6 route")
-                .hint("the kernel takes it for 1024; leave --metric away"));
+            return Err(Error::usage("0 is not a valid metric for an IPv6 route")
+                .hint("the kernel treats 0 as 1024; omit --metric"));
         }
         let request = Request {
             subnet: self.subnet,

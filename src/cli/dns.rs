@@ -11,16 +11,17 @@ use crate::ops::host::name_server;
 use crate::ops::{Context, Purpose};
 use crate::spec::{TenantName, listed};
 
-/// Show the names by which containers find each other
+/// Show the DNS records of containers and services
 ///
-/// The agent answers them by DNS, on the addresses of the bridges that containers are attached to, and
-/// asks the host's own servers for all other names. `web` is the container of that name, `web.lab` its
-/// address in the network `lab`; addresses have names too. All hosts that share a store have the same
-/// names.
+/// The agent serves these records on the addresses of the bridges that containers are attached to,
+/// and forwards all other queries to the host's DNS servers. `web` resolves to the container with
+/// that name, and `web.lab` to its address in the network `lab`. Reverse lookups work too. All
+/// hosts that share a store serve the same records.
 ///
-/// Each tenant has names of its own, which the agent answers at the gateways of its networks, and only
-/// there. This command shows those of all tenants, unless one is given. The name of a service has
-/// the service's addresses, and hides containers and aliases of that name.
+/// Each tenant has its own records, which the agent serves only at the gateways of the tenant's
+/// networks. This command shows the records of all tenants, unless you pass --tenant. The name of a
+/// service resolves to the service's addresses, and takes precedence over containers and aliases
+/// with that name.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -29,10 +30,10 @@ Examples:
   netpipe dns web --tenant acme
   netpipe dns 10.0.0.5")]
 pub struct Dns {
-    /// Only this name or address
+    /// Show only the records with this DNS name or IP address
     name: Option<String>,
 
-    /// Only the names of this tenant
+    /// Show only the DNS records of this tenant
     #[arg(long, value_name = "TENANT")]
     tenant: Option<TenantName>,
 }
@@ -47,15 +48,15 @@ impl Run for Dns {
         let asked: Vec<_> = all.all().filter(is_asked).collect();
         if let (Some(tenant), true) = (&self.tenant, asked.is_empty()) {
             let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
-            return Err(missing.hint("see all tenants: netpipe tenant list"));
+            return Err(missing.hint("list the tenants with: netpipe tenant list"));
         }
         let found: Vec<_> = asked.iter().flat_map(|names| self.find(names)).collect();
         if let (Some(name), true) = (&self.name, found.is_empty()) {
             let missing = Error::not_found(format!(
-                "netpipe knows no name `{}`",
+                "there is no DNS record for `{}`",
                 crate::spec::shown(name)
             ));
-            return Err(missing.hint("see all names: netpipe dns"));
+            return Err(missing.hint("list the DNS records with: netpipe dns"));
         }
         let has_tenants = found.iter().any(|one| one.tenant.is_some());
         let columns = match has_tenants {
@@ -82,7 +83,7 @@ impl Run for Dns {
             let is_answered = !tenants.is_empty() && name_server::agent_answers(ctx);
             for tenant in tenants.into_iter().filter(|_| is_answered) {
                 out.line(&format!(
-                    "answered for {tenant} at {}",
+                    "DNS is served for {tenant} at {}",
                     listed(all.gateways(tenant))
                 ));
             }
@@ -114,16 +115,18 @@ fn print_servers(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<(
         .peekable();
     if served.peek().is_none() && !answers_tenants {
         out.line(match (agent::status(&ctx.state_dir), all.is_empty()) {
-            (Err(_), _) => "answered nowhere: no agent runs; start it: netpipe agent",
-            (_, true) => {
-                "answered nowhere: no bridge has an address; give it one: \
-                 netpipe bridge add BRIDGE --address ADDRESS/LENGTH"
+            (Err(_), _) => {
+                "DNS is not served: the agent is not running; start it with: netpipe agent"
             }
-            _ => "answered nowhere: see the agent's log",
+            (_, true) => {
+                "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
+                 BRIDGE --address ADDRESS/LENGTH"
+            }
+            _ => "DNS is not served: see the agent's log",
         });
     }
     for server in served {
-        out.line(&format!("answered at {}", server.ip()));
+        out.line(&format!("DNS is served at {}", server.ip()));
     }
     Ok(())
 }

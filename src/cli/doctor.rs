@@ -12,16 +12,17 @@ use crate::sys::signal::Interrupt;
 
 /// Check that this host can run netpipe, and suggest fixes
 ///
-/// Creates each kind of link in a temporary network namespace, and checks privileges, store,
-/// container engine, firewall, the files and services of `netpipe setup`, and the other hosts of a
-/// fabric. Shows what matters on this host, and ends with a verdict. Changes nothing. The exit status
-/// is 1 if a check is bad; a warning affects only some uses.
+/// Creates each kind of link in a temporary network namespace. Also checks the privileges, the
+/// store, the container engine, the firewall, the files and services of `netpipe setup`, and the
+/// other hosts of a fabric. The output shows the checks that are relevant to this host, and ends
+/// with a summary. The command changes nothing. The exit status is 1 if a check fails; a warning
+/// affects only some features.
 #[derive(Debug, Args)]
 pub struct Doctor {
-    /// Show every check, as --json does: also unused features, and where each setting comes from
+    /// Show every check, as --json does, including unused features and the source of each setting
     #[arg(long)]
     all: bool,
-    /// Look below this directory for what `setup --root` wrote
+    /// Look for the files of `setup --root` in this directory
     #[arg(
         long,
         value_name = "DIR",

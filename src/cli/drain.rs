@@ -21,19 +21,19 @@ use netpipe_store::Kv as _;
 
 #[derive(Debug, Args)]
 pub struct Drain {
-    /// The host, as `netpipe host list` shows it [default: this host]
+    /// The name of the host, as `netpipe host list` shows it [default: this host]
     #[arg(value_name = "HOST")]
     name: Option<String>,
-    /// The longest time to wait for open connections [default: 60]
+    /// The maximum time to wait for open connections to close [default: 60]
     #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000))]
     timeout: Option<u64>,
-    /// Return at once, while connections may still be open
+    /// Return immediately, without waiting for open connections to close
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
-    /// End the drain, so that the host's healthy backends get new connections again
+    /// Stop draining, so that the host's healthy backends receive new connections again
     #[arg(long, conflicts_with_all = ["timeout", "no_wait"])]
     undo: bool,
-    /// Drain this host until its next boot, if it is shutting down; netpipe-drain.service runs this
+    /// If this host is shutting down, drain it until the next boot; used by netpipe-drain.service
     #[arg(long, conflicts_with_all = ["name", "no_wait", "undo"])]
     shutdown: bool,
 }
@@ -154,7 +154,7 @@ fn at_shutdown(ctx: &Context, out: &Output, wait: Wait<'_>) -> Result<()> {
     let left = wait.run(ctx, &ctx.host, replaced)?;
     if left.count() != Some(0) {
         out.warn(&format!(
-            "the shutdown goes on, although {}",
+            "the shutdown continues, although {}",
             left.describe()
         ));
     }

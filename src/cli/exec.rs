@@ -22,7 +22,7 @@ Examples:
   netpipe exec web -- tcpdump -ni eth1
   netpipe exec netns:blue -- ip -br address")]
 pub struct Exec {
-    /// The container's name or id, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
+    /// The container's name or ID, or another network namespace: pid:N, netns:NAME, cgroup:NAME or
     /// a path
     target: Target,
     /// The program and its arguments

@@ -9,18 +9,18 @@ use crate::ops::{Context, Purpose};
 use crate::spec::TopologyName;
 use crate::topology::export;
 
-/// Write a topology file of the networks, bridges, tunnels and attachments of this host
+/// Export the networks, bridges, tunnels and attachments of this host as a topology file
 ///
-/// The file has everything that netpipe created. Applied to this host, it changes nothing; applied
-/// to an empty host, it creates the same objects with the same addresses. --json writes JSON, which
-/// `apply` reads as well.
+/// The file contains everything that netpipe created. Applying the file to this host changes
+/// nothing. Applying it to an empty host creates the same objects with the same addresses. --json
+/// writes JSON, which `apply` also accepts.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe export > topology.yaml
   netpipe export --name shop | netpipe plan -f -")]
 pub struct Export {
-    /// Only objects of this topology
+    /// Export only the objects of this topology
     #[arg(long, value_name = "NAME")]
     name: Option<TopologyName>,
 }

@@ -27,7 +27,7 @@ const DAY: u64 = 24 * 60 * 60;
 /// The hosts that a new one probes, and the time that they have to hear of it.
 const PROBED: (usize, Duration) = (16, Duration::from_secs(3));
 
-/// Join hosts, so that every tenant's network is on all of them
+/// Manage a fabric: a cluster of hosts that share all tenant networks
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Example:
@@ -36,11 +36,12 @@ Example:
   h1# netpipe network add shop --tenant acme
   h2# docker run -d --name db --network shop postgres")]
 pub enum Fabric {
-    /// Make this host the first of a fabric, and print the command that joins others
+    /// Create a fabric with this host as its first manager, and print the join command
     ///
-    /// Makes certificates and a store that has this host's records, and does what `netpipe setup` does.
-    /// With --kv, the fabric lives in that etcd instead. Without systemd, keep `netpipe agent` running.
-    /// On a host that is in a fabric, it only applies --advertise, --mtu and --recover.
+    /// Creates the certificates and a shared store with this host's records, and sets the host up
+    /// as `netpipe setup` does. With --kv, the fabric uses that etcd cluster as its store instead.
+    /// Without systemd, you must keep `netpipe agent` running. If this host is already in a fabric,
+    /// the command only applies --advertise, --mtu and --recover.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric init
@@ -49,118 +50,128 @@ Examples:
     Init {
         #[command(flatten)]
         own: Own,
-        /// How packets get from host to host: vxlan, gre, or wireguard, which encrypts [default: vxlan]
+        /// The tunnel protocol between hosts: vxlan, gre, or wireguard (encrypted) [default: vxlan]
         #[arg(long, value_name = "TRANSPORT")]
         transport: Option<Transport>,
         /// The transport's UDP port [default: 4789, or 51820 for WireGuard]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
-        /// The TCP port that takes joins; the store has the next two [default: 7471]
+        /// The TCP port for join requests; the store uses the next two ports [default: 7471]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=65533))]
         control_port: Option<u16>,
-        /// On a voter, after the others are gone for good: go on with this host's copy of the store alone
+        /// Recover the fabric from this manager's copy of the store, after the other voting
+        /// managers are permanently lost
         #[arg(long)]
         recover: bool,
     },
-    /// Print a token by which hosts join, or list or revoke tokens; on a manager
+    /// Create, list or revoke the tokens that let hosts join (run on a manager)
     #[command(after_long_help = "\
 Examples:
   netpipe fabric token
   netpipe fabric token --uses 1 --ttl 10m | ssh h4 netpipe fabric join -
   netpipe fabric token list")]
     Token(trust::Tokens),
-    /// Make this host one of a fabric, with its networks and containers
+    /// Join this host to a fabric, together with its networks and containers
     ///
-    /// Checks the fabric's CA before it sends the token's secret, and names all conflicts before anything
-    /// changes. It then does what `netpipe setup` does. Without systemd, keep `netpipe agent` running.
+    /// netpipe verifies the fabric's certificate authority (CA) before sending the token's secret,
+    /// and reports all conflicts before changing anything. The host is then set up as by `netpipe
+    /// setup`. Without systemd, you must keep `netpipe agent` running.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric join npf1-…
   netpipe fabric join - --advertise 198.51.100.7 < token")]
     Join {
-        /// As `fabric init` or `fabric token` has printed it; with -, it is read from stdin
+        /// The token that `fabric init` or `fabric token` printed; use - to read it from standard
+        /// input
         token: String,
         #[command(flatten)]
         own: Own,
-        /// This host's UDP port for WireGuard [default: the fabric's, or the next free one]
+        /// This host's UDP port for WireGuard [default: the fabric's port, or the next free port]
         #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
         port: Option<u16>,
     },
-    /// Take this host out, revoke its certificate and free its addresses
+    /// Remove this host from the fabric, revoke its certificate and free its addresses
     ///
-    /// The host is drained first, as by `netpipe host drain`, and a manager hands over. The host's containers go on
-    /// among themselves, by its own store. At a terminal, it asks first if tenants' containers are connected. If it
-    /// is interrupted, run it again.
+    /// The host is drained first, as by `netpipe host drain`, and a manager hands over its role.
+    /// The host's containers can still reach each other, and the host returns to its local store.
+    /// In a terminal, netpipe asks for confirmation if containers are connected to tenant networks.
+    /// If the command is interrupted, run it again.
     #[command(after_long_help = "\
 Example:
   netpipe fabric leave")]
     Leave {
-        /// Ask no other host; then run `netpipe host del` on a manager
+        /// Leave without contacting other hosts; afterwards, run `netpipe host del` on a manager
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// The longest time to wait for the connections of this host's backends; it leaves then anyway [default: 60]
+        /// The maximum time to wait for connections to this host's backends to close before leaving
+        /// [default: 60]
         #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000), conflicts_with = "force")]
         timeout: Option<u64>,
     },
-    /// Replace the fabric's CA and all certificates; on a manager
+    /// Replace the fabric's certificate authority (CA) and all certificates (run on a manager)
     ///
-    /// Containers' traffic goes on, and the store may pause for a moment. Each host gets a new certificate by
-    /// itself, and one that is off gets it when it returns. All tokens end, and earlier backups become useless.
+    /// Container traffic is not interrupted, but the store may pause briefly. Each host gets a new
+    /// certificate automatically; a host that is offline gets one when it returns. All join tokens
+    /// are revoked, and earlier backups can no longer be used.
     #[command(after_long_help = "\
 Example:
   netpipe fabric rotate-ca")]
     RotateCa,
-    /// Save the fabric's records and its CA to a file; on a manager
+    /// Back up the fabric's records and its CA to a file (run on a manager)
     ///
-    /// Only root can read the file. Whoever has it can take over the fabric, so keep it safe, and on another
-    /// machine. Each manager also keeps daily backups of the last seven days in /var/lib/netpipe/backups.
+    /// Only root can read the file. Anyone who has the file can take over the fabric, so keep it in
+    /// a safe place on another machine. Each manager also keeps daily backups of the last seven
+    /// days in /var/lib/netpipe/backups.
     #[command(after_long_help = "\
 Example:
   netpipe fabric backup /mnt/safe/fabric.backup")]
     Backup {
-        /// A new file, or an earlier backup to replace
+        /// The backup file to create, or an earlier backup to replace
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Bring back a fabric whose store is lost, with this host as its manager
+    /// Restore a fabric from a backup, with this host as its manager
     ///
-    /// This host may be in the fabric, or a new machine with any name and address. The other hosts find it by
-    /// themselves, and give back what they have made since the backup. Their containers keep running. If a voter
-    /// still has its data, use `netpipe fabric init --recover` there instead.
+    /// Use this command if the fabric's store is lost. This host can be a host of the fabric, or a
+    /// new machine with any name and address. The other hosts reconnect automatically, and add the
+    /// records that they have created since the backup. Their containers keep running. If a voting
+    /// manager still has its data, run `netpipe fabric init --recover` on that manager instead.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric restore fabric.backup
   netpipe fabric restore fabric.backup --advertise 198.51.100.7")]
     Restore {
-        /// A file of `fabric backup`, or a daily backup
+        /// A file written by `fabric backup`, or a daily backup
         #[arg(value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
         #[command(flatten)]
         own: Own,
     },
-    /// Show the hosts, whether packets pass to each, and what helps if not
+    /// Show the hosts of the fabric, test the connection to each, and suggest fixes
     ///
-    /// Sends a small ping, a full one and a TCP segment through the tunnel to each host. The exit status is 1
-    /// if there is a fault. Right after a join, it waits a few seconds for new managers to vote.
+    /// Sends a small ping, a full-size ping and a TCP segment through the tunnel to each host. The
+    /// exit status is 1 if there is a fault. Right after a join, the command waits a few seconds
+    /// for new managers to become voting members.
     #[command(after_long_help = "\
 Examples:
   netpipe fabric status
   netpipe fabric status --json | jq '.faults'")]
     Status,
-    /// Keep this host in its fabric; the agent runs this
+    /// Keep this host connected to its fabric; used by the agent
     #[command(hide = true)]
     Controller,
 }
 
 #[derive(Debug, Args)]
 pub struct Own {
-    /// The address at which other hosts reach this one; the host takes no other [default: that of the route to them]
+    /// The fixed address at which other hosts reach this host [default: the source address of the
+    /// route to the other hosts]
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<IpAddr>,
-    /// The MTU of the paths between the hosts [default: as measured]
+    /// The MTU of the network between the hosts [default: measured automatically]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(700..=65000))]
     mtu: Option<u32>,
 }
@@ -194,7 +205,7 @@ impl Fabric {
                 let entered = enter(out, |it| fabric::init(global, fixed, own.into(), it))?;
                 let admin = Admin::for_command(&entered.ctx, "make a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
-                let verb = if recover { "recovered" } else { "begun" };
+                let verb = if recover { "recovered" } else { "created" };
                 let is_new = entered.is_new || recover;
                 tell(out, &Entered { is_new, ..entered }, verb, token.as_ref())
             }
@@ -223,7 +234,7 @@ impl Fabric {
                 let line = if was_in {
                     "left: the fabric"
                 } else {
-                    "unchanged: this host is in no fabric"
+                    "unchanged: this host is not in a fabric"
                 };
                 out.both(&json!({ "left": was_in }), line);
                 Ok(())
@@ -254,7 +265,7 @@ fn enter(out: &Output, work: impl FnOnce(&Interrupt) -> Result<Entered>) -> Resu
 fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         return Err(
-            Error::usage("a backup is not written to stdout").hint("give the name of a file")
+            Error::usage("a backup cannot be written to stdout").hint("specify a file name")
         );
     }
     let ctx = global.context(Purpose::Read, Interrupt::default())?;
@@ -284,9 +295,10 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
     );
     if !missing.is_empty() {
         out.warn(&format!(
-            "these hosts are not back yet: {}. A host returns by itself when its agent runs; one that is behind NAT \
-             or has a new address may need `netpipe fabric join TOKEN` again. Remove a host that is gone for good \
-             with `netpipe host del HOST`",
+            "these hosts have not reconnected yet: {}. A host reconnects automatically when its \
+             agent is running; a host that is behind NAT or has a new address may need `netpipe \
+             fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
+             HOST`",
             crate::spec::listed(&missing)
         ));
     }
@@ -306,7 +318,8 @@ fn confirm_leave(global: &Global) -> Result<()> {
     if count == 0 || Output::confirm(&question) {
         return Ok(());
     }
-    Err(Error::failed("this host stays in the fabric").hint("to leave without a question: --yes"))
+    Err(Error::failed("this host stays in the fabric")
+        .hint("pass --yes to leave without confirmation"))
 }
 
 fn read_token(word: &str) -> Result<Token> {
@@ -354,7 +367,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
     }
     if *brought > 0 {
         out.line(&format!(
-            "brought along: {brought} of this host's networks and attachments"
+            "imported: {brought} of this host's networks and attachments"
         ));
     }
     if !has_units && agent::process(&ctx.state_dir).is_none() {
@@ -362,7 +375,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
     }
     if let Some(token) = token {
         let hosts = if verb == "recovered" {
-            "next: the other hosts return by themselves; remove one that is gone with `netpipe host del HOST`\n\
+            "next: the other hosts reconnect automatically; remove a lost host with `netpipe host del HOST`\n\
              on a host that has a new address"
         } else {
             "on each other host"

@@ -11,18 +11,18 @@ use crate::ops::attachment::detach;
 use crate::ops::{Context, Purpose};
 use crate::reconcile;
 
-/// Remove leftovers of crashed commands and of containers that are gone
+/// Clean up after crashed commands and removed containers
 ///
-/// Undoes unfinished commands, and releases the links and addresses of containers and namespaces
-/// that no longer exist. Stopped containers keep theirs. A link that a container uses stays even
-/// if it has no record; `netpipe check --repair` records it. Services that have no backend on any
-/// host are removed, and their addresses are freed.
+/// Rolls back unfinished commands, and releases the links and addresses of containers and
+/// namespaces that no longer exist. Stopped containers keep their links and addresses. A link that
+/// a container uses is kept even if it has no record; `netpipe check --repair` records such a link.
+/// Services that have no backend on any host are removed, and their addresses are freed.
 #[derive(Debug, Args)]
 pub struct Gc {
     /// Print what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Remove ports and tunnels without a record even if running containers use them
+    /// Remove ports and tunnels that have no record, even if running containers use them
     #[arg(long)]
     force: bool,
 }

@@ -13,33 +13,34 @@ use crate::error::Result;
 use crate::ops::dns::start::Listing;
 use crate::spec::NetworkName;
 
-/// Connect a container that is just starting; container engines call this
+/// Connect a container while it starts (called by container engines)
 ///
-/// An OCI hook for the stage createRuntime: it reads the state of the container from standard input
-/// and connects it before its first instruction. `netpipe setup` registers it with the engines. The
-/// container asks for its links by devices, labels or annotations; what was attached by hand is
-/// connected again. If a link cannot be made, the container does not start.
+/// This command is an OCI hook for the createRuntime stage. It reads the container's state from
+/// standard input, and connects the container before its program starts. `netpipe setup` registers
+/// the hook with the engines. A container requests links with devices, labels or annotations, and
+/// links that were attached manually are restored. If a link cannot be created, the container does
+/// not start.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Labels (Docker) or annotations (Podman) of the container:
-  netpipe.attach    LINK ADDRESS… and options as for `netpipe attach`, one link a line; lines
+  netpipe.attach    LINK ADDRESS… and options as for `netpipe attach`, one link per line; lines
                     that start with # are comments
   netpipe.address   the address in the network of a device netpipe/net=NETWORK
-  netpipe.in        who may connect to the container, such as '5432 from api'
-  netpipe.out       where it may connect outside its tenant, such as 'api.example.com:443'
+  netpipe.in        the inbound access list of the container, such as '5432 from api'
+  netpipe.out       its outbound access list, such as 'api.example.com:443'
   netpipe.optional  true: start the container even if it cannot be connected
-  netpipe.service   the services of its tenant that it is a backend of, such as api; NAME:PORT only
+  netpipe.service   the services that the container is a backend of, such as api; NAME:PORT only
                     announces a port in a shared store
-  netpipe.publish   its published ports, such as 8080:80, or fabric:443:8000 for every host
-  netpipe.dns       false: leave its DNS servers as they are. Otherwise it asks the agent first, if
-                    the bridge has an address, and unless it was given servers of its own
+  netpipe.publish   the published ports, such as 8080:80, or fabric:443:8000 for every host
+  netpipe.dns       false: keep the container's DNS servers. Otherwise the agent becomes its first
+                    DNS server, if the bridge has an address and no DNS servers were specified
 
 Examples:
   docker run --device netpipe/net=lan IMAGE
   docker run --device netpipe/net=label --label netpipe.attach='br0 10.0.0.5/24' IMAGE
   podman run --annotation netpipe.attach='br0 10.0.0.5/24' IMAGE")]
 pub struct Hook {
-    /// The network of the device that the container has
+    /// The network of the container's netpipe/net device
     network: Option<NetworkName>,
     #[arg(long = Listing::OPTION, hide = true)]
     listing: Option<String>,

@@ -17,47 +17,53 @@ use crate::registry::retire::Estate;
 use crate::registry::trust::Removed;
 use crate::spec::shown;
 
-/// Show the hosts that share the store, drain one, and remove one that is gone
+/// List, drain and remove the hosts of a fabric or shared store
 #[derive(Debug, Subcommand)]
 pub enum Host {
-    /// List the hosts, and whether an agent runs there
+    /// List the hosts, and show whether each host's agent is running
     ///
-    /// A host is known once it has records in the store, or an agent. If it fails, its agent is gone from
-    /// the list within 20 seconds, and `netpipe events` on the others prints `host-left`. The column STATE
-    /// appears if a host is drained, or has backends and does not answer this host's probes.
+    /// A host is listed if it has records in the store or a running agent. If a host fails, its
+    /// agent disappears from the list within 20 seconds, and `netpipe events` on the other hosts
+    /// prints `host-left`. The STATE column appears if a host is drained, or if a host with
+    /// backends does not respond to this host's probes.
     #[command(after_long_help = "\
 Examples:
   netpipe host list
   netpipe host list --json | jq -r '.[] | select(.agent | not).host'")]
     #[command(visible_alias = "ls")]
     List,
-    /// Take a host's backends out of their services, and wait for their connections
+    /// Drain a host for maintenance: stop sending new service connections to its backends
     ///
-    /// New connections go to the backends on other hosts. The containers keep running, and their own addresses still
-    /// work. Run it on any host of the fabric, before maintenance. A drain lasts until --undo, also through a reboot.
+    /// New connections go to the backends on other hosts, and the command waits for open
+    /// connections to close. The containers keep running, and their own addresses still work. You
+    /// can run the command on any host of the fabric. The host stays drained until you pass --undo,
+    /// even across a reboot.
     ///
-    /// If connections are still open at the timeout, the command names their backends and has exit status 1. The
-    /// host stays drained then, and also if the command is interrupted.
+    /// If connections are still open at the timeout, the command lists their backends and exits
+    /// with status 1. The host stays drained after a timeout or an interruption.
     ///
-    /// A plain reboot needs no command, because netpipe-drain.service drains the host until it has booted again.
+    /// You do not need this command for a normal reboot, because netpipe-drain.service drains the
+    /// host until it has booted again.
     #[command(after_long_help = "\
 Examples:
   netpipe host drain
   netpipe host drain node3 --timeout 5m
   netpipe host drain node3 --undo")]
     Drain(Drain),
-    /// Free all that a host had which will not return
+    /// Remove a host that will not return, and free its addresses
     ///
-    /// Removes the host's records and its name from the store, and frees the addresses of its containers,
-    /// links and engines. Networks, and reservations of `netpipe ip reserve`, stay. This host is refused,
-    /// and without --force so is one whose agent runs; make sure yourself that one without an agent is off.
+    /// Removes the host's records and its name from the store, and frees the addresses of its
+    /// containers, links and engines. Networks and the reservations of `netpipe ip reserve` are
+    /// kept. You cannot remove the local host, and you need --force for a host whose agent is
+    /// running. If the host has no agent, make sure that the host is shut down.
     ///
-    /// If the host returns after all, it records its links again, and `netpipe check` reports the addresses
-    /// that others have got meanwhile. In a fabric, run this on a manager: it also revokes the host, which then
-    /// has to leave and join again.
+    /// If the host does return, it records its links again, and `netpipe check` reports the
+    /// addresses that were reassigned in the meantime. In a fabric, run this command on a manager.
+    /// The command also revokes the host, which must then leave the fabric and join again.
     ///
-    /// --force is for a host of a fabric that is stolen or does not cooperate. The other hosts drop its packets, and
-    /// the store closes its connections. If the host has been a manager, the fabric's CA is replaced.
+    /// Use --force for a host of a fabric that is stolen or does not cooperate. The other hosts
+    /// drop its packets, and the store closes its connections. If the host has been a manager, the
+    /// fabric's CA is replaced.
     #[command(after_long_help = "\
 Examples:
   netpipe host del node3 --dry-run
@@ -65,12 +71,13 @@ Examples:
   netpipe host del node3 --force")]
     #[command(visible_alias = "rm")]
     Del {
-        /// Its name, as `netpipe host list` shows it
+        /// The name of the host, as `netpipe host list` shows it
         name: String,
         /// Print what would be removed, and change nothing
         #[arg(long)]
         dry_run: bool,
-        /// In a fabric: shut the host out even if it runs, and replace the CA if the host may have its key
+        /// In a fabric, remove and block the host even if it is running, and replace the CA if the
+        /// host may have the CA's key
         #[arg(long)]
         force: bool,
     },
@@ -128,7 +135,8 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
             if is_there && !silent.is_empty() {
                 let silent = crate::spec::listed(&silent);
                 out.warn(&format!(
-                    "these hosts accept its packets until their agents run: {silent}"
+                    "these hosts accept the removed host's packets until their agents run: \
+                     {silent}"
                 ));
             }
             let mut report = tell();
@@ -165,7 +173,10 @@ fn follow_up(
 ) -> Result<Value> {
     if !force {
         if admin.has_lost_ca_to(ctx, host)? {
-            out.warn("it was a manager, and its disk has the key of the fabric's CA; if others can read that disk: netpipe fabric rotate-ca");
+            out.warn(
+                "the removed host was a manager, so its disk has the key of the fabric's CA; if \
+                 others can read that disk, run: netpipe fabric rotate-ca",
+            );
         }
         return Ok(Value::Null);
     }
@@ -253,7 +264,8 @@ fn list(ctx: &Context, out: &Output) -> Result<()> {
     let mut others = all.iter().filter(|(host, _)| **host != ctx.host);
     if others.any(|(_, agent)| agent.is_none()) && !out.is_json() {
         Output::notice(
-            "hint: if a host is gone for good, free all that it had: netpipe host del HOST",
+            "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
+             del HOST",
         );
     }
     Ok(())

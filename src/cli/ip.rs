@@ -17,30 +17,30 @@ use crate::registry::note::Note;
 use crate::registry::record::{AddressRecord, Owner};
 use crate::spec::{self, MARK, NetworkName, shown};
 
-/// Reserve, release and list addresses
+/// Reserve, release and list IP addresses
 #[derive(Debug, Subcommand)]
 pub enum Ip {
-    /// Reserve an address for attachments with --reserved
+    /// Reserve an IP address, for later use with `attach --reserved`
     Reserve {
         #[command(flatten)]
         address: Address,
-        /// The purpose
+        /// A note on the purpose of the reservation
         #[arg(long, value_parser = note)]
         note: Option<String>,
     },
-    /// Release a reserved address; `detach` releases addresses in use
+    /// Release a reserved IP address; use `detach` for an address that is in use
     Release(Address),
-    /// List the registered addresses
+    /// List the registered IP addresses and their owners
     #[command(visible_alias = "ls")]
     List {
-        /// Only addresses of this network
+        /// List only the addresses of this network
         network: Option<NetworkName>,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct Address {
-    /// The network
+    /// The name of the network
     network: NetworkName,
     /// The address, without a prefix length
     #[arg(value_name = "IP", value_parser = by(spec::ip))]
@@ -52,7 +52,9 @@ fn note(text: &str) -> std::result::Result<String, String> {
         return Err("a note is at most 256 bytes, without control characters".into());
     }
     if text.starts_with(MARK) {
-        return Err(format!("a note that starts with `{MARK}` is netpipe's own"));
+        return Err(format!(
+            "notes that start with `{MARK}` are reserved for netpipe"
+        ));
     }
     Ok(text.to_owned())
 }

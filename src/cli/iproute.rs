@@ -16,11 +16,12 @@ macro_rules! subcommand {
         #[doc = $about]
         ///
         /// The host's program runs in the container's network namespace, as with `netpipe exec`.
-        /// Its exit status is the command's. netpipe does not record its changes.
+        /// netpipe exits with the program's status, and does not record the program's changes.
         #[derive(Debug, Args)]
         #[command(after_long_help = $examples)]
         pub struct $name {
-            /// The container's name or id, or another network namespace: pid:N, netns:NAME, cgroup:NAME or a path
+            /// The container's name or ID, or another network namespace: pid:N, netns:NAME,
+            /// cgroup:NAME or a path
             target: Target,
             /// The arguments of the program
             #[arg(trailing_var_arg = true, allow_hyphen_values = true)]

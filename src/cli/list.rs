@@ -14,27 +14,29 @@ use crate::registry::lease::now;
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{LinkKind, TargetArg, TenantName};
 
-/// List the attachments of this host and the state of their links
+/// List the attachments (container interfaces) of this host and their state
 ///
 /// STATE is `active`, or `pending` or `detaching` while a command changes the attachment. If such a
 /// command was killed, the next command on the target or `netpipe gc` cleans up. KERNEL is `up`,
 /// `down`, `missing`, `unplugged` if the host's end is not in its bridge, or `unknown` if the
-/// container engine does not answer. A veth pair between two containers has a line for each end.
-/// TENANT, PORTS, SERVICES and ALIASES are shown if an attachment has one.
+/// container engine does not respond. A veth pair between two containers has a line for each end.
+/// The columns TENANT, PORTS, SERVICES and ALIASES appear if an attachment has a value for them.
 ///
-/// A narrow terminal gets fewer columns, and never a shortened name. A pipe gets all columns, unless COLUMNS is set.
+/// A narrow terminal shows fewer columns, but names are never shortened. Piped output has all
+/// columns, unless COLUMNS is set.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe ls
   netpipe ls --all-hosts --tenant acme")]
 pub struct List {
-    /// Only attachments of this target
+    /// List only the attachments of this target
     target: Option<TargetArg>,
-    /// Only attachments to the networks of this tenant
+    /// List only the attachments to the networks of this tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
-    /// Also those of the other hosts of the fabric or store, with a column HOST; their KERNEL is `-`
+    /// Include the attachments of the other hosts of the fabric or store, with a HOST column; their
+    /// KERNEL column shows `-`
     #[arg(long)]
     all_hosts: bool,
 }

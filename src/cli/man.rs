@@ -16,9 +16,10 @@ use crate::ops::setup::manual::TITLE;
 /// The reference on a page without a parent.
 const RELATED: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
 
-/// Show a manual page, or write all of them
+/// Show a manual page, or write all manual pages to a directory
 ///
-/// On a terminal, man(1) shows the page. A pipe or a file gets its source.
+/// In a terminal, man(1) shows the page. If the output is a pipe or a file, netpipe writes the
+/// page's source.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -53,7 +54,7 @@ impl Man {
                     "there is no subcommand `{}`",
                     crate::spec::shown(name)
                 ))
-                .hint("`netpipe --help` lists them")
+                .hint("`netpipe --help` lists the commands")
             })?;
         }
         let page = render(command, &parents)?;

@@ -59,14 +59,14 @@ fn mistaken(typed: &Typed) -> Option<(String, String)> {
     if is_address(link) && link.contains('/') && !is_address(third) {
         let line = typed.with(&[(1, third), (2, link)]);
         return Some((
-            format!("`{link}` is an address, and the link comes before it"),
+            format!("`{link}` is an address, but the link must come before the address"),
             line,
         ));
     }
     if is_link(third) && typed.at(3).is_some_and(is_address) {
         let line = typed.with(&[(1, third), (2, "")]);
         return Some((
-            format!("`{third}` is no address: one command is for one container and one link"),
+            format!("`{third}` is not an address: each command attaches one container to one link"),
             format!("{line}, and the same for `{link}`; `netpipe batch` attaches many at once"),
         ));
     }
@@ -80,7 +80,7 @@ fn mistaken(typed: &Typed) -> Option<(String, String)> {
     }
     let line = typed.with(&[(place - 1, &format!("{before}@{router}")), (place, "")]);
     Some((
-        format!("`{router}` has no prefix length, so it is no address of `{target}`"),
+        format!("`{router}` has no prefix length, so it cannot be an address of `{target}`"),
         format!("if it is the default gateway: {line}"),
     ))
 }
@@ -97,7 +97,7 @@ fn value_apart(typed: &Typed) -> Option<(String, String)> {
         };
         is_value.then(|| {
             (
-                format!("`{option}` and its value are one word"),
+                format!("`{option}` and its value must be joined with `=`"),
                 format!("write `{option}={value}`"),
             )
         })

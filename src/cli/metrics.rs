@@ -17,19 +17,19 @@ use crate::ops::{Context, Purpose};
 
 /// Print metrics for Prometheus
 ///
-/// They tell about attachments, addresses left in each network, tenants, ports, leases, tunnels, traffic,
-/// the agent and the store. A timer can write them to a file that node_exporter reads; `netpipe agent --metrics` serves
-/// them.
+/// The metrics cover attachments, the free addresses of each network, tenants, ports, leases,
+/// tunnels, traffic, the agent and the store. A timer can write them to a file for node_exporter,
+/// or `netpipe agent --metrics` can serve them over HTTP.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe metrics
   netpipe metrics --output /var/lib/prometheus/node-exporter/netpipe.prom")]
 pub struct Metrics {
-    /// Write them to this file, which is replaced as a whole
+    /// Write the metrics to this file, replacing it atomically
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Add the metrics of cAdvisor under its own names
+    /// Also export cAdvisor's metrics, under cAdvisor's metric names
     #[arg(long)]
     cadvisor: bool,
 }
@@ -56,20 +56,20 @@ fn address(text: &str) -> std::result::Result<SocketAddr, String> {
     let port = text.strip_prefix(':').unwrap_or(text).parse::<u16>();
     let alone = port.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     let known = text.parse().or(alone);
-    known.map_err(|_| "give an address and a port, such as 127.0.0.1:9273".into())
+    known.map_err(|_| "specify an address and a port, such as 127.0.0.1:9273".into())
 }
 
 /// The options by which the agent serves metrics.
 #[derive(Debug, Clone, Args)]
 pub struct Served {
-    /// Serve metrics for Prometheus here, such as 127.0.0.1:9273
+    /// Serve Prometheus metrics on this address, such as 127.0.0.1:9273
     #[arg(long, value_name = "ADDRESS:PORT")]
     #[arg(value_parser = address)]
     metrics: Option<SocketAddr>,
-    /// Add the metrics of cAdvisor under its own names
+    /// Also export cAdvisor's metrics, under cAdvisor's metric names
     #[arg(long, requires = "metrics")]
     cadvisor: bool,
-    /// Serve them on an address that other hosts reach, to everybody there
+    /// Allow serving metrics, without authentication, on an address that other hosts can reach
     #[arg(long, requires = "metrics")]
     insecure: bool,
 }
@@ -81,7 +81,7 @@ impl Served {
             return Ok(());
         };
         if !address.ip().is_loopback() && !self.insecure {
-            let open = format!("everybody who reaches {address} could read the metrics");
+            let open = format!("anyone who can reach {address} could read the metrics");
             return Err(Error::usage(open)
                 .hint("listen on 127.0.0.1, or add --insecure if a firewall guards the port"));
         }

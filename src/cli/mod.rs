@@ -86,13 +86,13 @@ Example:
   netpipe attach web br0 10.0.0.5/24
 
 Exit status:
-  0         done
-  1         failed; nothing changed unless said
-  2         wrong usage
-  3         conflict: an address, a name or an interface is taken
+  0         success
+  1         failure; nothing was changed, unless the message says otherwise
+  2         invalid usage
+  3         conflict: an address, a name or an interface is in use
   4         not found
   5         with plan --exit-code: something would change
-  130, 143  interrupted (129 by SIGHUP) and undone; a detach that has begun
+  130, 143  interrupted (129 by SIGHUP) and undone; a detach that has started
             finishes instead, with status 0"
     };
 }
@@ -100,8 +100,8 @@ Exit status:
 /// Connect containers to networks: tenants, bridges, VLANs, the LAN, other hosts
 ///
 /// netpipe registers every address, so no two containers get the same one. It records every link,
-/// restores it after the container restarts, and removes it without a trace. Each command does
-/// everything it was asked for, or nothing.
+/// restores the link after the container restarts, and removes the link completely when you detach
+/// the container. Each command either succeeds completely or changes nothing.
 #[derive(Debug, Parser)]
 #[command(name = "netpipe", version)]
 #[command(arg_required_else_help = true, subcommand_required = true)]
@@ -124,8 +124,8 @@ Environment:
   NETPIPE_KV, NETPIPE_KV_…  defaults of --kv and the other options of a shared store
   NETPIPE_LOG_FORMAT        the default of the agent's --log-format
   COLUMNS                   the width of tables
-  NETPIPE_LOG               the messages to log, such as netpipe=debug
-  NO_COLOR                  no colours"))]
+  NETPIPE_LOG               the log filter, such as netpipe=debug
+  NO_COLOR                  disables colours"))]
 pub struct Cli {
     #[command(flatten)]
     pub(crate) global: Global,
@@ -291,7 +291,9 @@ impl Command {
                 && (done.is_ok() || is_in_parts)
                 && let Err(error) = router::converge(ctx, router::Scope::HostRouting)
             {
-                ctx.warn(format!("NAT did not follow: {error}; see `netpipe check`"));
+                ctx.warn(format!(
+                    "cannot update the NAT settings: {error}; see `netpipe check`"
+                ));
             }
             done
         })
@@ -387,7 +389,7 @@ pub fn member() -> ExitCode {
     run(arguments().collect(), |cli, out| match cli.command {
         Command::Kv(kv) => kv.run_as_member(&cli.global, out),
         _ => Err(crate::Error::usage(
-            "this program is for members alone: call netpipe",
+            "this program only runs members of the store; use netpipe instead",
         )),
     })
 }

@@ -15,10 +15,10 @@ use crate::spec::Target;
 /// `ip netns` shows and uses the same namespaces.
 #[derive(Debug, Subcommand)]
 pub enum Netns {
-    /// Create a network namespace, the target netns:NAME
+    /// Create a network namespace, which other commands accept as the target netns:NAME
     #[command(visible_alias = "create")]
     Add(Name),
-    /// Remove a network namespace without attachments
+    /// Remove a network namespace that has no attachments
     #[command(visible_alias = "rm")]
     Del(Name),
     /// List the network namespaces of this host and their attachments
@@ -28,7 +28,7 @@ pub enum Netns {
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The name, without netns:
+    /// The name of the namespace, without netns:
     #[arg(value_parser = name)]
     name: String,
 }
@@ -46,7 +46,7 @@ view! {
 fn name(text: &str) -> std::result::Result<String, String> {
     match grammar::<Target>(&format!("netns:{text}"))? {
         Target::Netns(name) => Ok(name),
-        other => Err(format!("`{other}` is not a name")),
+        other => Err(format!("`{other}` is not a valid name")),
     }
 }
 

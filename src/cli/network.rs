@@ -19,20 +19,22 @@ use crate::spec::{
     VlanChoice,
 };
 
-/// Add networks: named subnets, of a tenant, with NAT, or only for their addresses
+/// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
 pub enum Network {
-    /// Add a network, with its gateway if it has --tenant or --nat
+    /// Create a network, or change its access lists or its exit
     ///
-    /// Without --tenant, --bridge and --subnet, it is a tenant of its own name: isolated, with a way out, ports
-    /// and names, for `docker run --network NAME`.
+    /// With --tenant or --nat, netpipe also creates the network's gateway. Without --tenant,
+    /// --bridge and --subnet, the network belongs to a tenant with the same name. Such a network is
+    /// isolated, has outbound access (NAT), published ports and DNS, and is ready for `docker run
+    /// --network NAME`.
     ///
-    /// For an existing network, --in and --out change its default access lists while containers run, and --exit
-    /// changes the exit of its tenant. The other options need not be repeated, and a list or exit that is not named
-    /// stays.
+    /// For an existing network, --in and --out change the default access lists while containers are
+    /// running, and --exit changes the exit of the network's tenant. You do not need to repeat the
+    /// other options. A list or an exit that you do not specify stays unchanged.
     #[command(visible_alias = "create")]
     Add(Box<Add>),
-    /// Remove a network without registered addresses
+    /// Remove a network that has no registered addresses
     #[command(visible_alias = "rm")]
     Del(Name),
     /// List the networks
@@ -45,7 +47,7 @@ pub enum Network {
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The network
+    /// The name of the network
     name: NetworkName,
 }
 
@@ -65,63 +67,69 @@ Examples:
       --exclude 10.1.0.50
   netpipe network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")]
 pub struct Add {
-    /// The network; without one, attachments use a network with the name of their link
+    /// The name of the network; an attachment that specifies no network uses the network named
+    /// after its link
     name: NetworkName,
-    /// The tenant: its router is the gateway, and joins its networks to each other and to the outside
+    /// The tenant that owns the network; the tenant's router is the gateway, and connects the
+    /// tenant's networks to each other and to external networks
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
-    /// Keep a tenant's network from the outside
+    /// Block traffic between this tenant network and external networks
     #[arg(long)]
     internal: bool,
-    /// Give a tenant's network broadcasts and multicast, on all hosts of a fabric
+    /// Carry broadcast and multicast traffic on a tenant's network, across all hosts of a fabric
     #[arg(long)]
     layer2: bool,
-    /// Put the gateway on the bridge, with a way out and published ports
+    /// Put the gateway on the bridge, with outbound access (NAT) and published ports
     #[arg(long)]
     nat: bool,
     /// The bridge of the network [default for a tenant: none, each container is routed]
     #[arg(long)]
     bridge: Option<IfName>,
-    /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` for a free one
+    /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` chooses a free VLAN
     #[arg(long, value_name = "N")]
     vlan: Option<VlanChoice>,
-    /// A subnet; repeatable, such as one for IPv4 and one for IPv6 [default with --tenant or --nat: a free one]
+    /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
+    /// or --nat: a free subnet]
     #[arg(long = "subnet", value_name = "SUBNET")]
     #[arg(value_parser = by(spec::subnet), value_delimiter = ',')]
     subnets: Vec<IpNetwork>,
-    /// Add a free subnet of IPv6, with --tenant or --nat
+    /// Add a free IPv6 subnet; requires --tenant or --nat
     #[arg(long)]
     ipv6: bool,
-    /// The router of a subnet, which --default-route uses and `auto` never assigns [default with --tenant or --nat:
-    /// the first address]; repeatable
+    /// The gateway of a subnet, which --default-route uses and `auto` never assigns [default with
+    /// --tenant or --nat: the first address]; repeatable
     #[arg(long = "gateway", value_name = "IP", value_parser = by(spec::ip), value_delimiter = ',')]
     gateways: Vec<IpAddr>,
-    /// Give every container a default route by the gateway [default with --tenant or --nat]
+    /// Give every container a default route through the gateway [default with --tenant or --nat]
     #[arg(long)]
     default_route: bool,
-    /// Addresses that `auto` assigns, FIRST-LAST [default: the whole subnet]; repeatable
+    /// A range of addresses that `auto` assigns, as FIRST-LAST [default: the whole subnet];
+    /// repeatable
     #[arg(long = "range", value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
     ranges: Vec<AddressRange>,
-    /// Addresses that `auto` never assigns, FIRST-LAST or one; repeatable
+    /// An address, or a range FIRST-LAST, that `auto` never assigns; repeatable
     #[arg(long = "exclude", value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
     exclude: Vec<AddressRange>,
-    /// The clients that may connect to each container that has no list of its own, such as 'proxy' [default: any]
+    /// The default inbound access list: the clients that may connect to containers without their
+    /// own list, such as 'proxy' [default: any]
     #[arg(long = "in", value_name = "LIST")]
     inbound: Option<spec::InList>,
-    /// Where each container without a list of its own may connect outside the tenant, such as 'internet'
-    /// [default: any]
+    /// The default outbound access list: the destinations outside the tenant that containers
+    /// without their own list may connect to, such as 'internet' [default: any]
     #[arg(long = "out", value_name = "LIST")]
     outbound: Option<spec::OutList>,
-    /// Remove the network's list of --in
+    /// Remove the network's inbound access list
     #[arg(long, conflicts_with = "inbound")]
     no_in: bool,
-    /// Remove the network's list of --out
+    /// Remove the network's outbound access list
     #[arg(long, conflicts_with = "outbound")]
     no_out: bool,
-    /// The source address, or the link, by which the whole tenant reaches the outside; without it, nothing leaves.
-    /// Repeatable for addresses, such as one of each family or of each host
+    /// The source address or interface for all outbound traffic of the tenant; if the exit is
+    /// unavailable, that traffic is blocked. Repeatable for addresses, such as one per address
+    /// family or per host
     #[arg(long, value_name = "ADDRESS|LINK")]
     exit: Vec<Exit>,
     /// Remove the tenant's exit
@@ -153,7 +161,7 @@ impl Run for Network {
                 if was_served {
                     kept::follow(ctx, std::slice::from_ref(&name));
                 }
-                let word = if removed { "forgotten" } else { "not there" };
+                let word = if removed { "removed" } else { "not there" };
                 let shown = json!({ "name": name, "removed": removed });
                 out.both(&shown, &format!("{word}: network {name}"));
             }
@@ -201,11 +209,12 @@ impl Add {
         }
         if self.bridge.is_some() {
             let error = Error::usage("a network on a bridge needs --subnet");
-            return Err(error.hint("give one, or have it chosen with --nat or --tenant"));
+            return Err(error
+                .hint("specify a subnet, or pass --nat or --tenant to choose one automatically"));
         }
         let own = self.name.as_str().parse::<TenantName>();
         own.map(Some)
-            .map_err(|error| error.hint("or name the network's tenant: --tenant NAME"))
+            .map_err(|error| error.hint("or specify the network's tenant: --tenant NAME"))
     }
 
     /// The request with only the given options.
@@ -265,9 +274,9 @@ impl Add {
         let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
         // That is Docker's word, for a network that containers can use.
         if has_no_link && std::env::args_os().any(|word| word == "create") {
-            let why = "with only --subnet, a network has only addresses";
+            let why = "a network with only --subnet just manages addresses";
             out.warn(&format!(
-                "{why}; for `docker run --network`, make it with --tenant NAME"
+                "{why}; for `docker run --network`, create the network with --tenant NAME"
             ));
         }
         network::add(ctx, &self.name, request)

@@ -251,6 +251,8 @@ impl Output {
     pub fn done(&self, verb: &str, done: bool, mut thing: serde_json::Value, what: &str) {
         thing[verb] = done.into();
         let word = match (done, verb) {
+            // Scripts read the field, so it keeps its name.
+            (true, "made") => "created",
             (true, _) => verb,
             (false, "removed") => "not there",
             (false, _) => "there already",

@@ -9,58 +9,58 @@ Connect containers to networks: tenants, bridges, VLANs, the LAN, other hosts
 
 Usage: netpipe [OPTIONS] <COMMAND>
 
-Start:
-  setup         Set this host up for Docker and Podman, once
+Get started:
+  setup         Set up this host for Docker and Podman (run once)
   network       Add, list and remove networks: netpipe network add shop
-  fabric        Join hosts, so that every tenant's network is on all of them
+  fabric        Join hosts into a cluster that shares all tenant networks
 
 Connect running containers:
-  attach        Plug one in: netpipe attach web br0 10.0.0.5/24
-  detach, rm    Unplug one
-  list, ls, ps  List what is attached
-  show, inspect Show all details of one container
-  shape         Limit bandwidth, or add delay and loss
+  attach        Connect a container: netpipe attach web br0 10.0.0.5/24
+  detach, rm    Disconnect a container
+  list, ls, ps  List the attached containers and their addresses
+  show, inspect Show the network details of a container
+  shape         Limit bandwidth, or add delay and packet loss
 
-Watch and repair:
+Monitor and troubleshoot:
   trace         Find where packets stop: netpipe trace web db:5432
-  denied        Show what access lists have stopped, and suggest entries
-  check         Compare the records with the kernel, and repair
-  doctor        Check the host, and suggest fixes
-  top, stats    Show use and traffic, live or once
-  graph         Draw hosts, networks and containers
-  events        Follow what happens
-  agent         Run, ask or pause the service that repairs
-  gc            Remove leftovers
+  denied        Show the connections that access lists have denied
+  check         Check that the networks match the records, and repair them
+  doctor        Check that this host can run netpipe, and suggest fixes
+  top, stats    Show resource usage and traffic, live or once
+  graph         Draw a diagram of hosts, networks and containers
+  events        Stream live events about containers, hosts and repairs
+  agent         Run, query or pause the service that repairs networks
+  gc            Clean up after crashed commands and removed containers
 
-Tenants, addresses and names:
+Tenants, IP addresses and DNS:
   tenant, host  List and remove tenants and hosts; drain a host
-  ip, dhcp      List and reserve addresses; manage leases
-  dns, service  Show the names of containers; list services and their backends
+  ip, dhcp      List and reserve IP addresses; manage DHCP leases
+  dns, service  Show DNS records; list load-balanced services and backends
 
-Links of the host:
+Host networking:
   bridge, vlan  Manage Linux and Open vSwitch bridges, and their ports' VLANs
-  tunnel        Join bridges of two hosts by GRE, VXLAN or Geneve
+  tunnel        Connect hosts with GRE, VXLAN or Geneve tunnels
   direct-route  Route to containers on other hosts of the LAN
   netns         Manage named network namespaces
 
-Many at once:
-  apply, plan, export    Work with topology files
-  batch                  Attach many containers
+Bulk changes:
+  apply, plan, export    Apply, preview or export a topology file
+  batch                  Attach many containers from a file
 
-More:
+Other commands:
   exec, route, rule, tc  Run a program in a container's network namespace
   kv                     Use or serve a key-value store compatible with etcd
-  pipework               Take the command line of pipework
-  compose, hook, wait    For Compose, container engines and entry points
+  pipework               Run a command in the syntax of the pipework script
+  compose, hook, wait    Integrate with Compose, engines and entry points
   metrics                Print metrics for Prometheus
   man, completions       Print manual pages and shell completions
-  version
+  version                Print the version
 
 Help:
-  netpipe help COMMAND   A command's examples and options
+  netpipe help COMMAND   Show a command's examples and options
   netpipe help TOPIC     options, store, files, environment, exit-status
 
-Every command takes --json, and -v to print each step.
+Every command accepts --json, and -v to print each step.
 ";
 
 /// Each topic, and its heading in the full help.

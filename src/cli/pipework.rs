@@ -21,20 +21,20 @@ pub const NAME: &str = "pipework";
 /// Accept the command line of the shell script pipework
 ///
 /// netpipe attaches as `netpipe attach` does, with the same guarantees and records, so that list,
-/// check, detach and gc work. Called through a link named `pipework`, netpipe is only this
-/// subcommand. Like the script, it prints nothing on success.
+/// check, detach and gc work. Called through a link named `pipework`, netpipe runs this subcommand.
+/// Like the script, it prints nothing on success.
 ///
 /// HOSTIF is a bridge, created if it is missing and named `br…` or `ovs…`; a network interface, for
 /// a macvlan, or with --direct-phys the interface itself; an InfiniBand interface; the interface
 /// with a MAC, as mac:26:2e:71:98:60:8f; or `dummy`. GUEST is a container, a control group such as
 /// one of LXC, or any TARGET of netpipe. -i names its interface [default: eth1, or ib0 on
-/// InfiniBand], and -l the host's end.
+/// InfiniBand], and -l names the host's end.
 ///
 /// ADDRESS is an address with a prefix length or netmask, 0/0 for none, or a DHCP client. netpipe's
-/// own client replaces all of them and sends the container's name as host name; with -f it renews
-/// the lease in the background. netpipe warns about client options that it does not support. MAC
-/// can be U:STRING for the same one each time. @VLAN sets the VLAN, on Linux bridges too; on
-/// InfiniBand it is the partition in hex.
+/// own client replaces all DHCP clients and sends the container's name as host name; with -f it
+/// renews the lease in the background. netpipe warns about client options that it does not support.
+/// MAC can be U:STRING for a stable address derived from STRING. @VLAN sets the VLAN, on Linux
+/// bridges too; on InfiniBand it is the partition in hex.
 #[derive(Debug, Clone, Args)]
 #[command(
     override_usage = "netpipe pipework [--dry-run] [--direct-phys] HOSTIF [-i NAME] [-l NAME] \
@@ -61,7 +61,7 @@ pub struct Pipework {
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// The arguments of pipework, in its order
+    /// The arguments, in the order that pipework expects
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     #[arg(value_name = "ARGUMENT")]
     words: Vec<OsString>,
@@ -105,8 +105,9 @@ fn in_these_words(error: Error) -> Error {
         return error;
     }
     error.hint(
-        "-i names another interface, and `netpipe detach` removes the existing one; options with \
-         two hyphens are those of `netpipe attach`, which takes the same TARGET, LINK and ADDRESS",
+        "-i specifies another interface, and `netpipe detach` removes the existing one; options \
+         with two hyphens belong to `netpipe attach`, which accepts the same TARGET, LINK and \
+         ADDRESS",
     )
 }
 

@@ -15,10 +15,10 @@ pub const DIFFERS: u8 = 5;
 
 /// Show the changes that `apply` would make
 ///
-/// A sign marks each change: + for a new object, ~ for a different one, - for one that --prune
-/// removes. The equivalent commands of iproute2, ovs-vsctl or iptables follow; networks are
-/// only records, so their command is netpipe's. Without --prune the plan also lists what the file no
-/// longer names and `apply` keeps.
+/// A sign marks each change: + for a new object, ~ for a changed object, and - for an object that
+/// --prune removes. The equivalent iproute2, ovs-vsctl or iptables commands follow. Networks exist
+/// only as records, so the plan shows a netpipe command for them. Without --prune, the plan also
+/// lists the objects that are no longer in the file but that `apply` keeps.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

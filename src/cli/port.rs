@@ -14,10 +14,10 @@ use crate::registry::port::Moved;
 use crate::spec::{IfName, Mac};
 use crate::sys::link::FORWARDING;
 
-/// Add interfaces of the host to a bridge, to connect it to the LAN
+/// Manage the host interfaces that connect a bridge to the LAN
 #[derive(Debug, Subcommand)]
 pub enum Port {
-    /// Add an interface of the host to a bridge
+    /// Add a host interface to a bridge
     #[command(visible_alias = "create")]
     Add(Add),
     /// Remove an interface from a bridge, and restore its addresses and routes
@@ -32,14 +32,14 @@ pub enum Port {
     /// List the ports of a bridge
     #[command(visible_alias = "ls")]
     List {
-        /// The bridge
+        /// The name of the bridge
         bridge: IfName,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct Place {
-    /// The bridge
+    /// The name of the bridge
     bridge: IfName,
     /// The network interface
     #[arg(value_name = "NIC")]
@@ -52,7 +52,7 @@ Moving addresses:
   --take-address needs a bridge that netpipe created. The bridge gets the interface's MAC,
   addresses, settings for router advertisements, and routes of all tables. The host stays
   reachable, and its connections survive. The host's network manager should configure the bridge
-  from then on: netpipe prints the commands that make it do so.
+  from then on: netpipe prints the commands for that change.
 
 Examples:
   netpipe bridge port add br0 eth0 --take-address --confirm 10
@@ -63,7 +63,8 @@ pub struct Add {
     /// Move the interface's addresses and routes to the bridge, without an interruption
     #[arg(long)]
     take_address: bool,
-    /// Undo the command unless every gateway that answered before it answers again within SECONDS
+    /// Roll back unless every gateway that responded before the change responds again within
+    /// SECONDS
     #[arg(long, value_name = "SECONDS", requires = "take_address")]
     #[arg(value_parser = seconds::<u32>(1..=3600))]
     confirm: Option<u32>,

@@ -25,7 +25,7 @@ pub fn find(
 fn completed(ctx: &Context, mut services: Services) -> Result<Vec<Service>> {
     if ctx.records.is_offline() {
         ctx.warn(
-            "the store does not answer, so other hosts' backends may be missing or out of date"
+            "the store is not responding, so other hosts' backends may be missing or out of date"
                 .into(),
         );
     }

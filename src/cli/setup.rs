@@ -16,25 +16,28 @@ use crate::ops::setup::{self, Change, Places, Plan, Runtime, Step, runtime, syst
 use crate::sys::signal::Interrupt;
 use crate::uninstall::Uninstall;
 
-/// Set this host up: its settings, the engines' hooks, and the services
+/// Set up this host: install the settings, container engine hooks and systemd services
 ///
-/// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and service
-/// reads. Writes the file of devices for Docker and Podman (CDI) and Podman's hook for annotations, so
-/// that containers are connected before their first instruction. Enables and starts the systemd
-/// services: netpipe-boot restores bridges, tunnels and routes before the engines start,
-/// netpipe-agent holds the host to its records, and netpipe-drain drains the host before a shutdown.
-/// Puts manual pages and completions into /usr/local/share, unless a package has them.
-/// It may be repeated: settings that are not given stay.
+/// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and
+/// service reads. Writes the device file (CDI) for Docker and Podman, and Podman's hook for
+/// annotations, so that containers are connected before their programs start. Installs manual pages
+/// and shell completions in /usr/local/share, unless a package provides them.
+///
+/// Enables and starts three systemd services. netpipe-boot restores bridges, tunnels and routes
+/// before the engines start. netpipe-agent repairs the host's networks automatically. netpipe-drain
+/// drains the host before a shutdown.
+///
+/// You can run the command again at any time. Settings that you do not specify stay unchanged.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Older engines:
-  Docker 25 to 28.1 has devices only with `\"features\": {\"cdi\": true}` in daemon.json.
-  Before 25, use --docker-runtime: `docker run --runtime netpipe` then obeys the labels.
+  Docker 25 to 28.1 supports devices only with `\"features\": {\"cdi\": true}` in daemon.json.
+  Before 25, use --docker-runtime: `docker run --runtime netpipe` then applies the labels.
 
 Settings:
   The file is TOML. Its keys are the global options without the dashes, such as
   kv = [\"https://10.0.0.1:2379\"], and its table [member] has those of `netpipe kv serve`.
-  Options and variables go before it. A running agent follows a change.
+  Options and environment variables override the file. A running agent applies changes.
 
 Examples:
   netpipe setup
@@ -44,12 +47,13 @@ Examples:
   netpipe setup --undo
   netpipe setup --undo --all")]
 pub struct Setup {
-    /// Stop the services and remove what setup wrote; settings stay
+    /// Stop the services and remove the files that setup wrote, but keep the settings
     #[arg(long)]
     undo: bool,
-    /// With --undo: leave the fabric, and remove all networks, links, records and settings too
+    /// With --undo: uninstall completely, including all networks, links, records and settings
     ///
-    /// It lists what it will remove, and asks first. Containers keep running, without netpipe's links.
+    /// The host also leaves its fabric. netpipe lists everything that it will remove, and asks for
+    /// confirmation. Containers keep running, without netpipe's links.
     #[arg(long, requires = "undo", conflicts_with = "no_start")]
     all: bool,
     /// With --all: do not ask for confirmation
@@ -58,10 +62,10 @@ pub struct Setup {
     /// Print the files and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Only write or remove files, and leave systemd alone
+    /// Only write or remove files; do not start or stop systemd services
     #[arg(long)]
     no_start: bool,
-    /// Add the runtime `netpipe` to Docker's settings as well
+    /// Also add the runtime `netpipe` to Docker's settings
     #[arg(long)]
     docker_runtime: bool,
     /// Run a member of the shared store on this host, as the service netpipe-member
@@ -75,7 +79,7 @@ pub struct Setup {
         env = "NETPIPE_SETUP_ROOT"
     )]
     root: PathBuf,
-    /// With --member: all of its options, which are those of `netpipe kv serve`
+    /// With --member: the options of the member, as for `netpipe kv serve`
     #[arg(last = true, requires = "member", value_name = "OPTION")]
     options: Vec<String>,
 }
@@ -203,8 +207,8 @@ impl Setup {
         let is_unit = step.path.iter().any(|part| part == "systemd");
         if step.change == Change::Kept && is_unit && !self.undo && !step.path.is_symlink() {
             out.warn(&format!(
-                "`{path}` was edited, and so is not brought up to date: move the changes into \
-                 `systemctl edit`, delete the file, and run `netpipe setup` again"
+                "`{path}` was edited, so it was not updated: move the changes into `systemctl \
+                 edit`, delete the file, and run `netpipe setup` again"
             ));
         }
     }
@@ -289,8 +293,8 @@ fn next(out: &Output, steps: &[Step]) {
     };
     if change("cdi/netpipe.json") == Some(Change::Removed) {
         out.line(
-            "containers with `--device netpipe/net=…` do not start any more (`unresolvable CDI \
-             devices`): create them anew without it, or run `netpipe setup` again",
+            "containers with `--device netpipe/net=…` can no longer start (`unresolvable CDI \
+             devices`): recreate them without that option, or run `netpipe setup` again",
         );
     }
     if change("docker/daemon.json") == Some(Change::Written) {

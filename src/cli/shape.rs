@@ -11,31 +11,31 @@ use crate::ops::{Context, Purpose};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, Shape as Wanted, Target, TargetArg};
 
-/// Limit bandwidth, and add delay or packet loss, on a container's interface
+/// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///
-/// The options describe the whole shape: each call replaces the previous one. netpipe records it,
-/// so `check` notices a change and `check --repair` restores it, also after a restart of the
-/// container. `detach` removes it, and `attach --replace` keeps it. On a network of Docker, Podman or
-/// CNI, it lasts until the container stops.
+/// Each call replaces all previous shaping settings of the interface. netpipe records the settings,
+/// so `check` detects a change and `check --repair` restores them, even after the container
+/// restarts. `detach` removes the settings, and `attach --replace` keeps them. On a Docker, Podman
+/// or CNI network, the settings last until the container stops.
 ///
-/// Without options, netpipe shows the shape of the interface, of all interfaces of the target, or
-/// of all interfaces of this host.
+/// Without options, netpipe shows the settings of the interface, of all interfaces of the target,
+/// or of all interfaces of this host.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Units, as in tc(8):
-  RATE     500kbit, 10mbit, 1gbit: thousands of bits a second; kibit, mibit: 1024
-  SIZE     1600, 32kb, 1mb: bytes, and 1024 of them
+  RATE     500kbit, 10mbit, 1gbit: bits per second in units of 1000; kibit, mibit: of 1024
+  SIZE     1600, 32kb, 1mb: bytes, in units of 1024
   TIME     1.5s, 100ms, 200us
   PERCENT  1%, 0.1%
 
 Direction:
-  A shape affects the packets that the container sends. For both directions of a veth
+  Shaping affects the packets that the container sends. For both directions of a veth
   pair between two containers, shape both ends.
 
 Queueing disciplines:
   --rate is a tbf (handle 6e71:), the other options are a netem (handle 6e70:), with the
   tbf as its child if there are both. A burst has at least one packet. netpipe never
-  changes the queueing disciplines of others.
+  changes queueing disciplines that other programs created.
 
 Examples:
   netpipe shape web --rate 10mbit
@@ -44,14 +44,15 @@ Examples:
   netpipe shape web eth1 --clear
   netpipe shape")]
 pub struct Shape {
-    /// The container or other target, as for attach
+    /// The container or other target, as in `netpipe attach`
     target: Option<TargetArg>,
-    /// The interface in the container [default for a change: the only one that netpipe has made]
+    /// The interface in the container [default for a change: the only interface that netpipe
+    /// created]
     #[arg(value_name = "IFNAME")]
     ifname: Option<IfName>,
     #[command(flatten)]
     shape: Wanted,
-    /// Remove the shape
+    /// Remove all traffic shaping from the interface
     #[arg(long, conflicts_with_all = Wanted::names())]
     clear: bool,
     /// Print the equivalent iproute2 commands and change nothing
@@ -88,8 +89,9 @@ impl Run for Shape {
                     shape,
                 )
             }
-            _ if changes => Err(Error::usage("no target is named")
-                .hint("name one: netpipe shape TARGET …; `netpipe list` shows them")),
+            _ if changes => Err(Error::usage("no target is specified").hint(
+                "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
+            )),
             _ if self.dry_run => Err(Error::usage("--dry-run needs a change to show")
                 .hint("add an option such as --rate 10mbit, or --clear")),
             (Some(target), Some(ifname)) => show(ctx, out, target, ifname),

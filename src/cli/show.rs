@@ -13,15 +13,15 @@ use crate::registry::lease::{FOREVER, now};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{IfName, TargetArg};
 
-/// Show all details of a container's attachments, and differences in the kernel
+/// Show the details of a container's attachments, and any differences from the records
 ///
-/// The state is `active`, or `pending` or `detaching` while a command changes the attachment, or
+/// The state is `active`. It is `pending` or `detaching` while a command changes the attachment, or
 /// after such a command was killed.
 #[derive(Debug, Args)]
 pub struct Show {
-    /// The container or other target, as for attach
+    /// The container or other target, as in `netpipe attach`
     target: TargetArg,
-    /// Only this interface
+    /// Show only this interface
     ifname: Option<IfName>,
 }
 

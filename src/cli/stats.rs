@@ -13,12 +13,13 @@ use crate::observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
 use crate::ops::{Context, Purpose};
 use crate::spec::Target;
 
-/// Show what runs on this host, how much it uses, and the traffic of each interface
+/// Show the resource usage of containers and the traffic of each interface
 ///
-/// It lists the containers of Docker, Podman and LXC, the images, and the namespaces that netpipe has
-/// connected. CPU is in percent of one processor, and memory is without the cache that the kernel can
-/// drop. CPU and rates are those since the last time, if that was within 10 seconds, or else of a tenth of a
-/// second. Narrow terminals get fewer columns; COLUMNS sets the width, and --json has everything.
+/// Lists the containers of Docker, Podman and LXC, the images, and the namespaces that netpipe has
+/// connected. CPU is in percent of one processor, and memory excludes the cache that the kernel can
+/// drop. CPU and traffic rates are measured since the previous sample if that is at most 10 seconds
+/// old, and otherwise over a tenth of a second. Narrow terminals show fewer columns. COLUMNS sets
+/// the width, and --json prints all fields.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -26,10 +27,10 @@ Examples:
   netpipe stats web db --watch
   netpipe stats --json | jq '.containers[] | {target, cpu_percent}'")]
 pub struct Stats {
-    /// Only these containers and namespaces
+    /// Show only these containers and namespaces
     #[arg(value_name = "TARGET")]
     targets: Vec<Target>,
-    /// Show it again and again [default: each 2 seconds]
+    /// Refresh the output continuously [default: every 2 seconds]
     #[arg(long, alias = "interval", value_name = "SECONDS")]
     #[arg(num_args = 0..=1, default_missing_value = "2")]
     #[arg(require_equals = true, value_parser = seconds::<u32>(1..=3600))]
@@ -44,7 +45,9 @@ impl Run for Stats {
         let mut words = std::env::args_os().skip_while(|word| word != "--watch");
         let next = words.nth(1).and_then(|word| word.into_string().ok());
         if let Some(number @ 1..=3600_u32) = next.and_then(|word| word.parse().ok()) {
-            let error = Error::usage(format!("`{number}` may be seconds, or a container"));
+            let error = Error::usage(format!(
+                "`{number}` could be a number of seconds or a container"
+            ));
             return Err(error.hint(format!(
                 "write --watch={number}, or the container before --watch"
             )));

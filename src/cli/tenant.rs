@@ -17,46 +17,48 @@ use crate::ops::{Context, Purpose};
 use crate::registry::record::AttachmentRecord;
 use crate::spec::{Exit, IfName, NetworkName, Publish, TenantName};
 
-/// List, show, change and remove tenants; `network add --tenant` makes one
+/// Manage tenants: isolated groups of networks, created by `network add`
 #[derive(Debug, Subcommand)]
 pub enum Tenant {
     /// List the tenants
     ///
-    /// ATTACHMENTS and PORTS count those of all hosts. STATE is `up` or `missing` for the router on this host. In a
-    /// fabric, a tenant without containers here is `elsewhere` if other hosts have some, and otherwise `idle`.
+    /// ATTACHMENTS and PORTS are totals for all hosts. STATE shows whether the tenant's router on
+    /// this host is `up` or `missing`. In a fabric, a tenant without containers on this host is
+    /// `elsewhere` if it has containers on other hosts, and `idle` otherwise.
     #[command(visible_alias = "ls")]
     List,
     /// Show a tenant's router and networks, and its containers, ports and access lists on all hosts
     #[command(visible_alias = "inspect")]
     Show(Name),
-    /// Change a tenant's limit on connections, or its exit
+    /// Change a tenant's connection limit, or the exit for its outbound traffic
     ///
-    /// The limit counts the open connections from the tenant's containers to the outside, on each host. Connections
-    /// within the tenant and to its published ports do not count.
+    /// The limit applies on each host to the open connections from the tenant's containers to
+    /// external networks. Connections within the tenant and to its published ports do not count.
     ///
-    /// A tenant with an exit reaches the outside only with that source address, or by that link. A new exit ends the
-    /// tenant's outbound connections.
+    /// A tenant with an exit reaches external networks only from that source address or through
+    /// that interface. Changing the exit closes the tenant's outbound connections.
     Set(Set),
-    /// Remove a tenant with its networks and its router, if no container is on them
+    /// Remove a tenant with its networks and its router, if no container is connected
     #[command(visible_alias = "rm")]
     Del(Name),
 }
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The tenant
+    /// The name of the tenant
     tenant: TenantName,
 }
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").required(true))]
 pub struct Set {
-    /// The tenant
+    /// The name of the tenant
     tenant: TenantName,
-    /// The most connections, or `default`: 16384, or a quarter of the host's conntrack table if that is less
+    /// The maximum number of outbound connections, or `default`: 16384, or a quarter of the host's
+    /// conntrack table if that is less
     #[arg(long, value_name = "N", value_parser = limit, group = "change")]
     max_connections: Option<Limit>,
-    /// The source address, or the link, by which the tenant reaches the outside; repeatable for addresses
+    /// The source address or interface for the tenant's outbound traffic; repeatable for addresses
     #[arg(long, value_name = "ADDRESS|LINK", group = "change")]
     exit: Vec<Exit>,
     /// Remove the tenant's exit
@@ -96,7 +98,7 @@ fn limit(text: &str) -> Result<Limit, String> {
     match text.parse() {
         Ok(most @ 1..=MOST) => Ok(Limit(Some(most))),
         _ if text == "default" => Ok(Limit(None)),
-        _ => Err(format!("give a number from 1 to {MOST}, or `default`")),
+        _ => Err(format!("specify a number from 1 to {MOST}, or `default`")),
     }
 }
 

@@ -32,21 +32,21 @@ enum PruneArg {
 /// The topology file, and how to apply it.
 #[derive(Debug, Args)]
 pub struct FileOptions {
-    /// The topology file; - reads standard input
+    /// The topology file; use - for standard input
     #[arg(short, long)]
     file: PathBuf,
     /// The topology's name [default: `name` in the file]
     #[arg(long, value_name = "NAME")]
     name: Option<TopologyName>,
-    /// Remove the topology's objects that left the file; --prune=all removes everything else that
-    /// netpipe created on this host
+    /// Remove the topology's objects that are no longer in the file; --prune=all removes everything
+    /// else that netpipe created on this host
     #[arg(long, value_name = "WHAT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "own", value_enum)]
     prune: Option<PruneArg>,
     /// Replace objects that differ, even if they do not belong to this topology
     #[arg(long)]
     replace: bool,
-    /// Wait until containers run, for at most 60 or SECONDS seconds
+    /// Wait until the containers are running, for at most SECONDS (60 if omitted)
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = USUAL_WAIT, value_parser = seconds::<u64>(1..=86_400))]
     wait: Option<u64>,

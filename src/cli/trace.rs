@@ -13,16 +13,17 @@ use crate::error::{Error, Result};
 use crate::observe::trace::{self, Spot};
 use crate::ops::{Context, Purpose};
 
-/// Find out where the way from one container, host or address to another ends
+/// Trace the path between two containers, hosts or addresses, and find where packets stop
 ///
-/// It follows the way over interfaces, bridges, VLANs, tunnels, routers and NAT, and sends a few
-/// packets. If they do not arrive, it says where the way ends and why, what proves it, and which command helps. The
-/// exit status is 1 then.
+/// netpipe follows the path through interfaces, bridges, VLANs, tunnels, routers and NAT, and sends
+/// a few packets. If the packets do not arrive, the output shows where and why they stop, the
+/// evidence, and a command that helps. The exit status is then 1.
 ///
-/// If an access list stops the connection, it names the list and the entry that would allow it.
+/// If an access list blocks the connection, the output shows the list and the entry that would
+/// allow the connection.
 ///
-/// A name is resolved as FROM would resolve it, and each of its addresses is tried, on whichever host. For a
-/// service, each healthy backend is tried, and then the service address.
+/// A DNS name is resolved as FROM would resolve it, and each of its addresses is tested, on any
+/// host. For a service, each healthy backend is tested, and then the service address.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -33,14 +34,15 @@ Examples:
   netpipe trace web host:8080
   netpipe trace web example.org:443")]
 pub struct Trace {
-    /// A container, another target, `host`, or an address of one
+    /// The source: a container, another target, `host`, or the address of one of these
     #[arg(value_parser = grammar::<Spot>)]
     from: Spot,
-    /// The same, a service, a DNS name or any other address, with `:PORT` if wanted; for a tenant's container, an address
-    /// is that tenant's
+    /// The destination: anything that FROM accepts, a service, a DNS name or any IP address,
+    /// optionally with `:PORT`. For a tenant's container, an address refers to that tenant's
+    /// networks
     #[arg(value_parser = grammar::<Destination>)]
     to: Destination,
-    /// Also see whether something listens on this TCP port
+    /// Also check whether a program listens on this TCP port
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
     /// The same as PORT
@@ -108,7 +110,7 @@ impl Run for Trace {
         let (to, own) = chosen.ok_or_else(|| Error::usage("no destination is given"))?;
         let apart = self.port.or(self.named_port);
         if own.zip(apart).is_some_and(|(own, apart)| own != apart) {
-            return Err(Error::usage("two ports are given").hint("leave one out"));
+            return Err(Error::usage("two ports are given").hint("specify only one port"));
         }
         let port = own.or(apart);
         let found = trace::trace(ctx, &self.from, &to, port)?;

@@ -17,33 +17,33 @@ use crate::sys::signal::Interrupt;
 pub struct Tokens {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// For how long it is good, such as 90s, 30m or 2h; at most 8760h
+    /// The lifetime of the token, such as 90s, 30m or 2h; at most 8760h
     #[arg(long, value_name = "TIME", default_value = "24h")]
     #[arg(value_parser = super::seconds::<u64>(1..=31_536_000))]
     ttl: u64,
-    /// How many hosts it admits [default: any number]
+    /// The number of hosts that can join with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List the tokens that still admit a host, by their ids
+    /// List the IDs of the valid join tokens
     #[command(after_long_help = "\
 Example:
   netpipe fabric token list")]
     #[command(visible_alias = "ls")]
     List,
-    /// End a token before it expires; hosts that have joined with it stay
+    /// Revoke a join token; hosts that have already joined stay in the fabric
     #[command(after_long_help = "\
 Examples:
   netpipe fabric token revoke 3f9a61c07b2e
   netpipe fabric token revoke --all")]
     Revoke {
-        /// The token itself, or its id from `netpipe fabric token list`
+        /// The token, or its ID from `netpipe fabric token list`
         #[arg(required_unless_present = "all")]
         token: Option<String>,
-        /// End all tokens
+        /// Revoke all tokens
         #[arg(long, conflicts_with = "token")]
         all: bool,
     },
@@ -114,7 +114,7 @@ pub fn rotate_ca(global: &Global, out: &Output) -> Result<()> {
 
 /// Prints the outcome for people, and returns it as JSON.
 pub fn tell_rotated(out: &Output, Rotated { ca, behind }: &Rotated) -> Value {
-    out.line("replaced: the fabric's CA; all tokens have ended");
+    out.line("replaced: the fabric's CA; all tokens are revoked");
     if !behind.is_empty() {
         out.warn(&format!(
             "these hosts trust the old CA until their agents reach a manager: {}",
@@ -122,7 +122,8 @@ pub fn tell_rotated(out: &Output, Rotated { ca, behind }: &Rotated) -> Value {
         ));
     }
     out.line(
-        "next: earlier backups have the old CA, so make a new one on a manager: netpipe fabric backup FILE",
+        "next: earlier backups have the old CA, so create a new backup on a manager: netpipe \
+         fabric backup FILE",
     );
     json!({ "ca": ca, "behind": behind })
 }

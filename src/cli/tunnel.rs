@@ -20,8 +20,8 @@ use crate::spec::{
 ///
 /// A tunnel for Ethernet frames becomes a bridge port, so containers on several hosts share a
 /// subnet. A gre tunnel carries IP packets and routes between the hosts' subnets. The MTU fits the
-/// path to the other host. A bridge that netpipe created takes it over, and so do containers on
-/// that bridge.
+/// path to the other host. A bridge that netpipe created adopts this MTU, and so do the containers
+/// on that bridge.
 #[derive(Debug, Subcommand)]
 pub enum Tunnel {
     #[command(visible_alias = "create")]
@@ -29,7 +29,7 @@ pub enum Tunnel {
     /// Remove a tunnel that netpipe created
     #[command(visible_alias = "rm")]
     Del {
-        /// The tunnel
+        /// The name of the tunnel
         name: IfName,
         /// Print the equivalent iproute2 commands and change nothing
         #[arg(long)]
@@ -38,7 +38,7 @@ pub enum Tunnel {
     /// List the tunnels of this host
     #[command(visible_alias = "ls")]
     List,
-    /// Show a tunnel
+    /// Show the details of a tunnel
     #[command(visible_alias = "inspect")]
     Show(Name),
     #[command(subcommand)]
@@ -47,7 +47,7 @@ pub enum Tunnel {
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The tunnel
+    /// The name of the tunnel
     name: IfName,
 }
 
@@ -91,7 +91,7 @@ impl Run for Tunnel {
 
 /// Create a tunnel to one or several other hosts
 ///
-/// The other host creates the same tunnel, with --local and --remote exchanged. The tunnel stays
+/// Create the same tunnel on the other host, with --local and --remote swapped. The tunnel stays
 /// until you remove it; `netpipe check --repair` restores it after a reboot.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
@@ -113,16 +113,16 @@ Examples:
   netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
   netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
 pub struct Add {
-    /// gre, gretap, ip6gretap, vxlan or geneve
+    /// The kind of tunnel: gre, gretap, ip6gretap, vxlan or geneve
     kind: TunnelKind,
-    /// The tunnel's interface on this host
+    /// The name of the tunnel's interface on this host
     name: IfName,
     #[command(flatten)]
     ends: TunnelOptions,
-    /// The bridge that gets the tunnel as a port; a missing one named br* or ovs* is created
+    /// Add the tunnel as a port to this bridge; a missing bridge named br* or ovs* is created
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<IfName>,
-    /// The VLAN of that port, untagged in the tunnel
+    /// The VLAN of the tunnel's bridge port, untagged in the tunnel
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
     /// vxlan: do not learn MACs from received frames
@@ -184,13 +184,14 @@ fn run_switched(ctx: &Context, out: &Output, spec: &TunnelSpec, dry_run: bool) -
     Ok(())
 }
 
-/// Set the VTEPs to which a VXLAN tunnel sends broadcasts
+/// Manage the remote hosts (VTEPs) of a VXLAN tunnel
 ///
-/// Without multicast between the hosts, each host's tunnel lists the others. It sends broadcasts,
-/// and frames to unknown MACs, once to each.
+/// If there is no multicast between the hosts, each host's tunnel must list the other hosts. The
+/// tunnel sends a copy of each broadcast, and of each frame to an unknown MAC address, to every
+/// listed host.
 #[derive(Debug, Subcommand)]
 pub enum Peer {
-    /// Add a host
+    /// Add a remote host to a VXLAN tunnel
     #[command(after_long_help = "\
 Example:
   netpipe tunnel add vxlan vx10 --local 192.0.2.1 --vni 10 --bridge br0
@@ -198,19 +199,19 @@ Example:
   netpipe tunnel peer add vx10 192.0.2.3")]
     #[command(visible_alias = "create")]
     Add(Host),
-    /// Remove a host
+    /// Remove a remote host from a VXLAN tunnel
     #[command(visible_alias = "rm")]
     Del(Host),
-    /// List the hosts of a tunnel
+    /// List the remote hosts of a VXLAN tunnel
     #[command(visible_alias = "ls")]
     List(Name),
 }
 
 #[derive(Debug, Args)]
 pub struct Host {
-    /// The tunnel
+    /// The name of the tunnel
     name: IfName,
-    /// The host's address outside the tunnel
+    /// The remote host's address on the underlying network
     #[arg(value_name = "IP", value_parser = by(spec::ip))]
     host: IpAddr,
 }

@@ -11,31 +11,31 @@ use crate::ops::host::bridge::vlan::{self, Change, Listed, Way};
 use crate::ops::{Context, Purpose};
 use crate::spec::{IfName, VlanId, VlanSet};
 
-/// Set the VLANs of bridge ports
+/// Manage the VLANs of bridge ports
 ///
-/// This is for ports without an attachment, such as the network interface to other hosts, and for
-/// the host itself. `attach --vlan` and `--trunk` set the VLANs of attachments. The first
-/// `vlan add` turns on VLAN filtering on a bridge that netpipe created; other bridges must have it
-/// already.
+/// Use this command for ports without an attachment, such as the network interface that leads to
+/// other hosts, and for the host itself. `attach --vlan` and `--trunk` set the VLANs of
+/// attachments. The first `vlan add` enables VLAN filtering on a bridge that netpipe created; on
+/// other bridges, VLAN filtering must already be enabled.
 #[derive(Debug, Subcommand)]
 pub enum Vlan {
-    /// Add VLANs to a port
+    /// Add VLANs to a bridge port
     #[command(visible_alias = "create")]
     Add(Add),
-    /// Remove VLANs from a port
+    /// Remove VLANs from a bridge port
     #[command(visible_alias = "rm")]
     Del(Del),
     /// List the VLANs of bridge ports
     #[command(visible_alias = "ls")]
     List {
-        /// Only ports of this bridge [default: of all bridges with VLAN filtering]
+        /// List only the ports of this bridge [default: all bridges with VLAN filtering]
         bridge: Option<IfName>,
     },
 }
 
 #[derive(Debug, Args)]
 pub struct Port {
-    /// The bridge
+    /// The name of the bridge
     bridge: IfName,
     /// The port, or the bridge's own name for the host itself
     port: IfName,
@@ -107,7 +107,7 @@ impl Run for Vlan {
         match self {
             Self::Add(add) => {
                 if add.pvid && add.port.vlans.ids().nth(1).is_some() {
-                    return Err(Error::usage("--pvid is for one VLAN")
+                    return Err(Error::usage("--pvid accepts only one VLAN")
                         .hint("add the other VLANs with a second command"));
                 }
                 change(ctx, out, Way::Add, add.port, (add.pvid, add.untagged))

@@ -13,17 +13,18 @@ use crate::sys::signal::Interrupt;
 
 /// Wait inside a container until an interface is ready
 ///
-/// Use it in a container's entry point: it returns when the interface exists, is up and has
-/// carrier. It needs no privileges, container engine or state directory.
+/// Use this command in a container's entry point. It returns when the interface exists, is up and
+/// has carrier. It needs no privileges, container engine or state directory.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
   sh -c 'netpipe wait --timeout 30 && exec my-server'")]
 pub struct Wait {
-    /// The interface [default: np0 or eth1, the names that `netpipe attach` gives first]
+    /// The interface to wait for [default: np0 or eth1, the first names that `netpipe attach`
+    /// assigns]
     #[arg(short = 'i', long, value_name = "NAME")]
     ifname: Option<IfName>,
-    /// The longest time to wait; 0 checks once [default: no limit]
+    /// The maximum time to wait; 0 checks once [default: no limit]
     #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000))]
     timeout: Option<u64>,
 }

@@ -37,19 +37,19 @@ options! {
         #[arg(long, value_name = "TIME")]
         #[serde(skip_serializing_if = "Option::is_none")]
         jitter: Option<Time>,
-        /// The share of packets to drop
+        /// The percentage of packets to drop
         #[arg(long, value_name = "PERCENT")]
         #[serde(skip_serializing_if = "Option::is_none")]
         loss: Option<Percent>,
-        /// The share of packets to send twice
+        /// The percentage of packets to send twice
         #[arg(long, value_name = "PERCENT")]
         #[serde(skip_serializing_if = "Option::is_none")]
         duplicate: Option<Percent>,
-        /// The share of packets with a flipped bit
+        /// The percentage of packets to corrupt by flipping a bit
         #[arg(long, value_name = "PERCENT")]
         #[serde(skip_serializing_if = "Option::is_none")]
         corrupt: Option<Percent>,
-        /// The share of packets to send at once, ahead of delayed ones
+        /// The percentage of packets to send immediately, ahead of delayed packets
         #[arg(long, value_name = "PERCENT")]
         #[serde(skip_serializing_if = "Option::is_none")]
         reorder: Option<Percent>,

@@ -295,7 +295,8 @@ options! {
         /// vxlan, geneve: the network identifier (VNI), the same on all hosts
         #[arg(long, value_name = "N")]
         vni: Option<Vni>,
-        /// The interface for the tunnel's packets [default: by the route to the other host]
+        /// The interface for the tunnel's packets [default: the interface of the route to the other
+        /// host]
         #[arg(long, value_name = "IF")]
         dev: Option<IfName>,
         /// The TTL of the tunnel's packets, 1 to 255, or `inherit` from the inner packet

@@ -30,13 +30,13 @@ use crate::spec::TenantName;
 /// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
 const MOST_ARROWS: usize = 300;
 
-/// Draw hosts, bridges, VLANs, tunnels, routers, services and containers
+/// Draw a diagram of hosts, bridges, VLANs, tunnels, routers, services and containers
 ///
-/// The drawing has all hosts with records in the store, and a colour for each network. On this
-/// host, missing links are red and dashed, and links that are down are dotted.
+/// The diagram shows all hosts that have records in the store, with a colour for each network. On
+/// this host, missing links are red and dashed, and links that are down are dotted.
 ///
-/// With --access, the drawing has the services of each tenant, an arrow for each path that an access list
-/// allows, and a dashed or dotted arrow for the traffic that `netpipe denied` shows.
+/// With --access, the diagram shows the services of each tenant, an arrow for each path that an
+/// access list allows, and a dashed or dotted arrow for the traffic that `netpipe denied` shows.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 JSON:
@@ -55,20 +55,20 @@ Examples:
   netpipe graph --format mermaid
   netpipe graph --access > access.svg")]
 pub struct Graph {
-    /// The format of the drawing
+    /// The output format
     #[arg(long, value_enum, default_value = "svg")]
     format: Format,
-    /// Draw who may connect to whom, and what was denied
+    /// Draw the connections that access lists allow, and the denied traffic
     #[arg(long)]
     access: bool,
-    /// With --access, only this tenant; by default, all tenants that have access lists
+    /// With --access, draw only this tenant [default: all tenants that have access lists]
     #[arg(long, value_name = "TENANT", requires = "access")]
     tenant: Option<TenantName>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Format {
-    /// An image for browsers
+    /// An SVG image for browsers
     Svg,
     /// Graphviz
     Dot,
@@ -113,7 +113,7 @@ impl Graph {
                 return Err(Error::failed(format!(
                     "tenant `{tenant}` has {count} paths, and an image has room for {MOST_ARROWS}"
                 ))
-                .hint("give --format dot for Graphviz, or choose another tenant with --tenant"));
+                .hint("pass --format dot for Graphviz, or choose another tenant with --tenant"));
             }
             (Format::Svg, None) => access::svg(&all),
             (Format::Dot, _) => access::graphviz(&all),

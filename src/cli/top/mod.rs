@@ -22,27 +22,28 @@ use screen::{Act, Screen};
 
 const HUNG_UP: i32 = 128 + libc::SIGHUP;
 
-/// Watch what runs on this host, how much it uses, and who talks
+/// Show a live view of containers, their resource usage and their traffic
 ///
-/// A screen of this host's containers with their addresses, tenants, services and use, and of the hosts that
-/// share its store. From 100 columns on it has the last minute of each container. It works in any terminal,
-/// over ssh and without colours (NO_COLOR).
+/// The screen shows this host's containers with their addresses, tenants, services and resource
+/// usage, and the hosts that share the store. A terminal with at least 100 columns also shows the
+/// last minute of each container. The view works in any terminal, over SSH and without colours
+/// (NO_COLOR).
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Keys:
-  up, down   choose a container
-  p, Enter   show the way from this host to it, and where it ends
-  c m r n    sort by processor, memory, traffic, name
+  up, down   select a container
+  p, Enter   trace the path from this host to the selected container
+  c m r n    sort by CPU, memory, traffic or name
   t          group by tenant, network and VLAN
-  /          show only containers, tenants and services whose names contain a text
-  Esc        show all
-  q          leave
+  /          filter by the name of a container, tenant or service
+  Esc        clear the filter
+  q          quit
 
 Examples:
   netpipe top
   netpipe top --interval 5")]
 pub struct Top {
-    /// The seconds between two looks
+    /// The refresh interval in seconds
     #[arg(long, alias = "watch", value_name = "SECONDS", default_value = "1", value_parser = seconds::<u32>(1..=3600))]
     interval: u32,
 }
@@ -52,8 +53,8 @@ impl Run for Top {
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if out.is_json() || !Output::is_terminal() {
-            let error = Error::usage("this is for a terminal");
-            return Err(error.hint("for a program: netpipe stats --watch --json"));
+            let error = Error::usage("`netpipe top` needs a terminal");
+            return Err(error.hint("in a script, use: netpipe stats --watch --json"));
         }
         let sampler = Sampler::keeping(ctx)?;
         let mut terminal =

@@ -83,10 +83,10 @@ pub struct Options {
     #[arg(value_delimiter = ',')]
     route: Vec<IpNetwork>,
     // Compose drops options that are not declared, so these two would be ignored in silence.
-    /// Refused: access lists need a tenant's network, which a provider does not make
+    /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
     inbound: Vec<String>,
-    /// Refused, like `in`
+    /// Not supported, for the same reason as `in`
     #[arg(long = "out", value_name = "LIST")]
     outbound: Vec<String>,
 }

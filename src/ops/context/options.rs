@@ -40,13 +40,13 @@ fn store(text: &str) -> Result<Store> {
 options! {
     #[derive(Default)]
     pub struct HostOptions {
-        /// The directory of records and locks [default: /var/lib/netpipe]
+        /// The directory for netpipe's records and locks [default: /var/lib/netpipe]
         #[arg(long, global = true, value_name = "DIR", env = "NETPIPE_STATE_DIR")]
         state_dir: Option<PathBuf>,
-        /// The socket of Docker or Podman, unix:///PATH [default: as docker finds it]
+        /// The socket of Docker or Podman, unix:///PATH [default: the socket that docker uses]
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_ENGINE")]
         engine: Option<String>,
-        /// The database of Open vSwitch, unix:/PATH [default: as ovs-vsctl finds it]
+        /// The database of Open vSwitch, unix:/PATH [default: the one that ovs-vsctl uses]
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_OVSDB")]
         ovs_db: Option<OvsdbRemote>,
         /// The name of this host in the records [default: the kernel's host name]
@@ -63,8 +63,8 @@ options! {
         /// Keep records in a shared store: netpipe's own servers or any etcd v3
         ///
         /// Separate several members of one cluster with commas; any of them may answer. The state
-        /// directory then holds only locks and a copy of this host's records. `embedded` chooses the
-        /// store in the state directory, also on a host that has used a shared one.
+        /// directory then holds only locks and a copy of this host's records. `embedded` selects
+        /// the local store in the state directory, even on a host that has used a shared store.
         #[arg(long, global = true, value_name = "URL", env = "NETPIPE_KV")]
         #[arg(value_delimiter = ',')]
         kv: Vec<Store> = store,
@@ -76,7 +76,7 @@ options! {
         kv_cacert: Option<PathBuf>,
         /// The client certificate, for servers that require one
         ///
-        /// A PEM file. Give --kv-key as well.
+        /// A PEM file. Pass --kv-key as well.
         #[arg(long, global = true, value_name = "FILE")]
         #[arg(env = "NETPIPE_KV_CERT", hide_short_help = true)]
         kv_cert: Option<PathBuf>,
@@ -111,9 +111,10 @@ options! {
         #[arg(long, global = true, value_name = "PREFIX")]
         #[arg(env = "NETPIPE_KV_PREFIX", hide_short_help = true)]
         kv_prefix: Option<String>,
-        /// The time that one server has to answer [default: 5 seconds]
+        /// The timeout for a response from one server [default: 5 seconds]
         ///
-        /// After it netpipe asks another server, for three times as long in all.
+        /// After the timeout, netpipe tries another server. The total time is limited to three
+        /// times the timeout.
         #[arg(long, global = true, value_name = "SECONDS")]
         #[arg(env = "NETPIPE_KV_TIMEOUT", hide_short_help = true)]
         kv_timeout: Option<u64> = timeout,

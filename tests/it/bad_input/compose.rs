@@ -279,13 +279,13 @@ fn what_cannot_be_had_is_refused_in_words_that_compose_shows() {
         (
             &["compose", "up", "--bridge=br0", "net"][..],
             2,
-            "no project is named",
+            "no project is specified",
             "--project-name",
         ),
         (
             &["compose", "down", "net"],
             2,
-            "no project is named",
+            "no project is specified",
             "--project-name",
         ),
         (
@@ -372,7 +372,7 @@ fn a_note_cannot_be_netpipes_own() {
         "netpipe:compose h1/lamp/net",
     ])
     .status(2)
-    .stderr_has("is netpipe's own");
+    .stderr_has("are reserved for netpipe");
 }
 
 /// A record that something else wrote is named, and keeps nobody else from being served.

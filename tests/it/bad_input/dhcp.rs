@@ -61,7 +61,7 @@ pub const ROWS: &[Bad<'_>] = &[
     to!(
         ["10.0.0.5/24", "--hold"],
         "--hold needs an address with a lease",
-        "give `dhcp`"
+        "specify `dhcp`"
     ),
     to!(["dhcp", "--hold=there"], "there", ""),
     to!(

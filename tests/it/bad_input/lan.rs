@@ -268,8 +268,8 @@ pub const ROWS: &[Bad<'_>] = &[
     route!(
         ["10.2.0.0/24", "via", "fd07::9"],
         2,
-        "are of two address families",
-        "of the subnet's family"
+        "belong to different address families",
+        "of the same family as the subnet"
     ),
     route!(
         ["fd02::/64", "via", "fe80::9"],
@@ -328,8 +328,8 @@ pub const ROWS: &[Bad<'_>] = &[
     route!(
         ["fd02::/64", "via", "fd07::9", "--metric", "0"],
         2,
-        "0 is not a metric of an IPv6 route",
-        "leave --metric away"
+        "0 is not a valid metric for an IPv6 route",
+        "omit --metric"
     ),
     route!(
         ["192.168.7.0/24", "via", "192.168.7.9"],

@@ -105,14 +105,14 @@ pub const ROWS: &[Bad<'_>] = &[
     bad(
         &["bridge", "add", "bridge:x", "--ovs"],
         2,
-        "`bridge:` names a Linux bridge, and --ovs another",
+        "`bridge:` specifies a Linux bridge, but --ovs specifies an Open vSwitch bridge",
         "",
     ),
     bad(
         &["bridge", "add", "br1", "--datapath", "netdev"],
         2,
         "--datapath is for an Open vSwitch bridge",
-        "give --ovs as well",
+        "pass --ovs as well",
     ),
     bad(
         &["bridge", "add", "ovs1", "--datapath", "kernel"],
@@ -394,7 +394,7 @@ fn a_switch_that_hangs_hides_no_bridge_of_the_kernels() {
     let db = format!("unix:{}", path.display());
     let run = host.netpipe(["--ovs-db", &db, "bridge", "list"]).status(0);
     assert!(run.out.contains("lan9"), "{}", run.out);
-    run.stderr_has("without those of Open vSwitch: the OVSDB server at");
+    run.stderr_has("Open vSwitch bridges are not listed: the OVSDB server at");
     host.netpipe(["--ovs-db", &db, "bridge", "show", "lan9"])
         .status(0);
     host.netpipe([

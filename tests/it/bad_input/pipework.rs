@@ -46,7 +46,7 @@ const ROWS: &[Bad<'_>] = &[
     line!(
         ["br1", "-l", "nic0", "netns:blue", "0/0"],
         "`nic0` is on the host already",
-        "-i names another interface"
+        "-i specifies another interface"
     ),
     line!(
         ["br1", "-a", "5", "netns:blue", "0/0"],

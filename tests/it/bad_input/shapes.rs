@@ -111,7 +111,7 @@ const ROWS: &[Bad<'_>] = &[
     bad(
         &["shape", "--rate", "10mbit"],
         2,
-        "no target is named",
+        "no target is specified",
         "netpipe shape TARGET",
     ),
     bad(

@@ -143,7 +143,7 @@ pub const ROWS: &[Bad<'_>] = &[
     bad(
         &["vlan", "add", "lan8", "lan8", "10,20", "--pvid"],
         2,
-        "--pvid is for one VLAN",
+        "--pvid accepts only one VLAN",
         "the other VLANs with a second command",
     ),
     bad(

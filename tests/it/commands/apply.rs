@@ -67,7 +67,7 @@ fn a_file_makes_all_of_it_and_then_nothing() {
     apply(&host, &shop(), &[])
         .status(0)
         .stdout_has(
-            "made: network lab 10.1.0.0/24\nmade: bridge br0 with 10.1.0.1/24\nmade: bridge lan\n",
+            "created: network lab 10.1.0.0/24\ncreated: bridge br0 with 10.1.0.1/24\ncreated: bridge lan\n",
         )
         .stdout_has("attached: netns:blue eth1 in br0 with 10.1.0.2/24\n")
         .stdout_has("7 added, 0 changed, 0 removed, 0 unchanged\n");
@@ -268,7 +268,7 @@ fn each_target_gets_all_or_nothing() {
         .stdout_has("attached: netns:red eth1")
         .stdout_has("attached: netns:green eth1")
         .stderr_has("`held` is on the host already")
-        .stderr_has("3 of 6 changes were not made");
+        .stderr_has("3 of 6 changes were not applied");
     assert_eq!(run.out.matches("failed: attachment").count(), 2, "{run:?}");
     assert_eq!(
         run.out.matches("taken back: attachment netns:blue").count(),
@@ -380,7 +380,11 @@ fn a_signal_takes_back_one_target_and_says_what_stands() {
     // The first target alone has about ten points; the last of the second's come behind.
     let run = host.call(args).fault("int:12").run();
     let run = run.status(130).stderr_has("error: interrupted");
-    assert!(run.err.contains("changes are done and stand"), "{run:?}");
+    assert!(
+        run.err
+            .contains("changes were applied and remain in effect"),
+        "{run:?}"
+    );
     let stands = host.netpipe("list --json").json().as_array().unwrap().len();
     assert!(stands == 1, "{stands}: {run:?}");
     host.netpipe("check").status(0);

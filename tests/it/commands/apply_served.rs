@@ -60,7 +60,7 @@ fn a_file_is_planned_made_repaired_exported_and_pruned() {
     let made = run(&host, "apply", FILE).status(0);
     for line in made.out.lines() {
         // The chosen subnet of IPv6 depends on the store, which a plan does not create.
-        if let Some(network) = line.strip_prefix("made: network ") {
+        if let Some(network) = line.strip_prefix("created: network ") {
             let network = network.split(',').next().unwrap();
             assert!(plan.out.contains(&format!("+ {network}")), "{line}");
         }

@@ -44,7 +44,7 @@ fn a_line_that_cannot_be_read_stops_all_of_them() {
         ("detach netns:blue", "line 2"),
         (
             "attach netns:blue br0 dhcp --hold",
-            "--hold is not for a batch",
+            "--hold cannot be used in a batch",
         ),
         ("nonsense", "line 2"),
     ] {

@@ -14,7 +14,7 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
          --mac 02:00:00:00:00:07 --stp --port port0",
     )
     .status(0)
-    .stdout("made: bridge lan0\n")
+    .stdout("created: bridge lan0\n")
     .stderr("");
     let shown = host.netpipe("bridge show lan0 --json").status(0).json();
     let expected = json!({

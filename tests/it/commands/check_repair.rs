@@ -161,11 +161,11 @@ fn a_target_that_is_gone_cannot_be_repaired() {
     host.netpipe("check")
         .status(1)
         .stdout_has("the target is not there")
-        .stderr_has("hint: `netpipe gc` removes what is recorded of targets that are gone");
+        .stderr_has("hint: `netpipe gc` removes the records of targets that no longer exist");
     host.netpipe("check --repair")
         .status(1)
         .stdout_has("netns:blue eth1: not repaired")
-        .stderr_has("hint: `netpipe gc` removes what is recorded of targets that are gone");
+        .stderr_has("hint: `netpipe gc` removes the records of targets that no longer exist");
 }
 
 #[test]

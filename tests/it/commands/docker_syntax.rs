@@ -35,7 +35,8 @@ fn dockers_words_are_commands() {
         host.netpipe(line).stderr_has(hint);
     }
     host.netpipe("rm netns:blue").stdout_has("detached");
-    host.netpipe("network rm lan").stdout_has("forgotten");
+    host.netpipe("network rm lan")
+        .stdout_has("removed: network lan");
 }
 
 #[test]

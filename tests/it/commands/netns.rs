@@ -9,7 +9,7 @@ fn ip_netns_sees_what_netpipe_makes() {
     let host = Host::new();
     host.netpipe("netns add lab")
         .status(0)
-        .stdout("made: netns lab\n")
+        .stdout("created: netns lab\n")
         .stderr("");
     assert_eq!(host.sh("ip netns list").trim(), "lab");
     let links = host.sh("ip netns exec lab ip -br link");

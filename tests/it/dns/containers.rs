@@ -72,12 +72,12 @@ fn the_agent_answers_on_the_bridge() {
     assert!(!asked(&host, "db", "db 10.0.0.1").contains("NXDOMAIN"));
     until_within(RECONNECT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
-        listed.out.contains("answered at 10.0.0.1")
+        listed.out.contains("served at 10.0.0.1")
     });
     host.netpipe("dns web.lab").status(0).stdout_has("10.0.0.5");
     host.netpipe("dns nosuch")
         .status(4)
-        .stderr_has("knows no name `nosuch`");
+        .stderr_has("no DNS record for `nosuch`");
     // A container that has just come is not among the names yet, and is told that the agent is there.
     let db = host.known("db");
     db.sh("ip address add 10.0.0.99/24 dev eth1");

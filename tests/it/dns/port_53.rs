@@ -102,7 +102,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     is_told(host.place(), "db", OTHERS);
     until_within(RECONNECT, "`dns` finds the agent", || {
         let listed = host.netpipe("dns").status(0);
-        listed.out.contains("answered at 10.0.0.1")
+        listed.out.contains("served at 10.0.0.1")
     });
     drop(first);
     is_told(host.place(), "db", DB);

@@ -235,7 +235,7 @@ fn the_command_knows_tenants(host: &Host) {
     assert_eq!(all[2]["alias_of"], "netns:page");
     let listed = host.netpipe("dns --tenant emca").status(0).out;
     assert!(
-        listed.contains("answered for emca at 10.1.0.1") && !listed.contains("app"),
+        listed.contains("served for emca at 10.1.0.1") && !listed.contains("app"),
         "{listed}"
     );
     host.netpipe("dns app --tenant emca").status(4);

@@ -63,7 +63,7 @@ fn a_stopped_one_keeps_what_it_has() {
         .status(1)
         .stdout_has("is not running")
         .stderr_has(&format!(
-            "hint: start what does not run: docker start {}",
+            "hint: start the stopped containers: docker start {}",
             web.name
         ));
     host.container("red");

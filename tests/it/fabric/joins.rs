@@ -219,7 +219,7 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
         .netpipe(2, format!("fabric join {token}"))
         .status(0)
         .stderr("")
-        .stdout_has("brought along: 5");
+        .stdout_has("imported: 5");
     scene.start_agent(2);
     all.push(scene.guest(1, "emca", 8));
     matrix(&all);

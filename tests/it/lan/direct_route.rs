@@ -54,7 +54,9 @@ impl Node {
             self.host
                 .netpipe(format!("direct-route add {subnet} via {via}"))
                 .status(0)
-                .stdout(&format!("made: direct route {subnet} via {via} dev eth0\n"))
+                .stdout(&format!(
+                    "created: direct route {subnet} via {via} dev eth0\n"
+                ))
                 .stderr("");
         }
     }
@@ -452,5 +454,7 @@ fn a_route_that_is_put_back_was_not_there_already() {
     let host = host();
     host.netpipe(ADD).status(0);
     host.sh("ip route del 10.2.0.0/24");
-    host.netpipe(ADD).status(0).stdout_has("made: direct route");
+    host.netpipe(ADD)
+        .status(0)
+        .stdout_has("created: direct route");
 }

@@ -181,7 +181,7 @@ fn a_port_without_addresses_is_made_and_taken_out() {
     before.assert_same(&host.snapshot());
     host.netpipe(add)
         .status(0)
-        .stdout("made: port nic0 of br0\n");
+        .stdout("created: port nic0 of br0\n");
     host.netpipe(add)
         .status(0)
         .stdout("there already: port nic0 of br0\n");

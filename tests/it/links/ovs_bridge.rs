@@ -28,7 +28,7 @@ fn a_bridge_is_made_found_and_removed() {
     let before = host.snapshot();
     host.netpipe("bridge add ovs0 --address 10.0.0.1/24 --mtu 1400")
         .status(0)
-        .stdout("made: bridge ovs0\n");
+        .stdout("created: bridge ovs0\n");
     let shown = host.netpipe("bridge show ovs0 --json").json();
     assert_eq!(shown["kind"], "ovs");
     assert_eq!(shown["owned"], true);

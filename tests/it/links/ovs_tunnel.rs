@@ -37,7 +37,7 @@ fn joins(kind: &str, mtu: u32) {
         let line = format!("tunnel add {kind} --remote {} --bridge ovs0", to.ip(false));
         from.netpipe(&line)
             .status(0)
-            .stdout(&format!("made: tunnel {}, MTU {mtu}\n", name(kind)));
+            .stdout(&format!("created: tunnel {}, MTU {mtu}\n", name(kind)));
         from.netpipe(&line).status(0).stdout_has("there already");
     };
     add(one, two);

@@ -476,7 +476,7 @@ fn a_dry_run_and_json_are_netpipes() {
         .status(1)
         .stdout("")
         .stderr_has("`eth1` is attached already")
-        .stderr_has("hint: -i names another interface");
+        .stderr_has("hint: -i specifies another interface");
     by_name(&host, "--help")
         .status(0)
         .stdout_has("Usage: netpipe pipework");

@@ -16,7 +16,7 @@ fn same_subnet(kind: &str, id: &str, over_ipv6: bool, underlay: u32, mtu: u32) {
         here.netpipe(&line)
             .status(0)
             .stderr("")
-            .stdout(&format!("made: tunnel tun1, MTU {mtu}\n"));
+            .stdout(&format!("created: tunnel tun1, MTU {mtu}\n"));
         here.netpipe(&line).status(0).stdout_has("there already");
         here.netpipe(format!(
             "attach netns:c{number} br0 10.0.0.{number}/24 fd10::{number}/64"
@@ -165,7 +165,7 @@ fn join(site: &Site, number: u32, other: &Site, at: u32, over_ipv6: bool, key: &
     ))
     .status(0)
     .stderr("")
-    .stdout(&format!("made: tunnel gre{at}, MTU {mtu}\n"));
+    .stdout(&format!("created: tunnel gre{at}, MTU {mtu}\n"));
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn tenants(kind: &str, id: &str, over_ipv6: bool, mtu: u32) {
                 format!("tunnel add {kind} {name} {ends} {id} {key} --bridge br0 --vlan {vlan}");
             here.netpipe(&line)
                 .status(0)
-                .stdout(&format!("made: tunnel {name}, MTU {mtu}\n"));
+                .stdout(&format!("created: tunnel {name}, MTU {mtu}\n"));
             here.netpipe(&line).status(0).stdout_has("there already");
         }
     }

@@ -77,7 +77,7 @@ fn add_makes_again_what_is_missing() {
         "tunnel add vxlan vx10 --local 192.0.1.2 --remote 192.0.2.2 --vni 10 --bridge br0",
     )
     .status(0)
-    .stdout_has("made: tunnel vx10");
+    .stdout_has("created: tunnel vx10");
     good.assert_same_kernel(&site.host.snapshot());
 }
 

@@ -36,7 +36,7 @@ fn two_hosts(over_ipv6: bool, mtu: u32) {
         ))
         .status(0)
         .stderr("")
-        .stdout(&format!("made: tunnel vx10, MTU {mtu}\n"));
+        .stdout(&format!("created: tunnel vx10, MTU {mtu}\n"));
     }
     attach(&wan);
     talk((&all[0], "10.0.0.1"), (&all[1], "10.0.0.2"), mtu);

@@ -39,7 +39,7 @@ fn of_netpipe_itself() {
     }
     host.netpipe("agent --metrics 0.0.0.0:9273")
         .status(2)
-        .stderr_has("everybody who reaches 0.0.0.0:9273 could read the metrics");
+        .stderr_has("anyone who can reach 0.0.0.0:9273 could read the metrics");
 }
 
 /// Whether netpipe has a series of cAdvisor's. It does not add up a container's files, and leaves out what is

@@ -75,7 +75,7 @@ $netpipe attach netns:far br13 10.13.0.7/24
 $netpipe setup --root "$1/setup"
 $netpipe --engine unix:///run/none.sock agent >agent.log 2>&1 &
 trap 'podman root rm -f -i -t 0 db; kill $!; wait' EXIT
-timeout 60 sh -c "until $netpipe dns 2>&1 | grep 'answered at 10.13.0.1'; do sleep 0.1; done"
+timeout 60 sh -c "until $netpipe dns 2>&1 | grep 'served at 10.13.0.1'; do sleep 0.1; done"
 podman root network create --subnet 10.14.0.0/24 own
 podman root run -d --name db --network own --ip 10.14.0.5 local/busybox
 listed='until grep -q 10.13.0.1 /etc/resolv.conf; do usleep 9000; done'

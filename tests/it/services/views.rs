@@ -263,7 +263,7 @@ fn other_hosts_tell_their_connections() {
     until_within(FAILOVER, "the copy is not used", || {
         let run = scene.netpipe(2, "service list");
         let has_both = run.out.contains(&own.name) && run.out.contains(&backend.name);
-        let is_warned = run.err.contains("the store does not answer");
+        let is_warned = run.err.contains("the store is not responding");
         (has_both && is_warned).then_some(()).ok_or(run)
     });
 }

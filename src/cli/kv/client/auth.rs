@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::prelude::*;
 
-/// Turn authentication on or off
+/// Enable or disable authentication
 #[derive(Debug, Subcommand)]
 pub enum Auth {
     /// Require clients to log in, and restrict them to the permissions of their roles

@@ -14,18 +14,18 @@ use crate::error::Kind;
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
 
-/// Have programs on many hosts wait for each other
+/// Synchronize programs on several hosts with barriers
 #[derive(Debug, Subcommand)]
 pub enum Barrier {
-    /// Close a barrier: whoever comes to it waits
+    /// Close a barrier, so that `barrier wait` blocks
     #[command(after_long_help = "\
 Example:
   netpipe kv barrier close migration")]
     Close {
-        /// The name of the barrier, which is its key
+        /// The name of the barrier, which is also its key
         name: OsString,
     },
-    /// Open a barrier: whoever waits at it goes on
+    /// Open a barrier, so that all waiting programs continue
     #[command(after_long_help = "\
 Example:
   netpipe kv barrier open migration")]
@@ -41,20 +41,20 @@ Example:
         /// The name of the barrier
         name: OsString,
     },
-    /// Wait until so many programs have come here, and go on together
+    /// Wait until COUNT programs have reached the barrier, then let all of them continue
     ///
-    /// The next ones after them are the next group. A program that dies while it waits does not
-    /// count.
+    /// Programs that arrive later form the next group. A program that dies while waiting is not
+    /// counted.
     #[command(after_long_help = "\
 Example:
   netpipe kv barrier meet benchmark 3 && run-the-benchmark")]
     Meet {
-        /// The name of the place, below which its keys are
+        /// The name of the barrier, which is the prefix of its keys
         name: OsString,
-        /// How many go on together
+        /// The number of programs to wait for
         #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
         count: u32,
-        /// The time after which a dead program does not count any more
+        /// The time after which a dead program is no longer counted
         #[arg(long, value_name = "SECONDS", default_value_t = 10)]
         ttl: i64,
     },
@@ -69,7 +69,7 @@ impl Barrier {
                 let close = Txn::when([Compare::missing(key.clone())]).then([Op::put(key, "")]);
                 match kv.txn(&close)?.succeeded {
                     true => done("closed", printer),
-                    false => Err(Error::conflict("the barrier is closed already")),
+                    false => Err(Error::conflict("the barrier is already closed")),
                 }
             }
             Self::Open { name } => {
@@ -166,7 +166,7 @@ impl Place {
 
     fn has_let_go(&self, own: &[u8], kvs: &Keys) -> Result<bool> {
         let own = kvs.iter().find(|kv| kv.key == own);
-        let own = own.ok_or_else(|| Error::failed("the place here was lost"))?;
+        let own = own.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
         Ok(own.create_revision <= self.last(kvs).0)
     }
 

@@ -23,10 +23,10 @@ const DEVIATION: f64 = 0.1;
 pub enum Check {
     /// Write at a fixed rate, and check that the cluster keeps up
     ///
-    /// The loads are s: 50 clients with 150 puts a second; m: 200 with 1,000; l: 500 with 8,000;
-    /// xl: 1,000 with 15,000. Keys have 256 bytes, values 1,024. The check passes if it reaches
-    /// 90 % of the rate, no put takes more than 500 ms, and the standard deviation is below 100 ms.
-    /// It deletes its keys afterwards.
+    /// The load `s` has 50 clients and 150 writes per second, `m` has 200 and 1,000, `l` has 500
+    /// and 8,000, and `xl` has 1,000 and 15,000. Keys are 256 bytes long, and values 1,024 bytes.
+    /// The check passes if it reaches 90 % of the rate, no write takes more than 500 ms, and the
+    /// standard deviation is below 100 ms. The test keys are deleted afterwards.
     #[command(after_long_help = "\
 Example:
   netpipe kv check perf --load m --auto-compact")]
@@ -35,7 +35,7 @@ Example:
 
 #[derive(Debug, Args)]
 pub struct Perf {
-    /// The load
+    /// The size of the workload
     #[arg(long, value_name = "s|m|l|xl", default_value = "s")]
     load: Load,
     /// The prefix of the keys
@@ -44,10 +44,10 @@ pub struct Perf {
     /// The duration of the check
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "60s")]
     duration: Duration,
-    /// Compact afterwards
+    /// Compact the history after the check
     #[arg(long)]
     auto_compact: bool,
-    /// Defragment the database afterwards
+    /// Defragment the database after the check
     #[arg(long)]
     auto_defrag: bool,
 }

@@ -7,13 +7,13 @@ use super::store::Store;
 
 /// Delete the history of keys before a revision
 ///
-/// The state at that revision and all later changes stay.
+/// The state at that revision and all later changes are kept.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:
   netpipe kv compact 1200 --physical")]
 pub struct Compact {
-    /// The revision
+    /// The oldest revision to keep
     revision: i64,
     /// Wait until the history is deleted on disk
     #[arg(long)]

@@ -22,15 +22,15 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection and output options")]
 pub struct Connect {
-    /// The servers, separated by commas; any of them may answer
+    /// The servers to connect to, separated by commas
     #[arg(long, global = true, value_name = "URL", value_delimiter = ',')]
     #[arg(env = "ETCDCTL_ENDPOINTS")]
     pub endpoints: Vec<String>,
-    /// The domain whose servers the DNS has (SRV records of _etcd-client._tcp)
+    /// Discover the servers from the DNS SRV records (_etcd-client._tcp) of this domain
     #[arg(id = "discovery-srv", long, global = true, value_name = "DOMAIN")]
     #[arg(env = "ETCDCTL_DISCOVERY_SRV")]
     pub discovery_srv: Option<String>,
-    /// The name of the service in --discovery-srv, if there are several
+    /// The service name for --discovery-srv, if the domain has several
     #[arg(id = "discovery-srv-name", long, global = true, value_name = "NAME")]
     #[arg(requires = "discovery-srv", env = "ETCDCTL_DISCOVERY_SRV_NAME")]
     pub discovery_srv_name: Option<String>,
@@ -44,7 +44,7 @@ pub struct Connect {
     #[arg(id = "client_key", long = "key", global = true, value_name = "FILE")]
     #[arg(env = "ETCDCTL_KEY")]
     pub key: Option<PathBuf>,
-    /// The user, as NAME or NAME:PASSWORD; netpipe asks for a missing password
+    /// The user, as NAME or NAME:PASSWORD; netpipe prompts for a missing password
     #[arg(id = "login", long = "user", global = true, value_name = "NAME")]
     #[arg(env = "ETCDCTL_USER", hide_env_values = true)]
     pub user: Option<String>,
@@ -52,11 +52,11 @@ pub struct Connect {
     #[arg(long, global = true, value_name = "PASSWORD", requires = "login")]
     #[arg(env = "ETCDCTL_PASSWORD", hide_env_values = true)]
     pub password: Option<String>,
-    /// The time limit for a connection [default: 2s]
+    /// The timeout for connecting to a server [default: 2s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     #[arg(env = "ETCDCTL_DIAL_TIMEOUT")]
     pub dial_timeout: Option<Duration>,
-    /// The time limit for an answer [default: 5s]
+    /// The timeout for a response [default: 5s]
     #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
     #[arg(env = "ETCDCTL_COMMAND_TIMEOUT")]
     pub command_timeout: Option<Duration>,

@@ -8,10 +8,10 @@ use super::prelude::*;
 use super::remote::Endpoint;
 use super::value::took;
 
-/// Defragment the database, which frees the disk space of deleted keys
+/// Defragment the database to free the disk space of deleted keys
 ///
-/// netpipe defragments one endpoint after the other. An endpoint may not answer other requests
-/// meanwhile.
+/// netpipe defragments one endpoint at a time. An endpoint may not answer other requests while it
+/// is being defragmented.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:

@@ -6,17 +6,18 @@ use clap::Subcommand;
 
 use super::prelude::*;
 
-/// Let the first members of a new cluster find each other by the keys of this store
+/// Use this store as the discovery service for the members of a new cluster
 #[derive(Debug, Subcommand)]
 pub enum Discovery {
-    /// Announce a new cluster, and print the URL for its members
+    /// Create a discovery URL for a new cluster
     ///
-    /// Start each member with `netpipe kv serve --discovery URL`. They wait until all are there.
+    /// Start each member with `netpipe kv serve --discovery URL`. The members wait until all of
+    /// them have registered.
     #[command(after_long_help = "\
 Example:
   netpipe kv discovery new --size 3 --endpoints http://10.0.0.9:2379")]
     New {
-        /// How many members begin the cluster
+        /// The initial number of members
         #[arg(long, value_name = "COUNT", default_value_t = 3)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=31))]
         size: u32,
@@ -45,7 +46,7 @@ impl Discovery {
         };
         if urls.iter().any(is_here) {
             let text =
-                "members on other hosts cannot use this URL: name this store with --endpoints";
+                "members on other hosts cannot use this URL: specify this store with --endpoints";
             printer.out.warn(text);
         }
         let fields = object! { "url": &url, "token": &token, "size": i64::from(size) };

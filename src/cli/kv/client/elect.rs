@@ -31,7 +31,7 @@ pub struct Elect {
     /// The value that --listen shows while this client is the leader
     #[arg(required_unless_present = "listen", conflicts_with = "listen")]
     value: Option<OsString>,
-    /// Only show the leader
+    /// Show the leader without taking part in the election
     #[arg(short, long)]
     listen: bool,
     /// The time after which a dead leader is replaced

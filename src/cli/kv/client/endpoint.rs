@@ -23,7 +23,7 @@ pub struct Which {
 pub enum Endpoint {
     /// Check that each endpoint answers a linearizable read
     ///
-    /// The exit status is 1 if one does not.
+    /// The exit status is 1 if an endpoint does not answer.
     #[command(after_long_help = "\
 Example:
   netpipe kv endpoint health --cluster")]
@@ -43,7 +43,7 @@ Example:
     Hashkv {
         #[command(flatten)]
         which: Which,
-        /// The revision to hash; 0: the latest
+        /// The revision to hash; 0 means the latest
         #[arg(long, value_name = "REVISION", default_value_t = 0)]
         rev: i64,
     },

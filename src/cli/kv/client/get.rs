@@ -10,8 +10,8 @@ use netpipe_store::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
 /// Print a key, or the keys of a range
 ///
-/// Prints each key and its value on a line each. With RANGE_END, the range starts at KEY and ends
-/// before RANGE_END.
+/// Prints each key and its value on separate lines. With RANGE_END, the range starts at KEY and
+/// ends before RANGE_END.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -45,16 +45,16 @@ pub struct Get {
     /// The consistency of the answer: linearizable or serializable
     #[arg(long, value_name = "l|s", default_value = "l")]
     consistency: Consistency,
-    /// Only keys that were created at this revision or later
+    /// Return only keys that were created at this revision or later
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     min_create_rev: i64,
-    /// Only keys that were created at this revision or before
+    /// Return only keys that were created at this revision or earlier
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     max_create_rev: i64,
-    /// Only keys whose last change was at this revision or later
+    /// Return only keys that were last changed at this revision or later
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     min_mod_rev: i64,
-    /// Only keys whose last change was at this revision or before
+    /// Return only keys that were last changed at this revision or earlier
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     max_mod_rev: i64,
 }

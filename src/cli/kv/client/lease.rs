@@ -44,7 +44,7 @@ Example:
         /// The id of the lease
         #[arg(value_parser = lease_id)]
         lease: i64,
-        /// Show its keys too
+        /// Also show the keys that are attached to the lease
         #[arg(long)]
         keys: bool,
     },
@@ -58,7 +58,7 @@ Example:
         /// The id of the lease
         #[arg(value_parser = lease_id)]
         lease: i64,
-        /// Renew it only once
+        /// Renew the lease only once
         #[arg(long)]
         once: bool,
     },

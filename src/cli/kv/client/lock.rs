@@ -72,7 +72,7 @@ async fn hold(
 /// The exit status is the command's, so a failure to release the lock is only a warning.
 fn told(ended: Result<()>, printer: Printer<'_>) -> Result<()> {
     if let Err(error) = ended {
-        let text = format!("cannot release the lock, which expires by itself: {error}");
+        let text = format!("cannot release the lock, which will expire automatically: {error}");
         printer.out.warn(&text);
     }
     Ok(())

@@ -21,7 +21,7 @@ Example:
     Add {
         /// The name of the new member
         name: String,
-        /// The URLs that other members use for this one
+        /// The URLs at which other members reach this member
         #[arg(long, value_name = "URL", value_delimiter = ',', required = true)]
         peer_urls: Vec<String>,
         /// Add the member as a learner, which has no vote until it is promoted
@@ -45,11 +45,11 @@ Example:
         /// The id of the member
         #[arg(value_parser = member_id)]
         member: u64,
-        /// The URLs that other members use for this one
+        /// The URLs at which other members reach this member
         #[arg(long, value_name = "URL", value_delimiter = ',', required = true)]
         peer_urls: Vec<String>,
     },
-    /// Promote a learner that has all data to a voting member
+    /// Promote a learner that has caught up to a voting member
     #[command(after_long_help = "\
 Example:
   netpipe kv member promote 8e9e05c52164694d")]

@@ -108,9 +108,9 @@ pub enum Verb {
 fn refuse_prefix(global: &Global) -> Result<()> {
     match &global.remote.kv_prefix {
         Some(prefix) if !prefix.is_empty() => Err(Error::usage(
-            "the keys of `netpipe kv` are whole: --kv-prefix (NETPIPE_KV_PREFIX) is not for them",
+            "`netpipe kv` uses full keys, so --kv-prefix (NETPIPE_KV_PREFIX) does not apply",
         )
-        .hint("write the prefix in the keys, and give --kv-prefix ''")),
+        .hint("include the prefix in the keys, and pass --kv-prefix ''")),
         _ => Ok(()),
     }
 }

@@ -39,7 +39,7 @@ impl MoveLeader {
             }
             Err(unheard.unwrap_or_else(|| {
                 Error::failed("no leader endpoint given")
-                    .hint("give --cluster, or the leader's endpoint")
+                    .hint("pass --cluster, or the leader's endpoint")
             }))
         })
     }

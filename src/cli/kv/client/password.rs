@@ -25,8 +25,8 @@ pub fn from_stdin() -> Result<String> {
 pub fn ask(prompt: &str) -> Result<String> {
     if !io::stdin().is_terminal() {
         return Err(
-            Error::usage("there is no terminal to ask for the password at")
-                .hint("give it as NAME:PASSWORD, or with the option for it"),
+            Error::usage("cannot prompt for the password without a terminal")
+                .hint("pass the password as NAME:PASSWORD, or with the password option"),
         );
     }
     let hidden = Hidden::new()?;

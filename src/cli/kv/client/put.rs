@@ -13,9 +13,9 @@ use super::value::{bytes, lease_id};
 /// The maximum size of a value: the largest request that a server can be set to accept.
 pub const MOST: u64 = 16 << 20;
 
-/// Store a key
+/// Set the value of a key
 ///
-/// Without VALUE, the value comes from stdin. Put `--` before a value that starts with a dash.
+/// Without VALUE, the value is read from stdin. Put `--` before a value that starts with a dash.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -28,7 +28,7 @@ pub struct Put {
     /// The value
     #[arg(conflicts_with = "ignore_value")]
     value: Option<OsString>,
-    /// Attach the key to this lease, given by its hexadecimal id: the key is deleted when it ends
+    /// Attach the key to the lease with this hexadecimal ID; the key is deleted when the lease ends
     #[arg(long, value_name = "ID", value_parser = lease_id, default_value = "0")]
     lease: i64,
     /// Print the previous value too
@@ -75,8 +75,8 @@ pub fn from_stdin() -> Result<Vec<u8>> {
         .or_failed(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
         0 => Err(
-            Error::usage("no value: neither as an argument nor on stdin")
-                .hint("for an empty value, give '' as the argument"),
+            Error::usage("no value was given as an argument or on stdin")
+                .hint("for an empty value, pass '' as the argument"),
         ),
         1..=MOST => Ok(value),
         _ => Err(Error::usage("the value is longer than 16 MiB")),

@@ -16,10 +16,10 @@ use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 /// How many entries can be taken at once: a transaction has room for so many.
 const MOST: i64 = 100;
 
-/// Pass values from host to host, first in, first out
+/// Pass values between hosts through first-in, first-out queues
 ///
-/// The entries of a queue are the keys below NAME/, as the queue of etcd's Go client has them. Each
-/// entry is added once and taken once, also when a member of the store dies meanwhile.
+/// The entries of a queue are the keys below NAME/, in the format of etcd's Go client. Each entry
+/// is added once and removed once, even if a member of the store fails during the operation.
 #[derive(Debug, Subcommand)]
 pub enum Queue {
     /// Add a value to the end of a queue
@@ -34,15 +34,15 @@ Example:
         /// The value
         value: Option<OsString>,
     },
-    /// Take the first value of a queue, and print it
+    /// Remove the first value from a queue, and print it
     ///
-    /// Waits until there is one.
+    /// If the queue is empty, the command waits for a value.
     #[command(after_long_help = "\
 Examples:
   netpipe kv queue pop jobs
   netpipe kv queue pop results --when-size 3")]
     Pop(Pop),
-    /// Print how many values a queue has
+    /// Print the number of values in a queue
     #[command(after_long_help = "\
 Example:
   netpipe kv queue len jobs")]
@@ -56,7 +56,7 @@ Example:
 pub struct Pop {
     /// The name of the queue
     name: OsString,
-    /// Wait until there are so many values, and take them all at once
+    /// Wait until the queue has this many values, and remove them together
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(i64).range(1..=MOST))]
     when_size: i64,

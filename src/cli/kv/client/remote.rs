@@ -250,14 +250,12 @@ impl Remote {
         };
         match status.code() {
             Code::InvalidArgument if text.contains("user name is empty") => {
-                Error::failed(text).hint("say who asks with --user")
+                Error::failed(text).hint("specify the user with --user")
             }
             Code::InvalidArgument => Error::usage(text),
             Code::NotFound => Error::not_found(text),
             Code::AlreadyExists => Error::conflict(text),
-            Code::DeadlineExceeded => {
-                Error::unreachable(text).hint("give it more time with --command-timeout")
-            }
+            Code::DeadlineExceeded => Error::unreachable(text).hint("increase --command-timeout"),
             Code::Unavailable => Error::unreachable(text),
             _ => Error::failed(text),
         }
@@ -267,7 +265,7 @@ impl Remote {
 async fn at_most<T>(patience: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
     let over = |_| {
         Err(Error::unreachable(format!("no answer within {patience:?}"))
-            .hint("give it more time with --command-timeout"))
+            .hint("increase --command-timeout"))
     };
     tokio::time::timeout(patience, work)
         .await

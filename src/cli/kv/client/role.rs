@@ -22,7 +22,7 @@ pub enum Role {
     Get(Name),
     /// List the roles
     List,
-    /// Give a role a permission
+    /// Grant a permission to a role
     #[command(after_long_help = "\
 Example:
   netpipe kv role grant-permission web readwrite config/web/ --prefix")]
@@ -36,7 +36,7 @@ Example:
         #[command(flatten)]
         keys: Keys,
     },
-    /// Revoke a permission; give the same keys as for `grant-permission`
+    /// Revoke a permission; specify the same keys as for `grant-permission`
     #[command(after_long_help = "\
 Example:
   netpipe kv role revoke-permission web config/web/ --prefix")]

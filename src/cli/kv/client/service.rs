@@ -33,19 +33,21 @@ struct Place {
     address: String,
 }
 
-/// Show services and their backends; announce and find addresses
+/// Show load-balanced services and their backends; announce and discover addresses
 ///
-/// In a tenant, the label netpipe.service=NAME gives containers one service address. `list` and `show`
-/// describe these services.
+/// In a tenant, containers with the label netpipe.service=NAME share one service address. `list`
+/// and `show` describe these services.
 ///
-/// Any program can also announce HOST:PORT under a name. That is a key below services/NAME/, as the
-/// resolver of etcd's Go client reads it: a gRPC client finds it by etcd:///services/NAME.
+/// Any program can also announce HOST:PORT under a name. The announcement is a key below
+/// services/NAME/, in the format that the resolver of etcd's Go client reads, so a gRPC client can
+/// find it at etcd:///services/NAME.
 #[derive(Debug, Subcommand)]
 pub enum Service {
     /// List the services with their addresses and backends
     ///
-    /// Each announced address is a line `NAME HOST:PORT`. The tenants' services follow in a table, with a
-    /// row for each backend. With --endpoints, only the announced addresses of those servers are listed.
+    /// Each announced address is printed as a line `NAME HOST:PORT`. A table of the tenants'
+    /// services follows, with a row for each backend. With --endpoints, only the addresses
+    /// announced on those servers are listed.
     #[command(after_long_help = "\
 JSON:
   An array. An announced address has only `service` and `address`; a tenant's
@@ -73,19 +75,19 @@ Examples:
         /// The name of the service
         #[arg(value_parser = grammar::<ServiceName>)]
         name: ServiceName,
-        /// Its tenant, if several have a service of that name
+        /// The tenant of the service, if several tenants have a service with that name
         #[arg(long, value_name = "NAME")]
         tenant: Option<TenantName>,
     },
-    /// Announce an address of a service for as long as this program or COMMAND runs
+    /// Announce an address of a service while this program or COMMAND is running
     ///
-    /// If the host dies, the address is gone after --ttl.
+    /// If the host fails, the address expires after --ttl.
     #[command(after_long_help = "\
 Examples:
   netpipe service register shop 10.0.0.5:8080
   netpipe service register shop 10.0.0.5:8080 -- shop-server --port 8080")]
     Register(Register),
-    /// Print the announced addresses of a service, and each that comes or goes
+    /// Print the announced addresses of a service, and then each addition and removal
     #[command(after_long_help = "\
 Example:
   netpipe service watch shop")]
@@ -96,8 +98,9 @@ Example:
     },
     /// Print one announced address of a service
     ///
-    /// Any of them, so that many callers are spread evenly. With COMMAND, it is the address with the
-    /// fewest commands at that time; COMMAND has it in SERVICE_ADDRESS.
+    /// Any of the addresses may be chosen, so that callers are spread evenly. With COMMAND, netpipe
+    /// chooses the address that the fewest commands are using, and passes it to COMMAND in
+    /// SERVICE_ADDRESS.
     #[command(after_long_help = "\
 Examples:
   curl http://$(netpipe service resolve shop)/
@@ -114,10 +117,10 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct List {
-    /// Only this service
+    /// List only this service
     #[arg(value_parser = name)]
     name: Option<String>,
-    /// Only the services of this tenant, and no announced addresses
+    /// List only the services of this tenant, without announced addresses
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
 }
@@ -130,10 +133,10 @@ pub struct Register {
     /// The address, as HOST:PORT
     #[arg(value_parser = host_and_port)]
     address: String,
-    /// The time after which the address of a dead host is gone
+    /// The time after which the address of a failed host expires
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     ttl: i64,
-    /// The command that serves there, and its arguments
+    /// The command that serves the address, and its arguments
     #[arg(last = true)]
     command: Vec<OsString>,
 }
@@ -147,7 +150,7 @@ const USE: i64 = 30;
 fn name(text: &str) -> Result<String, String> {
     match crate::spec::Announced::is_name(text) {
         true => Ok(text.to_owned()),
-        false => Err("the name of a service has letters, digits, '.', '-' and '_'".into()),
+        false => Err("a service name may contain only letters, digits, '.', '-' and '_'".into()),
     }
 }
 
@@ -323,7 +326,7 @@ impl Register {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
             if let Err(error) = rpc!(remote.call(lease.lease_revoke(request))) {
                 let text = format!(
-                    "the address is gone after {} seconds only: {error}",
+                    "the address stays registered for up to {} seconds: {error}",
                     self.ttl
                 );
                 printer.out.warn(&text);

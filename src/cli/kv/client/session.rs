@@ -119,7 +119,7 @@ impl<'a> Session<'a> {
             if !again || matches!(error.kind(), Kind::Interrupted(_)) {
                 return Err(error);
             }
-            tracing::info!("the queue is joined again: {error}");
+            tracing::info!("rejoining the queue: {error}");
             session = tokio::select! {
                 begun = Self::begin_again(remote, ttl) => begun?,
                 signal = signals.next() => return Err(Error::interrupted(signal as i32)),

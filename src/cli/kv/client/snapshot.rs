@@ -14,7 +14,7 @@ use super::value::size;
 use crate::cli::output::Output;
 use netpipe_store::bolt::{self, Bolt, Checksum, Found};
 
-/// Save and restore the data of a cluster
+/// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
 pub enum Snapshot {
     /// Save the data of a member to a file
@@ -26,9 +26,10 @@ Examples:
   netpipe kv snapshot save /var/backups/kv.db
   netpipe kv snapshot save --keep 14 /var/backups/netpipe")]
     Save {
-        /// The snapshot file; an existing one is replaced. With --keep, the directory of the files
+        /// The snapshot file, which is replaced if it exists; with --keep, the directory for the
+        /// snapshots
         file: PathBuf,
-        /// Name the file after its revision and hash, and remove all such files but the newest COUNT
+        /// Name the file after its revision and hash, and keep only the newest COUNT such files
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
         keep: Option<u16>,
     },
@@ -51,7 +52,7 @@ impl Snapshot {
         match self {
             Self::Restore(command) => command.run(out),
             _ => Err(Error::usage(
-                "this program is for members alone: call netpipe",
+                "this program only runs members of the store; use netpipe instead",
             )),
         }
     }
@@ -144,7 +145,7 @@ async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<S
     made.create(directory).or_failed(cannot)?;
     let lock = File::open(directory).or_failed(cannot)?;
     if lock.try_lock().is_err() {
-        let text = format!("another backup to `{}` runs", directory.display());
+        let text = format!("another backup to `{}` is running", directory.display());
         return Err(Error::conflict(text));
     }
     let new = directory.join("new.db");

@@ -9,9 +9,9 @@ use super::prelude::*;
 use super::remote::Endpoint;
 use super::value::size;
 
-/// Show the members of a store, and what is to be done about them
+/// Show the health of the store's members, and suggest fixes
 ///
-/// The exit status is 1 if something is wrong.
+/// The exit status is 1 if there is a problem.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:

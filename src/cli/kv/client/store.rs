@@ -151,7 +151,7 @@ impl Store {
 }
 
 fn odd() -> Error {
-    Error::failed("the store did not say what it did")
+    Error::failed("the store did not report the result")
 }
 
 /// The error for a request that this host's store cannot answer, because it has no server.
@@ -159,5 +159,5 @@ pub fn needs_a_server(verb: &str) -> Error {
     Error::usage(format!(
         "`netpipe kv {verb}` needs a server, and this host's store has none"
     ))
-    .hint("name one with --endpoints, such as --endpoints 127.0.0.1:2379")
+    .hint("specify a server with --endpoints, such as --endpoints 127.0.0.1:2379")
 }

@@ -15,7 +15,7 @@ use netpipe_store::proto::authpb::UserAddOptions;
 pub enum User {
     /// Create a user
     ///
-    /// netpipe asks for the password twice, unless an option or the argument has it.
+    /// netpipe prompts for the password twice, unless you pass it in an option or in the argument.
     #[command(after_long_help = "\
 Examples:
   netpipe kv user add alice
@@ -55,7 +55,7 @@ Examples:
         #[command(flatten)]
         how: How,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     #[command(after_long_help = "\
 Example:
   netpipe kv user grant-role alice web")]
@@ -80,7 +80,7 @@ Example:
 /// The source of a password.
 #[derive(Debug, Args)]
 pub struct How {
-    /// Ask for the password twice, at the terminal; `false` reads the first line of stdin instead
+    /// Prompt for the password twice in the terminal; `false` reads the first line of stdin instead
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     interactive: bool,

@@ -123,10 +123,10 @@ pub struct Keys {
     /// The first key after the range
     #[arg(conflicts_with_all = ["prefix", "from_key"])]
     range_end: Option<OsString>,
-    /// All keys that start with KEY
+    /// Select all keys that start with KEY
     #[arg(long, conflicts_with = "from_key")]
     prefix: bool,
-    /// All keys from KEY on, in byte order
+    /// Select KEY and all later keys, in byte order
     #[arg(long)]
     from_key: bool,
 }

@@ -53,8 +53,8 @@ Environment:
 pub struct Watch {
     #[command(flatten)]
     what: What,
-    /// Read commands from stdin: `watch [OPTION]... KEY [RANGE_END] [-- COMMAND]` and `progress`, a
-    /// line each
+    /// Read commands from stdin, one per line: `watch [OPTION]... KEY [RANGE_END] [-- COMMAND]` and
+    /// `progress`
     #[arg(short, long, conflicts_with = "key")]
     interactive: bool,
     #[command(flatten)]
@@ -73,10 +73,10 @@ struct What {
     /// The command to run for each change, and its arguments
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// All keys that start with KEY
+    /// Select all keys that start with KEY
     #[arg(long)]
     prefix: bool,
-    /// Start at this revision; 0: now
+    /// Start at this revision; 0 means now
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     rev: i64,
     /// Print the previous value too
@@ -211,7 +211,7 @@ async fn watch(
             Broken::Unreached(error) | Broken::Lost(error) => error,
         };
         tried = true;
-        tracing::info!("the watch goes on elsewhere: {broken}");
+        tracing::info!("the watch continues on another endpoint: {broken}");
         pause = match request.start_revision == seen {
             true => (pause * 2).min(PAUSES[1]),
             false => PAUSES[0],
@@ -451,8 +451,9 @@ impl Answer for pb::WatchResponse {
 
 #[derive(Debug, Args)]
 pub struct Render {
-    /// Print nothing, but keep the value of KEY in this file; of several keys, their values in the
-    /// order of the keys. COMMAND is started once there is one, and told of each change
+    /// Write the value of KEY to this file and keep the file up to date, instead of printing
+    /// changes. The values of several keys are written in key order. COMMAND starts when there is a
+    /// value, and is signalled after each change
     #[arg(long, value_name = "FILE")]
     #[arg(conflicts_with_all = ["interactive", "rev", "prev_kv", "progress_notify"])]
     render: Option<PathBuf>,
@@ -496,7 +497,7 @@ impl Render {
                     match renewed {
                         // The program goes on with what it has.
                         Err(error) if reader.is_some() => {
-                            printer.out.warn(&format!("{} is not renewed: {error}", file.display()));
+                            printer.out.warn(&format!("{} is not updated: {error}", file.display()));
                             changes.begin_anew();
                             tokio::time::sleep(AGAIN).await;
                         }

@@ -47,7 +47,7 @@ pub struct Certs {
     /// The number of days for which the certificates are valid
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     days: u32,
-    /// Renew existing certificates with the same CA; give each --host again
+    /// Renew existing certificates with the same CA; pass each --host again
     #[arg(long)]
     force: bool,
 }

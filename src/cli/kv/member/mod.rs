@@ -55,7 +55,8 @@ pub fn start() -> Result<()> {
     let Some(program) = places.iter().find(|place| place.exists()) else {
         let missing = format!("`{NAME}` is missing in {}", beside.display());
         return Err(Error::not_found(missing).hint(
-            "members run in that program: install it beside netpipe, with which it is built",
+            "this program runs the members of the store: it is built together with netpipe, and \
+             must be installed beside netpipe",
         ));
     };
     let mut words = std::env::args_os();

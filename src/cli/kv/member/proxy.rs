@@ -19,12 +19,14 @@ use netpipe_member::config::TlsFiles;
 use netpipe_member::proxy::{self, Config, Resolver};
 use netpipe_member::tls::Terms;
 
-/// Pass requests on to the members of a store, from one address of this host
+/// Run a proxy that forwards requests from a local address to the members of a store
 ///
-/// Programs on a host without a member then need no list of members. Requests are spread over the
-/// members that answer, and watches of the same keys are one at a member. If that member dies, they go on
-/// at another one. --endpoints names some members, of netpipe or etcd; the others are found. Where the
-/// store has users, that takes a user of the proxy's own (--user); clients always log in themselves.
+/// With a proxy, programs on a host without a member do not need a list of members. Requests are
+/// spread over the members that respond, and watches of the same keys are merged into one watch on
+/// a member. If that member fails, the watches continue on another member. Specify some members, of
+/// netpipe or etcd, with --endpoints; the proxy discovers the others. If the store uses
+/// authentication, this discovery needs a user for the proxy (--user). Clients always log in with
+/// their own credentials.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -34,71 +36,72 @@ Examples:
   netpipe kv proxy --endpoints http://10.0.0.1:2379 --namespace shop/
   etcdctl --endpoints 127.0.0.1:23790 get greeting")]
 pub struct Proxy {
-    /// Where to listen, as HOST:PORT or unix:///PATH; several are separated by commas
+    /// The addresses to listen on, as HOST:PORT or unix:///PATH, separated by commas
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     listen_addr: String,
-    /// The URL that clients get instead of the members' if they ask for those
+    /// The URL that clients receive when they request the member list
     #[arg(long, value_name = "URL")]
     advertise_client_url: Option<String>,
-    /// Put this before all keys, locks and elections: clients see no others
+    /// Add this prefix to all keys, locks and elections, so that clients cannot see other keys
     #[arg(long, value_name = "PREFIX")]
     namespace: Option<String>,
-    /// Register under this key; clients that ask for the members get all proxies that did
+    /// Register the proxy under this key; clients that request the member list receive all
+    /// registered proxies
     #[arg(long, value_name = "PREFIX", requires_all = ["resolver_ttl", "advertise_client_url"])]
     resolver_prefix: Option<String>,
-    /// The time for which a proxy stays registered after its end
+    /// The time for which a proxy stays registered after it stops
     #[arg(long, value_name = "SECONDS", requires = "resolver_prefix")]
     #[arg(value_parser = crate::cli::seconds::<u32>(1..=86_400))]
     resolver_ttl: Option<u32>,
-    /// Serve /health and /metrics here too, and nothing else
+    /// An additional address that serves only /health and /metrics
     #[arg(long, value_name = "ADDRESS")]
     metrics_addr: Option<String>,
-    /// The time between two looks at the list of members [default: 30s]
+    /// The interval between updates of the member list [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     endpoints_auto_sync_interval: Option<Duration>,
-    /// The certificate of the proxy itself
+    /// The server certificate of the proxy
     #[arg(long, value_name = "FILE")]
     cert_file: Option<PathBuf>,
-    /// The private key of that certificate
+    /// The private key of --cert-file
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// The CA certificates that sign the certificates of clients, who then need one
+    /// The CA certificates that sign client certificates; clients must then present a certificate
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<PathBuf>,
-    /// Revoked certificates of clients
+    /// The certificate revocation list for clients
     #[arg(long, value_name = "FILE")]
     client_crl_file: Option<PathBuf>,
-    /// Make a certificate at start
+    /// Generate a self-signed certificate at startup
     #[arg(long, conflicts_with = "cert_file")]
     auto_tls: bool,
-    /// The number of years for which that certificate is valid
+    /// The number of years for which the self-signed certificate is valid
     #[arg(long, value_name = "YEARS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     self_signed_cert_validity: u32,
-    /// The directory of that certificate
+    /// The directory for the self-signed certificate
     #[arg(long, value_name = "DIR", default_value = "default.proxy")]
     data_dir: PathBuf,
-    /// The oldest version of TLS for clients, TLS1.2 or TLS1.3
+    /// The minimum TLS version for clients, TLS1.2 or TLS1.3
     #[arg(long, value_name = "VERSION", default_value = "TLS1.2")]
     tls_min_version: String,
-    /// The newest version of TLS for clients
+    /// The maximum TLS version for clients
     #[arg(long, value_name = "VERSION", default_value = "TLS1.3")]
     tls_max_version: String,
     /// The ciphers of TLS 1.2 for clients, separated by commas [default: all]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     listen_cipher_suites: Vec<String>,
-    /// The most calls at once on one connection, up to the default
+    /// The maximum number of concurrent calls on one connection, up to the default
     #[arg(long, value_name = "N", default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
     max_concurrent_streams: u32,
-    /// The time after which a silent client is pinged; 0 is never
+    /// The idle time after which a client is pinged; 0 disables pings
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = duration)]
     grpc_keepalive_interval: Duration,
-    /// The time in which it has to answer
+    /// The time that a client has to answer a ping
     #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
     grpc_keepalive_timeout: Duration,
-    /// The most bytes of a request
+    /// The maximum size of a request in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 2 << 20)]
     max_send_bytes: u32,
-    /// Listen on addresses of other hosts without TLS
+    /// Allow listening without TLS on addresses that other hosts can reach
     #[arg(long)]
     insecure: bool,
     /// End with the process that started this one.
@@ -186,8 +189,8 @@ impl Proxy {
 
     fn config(self, connect: &Connect, global: &Global) -> Result<Config> {
         let access = connect.access(global)?.ok_or_else(|| {
-            Error::usage("this host has a store of its own, and no members are named")
-                .hint("name some with --endpoints")
+            Error::usage("this host uses a local store, and no members are specified")
+                .hint("specify members with --endpoints")
         })?;
         let (tls, terms) = self.tls()?;
         let namespace = self.namespace.unwrap_or_default();

@@ -9,11 +9,11 @@ use crate::error::Result;
 use netpipe_member::config::{Config, Given, Style};
 use netpipe_member::node::recover;
 
-/// Create the data directory of a member of a new cluster from a snapshot
+/// Restore a snapshot into the data directory of a member of a new cluster
 ///
-/// The snapshot is from `snapshot save`, of netpipe's server or of etcd's. Restore each member of
-/// the new cluster from the same file, with the options with which you then start it. The new
-/// cluster has new ids, so the old members cannot join it by mistake.
+/// The snapshot must come from `snapshot save`, of a netpipe or etcd server. Restore each member of
+/// the new cluster from the same file, with the options that you will use to start that member. The
+/// new cluster has new IDs, so the old members cannot join it by mistake.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Example:
@@ -32,10 +32,10 @@ pub struct Restore {
     /// The members of the new cluster, each with its peer URL [default: only this one]
     #[arg(long, value_name = "NAME=URL,…")]
     initial_cluster: Option<String>,
-    /// A text from which the new ids are made
+    /// A token from which the new IDs are derived
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// The URLs that other members use for this one
+    /// The URLs at which other members reach this member
     #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     #[arg(visible_alias = "advertise-peer")]
     initial_advertise_peer_urls: String,

@@ -62,7 +62,9 @@ impl Serve {
         // An unset variable in a script must not make a member of the host's own store.
         if config.local.is_some() && given.contains_key("data-dir") {
             let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
-            return Err(error.hint("name a directory, or leave it out to share this host's store"));
+            return Err(
+                error.hint("specify a directory, or omit the option to share this host's store")
+            );
         }
         if let Some(level) = config.log_level {
             telemetry::start_server(level, Output::log_line);
@@ -155,7 +157,7 @@ Examples:
 
 Signals:
   SIGTERM, SIGINT  stop; a leader first hands over to another member. A second signal stops
-                   at once.",
+                   immediately.",
             )
             .disable_version_flag(true)
             .arg(

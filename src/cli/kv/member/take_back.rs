@@ -34,8 +34,8 @@ impl TakeBack {
         out.outcome("taken_back", &done);
         if file.member.is_some() || file.options.remote.remote()?.is_some() {
             out.warn(&format!(
-                "`{}` still names the cluster: delete `[member]` there, and run `netpipe setup --kv \
-                 embedded`, which also disables the member's service",
+                "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \
+                 setup --kv embedded`, which also disables the member's service",
                 file.path.display()
             ));
         }

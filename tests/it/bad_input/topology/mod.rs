@@ -197,6 +197,6 @@ fn what_cannot_be_told_from_the_file_alone() {
     )
     .status(1)
     .stderr_has("netns:none")
-    .stderr_has("1 of 1 changes were not made");
+    .stderr_has("1 of 1 changes were not applied");
     before.assert_same_kernel(&host.snapshot());
 }
