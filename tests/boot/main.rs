@@ -36,6 +36,7 @@ mod managers;
 mod matrix;
 mod package;
 mod readme;
+mod release;
 mod services;
 mod tenants;
 mod uninstall;

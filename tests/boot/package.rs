@@ -1,40 +1,34 @@
-//! The life of the Debian package on a host with running containers.
+//! The life of the Debian package on a host with running containers, and the upgrade of such a host from an archive.
 //!
-//! The upgrades start from the package that `NETPIPE_TEST_OLD_PACKAGE` names (`scripts/package-of`), and
-//! without that variable from today's.
+//! The upgrades start from [the previous release](Release::previous), or from the package that
+//! `NETPIPE_TEST_OLD_PACKAGE` names.
 
 use std::path::Path;
-use std::process::Command;
 
 use crate::checkout;
 use crate::machine::{Addressing, Machine, Manager};
+use crate::release::{Release, VERSION};
 
 const UNITS: &str = "netpipe-boot.service netpipe-agent.socket netpipe-agent.service";
 const CONTAINERS: &str = "hooked driven leased";
 const AGENT: &str = "systemctl show -P MainPID netpipe-agent";
+const LINKS: &str = "netpipe list --json | jq -c 'map([.target, .ifname, .mac, .addresses])'";
 
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
     let program = Path::new(checkout::program()).with_file_name("examples/static");
     assert!(program.exists(), "build it: scripts/cargo test --no-run");
-    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let lines = r#"strip -o netpipe "$0"; strip -o netpipe-member "$1"
-        readelf -h netpipe | grep -q DYN; if ldd netpipe | grep libc; then exit 1; fi
-        NETPIPE_PACKAGE_BIN=netpipe DPKG_DEB_COMPRESSOR_TYPE=none "$2/scripts/package" .
-        mv netpipe_*.deb new.deb"#;
-    let mut pack = Command::new("sh");
-    pack.args(["-ec", lines]).arg(program);
-    pack.args([&format!("{}-member", checkout::program()), checkout::ROOT]);
-    let packed = pack.current_dir(&directory).output().unwrap();
-    assert!(packed.status.success(), "{packed:?}");
-    let new = directory.path().join("new.deb");
+    let release = Release::of(program);
+    release.sh(
+        "readelf -h bin/netpipe | grep -q DYN; if ldd bin/netpipe | grep libc; then exit 1; fi",
+    );
 
     let machine = Machine::with(&[]);
     machine.configure(Manager::Networkd, Addressing::Static);
-    machine.copy(&new, "/new.deb");
+    machine.copy(release.package(), "/new.deb");
     match std::env::var_os("NETPIPE_TEST_OLD_PACKAGE") {
         Some(old) => machine.copy(old, "/old.deb"),
-        None => drop(machine.sh("ln /new.deb /old.deb")),
+        None => machine.copy(Release::previous().package(), "/old.deb"),
     }
     machine.sh(&format!(
         "images docker; dpkg -i /old.deb; {}",
@@ -95,11 +89,13 @@ fn loses_no_packet(machine: &Machine, work: impl FnOnce()) {
 
 /// Upgrades, and claims that the new agent runs from the package's unit and finds all in order.
 fn upgrade(machine: &Machine) {
-    let links = "netpipe list --json | jq -c 'map([.target, .ifname, .mac, .addresses])'";
-    let (agent, before) = (machine.sh(AGENT), machine.sh(links));
-    machine.run("dpkg -i /new.deb").status(0).stderr("");
+    let (agent, before) = (machine.sh(AGENT), machine.sh(LINKS));
+    let installed = machine.run("dpkg -i /new.deb").status(0);
+    // systemd reports each unit that the old package did not have.
+    let is_notice = |line: &str| line.starts_with("Created symlink ");
+    assert!(installed.err.lines().all(is_notice), "{installed:?}");
     assert_ne!(machine.sh(AGENT), agent);
-    assert_eq!(machine.sh(links), before);
+    assert_eq!(machine.sh(LINKS), before);
     machine.sh(&format!(
         "{}; {}; netpipe check
         systemctl is-active netpipe-drain; systemctl is-enabled netpipe-drain
@@ -208,6 +204,33 @@ fn a_host_of_a_shared_store_keeps_that_store() {
     nothing_runs(&machine);
     let left = "find /etc /var/lib -xdev -path '*netpipe*' -not -path '/var/lib/docker/*'";
     assert_eq!(machine.sh(left), "/etc/netpipe\n/etc/netpipe/host.key");
+    machine.no_unit_has_failed();
+}
+
+#[test]
+fn an_archive_and_setup_upgrade_a_single_host() {
+    let machine = Machine::with(&[]);
+    machine.configure(Manager::Networkd, Addressing::Static);
+    Release::previous().install(&machine);
+    machine.copy(Release::current().archive(), "/new.tar.gz");
+    machine.sh("images docker; netpipe setup; netpipe network add shop
+        docker run -d --name db --network shop -p 8080:80 busybox sh -c 'echo kept >index.html; exec httpd -f'");
+    start_containers(&machine);
+    let before = machine.sh(LINKS);
+    loses_no_packet(&machine, || {
+        machine.sh("tar -xzf /new.tar.gz -C /usr/local; netpipe setup");
+        machine.sh(&format!(
+            "{}; {}; netpipe check; netpipe --version | grep -F {VERSION}
+            [[ /proc/$({AGENT})/exe -ef /usr/local/bin/netpipe ]]",
+            all_are("active"),
+            all_are("enabled"),
+        ));
+    });
+    assert_eq!(machine.sh(LINKS), before);
+    machine.until("docker run --rm --network shop busybox wget -T 2 -qO- db | grep -x kept");
+    machine.until_on_lan("curl -fsS --noproxy '*' -m 2 192.0.2.10:8080 | grep -x kept");
+    machine.sh(&format!("docker restart -t 2 {CONTAINERS}"));
+    machine.until("netpipe check && netpipe doctor");
     machine.no_unit_has_failed();
 }
 

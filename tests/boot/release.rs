@@ -1,0 +1,95 @@
+//! Release files of today's debug programs, and the release from which the upgrades start.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::checkout;
+use crate::machine::Machine;
+
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// `netpipe` and `netpipe-member` in the directory `bin` of a temporary directory.
+pub struct Release(TempDir);
+
+impl Release {
+    /// Today's programs. They are stripped, because the tests copy and compress them.
+    pub fn current() -> Self {
+        Self::of(checkout::program())
+    }
+
+    /// The same, with this program as `netpipe`.
+    pub fn of(program: impl AsRef<Path>) -> Self {
+        let release = Self::empty();
+        release.sh(&format!(
+            "strip -o bin/netpipe '{}'; strip -o bin/netpipe-member '{}-member'",
+            program.as_ref().display(),
+            checkout::program()
+        ));
+        release
+    }
+
+    /// The release whose `netpipe` NETPIPE_TEST_OLD_PROGRAM names, with the package that `scripts/package-of` has
+    /// put beside it. Without the variable, today's programs with one more byte, which makes them other files.
+    pub fn previous() -> Self {
+        let Ok(program) = env::var("NETPIPE_TEST_OLD_PROGRAM") else {
+            let release = Self::current();
+            release.sh("echo >>bin/netpipe; echo >>bin/netpipe-member");
+            return release;
+        };
+        let release = Self::empty();
+        release.sh(&format!(
+            "old=$(realpath '{program}'); ln -s \"$old\" \"$old-member\" bin; ln -s \"$old.deb\" netpipe.deb"
+        ));
+        release
+    }
+
+    fn empty() -> Self {
+        let release = Self(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+        release.sh("mkdir bin");
+        release
+    }
+
+    /// Runs lines of `sh -e` in the directory.
+    #[track_caller]
+    pub fn sh(&self, lines: &str) {
+        let mut shell = Command::new("sh");
+        let output = shell.args(["-ec", lines]).current_dir(&self.0).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{lines}\n{output:?}");
+    }
+
+    /// The path of `netpipe`. `netpipe-member` is beside it.
+    pub fn program(&self) -> String {
+        format!("{}/bin/netpipe", self.0.path().display())
+    }
+
+    /// Copies the programs into a machine's /usr/local/bin.
+    pub fn install(&self, machine: &Machine) {
+        for suffix in ["", "-member"] {
+            let to = format!("/usr/local/bin/netpipe{suffix}");
+            machine.copy(self.program() + suffix, &to);
+        }
+    }
+
+    /// An archive with the programs where those of `scripts/release` have them.
+    pub fn archive(&self) -> PathBuf {
+        self.sh("tar -c -I 'gzip -1' -f netpipe.tar.gz bin/netpipe bin/netpipe-member");
+        self.0.path().join("netpipe.tar.gz")
+    }
+
+    /// The Debian package.
+    pub fn package(&self) -> PathBuf {
+        let package = self.0.path().join("netpipe.deb");
+        if !package.is_symlink() {
+            self.sh(&format!(
+                "NETPIPE_PACKAGE_BIN=bin/netpipe DPKG_DEB_COMPRESSOR_TYPE=none '{}/scripts/package' .
+                mv netpipe_*.deb netpipe.deb",
+                checkout::ROOT
+            ));
+        }
+        package
+    }
+}
