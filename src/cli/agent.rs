@@ -15,7 +15,7 @@ use crate::ops::context::pause::{self, Pause};
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Kind};
 use crate::registry::lease::now;
-use crate::spec::{near_miss, shown};
+use crate::spec::{near_miss, released, shown};
 use crate::sys::signal::Interrupt;
 use crate::sys::{clock, inherited};
 use crate::telemetry;
@@ -159,7 +159,12 @@ impl Agent {
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let status = crate::ops::context::agent::status(&global.completed()?.directory())?;
+    let mut status = crate::ops::context::agent::status(&global.completed()?.directory())?;
+    if out.is_json() {
+        for problem in &mut status.problems {
+            problem.detail = released::text(&problem.detail);
+        }
+    }
     out.json(&status);
     out.field("pid", status.pid);
     out.field("since", ago(now().saturating_sub(status.since)));
@@ -287,7 +292,11 @@ fn say(event: &Event, before: &str, out: &Output) {
         &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-    out.json_line(event);
+    // The agent's socket carries the plain text, because people read it too.
+    out.json_line(&Event {
+        detail: event.detail.as_deref().map(released::text),
+        ..event.clone()
+    });
     out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
 }
 

@@ -10,6 +10,7 @@ use crate::engines::docker::kept;
 use crate::error::{Error, Result};
 use crate::ops::attachment::dhcp::hold;
 use crate::ops::{Context, Purpose};
+use crate::spec::released;
 use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create or update the networks, links and attachments that a topology file describes
@@ -114,7 +115,8 @@ fn show(report: &Report, out: &Output) {
             (Fate::Done, Action::Change) => "changed".into(),
             (Fate::Done, Action::Remove) => "removed".into(),
             (Fate::Failed(_), _) => out.toned(Tone::Bad, "failed"),
-            (Fate::TakenBack | Fate::NotBegun, _) => out.toned(Tone::Warn, fate.word()),
+            (Fate::TakenBack, _) => out.toned(Tone::Warn, fate.word()),
+            (Fate::NotBegun, _) => out.toned(Tone::Warn, "not started"),
         };
         out.line(&format!("{word}: {}", named(change)));
         if let Fate::Failed(error) = fate {
@@ -137,7 +139,7 @@ fn view((change, fate): &(Change, Fate)) -> Value {
     let mut view = json!(change);
     view["result"] = fate.word().into();
     match fate {
-        Fate::Failed(error) => view["error"] = error.to_string().into(),
+        Fate::Failed(error) => view["error"] = released::value(&error.to_string()),
         Fate::Attached(outcome) => view["attachment"] = json!(attach::Report::from(&**outcome)),
         _ => {}
     }

@@ -369,7 +369,7 @@ fn ovs_port_line(port: &OvsPort<'_>) -> String {
         parts.push(port.owner.clone());
     }
     if port.gone {
-        parts.push("its link is gone".into());
+        parts.push("its link no longer exists".into());
     }
     parts.extend(port.error.map(|error| format!("error: {}", shown(error))));
     match parts.is_empty() {

@@ -14,7 +14,7 @@ use crate::ops::attachment::access;
 use crate::ops::router::exit_faults;
 use crate::ops::{Context, Purpose};
 use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
-use crate::spec::{TargetArg, shown};
+use crate::spec::{TargetArg, released, shown};
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
 ///
@@ -169,7 +169,7 @@ impl Check {
             row[name] = value.clone();
         }
         let refused = (self.repair && is_unreadable(one)).then_some(false);
-        row["drift"] = json!(one.diff.lines);
+        row["drift"] = released::value(&one.diff.lines);
         row["repaired"] = json!(one.repair.as_ref().map(Result::is_ok).or(refused));
         row
     }

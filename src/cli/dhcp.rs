@@ -135,7 +135,7 @@ pub fn keep(ctx: &Context, out: &Output, owner: &Owner, manner: Manner) -> Resul
     let end = hold::hold(ctx, owner, &|text| out.line(text))?;
     let shown = json!({ "target": target.to_string(), "ifname": ifname, "end": end });
     let why = match end {
-        End::Gone => "its target is gone",
+        End::Gone => "its target no longer exists",
         End::Detached => "it was detached",
         End::Stopped => "stopped",
     };

@@ -203,7 +203,7 @@ impl Fabric {
                     recover,
                 };
                 let entered = enter(out, |it| fabric::init(global, fixed, own.into(), it))?;
-                let admin = Admin::for_command(&entered.ctx, "make a token").ok();
+                let admin = Admin::for_command(&entered.ctx, "create a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 let verb = if recover { "recovered" } else { "created" };
                 let is_new = entered.is_new || recover;

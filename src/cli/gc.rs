@@ -10,6 +10,7 @@ use crate::exec::pretend;
 use crate::ops::attachment::detach;
 use crate::ops::{Context, Purpose};
 use crate::reconcile;
+use crate::spec::released;
 
 /// Clean up after crashed commands and removed containers
 ///
@@ -47,9 +48,12 @@ impl Run for Gc {
             true => (Vec::new(), outcome.done),
             false => (outcome.done, Vec::new()),
         };
-        let mut report = serde_json::json!({ "done": done, "errors": errors });
+        let mut report = serde_json::json!({
+            "done": released::value(&done),
+            "errors": released::value(&errors),
+        });
         if self.dry_run {
-            report["would"] = would.clone().into();
+            report["would"] = released::value(&would);
         }
         out.json(&report);
         done.iter().for_each(|done| out.line(done));

@@ -38,7 +38,7 @@ pub struct Man {
 impl Man {
     pub fn run(self, out: &Output) -> Result<()> {
         if let Some(dir) = &self.dir {
-            fs::create_dir_all(dir).or_failed(|| format!("cannot make `{}`", dir.display()))?;
+            fs::create_dir_all(dir).or_failed(|| format!("cannot create `{}`", dir.display()))?;
             return pages()?.into_iter().try_for_each(|(name, text)| {
                 let path = dir.join(name);
                 fs::write(&path, text).or_failed(|| format!("cannot write `{}`", path.display()))

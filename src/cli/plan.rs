@@ -8,6 +8,7 @@ use super::output::{Output, Tone};
 use super::topology::FileOptions;
 use crate::error::{Error, Result};
 use crate::ops::{Context, Purpose};
+use crate::spec::released;
 use crate::topology::apply::{self, Action, Change};
 
 /// The exit status with --exit-code if there are changes.
@@ -110,7 +111,7 @@ fn view((change, commands): &(Change, Result<Vec<String>>)) -> Value {
     let mut view = json!(change);
     view["commands"] = json!(commands.as_deref().unwrap_or_default());
     if let Err(error) = commands {
-        view["error"] = error.to_string().into();
+        view["error"] = released::value(&error.to_string());
     }
     view
 }

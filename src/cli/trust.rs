@@ -57,7 +57,7 @@ impl Tokens {
         };
         match self.verb {
             None => {
-                let token = admin("make a token")?.token(self.ttl, self.uses)?;
+                let token = admin("create a token")?.token(self.ttl, self.uses)?;
                 let shown = json!({
                     "token": token.to_string(), "expires": token.expires, "uses": self.uses,
                     "id": token.id().to_string(),

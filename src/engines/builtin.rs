@@ -183,7 +183,7 @@ pub(super) fn taken_subnet(subnet: IpNetwork, link: &Link) -> Error {
         "{subnet} is in use on `{name}` of this host, so a new bridge cannot have it"
     ))
     .hint(format!(
-        "to join it, give `-o parent={name}`; or give another subnet"
+        "to join it, pass `-o parent={name}`; or specify another subnet"
     ))
 }
 
@@ -202,7 +202,7 @@ pub(super) fn keep_to(
     let own: Vec<_> = own.iter().map(|own| format!("--subnet {own}")).collect();
     let why =
         format!("containers would get addresses of {stray}, which network `{name}` does not have");
-    Err(Error::usage(why).hint(format!("give {option}{}", own.join(" "))))
+    Err(Error::usage(why).hint(format!("pass {option}{}", own.join(" "))))
 }
 
 /// A subnet outside a network's `own`. One of a further address family may stand beside them.

@@ -45,7 +45,7 @@ impl NetworkOptions {
         given.take_switch("verbose")?;
         if let Some(key) = given.any_of::<TunnelOptions>() {
             let why = format!("`{key}` is for a tunnel, which this engine's networks do not have");
-            let hint = "make it first, with the network's bridge: netpipe tunnel add";
+            let hint = "create it first, with the network's bridge: netpipe tunnel add";
             return Err(Error::usage(why).hint(hint));
         }
         given.finish().map(|()| options)

@@ -120,14 +120,14 @@ impl<'a> Executor<'a> {
     pub(super) fn netns(&self) -> Result<&'a Netns> {
         match &self.target {
             Some((netns, _)) => Ok(*netns),
-            None => Err(Error::failed("the target's namespace is gone")),
+            None => Err(Error::failed("the target's namespace no longer exists")),
         }
     }
 
     pub(super) fn target(&mut self) -> Result<(&Netns, &mut NetlinkSocket)> {
         match &mut self.target {
             Some((netns, netlink)) => Ok((netns, netlink)),
-            None => Err(Error::failed("the target's namespace is gone")),
+            None => Err(Error::failed("the target's namespace no longer exists")),
         }
     }
 

@@ -47,7 +47,7 @@ impl Redirect {
     pub fn create(probe: &[u8]) -> Result<Self> {
         let table = OwnTable::create("dns", &sets(), &chains(probe));
         Ok(Self {
-            table: table.or_failed(|| "cannot make the nftables table `netpipe-dns`".into())?,
+            table: table.or_failed(|| "cannot create the nftables table `netpipe-dns`".into())?,
             now: Wanted::default(),
         })
     }

@@ -102,7 +102,7 @@ impl Executor<'_> {
 fn explain(wanted: &NewLink, error: KernelError) -> Error {
     let NewLink { ifname, what, .. } = wanted;
     let errno = error.errno;
-    let failed = refused(format!("cannot make `{ifname}`"), error);
+    let failed = refused(format!("cannot create `{ifname}`"), error);
     let (module, parent) = match what {
         Virtual::Dummy => ("dummy", None),
         Virtual::OnNic { parent, mode, .. } => (mode.kind().word(), Some(parent)),
@@ -128,7 +128,7 @@ fn explain(wanted: &NewLink, error: KernelError) -> Error {
 fn explain_ipoib(child: &IpoibChild, error: KernelError) -> Error {
     let IpoibChild { ifname, parent, .. } = child;
     let errno = error.errno;
-    let failed = refused(format!("cannot make `{ifname}`"), error);
+    let failed = refused(format!("cannot create `{ifname}`"), error);
     match errno {
         libc::EEXIST => failed.hint(format!(
             "`{ifname}` already exists in the target; specify another name with --ifname"

@@ -133,7 +133,7 @@ fn host_route(wanted: &HostRoute, link: u32) -> Route {
 fn cannot(step: &NicStep) -> String {
     match step {
         NicStep::AddVlan(vlan) => {
-            format!("cannot make VLAN {} of `{}`", vlan.id, vlan.parent)
+            format!("cannot create VLAN {} of `{}`", vlan.id, vlan.parent)
         }
         NicStep::AddShim { shim } => {
             format!("cannot create the host shim on `{}`", shim.parent)

@@ -19,7 +19,8 @@ use crate::sys::{link, tunnel};
 /// Makes a tunnel in a namespace. The kernel keeps its socket where the request comes from.
 pub(super) fn add(host: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> Result<()> {
     let open = |name: &String| {
-        OpenRouter::open(name)?.ok_or_else(|| Error::failed(format!("the hub `{name}` is gone")))
+        OpenRouter::open(name)?
+            .ok_or_else(|| Error::failed(format!("the hub `{name}` no longer exists")))
     };
     let mut hub = wanted.below.as_ref().map(open).transpose()?;
     let below = hub.as_mut().map_or(host, |hub| &mut hub.netlink);
@@ -56,7 +57,7 @@ fn make(below: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> KernelResu
 fn not_made(wanted: &Tunnel, error: KernelError) -> Error {
     let (errno, encap) = (error.errno, wanted.encap.as_ref());
     let module = encap.map_or("wireguard", |it| it.kind.module(it.is_over_ipv6()));
-    let failed = refused(format!("cannot make the tunnel `{}`", wanted.name), error);
+    let failed = refused(format!("cannot create the tunnel `{}`", wanted.name), error);
     match (errno, encap) {
         (libc::EOPNOTSUPP, _) => failed.hint(format!("the kernel needs the module `{module}`")),
         (libc::EEXIST, Some(encap)) => failed.hint(format!(
@@ -97,7 +98,7 @@ pub fn attempt(wanted: &Tunnel, private_key: Hex32) -> Result<Option<Hex32>> {
         wireguard::get(&wanted.name)
     })?;
     Ok(derived
-        .or_failed(|| "cannot make a key for WireGuard".into())?
+        .or_failed(|| "cannot create a key for WireGuard".into())?
         .public_key)
 }
 

@@ -45,8 +45,10 @@ impl Executor<'_> {
             self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
         }
         let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
-            return Err(Error::failed(format!("the router `{name}` is gone"))
-                .hint("create it again: netpipe check --repair"));
+            return Err(
+                Error::failed(format!("the router `{name}` no longer exists"))
+                    .hint("create it again: netpipe check --repair"),
+            );
         };
         let done = match step {
             RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
@@ -156,7 +158,12 @@ fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
         }
         made => made,
     };
-    let failed = |error| refused(format!("cannot make `{port}` and its peer `{name}`"), error);
+    let failed = |error| {
+        refused(
+            format!("cannot create `{port}` and its peer `{name}`"),
+            error,
+        )
+    };
     made.map(drop).map_err(failed)
 }
 

@@ -90,7 +90,7 @@ impl Executor<'_> {
             return Err(Error::failed("no bridge is planned"));
         };
         self.index(Side::Host, bridge)?
-            .or_failed(|| format!("bridge `{bridge}` is gone"))
+            .or_failed(|| format!("bridge `{bridge}` no longer exists"))
             .map_err(vanished)
     }
 
@@ -132,7 +132,7 @@ impl Executor<'_> {
             found = links.find(|link| link.alias.as_deref() == Some(mark));
         }
         let Some(found) = found else {
-            tracing::info!(%name, "it is gone, or another link has the name now");
+            tracing::info!(%name, "it no longer exists, or another link has the name now");
             return Ok(false);
         };
         if pretend::is_on() {
@@ -264,10 +264,10 @@ impl Executor<'_> {
 fn explain(step: &Step, error: KernelError) -> Error {
     let errno = error.errno;
     let what = match step {
-        Step::AddBridge { name, .. } => format!("cannot make bridge `{name}`"),
+        Step::AddBridge { name, .. } => format!("cannot create bridge `{name}`"),
         Step::AddVeth(pair) => {
             format!(
-                "cannot make `{}` and its peer `{}`",
+                "cannot create `{}` and its peer `{}`",
                 pair.host_ifname, pair.ifname
             )
         }

@@ -40,7 +40,7 @@ impl Executor<'_> {
             None => None,
             Some(dev) => Some(
                 self.index(Side::Host, dev)?
-                    .or_failed(|| format!("the underlay `{dev}` is gone"))?,
+                    .or_failed(|| format!("the underlay `{dev}` no longer exists"))?,
             ),
         };
         let wanted = tunnel::NewTunnel {
@@ -139,7 +139,7 @@ impl Executor<'_> {
 fn explain(new: &NewTunnel, error: KernelError) -> Error {
     let encap = &new.encap;
     let kind = encap.link_kind();
-    let what = format!("cannot make {kind} tunnel `{}`", new.name);
+    let what = format!("cannot create {kind} tunnel `{}`", new.name);
     match error.errno {
         // Geneve says EBUSY (`geneve_configure` in drivers/net/geneve.c).
         libc::EEXIST | libc::EBUSY => Error::conflict(format!(

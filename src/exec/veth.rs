@@ -53,7 +53,7 @@ impl Executor<'_> {
 }
 
 fn gone() -> Error {
-    Error::failed("the namespace of the other end is gone")
+    Error::failed("the namespace of the other end no longer exists")
 }
 
 fn explain(pair: &VethPair, error: KernelError) -> Error {
@@ -63,7 +63,7 @@ fn explain(pair: &VethPair, error: KernelError) -> Error {
         ..
     } = pair;
     let errno = error.errno;
-    let cannot = format!("cannot make the veth pair `{ifname}` and `{peer_ifname}`");
+    let cannot = format!("cannot create the veth pair `{ifname}` and `{peer_ifname}`");
     let failed = refused(cannot, error);
     match errno {
         libc::EEXIST => failed.hint(format!(

@@ -86,10 +86,10 @@ impl Admin {
                 .managers()
                 .map(String::from)
                 .collect();
-            return Err(
-                Error::failed(format!("only a manager may {what}, and this host is none"))
-                    .hint(format!("run this on: {}", listed(&managers))),
-            );
+            return Err(Error::failed(format!(
+                "only a manager may {what}, and this host is not a manager"
+            ))
+            .hint(format!("run this on: {}", listed(&managers))));
         }
         let remote = remote(&ctx.state_dir, own, ctx.records.remote())?;
         let admin = Self::open(&remote, own.etcd.is_none()).map_err(with_way_back)?;

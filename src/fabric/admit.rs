@@ -41,8 +41,8 @@ pub struct Admitted {
 fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
     let why = match token {
         _ if token.map_or(claimed_end, |token| token.expires) < now => "the token has expired",
-        None => "the token is not one of this fabric, or was revoked",
-        Some(token) if token.uses == Some(0) => "the token is used up",
+        None => "the token does not belong to this fabric, or was revoked",
+        Some(token) if token.uses == Some(0) => "the token has no uses left",
         Some(_) => return Ok(()),
     };
     Err(Error::failed(why).hint("get a new one on a manager: netpipe fabric token"))
@@ -60,8 +60,8 @@ fn check_clock(theirs: u64, now: u64) -> Result<()> {
 fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
     if !is_name(name, 253, "._-", "._-") {
         return Err(
-            Error::usage(format!("`{}` is no name for a host", shown(name)))
-                .hint("give --host-name, with letters, digits, '.', '-' and '_'"),
+            Error::usage(format!("`{}` is not a valid host name", shown(name)))
+                .hint("pass --host-name, with letters, digits, '.', '-' and '_'"),
         );
     }
     match (hosts.0.get(name), hosts.with_key(key)) {
@@ -70,9 +70,9 @@ fn known(hosts: &Hosts, name: &str, key: Hex32) -> Result<Option<u16>> {
             "the fabric has another host with the name `{name}`, at {}",
             vtep.address
         ))
-        .hint("give this one another: --host-name NAME")
+        .hint("give this host another name: --host-name NAME")
         .hint(format!(
-            "or, if that one is gone for good, on a manager: netpipe host del {name}"
+            "or, if that host is permanently lost, run this on a manager: netpipe host del {name}"
         ))),
         (None, Some((other, _))) => Err(Error::conflict(format!(
             "this host has the key of `{other}`, and may be a clone of it"
@@ -93,7 +93,8 @@ pub(super) fn refuse_address(hosts: &Hosts, name: &str, own: &VtepRecord) -> Res
             own.address
         ))
         .hint(format!(
-            "give another --advertise; if that host is gone, on a manager: netpipe host del {other}"
+            "pass another --advertise; if that host no longer exists, run this on a manager: \
+             netpipe host del {other}"
         ))),
         None => Ok(()),
     }
@@ -208,7 +209,7 @@ impl Admin {
             let number = known.or_else(|| free_number(&used, restored_at));
             let full = || {
                 Error::conflict(format!(
-                    "the fabric has {MOST_HOSTS} hosts, which is the most"
+                    "the fabric has {MOST_HOSTS} hosts, which is the maximum"
                 ))
             };
             let number = number.ok_or_else(full)?;
@@ -379,11 +380,11 @@ mod tests {
         assert_eq!(check(None, 999), Err("the token has expired".into()));
         assert_eq!(
             check(None, 2000),
-            Err("the token is not one of this fabric, or was revoked".into())
+            Err("the token does not belong to this fabric, or was revoked".into())
         );
         assert_eq!(
             check(token(2000, Some(0)), 2000),
-            Err("the token is used up".into())
+            Err("the token has no uses left".into())
         );
         assert!(check_clock(700, 1000).is_ok() && check_clock(1300, 1000).is_ok());
         let late = check_clock(100, 1000).unwrap_err().to_string();

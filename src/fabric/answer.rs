@@ -59,7 +59,7 @@ impl Handler {
         }
         let caller = channel.chain().first().and_then(PublicKey::in_certificate);
         let Some(caller) = caller else {
-            return channel.reply(Err(Error::usage("a host's key is one of P-256")));
+            return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
         };
         // A damaged file is replaced in the controller's next round, and the store knows the removals too.
         let removals = removed::read(&self.state_dir).unwrap_or_default();
@@ -131,7 +131,7 @@ impl Handler {
         let ca = Ca::read(&self.state_dir)?;
         let authority = ca.authority()?.filter(|_| !removed::own(&self.state_dir));
         let authority =
-            authority.ok_or_else(|| Error::unreachable("it is no manager of the fabric"))?;
+            authority.ok_or_else(|| Error::unreachable("it is not a manager of the fabric"))?;
         let remote = admin::remote(&self.state_dir, own, self.etcd.as_ref())?;
         let admin = Admin::open(&remote, own.etcd.is_none())?;
         Ok(Manager {

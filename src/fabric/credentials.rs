@@ -29,7 +29,7 @@ impl Credentials {
         if let Some(url) = urls.iter().find(is_local) {
             return Err(
                 Error::usage(format!("other hosts cannot reach the store at {url}"))
-                    .hint("give --kv the addresses that all hosts reach it at"),
+                    .hint("pass addresses that all hosts can reach to --kv"),
             );
         }
         let read = |path: &Option<PathBuf>| {

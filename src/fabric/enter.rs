@@ -68,8 +68,7 @@ impl<'o> Host<'o> {
     pub fn as_it_is(options: &'o HostOptions, interrupt: &Interrupt) -> Result<Self> {
         if !capability::effective()?.contains(&Capability::NetAdmin) {
             return Err(
-                Error::failed("a fabric changes the host, which is not permitted")
-                    .hint("run as root"),
+                Error::failed("no permission to set up this host for a fabric").hint("run as root"),
             );
         }
         let mut settings = options.completed()?.without_fabric()?;
@@ -82,7 +81,8 @@ impl<'o> Host<'o> {
         } else if settings.remote.is_none() && was_taken(&settings.state_dir) {
             return Err(
                 Error::conflict("a member of `netpipe kv serve` has this host's records").hint(
-                    "name that store with --kv, or stop the member and run: netpipe kv take-back",
+                    "specify that store with --kv, or stop the member and run: netpipe kv \
+                     take-back",
                 ),
             );
         }
@@ -112,7 +112,7 @@ impl<'o> Host<'o> {
                 "this host's records have the name `{other}`, and it would join as `{name}`"
             ))
             .hint(format!(
-                "give --host-name {other}, or remove those: netpipe host del {other}"
+                "pass --host-name {other}, or remove those records: netpipe host del {other}"
             )));
         }
         let all = kv
@@ -120,7 +120,8 @@ impl<'o> Host<'o> {
             .into_iter()
             .filter(|pair| is_imported(name, &pair.key));
         let text = |bytes| {
-            String::from_utf8(bytes).or_failed(|| "a record is no text: see `netpipe check`".into())
+            String::from_utf8(bytes)
+                .or_failed(|| "a record is not valid text: see `netpipe check`".into())
         };
         all.map(|pair| Ok((text(pair.key)?, text(pair.value)?)))
             .collect()
@@ -315,7 +316,7 @@ fn with_port_hint(ctx: &Context, error: Error) -> Error {
     let own = ctx.membership.as_ref().filter(|own| own.etcd.is_none());
     match own.filter(|_| error.kind() == Kind::Unreachable) {
         Some(own) if !own.votes => error.hint_instead(format!(
-            "let TCP ports {} and {} through to the managers",
+            "open TCP ports {} and {} on the managers",
             own.fabric.client_port(),
             own.fabric.peer_port()
         )),
@@ -353,7 +354,7 @@ impl UnderlayOptions {
         };
         if !underlay::is_usable(address) {
             return Err(Error::usage(format!("other hosts cannot reach {address}"))
-                .hint("give --advertise an address that they can"));
+                .hint("pass an address that they can reach to --advertise"));
         }
         let local = if underlay::is_own(address)? {
             address
@@ -364,7 +365,7 @@ impl UnderlayOptions {
             Ok((local, address))
         } else {
             Err(Error::usage(format!(
-                "{address} is no address of this host, nor of the family of {local}"
+                "{address} is not an address of this host, and has another IP version than {local}"
             )))
         }
     }
@@ -391,7 +392,7 @@ impl UnderlayOptions {
             .transpose()?;
         if given.is_some_and(|(local, _)| local.is_ipv6() != own.local.is_ipv6()) {
             return Err(Error::usage(format!(
-                "the fabric has addresses of the family of {}",
+                "the fabric uses addresses of the same IP version as {}",
                 own.address
             )));
         }

@@ -42,7 +42,7 @@ impl FabricOptions {
     fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
         let transport = self.transport.unwrap_or(Transport::Vxlan);
         if self.port.is_some() && transport.usual_port().is_none() {
-            return Err(Error::usage("GRE has no port").hint("leave --port out"));
+            return Err(Error::usage("GRE has no port").hint("omit --port"));
         }
         Ok(FabricRecord {
             version: VERSION,
@@ -74,7 +74,7 @@ impl FabricOptions {
             Ok(())
         } else {
             Err(Error::conflict("this host is in a fabric with another transport or other ports")
-                .hint("see `netpipe fabric status`; to begin anew, run `netpipe fabric leave` on each host"))
+                .hint("see `netpipe fabric status`; to start again, run `netpipe fabric leave` on each host"))
         }
     }
 }
@@ -226,8 +226,8 @@ fn create_records(
         .succeeded
     {
         return Err(Error::conflict("this store has a fabric already")
-            .hint("join it with a token from one of its managers, or give another --kv-prefix")
-            .hint("if all its hosts are gone: netpipe kv del --prefix /netpipe/v1/fabric/"));
+            .hint("join it with a token from one of its managers, or pass another --kv-prefix")
+            .hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
     let (admin, admitted) = created.insert((admin, None));
     if admin.has_members {

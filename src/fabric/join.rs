@@ -114,7 +114,7 @@ pub fn join(
 fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()> {
     if !standing::is_of_own_fabric(state_dir, token)? {
         return Err(Error::conflict("this host is in another fabric")
-            .hint("take it out first: netpipe fabric leave"));
+            .hint("leave that fabric first: netpipe fabric leave"));
     }
     // The token may list managers that this host does not know.
     let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
@@ -144,9 +144,9 @@ fn membership(
     let (local, mut address) = asked.addresses(|| Ok(source))?;
     if local.is_ipv6() != source.is_ipv6() {
         return Err(Error::usage(format!(
-            "the fabric has addresses of the family of {source}"
+            "the fabric uses addresses of the same IP version as {source}"
         ))
-        .hint("give --advertise such a one, or none"));
+        .hint("pass such an address to --advertise, or omit the option"));
     }
     let behind_nat = asked.advertise.is_none() && offer.seen != source;
     if behind_nat && offer.fabric.transport != Transport::Wireguard {
@@ -190,8 +190,9 @@ fn membership(
 }
 
 fn other_store() -> Error {
-    Error::conflict("this host is set to another shared store than the fabric's")
-        .hint("give --kv the fabric's own URLs, or leave that store: netpipe setup --kv embedded")
+    Error::conflict("this host is set to another shared store than the fabric's").hint(
+        "pass the fabric's own URLs to --kv, or leave that store: netpipe setup --kv embedded",
+    )
 }
 
 /// The host's settings override the fabric's files, so both must name the same store.
@@ -215,7 +216,7 @@ fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -
     if name.is_some_and(|name| *name != own.name) {
         return Err(
             Error::conflict(format!("this host is in the fabric as `{}`", own.name))
-                .hint("leave --host-name out; for another name, first run: netpipe fabric leave"),
+                .hint("omit --host-name; for another name, first run: netpipe fabric leave"),
         );
     }
     let Some(address) = asked.advertise.filter(|address| *address != own.address) else {

@@ -75,7 +75,8 @@ pub fn leave(
     };
     if !is_removed {
         host.alone.warn(format!(
-            "the fabric, if it goes on, still has this host; on a manager: netpipe host del {}",
+            "if the fabric still exists, it still lists this host; run this on a manager: netpipe \
+             host del {}",
             host.alone.host
         ));
     }
@@ -99,10 +100,11 @@ pub fn leave(
 fn or_force(error: Error, votes: bool) -> Error {
     match error.kind() {
         Kind::Unreachable if votes => error
-            .hint("if the other voters are gone for good, first: netpipe fabric init --recover")
-            .hint("to leave without the fabric's word, and set this copy of its store aside: netpipe fabric leave --force"),
+            .hint("if the other managers are permanently lost, first run: netpipe fabric init \
+                --recover")
+            .hint("to leave without contacting the fabric, and set this copy of its store aside: netpipe fabric leave --force"),
         Kind::Unreachable => {
-            error.hint("to leave without the fabric's word: netpipe fabric leave --force")
+            error.hint("to leave without contacting the fabric: netpipe fabric leave --force")
         }
         _ => error,
     }
@@ -230,7 +232,7 @@ pub(super) fn finish(host: &Host<'_>) -> Result<bool> {
     let explain = |error: Error| {
         error
             .while_doing("cannot finish an interrupted `fabric leave`")
-            .hint("to leave without the fabric's word: netpipe fabric leave --force")
+            .hint("to leave without contacting the fabric: netpipe fabric leave --force")
     };
     removed.map(|()| true).map_err(explain)
 }
@@ -292,7 +294,7 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
         }
         if Instant::now() > end {
             return Err(Error::unreachable("no other host takes this manager's place")
-                .hint("see `netpipe fabric status`: start the others' agents and open their ports, or remove those that are gone with `netpipe host del`"));
+                .hint("see `netpipe fabric status`: start the other managers' agents and open their ports, or remove lost hosts with `netpipe host del`"));
         }
         ctx.interrupt.pause(Duration::from_millis(50))?;
     }

@@ -83,7 +83,7 @@ pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
     let bound = TcpListener::bind(SocketAddr::new(wildcard(like), port));
     let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &MAX_SEGMENT));
     bound.or_failed(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
-        error.hint("end the program that has it (`ss -ltnp`), or give `fabric init` another --control-port")
+        error.hint("stop the program that uses it (`ss -ltnp`), or pass another --control-port to `fabric init`")
     })
 }
 

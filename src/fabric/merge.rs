@@ -73,7 +73,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
     {
         if !is_imported(host, key) {
             return Err(Error::usage(format!(
-                "`{}` is no key of this host",
+                "`{}` is not a key of this host",
                 shown(&String::from_utf8_lossy(key))
             )));
         }

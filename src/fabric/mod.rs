@@ -69,6 +69,8 @@ pub fn told_removal(state_dir: &Path, own: &Membership) -> Option<Error> {
 
 /// The error of a command that needs a fabric.
 pub fn no_fabric() -> Error {
-    Error::not_found("this host is in no fabric")
-        .hint("begin one with `netpipe fabric init`, or join one with `netpipe fabric join TOKEN`")
+    Error::not_found("this host is in no fabric").hint(
+        "create one with `netpipe fabric add HOST` or `netpipe fabric init`, or join one \
+            with `netpipe fabric join TOKEN`",
+    )
 }

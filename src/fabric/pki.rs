@@ -34,7 +34,7 @@ pub const ROOT: &str = "root";
 const POINT_LENGTH: usize = 65;
 
 fn failed(cause: rcgen::Error) -> Error {
-    Error::failed("cannot make a certificate").because(cause)
+    Error::failed("cannot create a certificate").because(cause)
 }
 
 pub fn random<const N: usize>() -> Result<[u8; N]> {

@@ -98,7 +98,7 @@ pub fn stop(state_dir: &Path) -> Result<()> {
         }
     }
     Err(Error::failed(format!(
-        "the fabric's controller, process {pid}, does not end"
+        "the fabric's controller, process {pid}, does not stop"
     )))
 }
 

@@ -43,7 +43,9 @@ impl Unreachable {
                 .insert(name.clone(), Instant::now() + pause)
                 .is_none()
             {
-                tracing::warn!("host `{name}` cannot be a manager while {to} takes no connection");
+                tracing::warn!(
+                    "host `{name}` cannot be a manager while {to} accepts no connections"
+                );
             }
             all_accept = false;
         }

@@ -51,14 +51,14 @@ pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
     if is_store_up(host)? {
         return Err(
             Error::conflict("the store has its majority, so there is nothing to recover")
-                .hint("remove a host that is gone: netpipe host del HOST"),
+                .hint("to remove a host that no longer exists: netpipe host del HOST"),
         );
     }
     if !own.votes || !member::has_data(state_dir) {
         let error = Error::failed(if own.votes {
             "this host has lost its copy of the store"
         } else {
-            "this host is no voter, so it has no copy of the store"
+            "this host is not a voting manager, so it has no copy of the store"
         });
         return Err(with_other_ways(error, state_dir, own));
     }
@@ -90,8 +90,8 @@ fn with_other_ways(error: Error, state_dir: &Path, own: &Membership) -> Error {
     }
     error
         .hint(format!(
-            "run this on a voter that still has its data: {}",
+            "run this on a manager that still has its data: {}",
             listed(&others)
         ))
-        .hint(restore_hint(state_dir, "if no voter has"))
+        .hint(restore_hint(state_dir, "if no manager has its data"))
 }

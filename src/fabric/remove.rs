@@ -140,7 +140,7 @@ impl Admin {
                 ));
                 for name in voters.keys() {
                     error = error.hint(format!(
-                        "start the voter `{name}`, or remove it first: netpipe host del {name}"
+                        "start the manager `{name}`, or remove it first: netpipe host del {name}"
                     ));
                 }
                 return Err(error.hint(

@@ -164,7 +164,7 @@ impl Admin {
         let done = last.filter(|rotated| !rotated.behind.contains(&ctx.host));
         done.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
-                .hint("see `netpipe fabric status`: start the managers' agents, or remove those that are gone")
+                .hint("see `netpipe fabric status`: start the managers' agents, or remove the managers that no longer exist")
                 .hint(later)
         })
     }

@@ -135,13 +135,13 @@ pub fn require_manager(chain: &[CertificateDer<'_>], trusted: Hex32, now: u64) -
         return Err(Error::conflict(
             "it is a host of another fabric: its CA is not the expected one",
         )
-        .hint("get a token from a manager of the fabric that is meant: netpipe fabric token"));
+        .hint("get a token from a manager of the intended fabric: netpipe fabric token"));
     };
     match pki::verify_through((own, &chain[1..]), ca, now, Some(MANAGER)) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { .. }) => Err(wrong_clock("far ahead of")),
         Err(webpki::Error::CertNotValidYet { .. }) => Err(wrong_clock("far behind")),
-        Err(_) => Err(Error::unreachable("it is no manager of the fabric")),
+        Err(_) => Err(Error::unreachable("it is not a manager of the fabric")),
     }
 }
 
@@ -171,8 +171,8 @@ mod tests {
         assert_eq!(check(manager(&ca), &ca, now()), Ok(()));
         for (own, shown, at, cause) in [
             (manager(&other), &other, now(), "another fabric"),
-            (manager(&other), &ca, now(), "no manager"),
-            (ca.for_host(&key).unwrap(), &ca, now(), "no manager"),
+            (manager(&other), &ca, now(), "not a manager"),
+            (ca.for_host(&key).unwrap(), &ca, now(), "not a manager"),
             (manager(&ca), &ca, now() - 7200, "clock is far behind"),
             (manager(&ca), &ca, now() + 10_000_000, "clock is far ahead"),
         ] {

@@ -59,7 +59,7 @@ impl FromStr for TokenId {
         let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
         id.map(Self).ok_or_else(|| {
-            Error::usage("this is neither a token nor the id of one")
+            Error::usage("this is neither a token nor a token ID")
                 .hint("see `netpipe fabric token list`")
         })
     }
@@ -138,12 +138,13 @@ impl FromStr for Token {
             .filter(|_| text.len() <= MAX_LENGTH)
         else {
             let why =
-                format!("this is no token of a fabric: one begins with `{PREFIX}`, and is short");
+                format!("this is not a fabric token: a token is short and starts with `{PREFIX}`");
             return Err(Error::usage(why).hint(hint));
         };
         let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
-        let corrupt =
-            || Error::usage("the token is torn or mistyped: its checksum is wrong").hint(hint);
+        let corrupt = || {
+            Error::usage("the token is incomplete or mistyped: its checksum is wrong").hint(hint)
+        };
         Self::read(&bytes).ok_or_else(corrupt)
     }
 }
@@ -197,13 +198,16 @@ mod tests {
                 let refusal = wrong.parse::<Token>().unwrap_err().to_string();
                 assert_eq!(
                     refusal,
-                    "the token is torn or mistyped: its checksum is wrong"
+                    "the token is incomplete or mistyped: its checksum is wrong"
                 );
             }
         }
         for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
             let refusal = wrong.parse::<Token>().unwrap_err().to_string();
-            assert!(refusal.starts_with("this is no token"), "{refusal}");
+            assert!(
+                refusal.starts_with("this is not a fabric token"),
+                "{refusal}"
+            );
         }
     }
 }

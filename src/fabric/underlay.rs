@@ -136,9 +136,10 @@ pub fn first_address() -> Result<IpAddr> {
         listed(&all)
     };
     Err(Error::usage(format!(
-        "this host has no default route to tell which address the others reach it at; it has {has}"
+        "this host has no default route that shows which address other hosts can reach; it has \
+         {has}"
     ))
-    .hint("give --advertise ADDRESS"))
+    .hint("pass --advertise ADDRESS"))
 }
 
 /// The interface that has the address `local`.
@@ -192,7 +193,7 @@ pub fn own_port(ctx: &Context, fabric: &FabricRecord, given: Option<u16>) -> Res
         .filter(|_| fabric.transport == Transport::Wireguard)
     else {
         return given.map_or(Ok(None), |_| {
-            Err(Error::usage("only WireGuard has a port for each host").hint("leave --port out"))
+            Err(Error::usage("only WireGuard has a port for each host").hint("omit --port"))
         });
     };
     // WireGuard takes its port in both families.
@@ -209,8 +210,8 @@ pub fn own_port(ctx: &Context, fabric: &FabricRecord, given: Option<u16>) -> Res
     let first = given.unwrap_or(usual);
     let mut ports = (first..=given.unwrap_or(u16::MAX)).take(SPARE_PORTS);
     let port = ports.find(is_free).ok_or_else(|| {
-        Error::failed(format!("cannot take UDP port {first}: it is in use"))
-            .hint("give another --port; `ss -lunp`, `wg` and `netpipe ls` show who has it")
+        Error::failed(format!("cannot use UDP port {first}: it is in use"))
+            .hint("pass another --port; `ss -lunp`, `wg` and `netpipe ls` show what uses it")
     })?;
     Ok((port != usual).then_some(port))
 }

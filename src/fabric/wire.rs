@@ -392,7 +392,7 @@ pub fn ask_any<T: DeserializeOwned>(
             failures.join("; ")
         ))
         .hint(format!(
-            "let TCP port {port} through to the managers, and see that `netpipe agent` runs there"
+            "open TCP port {port} on the managers, and check that `netpipe agent` runs there"
         ))
     }))
 }

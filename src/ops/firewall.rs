@@ -383,7 +383,7 @@ impl<'a> Survey<'a> {
             }
             let exit = self.exits[usize::from(ipv6)].as_deref().unwrap_or_default();
             flows.push(Flow {
-                what: format!("{} from {who} to the outside", Family::of(sample)),
+                what: format!("{} from {who} to an external network", Family::of(sample)),
                 scope: Scope {
                     input: Some(links.to_owned()),
                     source: Some(subnet),

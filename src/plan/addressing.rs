@@ -60,7 +60,7 @@ impl DefaultRoute {
             false => Ipv6Addr::UNSPECIFIED.into(),
         };
         let destination = IpNetwork::new(everywhere, 0)
-            .map_err(|error| Error::failed("cannot make a default route").because(error))?;
+            .map_err(|error| Error::failed("cannot create a default route").because(error))?;
         let gateway = match self {
             Self::Via(ip) => Some(ip),
             Self::OnLinkV4 | Self::OnLinkV6 => None,

@@ -41,7 +41,7 @@ impl ExitStep {
                 )
             }
             Self::Forget(all) => {
-                format!("# forget the earlier connections of {}", listed(all.keys()))
+                format!("# flush the earlier connections of {}", listed(all.keys()))
             }
         }
     }

@@ -127,14 +127,14 @@ impl Object for Attachment {
             // A namespace has no identity beside itself: with another one in its place, it is gone.
             TargetState::Renewed(_) | TargetState::Gone(_) => {
                 recover::release_gone(ctx, record)?;
-                return Ok(Some(Removal::Released("the target is gone")));
+                return Ok(Some(Removal::Released("the target no longer exists")));
             }
         };
         if veth::is_cut(ctx, record)? {
             let presence = place.map_or(Presence::Gone, Presence::Here);
             remove::record(ctx, presence, record)?;
             return Ok(Some(Removal::Released(
-                "the target of its other end is gone",
+                "the target of its other end no longer exists",
             )));
         }
         if record.is_unfinished() {

@@ -228,6 +228,6 @@ impl Object for SilentSwitch {
 
     fn repair(&self, _ctx: &Context, _diff: &Diff) -> Result<()> {
         Err(Error::failed(&self.why)
-            .hint("start it, or give its database with --ovs-db unix:/PATH"))
+            .hint("start it, or pass its database with --ovs-db unix:/PATH"))
     }
 }

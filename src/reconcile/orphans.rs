@@ -431,7 +431,7 @@ pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
             .lock_target(&owner.target)
             .and_then(|_lock| registry.free_orphan(&network, ip, &owner));
         pruned.note(
-            format!("address {ip} of {network}: freed, its attachment is gone"),
+            format!("address {ip} of {network}: freed, its attachment no longer exists"),
             freed,
         );
     }

@@ -324,7 +324,7 @@ impl<'a> Registry<'a> {
             // Requests are bounded; only `auto` in a network of very many subnets gets here.
             let count = fresh.len();
             let why = format!("{count} addresses are more than one attach can reserve");
-            let hint = "give --subnet to choose from fewer of the network's subnets";
+            let hint = "pass --subnet to choose from fewer of the network's subnets";
             return Err(Error::usage(why).hint(hint));
         }
         let free = room(&all);

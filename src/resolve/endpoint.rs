@@ -76,7 +76,7 @@ pub fn find(given: Option<&str>) -> Result<PathBuf> {
                 "no container engine: there is no socket at {}",
                 USUAL.join(" or ")
             ))
-            .hint("start Docker or Podman, or give its socket with --engine unix:///PATH")
+            .hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
             .hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
         })
 }

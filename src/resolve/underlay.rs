@@ -67,7 +67,7 @@ pub fn find(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> 
         (None, Some(index)) => link::get_by_index(netlink, index).or_failed(cannot)?,
         (None, None) => None,
     };
-    let link = link.ok_or_else(|| Error::failed("the link below the tunnel is gone"))?;
+    let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
     let source = way.and_then(|way| way.source);
     check_geneve(spec, source)?;
     let of_way = way.and_then(|way| way.mtu).unwrap_or(u32::MAX);

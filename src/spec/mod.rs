@@ -23,6 +23,7 @@ pub(crate) mod options;
 mod ovsdb;
 pub mod pipework;
 mod publish;
+pub mod released;
 mod route;
 mod served;
 mod service;

@@ -114,7 +114,7 @@ fn destination(text: &str, of_table: bool) -> Result<IpNetwork> {
     }
     if text == "default" {
         return Err(refuse(
-            "give --gateway or --default-route for a default route",
+            "pass --gateway or --default-route for a default route",
         ));
     }
     let network = super::destination(text).map_err(|error| match text.parse::<IpAddr>() {

@@ -24,7 +24,7 @@ pub fn enter(netns: &Netns) -> Result<Vec<String>> {
     setns(netns, CloneFlags::CLONE_NEWNET)
         .map_err(|errno| refused("cannot enter the network namespace", errno))?;
     unshare(CloneFlags::CLONE_NEWNS)
-        .map_err(|errno| refused("cannot make a mount namespace", errno))?;
+        .map_err(|errno| refused("cannot create a mount namespace", errno))?;
     // A slave still sees what the host mounts later, and the host sees nothing of ours.
     let flags = MsFlags::MS_SLAVE | MsFlags::MS_REC;
     mount(None::<&str>, "/", None::<&str>, flags, None::<&str>)

@@ -161,7 +161,7 @@ fn create(path: &Path) -> Result<File> {
                 .recursive(true)
                 .mode(0o700)
                 .create(directory)
-                .or_failed(|| format!("cannot make the directory `{}`", directory.display()))?;
+                .or_failed(|| format!("cannot create the directory `{}`", directory.display()))?;
             open()
         }
         opened => opened,

@@ -331,7 +331,7 @@ pub fn create() -> Result<OwnedFd> {
     let thread = thread.map_err(|error| Error::failed("cannot start a thread").because(error))?;
     match thread.join() {
         Ok(Ok(fd)) => Ok(fd),
-        Ok(Err(errno)) => Err(Error::failed("cannot make a network namespace").because(errno)),
+        Ok(Err(errno)) => Err(Error::failed("cannot create a network namespace").because(errno)),
         Err(panic) => std::panic::resume_unwind(panic),
     }
 }

@@ -27,7 +27,12 @@ pub fn add(name: &str) -> Result<()> {
     match made {
         Ok(file) => drop(file),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Err(taken(name)),
-        Err(error) => return Err(refused(format!("cannot make `{}`", path.display()), error)),
+        Err(error) => {
+            return Err(refused(
+                format!("cannot create `{}`", path.display()),
+                error,
+            ));
+        }
     }
     fill(&path).inspect_err(|_| {
         // The first failure is the one that tells.
@@ -93,7 +98,7 @@ fn make_directory() -> Result<()> {
         .recursive(true)
         .mode(0o755)
         .create(NETNS_DIR)
-        .map_err(|error| refused(format!("cannot make `{NETNS_DIR}`"), error))?;
+        .map_err(|error| refused(format!("cannot create `{NETNS_DIR}`"), error))?;
     // iproute2 takes the same lock: two at once would mount twice.
     let directory = File::open(NETNS_DIR).or_failed(cannot)?;
     let _lock = Flock::lock(directory, FlockArg::LockExclusive)

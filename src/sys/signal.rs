@@ -44,7 +44,7 @@ impl Interrupt {
     pub fn install() -> Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let (stream, waker) = socketpair(AddressFamily::Unix, SockType::Stream, None, flags)
-            .or_failed(|| "cannot make a signal pipe".into())?;
+            .or_failed(|| "cannot create a signal pipe".into())?;
         WAKER.store(waker.into_raw_fd(), Ordering::SeqCst);
         STOPPING.into_iter().try_for_each(handle)?;
         Ok(Self {

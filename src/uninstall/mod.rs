@@ -48,7 +48,7 @@ impl Uninstall {
         if file.member.is_some() || was_taken(&options.directory()) {
             return Err(
                 Error::conflict("this host runs a member of a shared store, which other hosts may need")
-                    .hint("remove the member from its cluster (netpipe kv member remove), or give the last one's records back to its host (netpipe kv take-back)")
+                    .hint("remove the member from its cluster (netpipe kv member remove), or return the last member's records to its host (netpipe kv take-back)")
                     .hint(format!("then delete the table [member] in `{}`", file.path.display())),
             );
         }

@@ -149,6 +149,10 @@ fn adding_to_a_chain_that_is_gone_says_so() {
             error.to_string().contains("No such file or directory"),
             "{error}"
         );
-        assert!(error.hints()[0].contains("gone"), "{:?}", error.hints());
+        assert!(
+            error.hints()[0].contains("no longer exists"),
+            "{:?}",
+            error.hints()
+        );
     });
 }

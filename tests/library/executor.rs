@@ -40,7 +40,8 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
         executor.run(&steps).unwrap();
         let gone = executor.run(&[pair(4, Some(70), "br1")]).unwrap_err();
         assert!(
-            gone.to_string().starts_with("bridge `br1` is gone"),
+            gone.to_string()
+                .starts_with("bridge `br1` no longer exists"),
             "{gone}"
         );
         executor.commit();

@@ -96,7 +96,7 @@ impl FromStr for KvUrl {
             None => (None, text),
         };
         if rest.contains('@') {
-            return Err(bad("give the user with --kv-user"));
+            return Err(bad("specify the user with --kv-user"));
         }
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         let (host, port) = match rest.rsplit_once(':') {

@@ -1,4 +1,4 @@
-//! What one client of the DNS server may hold, and all together. docs/names.md states these numbers.
+//! What one client of the DNS server may hold, and all together. docs/dns.md states these numbers.
 
 use std::collections::{HashMap, VecDeque};
 

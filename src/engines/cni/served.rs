@@ -143,12 +143,12 @@ pub(super) fn masquerade(
 ) -> Result<(), Refused> {
     let gateways = given.gateways();
     if gateways.is_empty() {
-        let hint = "NAT needs a subnet, of which the host is the gateway: give one in `ipam`";
+        let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
         return Err(no_masquerading(hint));
     }
     if keys.gateway.is_none() && !may_take(ctx, bridge, &gateways)? {
-        let hint = "NAT needs the host as the gateway, and the bridge lacks that address: set \
-                    `isGateway`";
+        let hint = "NAT needs the host as the gateway, and the bridge does not have that address: \
+                    set `isGateway`";
         return Err(no_masquerading(hint));
     }
     let done = engine_nat::ensure(ctx, name, bridge, &gateways);

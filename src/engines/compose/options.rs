@@ -159,7 +159,7 @@ impl Options {
         for (what, options) in parts.into_iter().chain([("tunnel", "learning")]) {
             if !asked.has(what) && asked.has(options) {
                 let text = format!("there are options of a {what}, but no name");
-                return Err(Error::usage(text).hint(format!("give the option `{what}` as well")));
+                return Err(Error::usage(text).hint(format!("pass the option `{what}` as well")));
             }
         }
         if self.tunnel.is_some() {

@@ -230,7 +230,7 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     driver.sandboxes.join(&call.endpoint, &call.sandbox_key);
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
-        .ok_or_else(|| Error::not_found("netpipe has made no link for this container"))?;
+        .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
     let labelled = access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
     if let Some((found, cookie)) = &labelled {
         offer::join(driver, ctx, &record, (found, *cookie), || {

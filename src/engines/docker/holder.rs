@@ -255,7 +255,7 @@ pub fn gc(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
         for held in forget(ctx, of_container(ctx, &id)?)? {
             let (ip, network, name) = (held.ip, held.network, shown(&held.holder.name));
             done.push(format!(
-                "address {ip} of {network}: freed, its container {name} is gone"
+                "address {ip} of {network}: freed, its container {name} no longer exists"
             ));
         }
     }

@@ -70,12 +70,12 @@ pub(super) fn prefix(ctx: &Context, endpoint: &str, sandbox: &str) -> Result<Opt
     let cannot = format!("cannot name the interface `{name}` (interface_name)");
     if seen.iter().any(|link| link.name == name.as_str()) {
         let why = format!("{cannot}: the container has one of that name already");
-        return Err(Error::conflict(why).hint("give a name that does not start with `eth`"));
+        return Err(Error::conflict(why).hint("specify a name that does not start with `eth`"));
     }
     if let Some(prefix) = counted(name.as_str(), seen) {
         return Ok(Some(prefix.into()));
     }
-    let hint = "give a name that ends in 0, such as `lan0`";
+    let hint = "specify a name that ends in 0, such as `lan0`";
     there.map_err(|error| error.while_doing(&cannot).hint_instead(hint))?;
     if !renames_links_that_are_up(&kernel_release()) {
         return Err(Error::usage(format!("{cannot}: that needs Linux 6.2")).hint(hint));

@@ -302,8 +302,10 @@ fn check_served(
     gateways: &[IpNetwork],
 ) -> Result<()> {
     if wanted.internal && spec.has_way_out() {
-        return Err(Error::usage(format!("network `{name}` has a way out"))
-            .hint("leave --internal out, or use a network that was added with it"));
+        return Err(
+            Error::usage(format!("network `{name}` has outbound access"))
+                .hint("leave --internal out, or use a network that was added with it"),
+        );
     }
     let mut gateways = gateways.iter().map(IpNetwork::ip);
     if let Some(other) = gateways.find(|ip| !spec.gateways.contains(ip)) {

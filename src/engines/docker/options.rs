@@ -252,14 +252,14 @@ fn take_bridges(all: &mut Map, internal: bool, has_parent: bool) -> Result<[bool
         only(all, key, done, hint)?;
     }
     if take_switch(all, MASQUERADE)? == Some(false) && !internal && !has_parent {
-        return Err(undone(MASQUERADE, "false", BY_GWBRIDGE).hint("or give --internal"));
+        return Err(undone(MASQUERADE, "false", BY_GWBRIDGE).hint("or pass --internal"));
     }
     let mut on_host = [take_switch(all, INHIBIT_IPV4)? != Some(true), true];
     for (key, on_host) in GATEWAY_MODES.into_iter().zip(&mut on_host) {
         match take(all, key).as_deref() {
             None | Some("nat") => {}
             Some("isolated") if internal => *on_host = false,
-            Some("isolated") => return Err(undone(key, "isolated", "give --internal as well")),
+            Some("isolated") => return Err(undone(key, "isolated", "pass --internal as well")),
             Some(mode) => return Err(undone(key, mode, BY_GWBRIDGE)),
         }
     }

@@ -120,11 +120,11 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
     }
     if own.is_none() && !wanted.v6 {
         return Err(Error::usage("no subnet is given for IPv4")
-            .hint("give --subnet 10.0.0.0/24")
+            .hint("pass --subnet 10.0.0.0/24")
             .hint(FOR_DHCP));
     }
     // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
-    let subnet = own.ok_or_else(|| Error::usage("no subnet is given").hint("give --subnet"))?;
+    let subnet = own.ok_or_else(|| Error::usage("no subnet is given").hint("pass --subnet"))?;
     for _ in 0..TRIES {
         let network = match &named {
             None => find_or_add(ctx, subnet)?,
@@ -173,14 +173,14 @@ fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     if let Some((name, _)) = of_tenants.iter().find(|(_, spec)| has_subnet(spec)) {
         let why = format!("{subnet} is in the network `{name}` of a tenant");
         return Err(Error::usage(why).hint(format!(
-            "if that is meant, give --ipam-opt network={name}; else first: netpipe network add NAME \
-             --subnet {subnet}"
+            "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
+             network add NAME --subnet {subnet}"
         )));
     }
     for (name, spec) in &known {
         if let Some(other) = spec.subnets.iter().find(|other| overlap(**other, subnet)) {
             let why = format!("{subnet} overlaps {other} of the network `{name}`");
-            let hint = format!("for a part of it, give --subnet {other} --ip-range {subnet}");
+            let hint = format!("for a part of it, pass --subnet {other} --ip-range {subnet}");
             return Err(Error::conflict(why).hint(hint));
         }
     }

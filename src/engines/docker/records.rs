@@ -49,7 +49,7 @@ pub fn write_network(ctx: &Context, network: &DockerNetwork) -> Result<()> {
 pub fn network(ctx: &Context, id: &str) -> Result<DockerNetwork> {
     let key = keys::docker_network(&ctx.host, id);
     ctx.registry()?.single(&key)?.ok_or_else(|| {
-        Error::not_found("this network was not made with the store that netpipe has now")
+        Error::not_found("this network was created with another store than netpipe uses now")
             .hint("remove it and create it again: docker network rm, docker network create")
     })
 }

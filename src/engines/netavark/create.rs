@@ -222,7 +222,7 @@ fn add_subnets(ctx: &Context, network: &mut Network, has_addresses: bool) -> Res
         let mut tried = (0..TRIES).filter_map(|nth| private_subnet(v4, dice.hash_one(nth)));
         let free = tried.find(|one| !used.iter().any(|other| overlap(*one, *other)));
         let full =
-            || Error::conflict("the host leaves no private subnet free").hint("give --subnet");
+            || Error::conflict("the host leaves no private subnet free").hint("pass --subnet");
         network.subnets.get_or_insert_default().push(Subnet {
             subnet: free.ok_or_else(full)?,
             gateway: None,

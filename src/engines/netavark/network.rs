@@ -257,7 +257,7 @@ impl Network {
         if self.refuses_default_route()? {
             if is_leased {
                 let why = "`no_default_route` and --internal cannot refuse a DHCP server's router";
-                return Err(Error::usage(why).hint("give --subnet, or a high `metric`"));
+                return Err(Error::usage(why).hint("pass --subnet, or a high `metric`"));
             }
             gateways.clear();
         }

@@ -49,7 +49,7 @@ impl Daily {
             .recursive(true)
             .mode(0o700)
             .create(&directory);
-        made.or_failed(|| format!("cannot make `{}`", directory.display()))?;
+        made.or_failed(|| format!("cannot create `{}`", directory.display()))?;
         super::take(admin, state_dir, etcd)?.write(&path)?;
         remove(&outdated(all(state_dir, own), &path))
     }

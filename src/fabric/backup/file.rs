@@ -141,7 +141,7 @@ fn seal(body: &[u8]) -> Vec<u8> {
 fn unseal(bytes: &[u8]) -> Result<&[u8]> {
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
         return Err(Error::failed("it is not a backup of a fabric").hint(
-            "give a file of `netpipe fabric backup`, or a daily backup from `backups` in a manager's state directory",
+            "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a manager's state directory",
         ));
     };
     if bytes.len() as u64 > MAX_SIZE {
@@ -183,7 +183,7 @@ pub fn refuse_other_file(path: &Path) -> Result<()> {
         "`{}` exists, and is not a backup of a fabric",
         path.display()
     ))
-    .hint("give the name of a new file"))
+    .hint("specify the name of a new file"))
 }
 
 #[cfg(test)]

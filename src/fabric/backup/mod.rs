@@ -41,7 +41,7 @@ pub struct Saved {
 pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
     file::refuse_other_file(path)?;
     let take = |admin: Admin| Ok((take(&admin, &ctx.state_dir, ctx.records.remote())?, admin));
-    let taken = Admin::for_command(ctx, "make a backup").and_then(take);
+    let taken = Admin::for_command(ctx, "create a backup").and_then(take);
     let (backup, admin) =
         taken.map_err(
             |error: Error| match membership::daily_backups(&ctx.state_dir).pop() {
@@ -58,7 +58,7 @@ pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
         .put(&keys::backup(), &encode(&BackupRecord { version, at, ca })?)
     {
         ctx.warn(format!(
-            "the backup is complete, but the store has not noted it: {error}"
+            "the backup is complete, but the store has not recorded it: {error}"
         ));
     }
     Ok(Saved {

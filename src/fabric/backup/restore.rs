@@ -105,7 +105,7 @@ impl<'a> Stage<'a> {
         let (ca, directory) = (usable_ca(host, backup)?, host.state_dir().join("restore"));
         membership::remove_all(&directory)?;
         let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
-        made.or_failed(|| format!("cannot make `{}`", directory.display()))?;
+        made.or_failed(|| format!("cannot create `{}`", directory.display()))?;
         let stage = Self {
             host,
             backup,
@@ -194,7 +194,10 @@ impl<'a> Stage<'a> {
         let own = Membership::read(&self.directory)?.filter(|own| !own.behind_nat);
         own.ok_or_else(|| {
             Error::failed("this host is behind NAT, so other hosts cannot reach a store on it")
-                .hint("run this on a host that they can reach, or give --advertise such an address")
+                .hint(
+                    "run this on a host that they can reach, or pass such an address to \
+                    --advertise",
+                )
         })
     }
 
@@ -216,9 +219,9 @@ impl<'a> Stage<'a> {
         let (local, address) = asked.addresses(source)?;
         if local.is_ipv6() != ipv6 {
             return Err(Error::usage(format!(
-                "{local} is of another family than the fabric's addresses"
+                "{local} has another IP version than the fabric's addresses"
             ))
-            .hint("give --advertise an address of the fabric's family"));
+            .hint("pass an address of the fabric's IP version to --advertise"));
         }
         let mtu = asked.mtu.map_or_else(|| underlay::mtu(local, &peers), Ok)?;
         let used: BTreeSet<_> = hosts.0.values().map(|(node, _)| node.number).collect();
@@ -365,8 +368,10 @@ impl<'a> Stage<'a> {
         let is_known = |ca: Hex32| ca == contents.ca || self.ca.succeeds(ca);
         match fabric::record(&admin.kv)? {
             Some(other) if other.id != own.fabric.id => {
-                Err(Error::conflict("the etcd has another fabric")
-                    .hint("if all its hosts are gone: netpipe kv del --prefix /netpipe/v1/fabric/"))
+                Err(Error::conflict("the etcd has another fabric").hint(
+                    "if all its hosts are permanently lost: netpipe kv del --prefix \
+                        /netpipe/v1/fabric/",
+                ))
             }
             Some(_) if is_in_use => Err(works()),
             Some(_) if !is_known(admin.ca()?.digest) => Err(survey::replaced_ca()),
@@ -382,7 +387,7 @@ impl<'a> Stage<'a> {
             File::Member.path(&self.directory),
             to.path(self.host.state_dir()),
         );
-        std::fs::rename(from, &to).or_failed(|| format!("cannot make `{}`", to.display()))
+        std::fs::rename(from, &to).or_failed(|| format!("cannot create `{}`", to.display()))
     }
 
     /// Hands the new store to the controller of a host that is in the fabric. The change of the membership decides.
@@ -475,7 +480,8 @@ fn usable_ca(host: &Host<'_>, backup: &Backup) -> Result<Ca> {
     if own.fabric.id != backup.fabric.id {
         return Err(
             Error::conflict("the backup is of another fabric than this host's").hint(
-                "give a backup of this fabric, or take this host out first: netpipe fabric leave",
+                "specify a backup of this fabric, or remove this host from its fabric first: \
+                 netpipe fabric leave",
             ),
         );
     }

@@ -438,7 +438,7 @@ impl Controller {
                 .keep((store.0, Some(&store.1)), &state_dir, (own, &self.hosts))
         });
         if let Some(Err(error)) = kept {
-            tracing::warn!("cannot make the daily backup: {error}");
+            tracing::warn!("cannot create the daily backup: {error}");
         }
         self.admin = Some(admin);
         Ok(if is_busy { BUSY } else { MANAGING })

@@ -110,7 +110,7 @@ fn without(feature: Feature) -> Status {
 fn refused(feature: Feature, error: &KernelError) -> Check {
     let status = without(feature);
     if error.errno != libc::EOPNOTSUPP {
-        let detail = format!("the kernel refuses to make one: {error}");
+        let detail = format!("the kernel refuses to create one: {error}");
         return Check::new(label(feature), status, detail);
     }
     let (module, option) = feature.module();

@@ -54,7 +54,7 @@ fn file(name: &str, path: &Path) -> Check {
             Check::new(name, Status::Warn, format!("other users can write {shown}")).fix(SETUP)
         }
         Ok(Some(_)) if has_options(path) => {
-            let detail = format!("{shown} has options of its own, which go before the settings");
+            let detail = format!("{shown} has options of its own, which override the settings");
             Check::new(name, Status::Warn, detail).fix(SETUP)
         }
         Ok(Some(program)) if program.exists() => Check::new(name, Status::Ok, format!("{shown}")),
@@ -110,7 +110,7 @@ fn judged(unit: &Unit) -> Check {
         _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP}")),
         _ if !unit.is_active() && unit.active != "inactive" => (
             "",
-            format!("mend what `journalctl -e -u {name}` says, and run `{SETUP}`"),
+            format!("fix the error that `journalctl -e -u {name}` says, and run `{SETUP}`"),
         ),
         _ if !unit.is_active() || !unit.is_enabled() => ("", SETUP.into()),
         _ if unit.is_outdated && name == SOCKET => (", but its file was deleted", SETUP.into()),
@@ -138,7 +138,7 @@ fn agent(settings: &Settings, is_wanted: bool) -> Check {
         format!("{process} uses another store: {store}"),
     )
     .fix(
-        "options and variables go before the settings: see this shell's, and the agent's in \
+        "options and variables override the settings: see this shell's, and the agent's in \
          `systemctl cat netpipe-agent`",
     )
 }

@@ -98,7 +98,7 @@ fn contents(state_dir: &Path) -> Check {
     let path = state_dir.join(FILE_NAME);
     let shown = path.display();
     if !path.exists() {
-        let detail = format!("{shown} is made by the first command that needs it");
+        let detail = format!("{shown} is created by the first command that needs it");
         return Check::new("store", Status::Info, detail);
     }
     let all = RangeRequest::prefix("/").limit(1);

@@ -62,7 +62,7 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
         None => {
             let detail = format!("{seen}, which rules for private ranges miss");
             let fix =
-                format!("name only the links `npr*` in your rules for tenants, then: {again}");
+                format!("match only the links `npr*` in your rules for tenants, then: {again}");
             Check::new(NAME, Status::Info, detail).fix(fix)
         }
     });

@@ -93,11 +93,12 @@ fn ways_back(state_dir: &Path, own: &Membership) -> String {
         return format!("see `netpipe kv status`; {restore}");
     }
     format!(
-        "start the agents of the voters, see `netpipe doctor` there, and let TCP ports {} and {} through to them; if most are gone for good \
-         or have new addresses, on one that is left: netpipe fabric init --recover; {}",
+        "start the agents of the managers, see `netpipe doctor` there, and open TCP ports {} and \
+         {} on them; if most are permanently lost or have new addresses, run this on one that is \
+         left: netpipe fabric init --recover; {}",
         own.fabric.client_port(),
         own.fabric.peer_port(),
-        restore_hint(state_dir, "if no voter has its data")
+        restore_hint(state_dir, "if no manager has its data")
     )
 }
 
@@ -114,14 +115,18 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
     if held.iter().all(|held| held.ip.ip() != own.local) {
         add(
             format!("this host waits for its address {}", own.local),
-            "bring that back, or name another: netpipe fabric init --advertise ADDRESS".into(),
+            "restore that address, or specify another: netpipe fabric init --advertise \
+             ADDRESS"
+                .into(),
         );
     }
     if ctx.records.is_removed() {
         add(REMOVED.into(), REJOIN.into());
     } else if ctx.records.is_offline() {
         add(
-            "the store does not answer; traffic goes on, and nothing new gets an address".into(),
+            "the store does not answer; existing traffic continues, but no new addresses can be \
+             assigned"
+                .into(),
             ways_back(&ctx.state_dir, own),
         );
     } else if !hosts.iter().any(|host| host.this_host) {
@@ -136,7 +141,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
         add(
             "the fabric's CA is to be replaced, and is still in use".into(),
             match older.is_empty() {
-                true => "start the managers' agents, or remove those that are gone".into(),
+                true => "start the managers' agents, or remove the managers that are lost".into(),
                 false => format!(
                     "upgrade netpipe and restart its agent on: {}",
                     listed(&older)
@@ -146,7 +151,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
     }
     if agent::process(&ctx.state_dir).is_none() {
         add(
-            "no agent runs here, so this host does not follow the others".into(),
+            "no agent runs here, so this host does not apply changes from other hosts".into(),
             START.into(),
         );
     }
@@ -181,14 +186,14 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         ),
         None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
             "its member of the store does not answer with the latest data".into(),
-            format!("a member that lags is replaced within a minute; if this lasts, let the store's TCP ports through, or {SEE_WHY}"),
+            format!("a member that lags is replaced within a minute; if this lasts, open the store's TCP ports, or {SEE_WHY}"),
         ),
         _ if host.this_host => return None,
-        None if host.agent == Some(false) => ("its agent does not run, so it does not follow the others".into(), START.into()),
+        None if host.agent == Some(false) => ("its agent does not run, so it does not apply changes from other hosts".into(), START.into()),
         None => return None,
         Some(Probe { small: false, .. }) if host.agent == Some(false) => (
             "no packet passes, and its agent does not run: it may be off".into(),
-            format!("{START}; if it is gone for good, on a manager: netpipe host del {name}"),
+            format!("{START}; if it is permanently lost, on a manager: netpipe host del {name}"),
         ),
         Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
             Some(relay) => (
@@ -197,7 +202,7 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
             ),
             None => (
                 "no packet passes, because both hosts are behind NAT".into(),
-                format!("in one LAN, let {packets} through between them; for a relay, upgrade netpipe on both and on a host that they reach"),
+                format!("in one LAN, allow {packets} between them; for a relay, upgrade netpipe on both and on a host that they reach"),
             ),
         },
         Some(Probe { small: false, .. }) => (
@@ -213,7 +218,7 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         }
         Some(_) => (
             "pings pass, and TCP does not".into(),
-            "a card may spoil the checksums in tunnels; on both hosts: ethtool -K CARD tx-checksum-ip-generic off".into(),
+            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool -K INTERFACE tx-checksum-ip-generic off".into(),
         ),
     };
     Some(Fault {

@@ -113,7 +113,9 @@ impl Probe {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fault {
     pub host: String,
+    #[serde(serialize_with = "crate::spec::released::serialize")]
     pub what: String,
+    #[serde(serialize_with = "crate::spec::released::serialize")]
     pub hint: String,
 }
 

@@ -90,6 +90,7 @@ pub struct Node {
     pub parent: Option<String>,
     pub state: State,
     /// Further details, such as a tunnel's kind and ends.
+    #[serde(serialize_with = "crate::spec::released::serialize")]
     pub about: Option<String>,
     pub network: Option<String>,
     /// Those of a bridge of this host, or of a service.

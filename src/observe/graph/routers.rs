@@ -106,7 +106,7 @@ impl Draft<'_> {
     fn way_out(&mut self, name: &str, of: &str, state: State, network: Option<&str>) {
         let id = self.thing(NodeKind::Uplink, self.here, name, state);
         if let Some(node) = self.node(NodeKind::Uplink, &id) {
-            node.about = Some("way out, by NAT".into());
+            node.about = Some("outbound NAT".into());
             node.network = network.map(str::to_owned);
         }
         self.edges.push(Edge::plain(EdgeKind::Port, &id, of, state));

@@ -67,7 +67,7 @@ pub(super) fn write(
     for (verb, direction, traffic) in ways {
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
-            let help = format!("The {unit} that a tenant {verb} {direction} the outside.");
+            let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
             text.each((Kind::Counter, &name, &help), &all, |one| {
                 let all = traffic(one.uplink?);
                 Some(if is_bytes { all.bytes } else { all.packets })

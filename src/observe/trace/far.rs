@@ -39,10 +39,10 @@ pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
     match &targets[..] {
         [target] => End::of_target(ctx, target),
         [] if wiring.host.link_with(ip).is_some() => End::host(ctx),
-        [] => Err(
-            Error::usage(format!("{ip} is no address of this host or its containers"))
-                .hint("trace from a container, or from `host`"),
-        ),
+        [] => Err(Error::usage(format!(
+            "{ip} is not an address of this host or its containers"
+        ))
+        .hint("trace from a container, or from `host`")),
         several => Err(Error::usage(format!(
             "{ip} is the address of several targets: {}",
             listed(several)

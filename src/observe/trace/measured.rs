@@ -249,7 +249,7 @@ impl Dropper {
             Self::Rule(rule) => dropped(at, rule, walk),
             Self::ReversePath => {
                 let why =
-                    "rp_filter drops them: the way back to their source is by another interface";
+                    "rp_filter drops them: the return route to their source uses another interface";
                 let hint = "sysctl -w net.ipv4.conf.all.rp_filter=2, and the same of the interface";
                 let proof = "they were counted as IPReversePathFilter in /proc/net/netstat";
                 Stop::new(at, why, hint).proven(proof)
@@ -285,7 +285,8 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
         ),
         _ if rule.table == exit::TABLE => (
             format!(
-                "tenant `{tenant}` may send only by its exit, and they would leave another way"
+                "tenant `{tenant}` may send only through its exit, and the packets would take \
+                 another route"
             ),
             "netpipe check --repair".to_owned(),
         ),

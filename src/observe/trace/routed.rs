@@ -109,7 +109,8 @@ impl Walk<'_> {
         let back = way::get(&mut self.ctx.host_netlink()?, source, None);
         Ok(back.is_ok_and(|back| back.link != entry.index).then(|| {
             let why = format!(
-                "rp_filter drops packets of {source} that come by `{name}`: the way back is another"
+                "rp_filter drops packets of {source} that come by `{name}`: the return route uses \
+                 another interface"
             );
             let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same of `all`");
             Stop::new(&self.ctx.host, why, hint)

@@ -100,7 +100,7 @@ impl End {
 
     pub fn other_subnet(&self, ours: &Address, theirs: &Address, wiring: &Wiring<'_>) -> Stop {
         let (own, far, name) = (ours.ip, theirs.ip, &self.name);
-        let why = format!("{own} and {far} are in different subnets, and no route leads over");
+        let why = format!("{own} and {far} are in different subnets, and no route connects them");
         let subnet = format!("{}/{}", far.network(), far.prefix());
         let route = self.route_command(&subnet, ours, wiring);
         let hint = format!("give both addresses of one subnet, or add a route: {route}");

@@ -200,9 +200,13 @@ impl<'a> Walk<'a> {
     pub(super) fn leaves(&mut self, own: Member<'_>) -> Passed<(IfName, IpAddr)> {
         let (network, ip) = (own.network, self.address);
         let (Some(uplink), Some(number)) = (network.uplink(), network.router) else {
-            let why = format!("network `{}` is internal: it has no way out", network.name);
+            let why = format!(
+                "network `{}` is internal: it has no outbound access",
+                network.name
+            );
             let hint = format!(
-                "nothing is broken; for a way out, also attach {} to a network without --internal",
+                "nothing is broken; for outbound access, also attach {} to a network without \
+                 --internal",
                 self.from.name
             );
             return Err(self.bars(own.router(), why, hint));
@@ -238,9 +242,9 @@ impl<'a> Walk<'a> {
         };
         let is_hosts = wiring.host.link_with(ip).is_some();
         if is_link_local && !is_hosts {
-            let why = format!("{ip} is link-local, and tenants are kept from such addresses");
+            let why = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
-                "nothing is broken: a cloud's metadata service, for one, is the host's alone";
+                "nothing is broken: for example, only the host may use a cloud's metadata service";
             return Ok(Some(self.bars(own.router(), why, hint.into())));
         }
         let (uplink, source) = match self.leaves(own) {
@@ -248,7 +252,7 @@ impl<'a> Walk<'a> {
             Err(stop) => return Ok(Some(stop)),
         };
         if is_hosts {
-            let why = format!("{ip} is this host, and tenants are kept from its own services");
+            let why = format!("{ip} is this host, and tenants are blocked from its own services");
             let hint = format!(
                 "nothing is broken; for host.docker.internal: netpipe attach host net:{} --in 'PORT from NAME'",
                 own.network.name

@@ -297,7 +297,7 @@ fn disagreement(ours: &TunnelRecord, theirs: &TunnelRecord) -> Option<Stop> {
         theirs.name, theirs.host
     );
     let anew = counterpart(theirs, bridge.map_or("BRIDGE", |name| name.as_str()));
-    let hint = format!("make one like the other: netpipe tunnel del {name} && {anew}");
+    let hint = format!("use the same settings at both ends: netpipe tunnel del {name} && {anew}");
     Some(Stop::new(&ours.host, why, hint).apart())
 }
 

@@ -125,7 +125,9 @@ impl Walk<'_> {
                 self.namesake(|tenant| tenant == ours).unwrap_or_default()
             ),
             None => {
-                format!("`{name}` is in tenant `{theirs}`, into which only published ports lead")
+                format!(
+                    "`{name}` is in tenant `{theirs}`, which is reachable only at published ports"
+                )
             }
         };
         Some(Stop::new(&from.name, why, self.way_in(holder, port)).apart())

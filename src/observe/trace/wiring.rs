@@ -162,7 +162,7 @@ impl<'a> Wiring<'a> {
                 inner.name
             );
             let hint = record.map_or_else(
-                || "netpipe did not make it; connect the container anew".to_owned(),
+                || "netpipe did not create it; connect the container again".to_owned(),
                 |record| format!("netpipe check {} --repair", record.owner.target),
             );
             Stop::new(&ctx.host, why, hint)
@@ -180,7 +180,7 @@ impl<'a> Wiring<'a> {
             Stop::new(
                 &ctx.host,
                 why,
-                "start it, or give its database with --ovs-db",
+                "start it, or pass its database with --ovs-db",
             )
         })?;
         let found = bridges

@@ -136,7 +136,7 @@ fn recovered(ctx: &Context, place: &Place, end: End) -> Result<End> {
     match recover::recover(ctx, Some(place), &end.record)?.remaining() {
         Some(record) => Ok(End { record, ..end }),
         None => Err(Error::not_found(
-            "the command that created or removed it did not finish, and now it is gone",
+            "the command that created or removed it did not finish, and now it no longer exists",
         )),
     }
 }

@@ -99,7 +99,7 @@ impl<T> Recovered<T> {
             Self::Unchanged(_) | Self::Outdated => return None,
             Self::Completed(_) => "completed",
             Self::Kept(_) => "kept from before the reboot; to restore it: netpipe check --repair",
-            Self::Forgotten => "forgotten, it is from before the reboot",
+            Self::Forgotten => "record removed, it is from before the reboot",
             Self::RolledBack => "rolled back",
             Self::Removed(words) => words,
         })
@@ -132,7 +132,7 @@ pub fn refuse_elsewhere(ctx: &Context, record: &impl Resource) -> Result<()> {
     match lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
         false => Ok(()),
         true => Err(
-            Error::failed("it was made in another network namespace of this boot")
+            Error::failed("it was created in another network namespace of this boot")
                 .hint("run netpipe there, or pass another --state-dir here"),
         ),
     }
@@ -303,7 +303,7 @@ pub fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     let known = match lifecycle.phase() {
         _ if lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) => {
-            Some("it was made in another network namespace")
+            Some("it was created in another network namespace")
         }
         _ if !is_of_this_boot(ctx, record)? => Some("it is from before the reboot"),
         Phase::Active => None,
@@ -315,7 +315,7 @@ pub fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
     let mut netlink = ctx.host_netlink()?;
     let gone = record.missing_links(&mut netlink)?;
     if !gone.is_empty() {
-        let gone = gone.iter().map(|name| format!("`{name}` is gone"));
+        let gone = gone.iter().map(|name| format!("`{name}` no longer exists"));
         return Ok(gone.collect());
     }
     match record.make(ctx, &mut netlink) {

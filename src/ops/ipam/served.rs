@@ -176,7 +176,7 @@ impl Used {
         let used: Vec<_> = routed.chain(routers).chain(own).chain(taken).collect();
         choose::subnet(ipv6, &used, &StoreId::random().to_string()).ok_or_else(|| {
             Error::conflict("the host or other networks use all subnets that netpipe chooses from")
-                .hint("give --subnet")
+                .hint("pass --subnet")
         })
     }
 

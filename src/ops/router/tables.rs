@@ -75,7 +75,7 @@ pub(super) fn removal(name: &'static str, found: Found, nobody: &str) -> Change 
 
 /// The error for a table of the host that belongs to another store.
 pub(super) fn taken(name: &str, how: &str) -> Error {
-    let hint = format!("use that one; if it is gone: nft delete table inet {name}");
+    let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
     Error::conflict(format!(
         "another state directory {how} the nftables table `{name}`"
     ))

@@ -93,7 +93,10 @@ pub(super) fn plan(
     let line = if saved.is_none() {
         format!("its key `{}` is lost or damaged", key_file.display())
     } else if there.private_key != saved {
-        format!("its WireGuard link lacks the key `{}`", key_file.display())
+        format!(
+            "its WireGuard link does not have the key `{}`",
+            key_file.display()
+        )
     } else if known.is_current && published.is_some_and(|(_, it)| it.wireguard != there.public_key)
     {
         "the other hosts know another WireGuard key of this host".into()
@@ -144,7 +147,7 @@ pub(super) fn restore_key(ctx: &Context) -> Result<()> {
 pub fn new_key() -> Result<Hex32> {
     let mut key = [0; 32];
     let read = std::fs::File::open("/dev/urandom").and_then(|mut it| it.read_exact(&mut key));
-    read.or_failed(|| "cannot make a key for WireGuard".into())?;
+    read.or_failed(|| "cannot create a key for WireGuard".into())?;
     Ok(Hex32(key))
 }
 

@@ -309,7 +309,7 @@ fn dropped(given: &HostOptions, new: &HostOptions, old: &HostOptions) -> Result<
             "the former store has the prefix `{}`, and the new one is given none",
             shown(prefix)
         ))
-        .hint("give --kv-prefix too; '' is for none")),
+        .hint("pass --kv-prefix too; '' is for none")),
         _ => Ok(gone),
     }
 }

@@ -195,7 +195,8 @@ impl Podman {
         let Some(link) = self.plugin().filter(|_| !is_there) else {
             return Ok(());
         };
-        super::files::link(&link, program).or_failed(|| format!("cannot make `{}`", link.display()))
+        super::files::link(&link, program)
+            .or_failed(|| format!("cannot create `{}`", link.display()))
     }
 
     /// Says why Podman has no network for a served one.

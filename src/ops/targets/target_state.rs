@@ -250,7 +250,7 @@ fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -
         "the engine at {address} has no container `{target}`, but {why}"
     ))
     .hint(format!(
-        "start it with its data; if the container is gone: netpipe detach {target} --all"
+        "start it with its data; if the container no longer exists: netpipe detach {target} --all"
     )))
 }
 
@@ -347,7 +347,8 @@ fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result
             record.owner.ifname
         ))
         .hint(format!(
-            "pass the --engine on which it runs; if the container is gone: netpipe detach {} --all",
+            "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
+             {} --all",
             record.owner.target
         ))),
         _ => Ok(()),

@@ -65,7 +65,7 @@ impl Nft {
             let missing = error.errno == libc::ENOENT;
             let failed = failed(&format!("cannot add {}", shown(rules)), error);
             if missing {
-                failed.hint("the chain or its table is gone: try again")
+                failed.hint("the chain or its table no longer exists: try again")
             } else {
                 failed
             }

@@ -58,7 +58,9 @@ pub struct FamilyState {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Warning {
+    #[serde(serialize_with = "crate::spec::released::serialize")]
     pub detail: String,
+    #[serde(serialize_with = "crate::spec::released::serialize")]
     pub fix: Option<String>,
 }
 

@@ -106,7 +106,7 @@ impl NewPort {
 /// Makes a bridge, and waits until the switch has made its interface on the host.
 pub fn add_bridge(client: &mut Client, bridge: &NewBridge) -> Result<()> {
     let name = bridge.name.as_str();
-    let cannot = format!("cannot make the Open vSwitch bridge `{name}`");
+    let cannot = format!("cannot create the Open vSwitch bridge `{name}`");
     let config =
         commit(client, &bridge.operations())?.map_err(|refusal| match refusal.operation {
             0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
@@ -134,8 +134,10 @@ pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
     let config = match commit(client, &port.operations())? {
         Ok(config) => config,
         Err(Refusal { operation: 0, .. }) => {
-            return Err(Error::failed(format!("{cannot}: the bridge is gone"))
-                .hint("something else deleted it while netpipe worked: repeat the command"));
+            return Err(
+                Error::failed(format!("{cannot}: the bridge no longer exists"))
+                    .hint("something else deleted it while netpipe worked: repeat the command"),
+            );
         }
         Err(Refusal { operation: 1, .. }) => return Err(elsewhere(client, name)),
         Err(refusal) => return Err(taken_or_failed(&cannot, refusal)),

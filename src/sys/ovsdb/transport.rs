@@ -128,10 +128,10 @@ fn not_connected(remote: &OvsdbRemote, error: io::Error) -> Error {
     let what = what.because(error);
     match kind {
         ErrorKind::NotFound | ErrorKind::NotADirectory => what
-            .hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or give its socket with --ovs-db unix:/PATH"),
+            .hint("start Open vSwitch (ovs-ctl start, or the package openvswitch-switch), or pass its socket with --ovs-db unix:/PATH"),
         ErrorKind::PermissionDenied => what.hint("run as root, whose socket it is"),
         ErrorKind::WouldBlock => what.hint("see if ovsdb-server hangs: its queue is full"),
-        _ => what.hint("no program listens there: start ovsdb-server, or give its socket with \
+        _ => what.hint("no program listens there: start ovsdb-server, or pass its socket with \
                         --ovs-db unix:/PATH"),
     }
 }

@@ -138,7 +138,7 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
         let word = |is_so: bool, word: &str| if is_so { word } else { "" }.to_owned();
         [
             ("tenant", listed(&spec.tenant)),
-            ("way out", word(spec.has_way_out(), "NAT")),
+            ("outbound access", word(spec.has_way_out(), "NAT")),
             ("exit", listed(&spec.exit)),
             ("bridge", listed(&spec.bridge)),
             ("VLAN", listed(spec.vlan)),

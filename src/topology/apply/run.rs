@@ -452,7 +452,7 @@ fn put_back(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     let (place, _locks) = locked(ctx, before)?;
     let now = ctx.registry()?.attachment(&before.owner)?;
     let Some(now) = now else {
-        return Err(Error::failed("its record is gone"));
+        return Err(Error::failed("its record no longer exists"));
     };
     remove::take_back(ctx, Presence::Here(&place), &now, before)?;
     attach::put_back(ctx, &place, before)

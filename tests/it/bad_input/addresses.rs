@@ -194,7 +194,7 @@ pub const ROWS: &[Bad<'_>] = &[
     with!(
         "--route",
         "default",
-        "give --gateway or --default-route",
+        "pass --gateway or --default-route",
         "write a subnet"
     ),
     with!(

@@ -145,7 +145,7 @@ fn the_others_are_served_beside_a_record_that_is_none() {
     host.netpipe("list nosuch").status(0);
     host.remove(gone);
     let gc = host.netpipe("gc").status(1);
-    let gc = gc.stdout("netns:gone eth1: released, the target is gone\n");
+    let gc = gc.stdout("netns:gone eth1: released, the target no longer exists\n");
     assert_eq!(gc.err.matches(&says).count(), 1, "{}", gc.err);
     host.netpipe("attach netns:red br0 10.0.2.6/24").status(0);
     host.netpipe("detach netns:red --all").status(0);

@@ -41,7 +41,7 @@ fn another_user_may_not_make_a_bridge() {
     let before = host.snapshot();
     nobody(&host, "bridge add lan0")
         .status(1)
-        .stderr_has("cannot make bridge `lan0`")
+        .stderr_has("cannot create bridge `lan0`")
         .stderr_has("hint: run as root, or with CAP_NET_ADMIN");
     before.assert_same_kernel(&host.snapshot());
 }

@@ -243,6 +243,6 @@ fn one_that_was_killed_shows_as_detaching_until_it_is_finished() {
     assert_eq!(all[0]["state"], "detaching");
     host.netpipe("gc")
         .status(0)
-        .stdout("netns:blue eth1: detached, as an interrupted command had begun\n");
+        .stdout("netns:blue eth1: detached, to finish an interrupted command\n");
     assert_eq!(host.store(), []);
 }

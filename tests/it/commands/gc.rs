@@ -76,7 +76,7 @@ fn what_was_settled_is_named_for_what_it_is() {
         &host,
         "detach netns:blue",
         1,
-        "detached, as an interrupted command had begun",
+        "detached, to finish an interrupted command",
     );
 }
 
@@ -138,7 +138,7 @@ fn a_namespace_that_is_gone_is_released() {
     host.remove(blue);
     host.netpipe("gc")
         .status(0)
-        .stdout("netns:blue eth1: released, the target is gone\n");
+        .stdout("netns:blue eth1: released, the target no longer exists\n");
     assert_eq!(host.store(), []);
     host.try_sh("ip link show br0").status(1);
 }
@@ -192,7 +192,7 @@ fn links_rules_and_addresses_without_a_record_are_removed_by_force() {
     gone.stdout_has("link np")
         .stdout_has("link br0: removed, it has no record")
         .stdout_has("rule for br0: removed")
-        .stdout_has("address 10.0.0.5 of br0: freed, its attachment is gone");
+        .stdout_has("address 10.0.0.5 of br0: freed, its attachment no longer exists");
     before.assert_same(&host.snapshot());
 }
 

@@ -239,7 +239,7 @@ fn a_hold_ends_with_its_target_and_gives_back() {
         .stderr_has("renews them\nhint: `kill ");
     let Lan { host, blue, srv } = lan;
     host.remove(blue);
-    held.awaits("ended: netns:blue eth1: its target is gone");
+    held.awaits("ended: netns:blue eth1: its target no longer exists");
     held.ends(0);
     server.awaits("DHCPRELEASE(eth0) 10.9.0.5");
     host.netpipe("gc").status(0);

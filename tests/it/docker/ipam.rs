@@ -128,7 +128,7 @@ fn gc_frees_the_address_of_a_removed_container_at_once() {
         let call = site.host.call(format!("gc {options}").trim());
         call.env("NETPIPE_ENGINE", &engine.url).run().status(0)
     };
-    let freed = "address 10.91.0.2 of lab: freed, its container web is gone";
+    let freed = "address 10.91.0.2 of lab: freed, its container web no longer exists";
     // Another Docker knows neither of the two.
     gc("", &Engine::docker()).stdout_has("nothing to collect");
     gc("--dry-run", &site.engine).stdout_has(freed);
@@ -146,7 +146,7 @@ fn a_wrong_network_is_refused_in_dockers_own_output() {
     let site = Site::new();
     let _agent = site.agent();
     for (options, why) in [
-        ("lan", "no subnet is given for IPv4; give --subnet"),
+        ("lan", "no subnet is given for IPv4; pass --subnet"),
         (
             "--subnet 0.0.0.0/24 lan",
             "does not choose a subnet for 0.0.0.0/24",

@@ -98,7 +98,7 @@ fn a_removed_one_is_collected() {
     let web = attached(&host, &engine);
     web.client("rm -f");
     netpipe(&host, &engine, "gc").status(0).stdout(&format!(
-        "{} eth1: released, the target is gone\n",
+        "{} eth1: released, the target no longer exists\n",
         web.name
     ));
     assert_eq!(host.store(), []);

@@ -40,7 +40,7 @@ fn it_comes_back_after_a_restart_and_goes_with_its_container() {
     drop(web);
     netpipe("gc")
         .status(0)
-        .stdout_has("released, the target is gone");
+        .stdout_has("released, the target no longer exists");
     netpipe("list --json").status(0).stdout("[]\n");
 }
 

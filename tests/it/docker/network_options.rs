@@ -107,7 +107,7 @@ fn a_macvlan_network_keeps_its_options() {
             "-o network=home",
             "--ipam-driver netpipe --subnet 10.121.0.0/24",
         ),
-        ("--subnet 10.120.0.0/24", "give `-o parent=lan0`"),
+        ("--subnet 10.120.0.0/24", "pass `-o parent=lan0`"),
         ("-o parent=lan0 -o dhcp=true", "macvlan:eth0 dhcp"),
         ("-o parent=lan0 --ipam-driver netpipe", "macvlan:eth0 dhcp"),
         (

@@ -102,7 +102,7 @@ fn the_engine_that_has_it_is_asked() {
     web.client("rm -f");
     netpipe(&host, &podman, "gc")
         .status(0)
-        .stdout_has("released, the target is gone");
+        .stdout_has("released, the target no longer exists");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn of_a_record_without_an_engine_the_kernel_has_a_say() {
     host.sh("ip link del $(ip -br link show master br0 | cut -d@ -f1)");
     netpipe(&host, &podman, "gc")
         .status(0)
-        .stdout_has("released, the target is gone");
+        .stdout_has("released, the target no longer exists");
     assert_eq!(host.store(), []);
 }
 
@@ -174,5 +174,5 @@ fn a_record_without_an_engine_ends_with_its_boot() {
     host.rewrite(|value| without_engine(&value.replace(boot.trim(), earlier)));
     netpipe(&host, &podman, "gc")
         .status(0)
-        .stdout_has("released, the target is gone");
+        .stdout_has("released, the target no longer exists");
 }

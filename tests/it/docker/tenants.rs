@@ -285,7 +285,7 @@ networks:
     let by_hand = "network create -d netpipe -o network=red --ipam-driver netpipe \
                    --ipam-opt network=red --subnet 10.4.0.0/24";
     for (option, why) in [
-        ("--internal", "has a way out"),
+        ("--internal", "has outbound access"),
         ("--gateway 10.4.0.7", "is not the gateway"),
         ("-o publish=80:80", "docker run -p"),
     ] {

@@ -39,13 +39,17 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
             .ok_or("not yet")
     });
     for (words, status, cause) in [
-        (good[..good.len() - 9].to_owned(), 2, "torn or mistyped"),
+        (
+            good[..good.len() - 9].to_owned(),
+            2,
+            "incomplete or mistyped",
+        ),
         (brief, 1, "the token has expired"),
-        (once, 1, "the token is used up"),
+        (once, 1, "the token has no uses left"),
         (
             changed(&|token| token.secret[0] ^= 1),
             1,
-            "not one of this fabric",
+            "does not belong to this fabric",
         ),
         (
             changed(&|token| token.managers = vec![4, 192, 0, 4, 2]),
@@ -55,12 +59,12 @@ fn each_refusal_names_its_cause_and_leaves_nothing() {
         (
             changed(&|token| token.managers = vec![4, 192, 0, 2, 2]),
             1,
-            "no manager of the fabric",
+            "manager of the fabric",
         ),
         (
             changed(&|token| token.port = 9),
             1,
-            "let TCP port 9 through",
+            "open TCP port 9 on the managers",
         ),
         (
             format!("{good} --host-name h2"),

@@ -361,7 +361,7 @@ fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
         .netpipe(1, "host del h4 --force")
         .status(3)
         .stderr_has("no majority without `h4`")
-        .stderr_has("start the voter `h2`");
+        .stderr_has("start the manager `h2`");
     scene
         .netpipe(1, "host del h3 --force")
         .status(3)

@@ -166,7 +166,7 @@ fn server_and_two_homes() -> Scene {
     let token = scene.init("--transport wireguard");
     scene.start_agent(1);
     let refused = scene.netpipe(3, format!("fabric join {token} --port 51820"));
-    refused.status(1).stderr_has("give another --port");
+    refused.status(1).stderr_has("pass another --port");
     (2..=4).for_each(|number| scene.join(number, &token));
     drop(taken.unwrap());
     scene
@@ -274,7 +274,7 @@ fn wireguard_leaves_a_published_port_alone() {
         "attach netns:vpn net:acme 10.1.0.5/24 --publish 51820:51820/udp",
     );
     let refused = scene.netpipe(1, "fabric init --transport wireguard --port 51820");
-    refused.status(1).stderr_has("cannot take UDP port 51820");
+    refused.status(1).stderr_has("cannot use UDP port 51820");
     if needs("wireguard") {
         scene
             .does(1, "fabric init --transport wireguard")

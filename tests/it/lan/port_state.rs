@@ -52,7 +52,7 @@ fn of_a_bridge_that_is_gone_gc_gives_the_addresses_back() {
     host.sh("ip link del br0");
     host.netpipe("gc")
         .status(0)
-        .stdout("port eth0 of br0: returned, the bridge is gone\n");
+        .stdout("port eth0 of br0: returned, the bridge no longer exists\n");
     // The bridge stays recorded, for a repair to make it again.
     let now = host.snapshot().without("store").without("/bridges/");
     before.assert_same(&now);

@@ -119,8 +119,10 @@ fn it_is_said_whose_each_port_is() {
     ports_of_others(&host);
     host.netpipe("bridge show ovs9")
         .status(0)
-        .stdout_has("0123456789abc_l (ovs-docker: eth1 of container web; its link is gone")
-        .stdout_has("veth1pl4242 (VLAN 30; pipework: eth1 of process 4242; its link is gone");
+        .stdout_has("0123456789abc_l (ovs-docker: eth1 of container web; its link no longer exists")
+        .stdout_has(
+            "veth1pl4242 (VLAN 30; pipework: eth1 of process 4242; its link no longer exists",
+        );
     let shown = host.netpipe("bridge show ovs9 --json").json();
     assert_eq!(shown["owned"], false);
     assert_eq!(shown["port_details"][1]["tool"], "pipework");

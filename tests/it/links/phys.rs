@@ -197,7 +197,7 @@ fn a_virtual_nic_goes_with_its_namespace() {
         .stdout_has("`nic0` is virtual (a veth), so the kernel has destroyed it");
     host.netpipe("gc")
         .status(0)
-        .stdout_has("netns:blue eth1: released, the target is gone")
+        .stdout_has("netns:blue eth1: released, the target no longer exists")
         .stderr_has("`nic0` is virtual (a veth)");
     host.netpipe("attach netns:lan phys:nic0 none")
         .status(4)

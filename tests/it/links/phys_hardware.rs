@@ -116,7 +116,7 @@ fn a_nic_comes_home_when_its_namespace_dies() {
     host.netpipe("gc")
         .status(0)
         .stderr("")
-        .stdout("netns:blue nic9: released, the target is gone\n");
+        .stdout("netns:blue nic9: released, the target no longer exists\n");
     before.assert_same(&host.snapshot());
 
     // Its name in the target is taken on the host, so the kernel calls it otherwise.

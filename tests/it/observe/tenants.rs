@@ -127,6 +127,7 @@ fn drawn(host: &Host) {
     assert_eq!(node("router:h1/emca")["state"], "missing");
     assert_eq!(node("network:h1/vault")["parent"], "router:h1/acme");
     assert_eq!(node("network:h1/vault")["about"], "internal, 10.2.0.0/24");
+    assert_eq!(node("uplink:h1/lan")["about"], "way out, by NAT");
     let web = one(&graph["edges"], "from", "container:h1/netns:web");
     assert_eq!(web["to"], "network:h1/shop");
     assert_eq!(web["publish"], json!(["8080:80/tcp"]));
@@ -138,7 +139,7 @@ fn drawn(host: &Host) {
     for format in ["svg", "dot", "mermaid"] {
         let run = host.netpipe(format!("graph --format {format}")).status(0);
         run.stdout_has("emca")
-            .stdout_has("way out")
+            .stdout_has("outbound NAT")
             .stdout_has("8080:80/tcp");
     }
 }
@@ -236,7 +237,7 @@ fn closed_ways_are_explained() {
         ends(
             &host,
             &format!("{from} netns:api"),
-            "only published ports lead",
+            "reachable only at published ports",
         );
     }
     ends(
@@ -245,11 +246,15 @@ fn closed_ways_are_explained() {
         "no running container of network `blog` has 10.1.0.6",
     )
     .stdout_has("in tenant `acme`, 10.1.0.6 is the address of `netns:api`");
-    ends(&host, "netns:db 203.0.113.1", "network `vault` is internal");
+    let internal = "network `vault` is internal: it has no";
+    ends(&host, "netns:db 203.0.113.1", internal).stdout_has("has no outbound access");
+    let report = host.netpipe("trace netns:db 203.0.113.1 --json").json();
+    let why = report["stop"]["why"].as_str().unwrap();
+    assert!(why.contains("it has no way out"), "{report}");
     let _service = host
         .place()
         .run(|| TcpListener::bind("0.0.0.0:22").unwrap());
-    ends(&host, "netns:web host 22", "kept from its own services");
+    ends(&host, "netns:web host 22", "blocked from its own services");
     host.known("gateway")
         .sh("ip address add 169.254.9.9/32 dev lo");
     ends(&host, "netns:web 169.254.9.9", "169.254.9.9 is link-local");

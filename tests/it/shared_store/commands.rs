@@ -124,7 +124,7 @@ fn users_and_prefixes() {
     scene
         .netpipe(1, line)
         .status(1)
-        .stderr_has("give --kv-user");
+        .stderr_has("pass --kv-user");
     let with = |options: &str, password: &str| {
         let call = scene.call(1, format!("{line} {options}"));
         call.env("NETPIPE_KV_PASSWORD", password).run()

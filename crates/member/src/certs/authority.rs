@@ -66,7 +66,7 @@ impl Authority {
     }
 
     fn make(directory: &Directory) -> Result<(Self, Made)> {
-        let failed = |cause: rcgen::Error| Error::failed("cannot make a CA").because(cause);
+        let failed = |cause: rcgen::Error| Error::failed("cannot create a CA").because(cause);
         // Two CAs can be told apart.
         let name = format!("netpipe CA {}", draw_prefix()?);
         let key = KeyPair::generate().map_err(failed)?;

@@ -49,7 +49,7 @@ impl Values<'_> {
         }
         if own.iter().any(|url| url.port == 0) {
             return Err(Error::usage("the other members must know this one's port")
-                .hint("give --advertise-peer"));
+                .hint("pass --advertise-peer"));
         }
         match at {
             Some((access, token)) => Registry::new(access, &token)?.join(name, own).map(Some),
@@ -160,7 +160,7 @@ impl Registry {
             .any(|kv| is_other(kv) && kv.value.starts_with(has_name.as_bytes()))
         {
             let text = format!("another member of the new cluster is called {name}");
-            return Err(Error::conflict(text).hint("give this one another --name"));
+            return Err(Error::conflict(text).hint("pass another --name to this member"));
         }
         if there.iter().all(is_other) {
             self.kv.put(key.as_bytes(), told.as_bytes())?;

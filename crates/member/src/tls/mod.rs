@@ -110,7 +110,7 @@ impl Tls {
     pub fn client(&self) -> Result<Arc<rustls::ClientConfig>> {
         self.made(|made| made.client.clone()).ok_or_else(|| {
             Error::usage("there is no CA to check the other members against")
-                .hint("give --peer-trusted-ca-file")
+                .hint("pass --peer-trusted-ca-file")
         })
     }
 

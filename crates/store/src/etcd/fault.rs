@@ -71,7 +71,7 @@ pub fn error(transport: &Transport, status: &Status) -> Error {
         false => text.to_owned(),
     };
     match text {
-        NO_USER => Error::failed("the store requires a user").hint("give --kv-user"),
+        NO_USER => Error::failed("the store requires a user").hint("pass --kv-user"),
         WRONG_PASSWORD => Error::failed(why()).hint("see --kv-user and --kv-password-file"),
         DENIED => Error::failed(why())
             .hint("give another --kv-user, or a role that may read and write the keys of netpipe"),

@@ -44,7 +44,7 @@ pub fn make_directory(state_dir: &Path) -> crate::error::Result<()> {
         .create(state_dir)
         .map_err(|cause| {
             Error::failed(format!(
-                "cannot make the state directory {}",
+                "cannot create the state directory {}",
                 state_dir.display()
             ))
             .because(cause)

@@ -222,7 +222,7 @@ impl Report {
                     let unused = told.db_size - told.db_size_in_use;
                     if unused > UNUSED && unused > told.db_size_in_use {
                         self.advice.push(format!(
-                            "{name} can give {} back: `netpipe kv defrag --cluster`",
+                            "{name} can free {}: `netpipe kv defrag --cluster`",
                             size(unused)
                         ));
                     }

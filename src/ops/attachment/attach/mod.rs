@@ -494,7 +494,7 @@ fn put_back_patiently(ctx: &Context, place: &Place, record: &AttachmentRecord) -
 pub(crate) fn put_back(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(now) = registry.attachment(&record.owner)? else {
-        return Err(Error::failed("its record is gone"));
+        return Err(Error::failed("its record no longer exists"));
     };
     let mut site = Site::recorded(ctx, place, &now)?;
     let records = registry.of_target(&place.target)?;

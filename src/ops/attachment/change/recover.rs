@@ -50,7 +50,7 @@ impl std::fmt::Display for Recovered {
         let target = match self {
             Self::Completed(_) => return f.write_str("completed"),
             Self::RolledBack => return f.write_str("rolled back"),
-            Self::Detached => return f.write_str("detached, as an interrupted command had begun"),
+            Self::Detached => return f.write_str("detached, to finish an interrupted command"),
             Self::Shortened(record) => {
                 let kept: Vec<_> = record.addresses.iter().map(ToString::to_string).collect();
                 return match kept.is_empty() {

@@ -126,7 +126,7 @@ fn put_back_displaced(
                 "the container engine does not answer, so the target's previous settings cannot be \
                  restored",
             )
-            .hint("repeat the command when the engine is up; the link itself is gone"));
+            .hint("repeat the command when the engine is up; the link itself no longer exists"));
         }
         Presence::Unknown | Presence::Gone => return Ok(Leftover::new()),
     };

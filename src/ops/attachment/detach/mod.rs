@@ -218,7 +218,7 @@ fn by_id(
     match &found {
         Ok(place) if place.container != record.container => {
             target_state::refuse_alive(ctx, record)?;
-            Ok(Err(Error::not_found("its container is gone")))
+            Ok(Err(Error::not_found("its container no longer exists")))
         }
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
             match target_state::of(ctx, record) {

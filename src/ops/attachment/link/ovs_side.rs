@@ -139,7 +139,7 @@ pub fn mending(record: &AttachmentRecord, side: &OvsSide) -> Result<Vec<Step>> {
         Switch::Silent(why) => {
             return Err(
                 Error::unreachable(format!("cannot query Open vSwitch: {why}"))
-                    .hint("start it, or give its database with --ovs-db unix:/PATH"),
+                    .hint("start it, or pass its database with --ovs-db unix:/PATH"),
             );
         }
         Switch::Answers(bridge, _) => bridge,

@@ -129,7 +129,7 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
     let made_in = (made.boot_id.as_str(), made.host_cookie);
     if is_elsewhere(made_in, (ctx.boot_id()?, ctx.host_cookie)) {
         return Err(
-            Error::failed("it was made in another network namespace of this boot")
+            Error::failed("it was created in another network namespace of this boot")
                 .hint("run netpipe there, or pass another --state-dir here"),
         );
     }
@@ -184,7 +184,7 @@ fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>
             !made.ovs && link.master.is_some() && link.master != index
         };
         match links::find(&mut netlink, port)? {
-            None => lost.push(format!("its port `{port}` is gone")),
+            None => lost.push(format!("its port `{port}` no longer exists")),
             Some(link) if is_elsewhere(&link) => {
                 lost.push(format!("`{port}` is a port of another device"));
             }

@@ -140,7 +140,7 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 impl Resource for TunnelRecord {
-    const REMOVED: &'static str = "removed, as an interrupted command had begun";
+    const REMOVED: &'static str = "removed, to finish an interrupted command";
     const OUTLASTS_BOOT: bool = true;
 
     fn lifecycle(&self) -> Lifecycle {
@@ -192,7 +192,7 @@ impl Resource for TunnelRecord {
         crate::ops::host::direct_route::admit(ctx, &record.name);
         match underlay::source(netlink, &record)? {
             Source::Lost(local) => Err(Error::failed(lost(local))
-                .hint("give the host that address again, or make the tunnel anew")),
+                .hint("give the host that address again, or create the tunnel again")),
             _ => Ok(()),
         }
     }

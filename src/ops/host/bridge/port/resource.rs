@@ -85,7 +85,7 @@ impl Resource for PortRecord {
             return make(ctx, netlink, &request, Some(self), true).map(drop);
         }
         if let Some(name) = self.missing_links(netlink)?.first() {
-            return Err(Error::failed(format!("`{name}` is gone"))
+            return Err(Error::failed(format!("`{name}` no longer exists"))
                 .hint("`netpipe gc` restores what it can"));
         }
         let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
@@ -120,11 +120,11 @@ impl Resource for PortRecord {
         let missing = self.missing_links(netlink)?;
         Ok(match missing.first() {
             None => None,
-            Some(name) if *name == self.bridge => Some("returned, the bridge is gone"),
+            Some(name) if *name == self.bridge => Some("returned, the bridge no longer exists"),
             // The NIC may have been renamed or may return, so the bridge keeps its addresses until
             // the user removes the port.
             Some(_) if self.moved.is_some() => None,
-            Some(_) => Some("released, the interface is gone"),
+            Some(_) => Some("released, the interface no longer exists"),
         })
     }
 }
