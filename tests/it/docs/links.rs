@@ -75,7 +75,13 @@ fn fault(file: &Path, target: &str) -> Option<&'static str> {
 #[test]
 fn links_lead_somewhere() {
     let mut files = below(&root().join("docs"));
-    files.extend(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root().join(name)));
+    let top = [
+        "README.md",
+        "CONTRIBUTING.md",
+        "CHANGELOG.md",
+        "SECURITY.md",
+    ];
+    files.extend(top.map(|name| root().join(name)));
     let mut count = 0;
     let mut broken = Vec::new();
     for file in &files {

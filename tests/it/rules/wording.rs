@@ -21,6 +21,7 @@ fn no_sentence_begins_with_a_question_word() {
         "README.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
+        "SECURITY.md",
         "docs",
         "examples",
         "man",
@@ -37,6 +38,7 @@ fn the_pages_add_networks_with_one_word() {
         "-rnE",
         "netpipe [a-z-]+ create",
         "README.md",
+        "SECURITY.md",
         "docs",
         "examples",
     ]);
