@@ -35,6 +35,7 @@ mod lists;
 mod managers;
 mod matrix;
 mod package;
+mod pages;
 mod readme;
 mod release;
 mod services;

@@ -1,5 +1,5 @@
-//! The `sh` blocks of the documentation need real hosts and images, so no test runs them. Their `netpipe`
-//! commands must at least parse.
+//! The `netpipe` commands in the `sh` blocks of the documentation parse. This also covers the lines that no scene of
+//! tests/pages can run.
 
 use std::fs;
 

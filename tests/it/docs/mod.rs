@@ -8,11 +8,12 @@
 //! The ```` ```console ```` blocks of a page run one after the other on one host, beside the tests'
 //! engine. One that starts with ```` ```console FEATURE ```` stands for itself: it runs on a host of
 //! its own with an interface `eth0` and no engine, where the kernel has that feature
-//! (`links::pages`).
+//! (`links::pages`). [`scenes`] runs the ```` ```sh ```` blocks.
 
 mod console;
 mod links;
 mod reader;
+pub mod scenes;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,6 @@
 //! What the documentation shows of each kind of link, where the kernel has it.
 
+use crate::docs::scenes::scene;
 use crate::docs::{features_of_pages, page_shows_feature};
 use crate::support::needs;
 
@@ -44,4 +45,25 @@ features! {
     tunnel_gre: "docs/tunnel.md" "gre",
     tunnel_vxlan: "docs/tunnel.md" "vxlan",
     vlan: "docs/vlan.md" "vlan_filtering",
+}
+
+#[test]
+fn sh_blocks_for_several_hosts() {
+    if needs("vxlan") && needs("nftables") {
+        scene("hosts.sh");
+    }
+}
+
+#[test]
+fn sh_blocks_for_vlans_gre_and_netem() {
+    if needs("vlan_filtering") && needs("vlan") && needs("gretap") && needs("netem") {
+        scene("links.sh");
+    }
+}
+
+#[test]
+fn sh_block_for_a_tenant_on_a_trunk() {
+    if needs("vlan_filtering") && needs("vlan") && needs("nftables") {
+        scene("trunk.sh");
+    }
 }
