@@ -5,6 +5,8 @@
 
 pub mod agent;
 pub mod cli;
+#[cfg(feature = "cluster")]
+pub mod deploy;
 pub mod engines;
 pub mod exec;
 #[cfg(feature = "cluster")]

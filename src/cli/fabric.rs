@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::output::{Output, Tone, columns};
-use super::{Global, seconds, setup, trust};
+use super::{Global, deploy, seconds, setup, trust};
 use crate::error::{Context as _, Error, Result};
 use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
 use crate::observe::drain::{self, Wait};
@@ -31,11 +31,33 @@ const PROBED: (usize, Duration) = (16, Duration::from_secs(3));
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Example:
-  h1# netpipe fabric init
-  h2# netpipe fabric join TOKEN
+  h1# netpipe fabric add root@h2 root@h3
   h1# netpipe network add shop --tenant acme
   h2# docker run -d --name db --network shop postgres")]
 pub enum Fabric {
+    /// Install netpipe on other hosts through SSH, and add them to the fabric
+    ///
+    /// Copies this host's programs with your own `ssh`, sets each host up, and joins it with a one-use token. If this
+    /// host is in no fabric, the command creates one. Otherwise, run it on a manager.
+    ///
+    /// All hosts are checked before the first one is changed: architecture, kernel, systemd, container engine and
+    /// ports. A host that fails later is left as it was. Under sudo, `ssh` runs as the user who called sudo.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric add root@192.0.2.2 root@192.0.2.3
+  netpipe fabric add pi@raspberrypi --from netpipe-0.3.0-linux-arm64.tar.gz")]
+    Add(deploy::Add),
+    /// Upgrade all hosts to this program's version through SSH, one at a time
+    ///
+    /// Install the new release on this host first. The command checks all hosts, and then upgrades each one and waits
+    /// until it is healthy. It stops at the first host that is not, and gives that host its earlier programs back.
+    /// Containers keep running. Run the command again to continue.
+    #[command(after_long_help = "\
+Examples:
+  netpipe fabric upgrade
+  netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
+  netpipe fabric upgrade --from netpipe-0.3.0-linux-arm64.tar.gz")]
+    Upgrade(deploy::Upgrade),
     /// Create a fabric with this host as its first manager, and print the join command
     ///
     /// Creates the certificates and a shared store with this host's records, and sets the host up
@@ -163,6 +185,9 @@ Examples:
     /// Keep this host connected to its fabric; used by the agent
     #[command(hide = true)]
     Controller,
+    /// Install netpipe on this host; `fabric add` and `fabric upgrade` run this through SSH
+    #[command(hide = true)]
+    Installer,
 }
 
 #[derive(Debug, Args)]
@@ -189,6 +214,9 @@ impl From<Own> for UnderlayOptions {
 impl Fabric {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
         match self {
+            Self::Add(add) => add.run(global, out),
+            Self::Upgrade(upgrade) => upgrade.run(global, out),
+            Self::Installer => crate::deploy::installer::run(global, &|it| out.raw(it.as_bytes())),
             Self::Init {
                 own,
                 transport,

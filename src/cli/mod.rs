@@ -9,6 +9,8 @@ mod check;
 mod completions;
 mod compose;
 mod denied;
+#[cfg(feature = "cluster")]
+mod deploy;
 mod detach;
 mod dhcp;
 mod direct_route;

@@ -132,59 +132,6 @@ impl<'o> Host<'o> {
         pki::read_key(File::Key, self.state_dir()).or_else(|_| pki::new_key())
     }
 
-    /// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
-    /// WireGuard key.
-    pub fn vtep(&self, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
-        self.alone.require_kernel()?;
-        let control_port = own.fabric.control_port;
-        let ports = control_port..=if own.etcd.is_none() {
-            own.fabric.peer_port()
-        } else {
-            control_port
-        };
-        ports
-            .into_iter()
-            .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
-        let private = router::wireguard::new_key()?;
-        let mut vtep = VtepRecord {
-            version: VERSION,
-            address: own.address,
-            mtu: own.mtu,
-            wireguard: None,
-            behind_nat: own.behind_nat,
-            leaving: false,
-            member_fails: false,
-            subnets: underlay::subnets()?,
-            addresses: underlay::own_addresses()?,
-            // The controller corrects this if the CA has been replaced.
-            ca: Some(own.fabric.id),
-            port: underlay::wireguard_port(own),
-            local: underlay::translated(own),
-            hears: BTreeSet::new(),
-        };
-        let (version, number, key, manager, member) =
-            (VERSION, own.number + 1, private, false, None);
-        let dummy_peer = (
-            NodeRecord {
-                version,
-                number,
-                key,
-                manager,
-                member,
-            },
-            vtep.clone(),
-        );
-        let hub = own.overlay().hub(
-            &Hosts([(String::new(), dummy_peer)].into()),
-            crate::spec::StoreId::random(),
-        );
-        for tunnel in &hub.tunnels {
-            vtep.wireguard = overlay::attempt(tunnel, private)?.or(vtep.wireguard);
-        }
-        let private = vtep.wireguard.map(|_| private);
-        Ok((vtep, private))
-    }
-
     /// The plan of `netpipe setup`, and whether it starts the units. `None` if the host's settings name another
     /// state directory.
     pub fn setup(&self) -> Result<Option<(Plan, bool)>> {
@@ -281,6 +228,58 @@ impl<'o> Host<'o> {
             Err(why) => error.hint(format!("not all was taken back: {why}")),
         }
     }
+}
+
+/// Checks that the ports are free and the kernel has the transport. Returns the host's VTEP and its private
+/// WireGuard key.
+pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
+    ctx.require_kernel()?;
+    let control_port = own.fabric.control_port;
+    let ports = control_port..=if own.etcd.is_none() {
+        own.fabric.peer_port()
+    } else {
+        control_port
+    };
+    ports
+        .into_iter()
+        .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
+    let private = router::wireguard::new_key()?;
+    let mut vtep = VtepRecord {
+        version: VERSION,
+        address: own.address,
+        mtu: own.mtu,
+        wireguard: None,
+        behind_nat: own.behind_nat,
+        leaving: false,
+        member_fails: false,
+        subnets: underlay::subnets()?,
+        addresses: underlay::own_addresses()?,
+        // The controller corrects this if the CA has been replaced.
+        ca: Some(own.fabric.id),
+        port: underlay::wireguard_port(own),
+        local: underlay::translated(own),
+        hears: BTreeSet::new(),
+    };
+    let (version, number, key, manager, member) = (VERSION, own.number + 1, private, false, None);
+    let dummy_peer = (
+        NodeRecord {
+            version,
+            number,
+            key,
+            manager,
+            member,
+        },
+        vtep.clone(),
+    );
+    let hub = own.overlay().hub(
+        &Hosts([(String::new(), dummy_peer)].into()),
+        crate::spec::StoreId::random(),
+    );
+    for tunnel in &hub.tunnels {
+        vtep.wireguard = overlay::attempt(tunnel, private)?.or(vtep.wireguard);
+    }
+    let private = vtep.wireguard.map(|_| private);
+    Ok((vtep, private))
 }
 
 /// Waits until the store responds, and returns a context for it.

@@ -39,7 +39,7 @@ pub struct FabricOptions {
 }
 
 impl FabricOptions {
-    fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
+    pub(super) fn record(&self, id: Hex32, first: IpAddr) -> Result<FabricRecord> {
         let transport = self.transport.unwrap_or(Transport::Vxlan);
         if self.port.is_some() && transport.usual_port().is_none() {
             return Err(Error::usage("GRE has no port").hint("omit --port"));
@@ -117,7 +117,7 @@ pub fn init(
         votes: etcd.is_none(),
         is_member_superseded: false,
     };
-    let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
+    let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, key) = (enter::count(&records), host.key()?);
     let public = PublicKey::from_pair(&key);
     let applicant = Applicant {

@@ -63,7 +63,7 @@ pub fn join(
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
     refuse_older_manager(&pairs.collect())?;
     let mut own = membership(&host, (&offer, channel.local), asked)?;
-    let ((vtep, wireguard), setup) = (host.vtep(&own)?, host.setup()?);
+    let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);
     let work = || {
         interrupt.check()?;

@@ -23,6 +23,7 @@ pub mod process;
 mod reachable;
 mod recover;
 mod remove;
+mod requirements;
 mod roles;
 mod rotate;
 mod seek;
@@ -41,6 +42,7 @@ pub use init::{FabricOptions, init};
 pub use join::join;
 pub use leave::{connected_containers, leave};
 pub use remove::credentials_to_change;
+pub use requirements::Requirements;
 pub use rotate::Rotated;
 pub use token::{Token, TokenId};
 

@@ -8,6 +8,7 @@ pub mod addr;
 pub mod announce;
 pub mod boot;
 pub mod bridge_vlan;
+pub mod caller;
 pub mod capability;
 pub mod cgroup;
 pub mod clock;

@@ -313,7 +313,7 @@ impl<'a> Stage<'a> {
                 },
             );
         }
-        let (vtep, wireguard) = self.host.vtep(own)?;
+        let (vtep, wireguard) = enter::vtep(&self.host.alone, own)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
         contents.newcomer = Some(Application {
             vtep,

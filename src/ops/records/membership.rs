@@ -66,6 +66,8 @@ pub enum File {
     RestoredMember,
     /// A request to the controller to make this host's member the only one.
     Recover,
+    /// The SSH destinations that `fabric add` has used.
+    Destinations,
     Log,
     EtcdCa,
     EtcdCertificate,
@@ -125,6 +127,7 @@ impl File {
             Self::Member => "member",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",
+            Self::Destinations => "destinations.json",
             Self::Log => "controller.log",
             Self::EtcdCa => "etcd-ca.crt",
             Self::EtcdCertificate => "etcd.crt",

@@ -8,7 +8,7 @@ use super::files::{make_above, read, remove};
 use super::{Change, Places, Step, units};
 use crate::error::{Context as _, Result};
 
-const PAGES: &str = "usr/local/share/man/man1";
+pub(super) const PAGES: &str = "usr/local/share/man/man1";
 
 /// The end of each page's title, which tells netpipe's pages from others.
 pub const TITLE: &str = "\"netpipe manual\"";

@@ -10,6 +10,7 @@ mod plan;
 pub mod podman;
 pub mod runtime;
 mod settings;
+mod snapshot;
 mod stand_in;
 pub mod systemd;
 pub mod units;
@@ -18,6 +19,7 @@ pub use daemon::{NAME as RUNTIME, Runtime};
 pub use devices::refresh;
 pub use places::{Places, program_in};
 pub use plan::{Plan, adopt};
+pub use snapshot::Snapshot;
 
 use std::path::PathBuf;
 

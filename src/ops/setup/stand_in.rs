@@ -19,7 +19,7 @@ const TEXT: &str =
 /// Docker's own record of its networks, for the time when it is stopped.
 const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
 
-fn path(places: &Places) -> PathBuf {
+pub(super) fn path(places: &Places) -> PathBuf {
     places.root.join("etc/docker/plugins/netpipe.json")
 }
 

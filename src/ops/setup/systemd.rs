@@ -115,6 +115,11 @@ pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()
     Ok(())
 }
 
+pub fn restart(unit: &str) -> Result<()> {
+    let restarted = systemctl(&["restart"], &[unit]);
+    restarted.map(drop).map_err(|_| not_started(unit))
+}
+
 fn not_started(unit: &str) -> Error {
     Error::failed(format!("{unit} does not start"))
         .hint(format!("its reason is in: journalctl -e -u {unit}"))

@@ -34,6 +34,7 @@ features! {
     fabric: "docs/fabric.md" "iptables",
     firewall: "docs/firewall.md" "vxlan",
     graph: "docs/graph.md" "bridge",
+    hosts: "docs/hosts.md" "iptables",
     monitoring: "docs/monitoring.md" "bridge",
     lan_bridge: "docs/lan.md" "bridge",
     lan_macvlan: "docs/lan.md" "macvlan",

@@ -1,0 +1,129 @@
+//! `netpipe fabric add` and `netpipe fabric upgrade`
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::output::Output;
+use super::{Global, seconds, setup};
+use crate::deploy::{self, Action, AddReport, Destination, Releases, Upgraded, VERSION};
+use crate::error::{Error, Result};
+use crate::ops::setup::{Places, systemd};
+use crate::spec::{refused, shown};
+use crate::sys::signal::Interrupt;
+
+#[derive(Debug, Args)]
+pub struct Files {
+    /// A release archive or Debian package to install, one for each architecture [default: this host's programs]
+    #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
+    from: Vec<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct Add {
+    /// A host name, an address, or an alias of ~/.ssh/config; the user must be root or be allowed to use sudo
+    #[arg(required = true, value_name = "[USER@]HOST", value_hint = clap::ValueHint::Hostname)]
+    hosts: Vec<String>,
+    #[command(flatten)]
+    files: Files,
+    /// The address at which the other hosts reach the new host; only with one HOST [default: that of its route to them]
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<IpAddr>,
+}
+
+impl Add {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let destinations = self.hosts.iter().map(|text| text.parse());
+        let destinations: Vec<Destination> = destinations.collect::<Result<_>>()?;
+        if self.advertise.is_some() && destinations.len() > 1 {
+            return Err(Error::usage("--advertise is the address of one host")
+                .hint("add each host with a command of its own"));
+        }
+        let add = deploy::Add {
+            options: global,
+            destinations: &destinations,
+            releases: &Releases::read(&self.files.from)?,
+            advertise: self.advertise,
+            interrupt: &Interrupt::install()?,
+        };
+        let mut report = AddReport::default();
+        let done = add.run(&mut report);
+        if report.hosts.is_empty() {
+            return done;
+        }
+        out.json(&report);
+        let settings = global.settings().ok().filter(|_| report.created);
+        if let Some(own) = settings.and_then(|settings| settings.membership) {
+            let (transport, name, address) = (own.fabric.transport, &own.name, own.address);
+            out.line(&format!(
+                "created: fabric over {transport}, with {name} at {address}"
+            ));
+            if systemd::runs() {
+                let places = Places::below("/".as_ref());
+                setup::bring(setup::manual(&places), &places, false, out);
+            }
+        }
+        for host in &report.hosts {
+            let name = shown(&host.host);
+            out.line(&match host.action {
+                Action::Unchanged => format!("unchanged: {name} is already in the fabric"),
+                _ => format!("added: {name} at {}", host.address),
+            });
+        }
+        done
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct Upgrade {
+    #[command(flatten)]
+    files: Files,
+    /// The SSH destination of the host NAME [default: the one that `fabric add` used, or the host's address]
+    #[arg(long, value_name = "NAME=[USER@]HOST")]
+    ssh: Vec<String>,
+    /// The user to log in as, unless --ssh specifies one
+    #[arg(long, value_name = "USER")]
+    user: Option<String>,
+    /// How long each host may take to become healthy
+    #[arg(long, value_name = "SECONDS", default_value = "120")]
+    #[arg(value_parser = seconds::<u64>(1..=86_400))]
+    timeout: u64,
+}
+
+impl Upgrade {
+    pub fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let mut destinations = BTreeMap::new();
+        for text in &self.ssh {
+            let example = "write, for example: --ssh h2=admin@192.0.2.2";
+            let pair = text.rsplit_once('=');
+            let (name, destination) =
+                pair.ok_or_else(|| refused(text, "NAME=[USER@]HOST", example))?;
+            destinations.insert(name.to_owned(), destination.parse()?);
+        }
+        let upgrade = deploy::Upgrade {
+            options: global,
+            releases: &Releases::read(&self.files.from)?,
+            destinations: &destinations,
+            user: self.user.as_deref(),
+            timeout: Duration::from_secs(self.timeout),
+            interrupt: &Interrupt::install()?,
+        };
+        let mut hosts = Vec::new();
+        let done = upgrade.run(&mut hosts);
+        if !hosts.is_empty() {
+            out.json(&json!({ "version": VERSION, "hosts": hosts }));
+        }
+        for Upgraded { host, from, action } in &hosts {
+            let (host, from) = (shown(host), shown(from));
+            out.line(&match action {
+                Action::Unchanged => format!("unchanged: {host} already runs {VERSION}"),
+                _ => format!("upgraded: {host} from {from} to {VERSION}"),
+            });
+        }
+        done
+    }
+}

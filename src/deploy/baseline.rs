@@ -1,0 +1,66 @@
+//! The state of a host before it is set up or enters a fabric, and the way back to that state.
+
+use std::time::Duration;
+
+use crate::engines::docker::kept;
+use crate::error::Result;
+use crate::fabric;
+use crate::observe::drain::Wait;
+use crate::ops::Purpose;
+use crate::ops::context::{HostOptions, agent};
+use crate::ops::records::membership::{self, File};
+use crate::ops::setup::{Places, Snapshot};
+use crate::sys::signal::Interrupt;
+use crate::uninstall::Uninstall;
+
+pub struct Baseline {
+    options: HostOptions,
+    snapshot: Snapshot,
+    was_in_fabric: bool,
+    had_agent: bool,
+    /// Whether the host had neither records nor settings.
+    pub was_unused: bool,
+}
+
+fn host() -> Places {
+    Places::below("/".as_ref())
+}
+
+impl Baseline {
+    pub fn take(options: &HostOptions) -> Result<Self> {
+        let options = options.completed()?;
+        let state_dir = options.directory();
+        Ok(Self {
+            snapshot: Snapshot::take(host(), &state_dir)?,
+            was_in_fabric: File::Membership.path(&state_dir).exists(),
+            had_agent: agent::process(&state_dir).is_some(),
+            was_unused: options.own_directory().is_none()
+                && !state_dir.exists()
+                && !options.file()?.path.exists(),
+            options,
+        })
+    }
+
+    /// Runs every step even if one fails. `restore_programs` is called when netpipe's new services have stopped.
+    pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
+        let (options, interrupt) = (&self.options, Interrupt::default());
+        let (mut outcome, mut _suspended) = (Ok(()), None);
+        if !self.was_in_fabric && membership::directory(&options.directory()).exists() {
+            let leave = |force| {
+                let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
+                fabric::leave(options, force, Wait { timeout, progress }, &interrupt)
+            };
+            outcome = leave(false).or_else(|_| leave(true)).map(drop);
+        }
+        if self.was_unused && options.directory().exists() {
+            let removed =
+                Uninstall::new(options, host()).and_then(|it| it.run(&interrupt, &|_| ()));
+            outcome = outcome.and(removed.map(drop));
+        } else if !self.had_agent && agent::process(&options.directory()).is_some() {
+            // Docker can remove the networks that the agent has created only while the agent runs.
+            let ctx = options.context(Purpose::Claim, interrupt);
+            _suspended = ctx.and_then(|ctx| kept::remove_idle(&ctx)).ok();
+        }
+        outcome.and(self.snapshot.restore(restore_programs))
+    }
+}

@@ -1,0 +1,34 @@
+//! `netpipe fabric add` and `netpipe fabric upgrade`: install netpipe on other hosts through SSH.
+//!
+//! A `session` copies the new programs to a temporary directory of a host and starts them there as the `installer`,
+//! which makes all changes. The installer undoes its changes unless this host confirms them. See
+//! docs/design/fabric.md.
+
+mod add;
+mod baseline;
+mod checks;
+mod destination;
+mod facts;
+mod health;
+pub mod installer;
+mod package;
+mod password;
+mod programs;
+mod protocol;
+mod release;
+mod session;
+mod upgrade;
+
+pub use add::{Add, AddReport};
+pub use destination::Destination;
+pub use release::{Releases, VERSION};
+pub use upgrade::{Upgrade, Upgraded};
+
+/// The result for one host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    Added,
+    Upgraded,
+    Unchanged,
+}
