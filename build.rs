@@ -51,9 +51,18 @@ fn prepare(targets: &str) -> Option<()> {
     scripts(&directory, &libraries).ok()?;
     println!("cargo::rustc-link-arg-{targets}=-L{}", directory.display());
     println!("cargo::rustc-link-arg-{targets}=-static-pie");
-    // A table of the places to relocate that is a tenth as long.
-    println!("cargo::rustc-link-arg-{targets}=-Wl,-z,pack-relative-relocs");
+    // This table of relocations is a tenth as long. Before 2.36, glibc ignores it and the program crashes.
+    if glibc_minor_version().is_some_and(|minor| minor >= 36) {
+        println!("cargo::rustc-link-arg-{targets}=-Wl,-z,pack-relative-relocs");
+    }
     Some(())
+}
+
+fn glibc_minor_version() -> Option<u32> {
+    let macros = ask_compiler(&["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"])?;
+    let mut lines = macros.lines();
+    let minor = lines.find_map(|line| line.strip_prefix("#define __GLIBC_MINOR__ "))?;
+    minor.parse().ok()
 }
 
 fn scripts(directory: &Path, libraries: &[(&str, Vec<&String>)]) -> io::Result<()> {
@@ -76,13 +85,14 @@ fn compiler() -> Option<String> {
     }
 }
 
+fn ask_compiler(arguments: &[&str]) -> Option<String> {
+    let output = Command::new(compiler()?).args(arguments).output().ok()?;
+    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
+}
+
 /// Where the C compiler finds a library.
 fn archive(name: &str) -> Option<String> {
-    let output = Command::new(compiler()?)
-        .arg(format!("-print-file-name={name}"))
-        .output()
-        .ok()?;
-    let path = String::from_utf8(output.stdout).ok()?.trim().to_owned();
+    let path = ask_compiler(&[&format!("-print-file-name={name}")])?;
     // What is not found is repeated as it was asked.
     Path::new(&path).is_absolute().then_some(path)
 }
