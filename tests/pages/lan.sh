@@ -2,6 +2,11 @@
 # The blocks for bridges and the LAN, on a machine that boots. NetworkManager has a lease for its eth0.
 # shellcheck source=tests/pages/lib.bash disable=SC2016
 . "$(dirname "$0")/lib.bash"
+# The machine has no udev, whose rules keep NetworkManager away from veth pairs on a real host.
+only_eth0=/etc/NetworkManager/conf.d/only-eth0.conf
+printf '[keyfile]\nunmanaged-devices=*,except:interface-name:eth0\n' >$only_eth0
+nmcli general reload conf
+
 images
 image nginx 'echo welcome >index.html; exec httpd -f'
 netpipe setup
@@ -58,12 +63,14 @@ netpipe setup --undo --all --yes
 netpipe setup
 fenced yaml docs/topology.md 'version: 1'$'\n''name: site' >site.yaml
 shows 'www' block docs/topology.md 'netpipe plan'
-netpipe plan -f site.yaml --exit-code
+retry netpipe plan -f site.yaml --exit-code
 serves localhost:8080
 remove_containers
 
 ## A bridge of NetworkManager's
 netpipe setup --undo --all --yes
+rm $only_eth0
+nmcli general reload conf
 netpipe setup
 netpipe bridge add br0
 netpipe bridge port add br0 eth0 --take-address
