@@ -186,10 +186,11 @@ impl Setup {
         let report = json!({ "done": all, "would": [] });
         out.both(&report, "removed: everything but netpipe's programs");
         next(out, &steps);
-        out.line(match manual::is_packaged(&places) {
-            true => "next: apt purge netpipe",
-            false => "next: cargo uninstall --root /usr/local netpipe",
-        });
+        if manual::is_packaged(&places) {
+            out.line("next: apt purge netpipe");
+        } else if let Ok(program) = std::env::current_exe() {
+            out.line(&format!("next: rm {0} {0}-member", program.display()));
+        }
         Ok(())
     }
 

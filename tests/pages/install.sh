@@ -24,8 +24,6 @@ ln -s busybox "$WORK/image/bin/cp"
 ln -s netpipe "$WORK/image/bin/netpipe-runc"
 tar -C "$WORK/image" -c . | docker import - netpipe
 
-# The tests' archive has only the programs.
-mkdir -p /usr/local/share/doc/netpipe
 terminal 'y\n' block docs/install.md 'netpipe setup --undo --all'
 omits netpipe find /usr/local /etc /var/lib -path /var/lib/docker -prune -o -name '*netpipe*' -print
 fails docker network inspect shop

@@ -469,7 +469,7 @@ impl<'a> Stage<'a> {
 
 fn works() -> Error {
     Error::conflict("the fabric's store works, so there is nothing to restore")
-        .hint("to add this host, join it with a token from a manager: netpipe fabric token")
+        .hint("see `netpipe fabric status` on a manager; a new host joins with a token from `netpipe fabric token`")
 }
 
 /// The CA that the other hosts trust: a manager's own, which may be later than the backup's.
