@@ -264,7 +264,7 @@ impl Add<'_> {
     /// Removes the fabric that this command has created, unless it has another host by now.
     fn remove_fabric(&self, baseline: &Baseline, error: Error) -> Error {
         self.interrupt.clear();
-        if !self.health().known().is_ok_and(|it| it.hosts.len() == 1) {
+        if !self.health().known().is_ok_and(|it| it.hosts.len() <= 1) {
             return error.hint("this host stays in the new fabric; see `netpipe fabric status`");
         }
         tell("removing the new fabric from this host");

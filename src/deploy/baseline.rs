@@ -26,6 +26,11 @@ fn host() -> Places {
     Places::below("/".as_ref())
 }
 
+fn runs_deleted_file(pid: u32) -> bool {
+    let program = std::fs::read_link(format!("/proc/{pid}/exe"));
+    program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+}
+
 impl Baseline {
     pub fn take(options: &HostOptions) -> Result<Self> {
         let options = options.completed()?;
@@ -61,6 +66,12 @@ impl Baseline {
             let ctx = options.context(Purpose::Claim, interrupt);
             _suspended = ctx.and_then(|ctx| kept::remove_idle(&ctx)).ok();
         }
-        outcome.and(self.snapshot.restore(restore_programs))
+        outcome = outcome.and(self.snapshot.restore(restore_programs));
+        // An agent that has crashed leaves its controller running, and the next agent would adopt it.
+        let state_dir = options.directory();
+        if fabric::process::running(&state_dir).is_some_and(runs_deleted_file) {
+            outcome = outcome.and(fabric::process::stop(&state_dir));
+        }
+        outcome
     }
 }

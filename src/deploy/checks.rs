@@ -15,6 +15,8 @@ pub struct Known {
     pub id: Option<Hex32>,
     /// This host's [`Facts::machine`].
     pub machine: String,
+    /// This host's name.
+    pub name: String,
     /// The number of each host, by name.
     pub hosts: BTreeMap<String, u16>,
 }
@@ -50,6 +52,10 @@ impl Known {
                     .hint("run `netpipe fabric leave` there first"));
             }
             None => {}
+        }
+        if facts.name == self.name {
+            let why = format!("it has the same host name as this host, `{name}`");
+            return Err(Error::conflict(why).hint(rename));
         }
         if self.hosts.contains_key(&facts.name) {
             let why = format!("the fabric already has a host named `{name}`");
@@ -101,7 +107,7 @@ pub fn method(facts: &Facts, is_package: bool) -> Result<Method> {
             .hint("install netpipe there by hand, and keep `netpipe agent` running; `netpipe fabric join` adds the host"));
     }
     let Some(installed) = &facts.installed else {
-        return Ok(if is_package && facts.has_dpkg {
+        return Ok(if is_package && facts.accepts_package {
             Method::Package
         } else {
             Method::Copy(USUAL.into())
@@ -138,6 +144,7 @@ mod tests {
         Known {
             id: Some(ID),
             machine: "m1".into(),
+            name: "h1".into(),
             hosts: [("h1".into(), 1), ("h2".into(), 2)].into(),
         }
     }
@@ -149,7 +156,7 @@ mod tests {
             fabric,
             has_systemd: true,
             has_engine: true,
-            has_dpkg: true,
+            accepts_package: true,
             ..Facts::default()
         }
     }
@@ -165,6 +172,7 @@ mod tests {
         for (facts, why) in [
             (host("h1", "m1", Some((ID, 1))), "is this host"),
             (host("h3", "m3", None), "same machine as `first`"),
+            (host("h1", "m4", None), "same host name as this host"),
             (host("h3", "m4", None), "the list already has"),
             (host("h2", "m4", None), "the fabric already has"),
             (host("h2", "m4", Some((ID, 7))), "was removed"),

@@ -29,7 +29,7 @@ pub struct Facts {
     pub fabric: Option<(Hex32, u16)>,
     pub has_systemd: bool,
     pub has_engine: bool,
-    pub has_dpkg: bool,
+    pub accepts_package: bool,
     /// Whether a Debian package was sent with the programs.
     pub has_package: bool,
     pub installed: Option<Installed>,
@@ -113,7 +113,7 @@ impl Facts {
             has_systemd: systemd::runs(),
             // Podman works without its socket.
             has_engine: ctx.engine().is_ok() || ["dockerd", "podman"].into_iter().any(is_in_path),
-            has_dpkg: is_in_path("dpkg"),
+            accepts_package: package::is_installable(),
             has_package: package.is_ok_and(|about| about.len() > 0),
             installed: Installed::find(ctx, &staged),
         })

@@ -1,5 +1,6 @@
 //! This host's view of the fabric, before and after another host is changed.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::checks::Known;
@@ -49,11 +50,12 @@ impl Health<'_> {
                 let all = Hosts::read(ctx.records.kv()?)?.0.into_iter();
                 all.map(|(name, (node, _))| (name, node.number)).collect()
             }
-            None => [(ctx.host.clone(), 1)].into(),
+            None => BTreeMap::new(),
         };
         Ok(Known {
             id: ctx.membership.as_ref().map(|own| own.fabric.id),
             machine: facts::machine(&ctx)?,
+            name: ctx.host.clone(),
             hosts,
         })
     }

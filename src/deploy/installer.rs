@@ -35,7 +35,7 @@ impl Lock {
         let file = file.or_failed(|| format!("cannot create `{LOCK}`"))?;
         let held = Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| {
             Error::conflict("another `fabric add` or `fabric upgrade` is changing it")
-                .hint("run the command again when that one has finished")
+                .hint("run the command again when that one has finished; after a lost connection, it stops within a few minutes")
         });
         held.map(|_held| Self { _held })
     }
@@ -72,7 +72,8 @@ pub fn run(options: &HostOptions, write: &dyn Fn(&str)) -> Result<()> {
         write,
         pending: None,
     };
-    let ctx = options.context(Purpose::Report, interrupt.clone());
+    // An installer that has lost its connection may still undo its changes, so the facts would not last.
+    let ctx = Lock::take().and_then(|_| options.context(Purpose::Report, interrupt.clone()));
     installer.send(&match ctx.and_then(|ctx| Facts::read(&ctx)) {
         Ok(facts) => Reply::Facts(facts.into()),
         Err(error) => Reply::Failed(error.into()),

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::release::architecture;
 use crate::error::{Context as _, Error, Result};
 
 /// The path of the packaged program.
@@ -38,6 +39,14 @@ fn query(words: &[&str]) -> Result<String> {
 
 pub fn owns(path: &Path) -> bool {
     run(Command::new("dpkg-query").arg("--search").arg(path)).is_ok()
+}
+
+/// Whether a first installation may use the package. 32-bit Raspberry Pi OS runs the programs for arm64, but its dpkg
+/// refuses them. The package would also remove that of pipework, which no undo could bring back.
+pub fn is_installable() -> bool {
+    let own = run(Command::new("dpkg").arg("--print-architecture"));
+    let pipework = run(Command::new("dpkg-query").args(["--status", "pipework"]));
+    own.is_ok_and(|own| own.trim() == architecture(std::env::consts::ARCH)) && pipework.is_err()
 }
 
 /// Builds a package from the installed files, because dpkg keeps no copy of the package itself.

@@ -25,12 +25,12 @@ pub(super) struct Release {
 
 /// This host's programs, and those of `--from` by architecture.
 pub struct Releases {
-    pub(super) own: Release,
+    own: Release,
     given: BTreeMap<&'static str, Release>,
 }
 
 /// The name that release files have for a machine of uname(1).
-fn architecture(machine: &str) -> &str {
+pub(super) fn architecture(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -120,8 +120,11 @@ impl Release {
         )))
     }
 
-    /// Combines an archive and a package of one architecture. None for two files of one kind.
+    /// Combines an archive and a package of one architecture. None for two files of one kind or of two releases.
     fn combined(self, other: Self) -> Option<Self> {
+        if self.netpipe != other.netpipe {
+            return None;
+        }
         let (archive, package) = match (self.is_package, other.is_package) {
             (false, true) => (self, other.package),
             (true, false) => (other, self.package),
@@ -140,9 +143,9 @@ impl Releases {
             if let Some(earlier) = given.remove(architecture) {
                 release = earlier.combined(release).ok_or_else(|| {
                     Error::usage(format!(
-                        "--from has two files of one kind for {architecture}"
+                        "--from has conflicting files for {architecture}"
                     ))
-                    .hint("pass at most one archive and one package for each architecture")
+                    .hint("pass at most one archive and one package for each architecture, both of one release")
                 })?;
             }
             given.insert(architecture, release);
@@ -216,6 +219,9 @@ mod tests {
         let both = release("a", true).combined(release("b", false)).unwrap();
         assert!(both.source == "b" && !both.package.is_empty());
         assert!(both.combined(release("c", true)).is_none());
+        let mut later = release("c", true);
+        later.netpipe.push(1);
+        assert!(release("a", false).combined(later).is_none());
         assert!(release("a", false).combined(release("b", false)).is_none());
     }
 }

@@ -18,16 +18,17 @@ use super::facts::Facts;
 use super::password;
 use super::protocol::{Lines, MARK, Reply, Request};
 use super::release::{Release, Releases, VERSION};
-use crate::error::{Context as _, Error, Result};
+use crate::error::{Context as _, Error, Kind, Result};
 use crate::spec::shown;
 use crate::sys::caller;
 use crate::sys::patience::tell;
 use crate::sys::signal::Interrupt;
 
-/// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password.
+/// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password. A sudo
+/// that refuses quotes the command, which therefore has its mark in two parts.
 const BECOME_ROOT: &str = r#"{
 echo "@netpipe connected $SSH_CONNECTION"
-root='echo "@netpipe root $(uname -s) $(uname -m)"; exec sh'
+root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
 [ "$(id -u)" != 0 ] || exec sh -c "$root" 2>&1
 command -v sudo >/dev/null || { echo "@netpipe no-sudo"; exit 1; }
 exec sudo -S -p '@netpipe password
@@ -35,17 +36,19 @@ exec sudo -S -p '@netpipe password
 }
 "#;
 
-/// Receives the files into a directory that allows programs to run, starts the installer, and cleans up.
+/// Receives the files into a directory that has room and allows programs to run, starts the installer, and cleans up.
 const STAGE: &str = r#"{
 PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin stage=
 umask 022; cd /
 trap 'rm -rf "$stage"' EXIT; trap 'exit 1' HUP INT TERM PIPE
+echo "@netpipe total"; read -r total || exit 1
 for above in /var/tmp /usr/local/lib /run; do
+  set -- $(df -Pk "$above" | tail -n 1); [ "${4:-$total}" -lt "$total" ] && continue
   stage=$(mktemp -d "$above/.netpipe-install.XXXXXX") && touch "$stage/netpipe" &&
     chmod 700 "$stage/netpipe" && [ -x "$stage/netpipe" ] && break
   rm -rf "$stage"; stage=
 done
-[ -n "$stage" ] || { echo "no temporary directory allows programs to run"; exit 1; }
+[ -n "$stage" ] || { echo "@netpipe no-room"; exit 1; }
 for name in netpipe netpipe-member netpipe.deb; do
   echo "@netpipe size"; read -r size || exit 1
   echo "@netpipe data"; head -c "$size" >"$stage/$name" || exit 1
@@ -71,6 +74,15 @@ const SSH_OPTIONS: [&str; 4] = [
 /// How long the host may take to remove its temporary directory.
 const CLEAN_UP: Duration = Duration::from_secs(20);
 
+/// How long a host may be silent or refuse input. The slowest step is an installation with dpkg on a memory card.
+const SILENCE: Duration = Duration::from_mins(10);
+
+/// The same for a commit, which only deletes two files.
+const COMMIT: Duration = Duration::from_secs(60);
+
+/// The interval of progress lines during a slow copy.
+const PROGRESS: Duration = Duration::from_secs(5);
+
 /// The pipes to a shell on the host.
 struct Shell {
     child: Child,
@@ -78,7 +90,8 @@ struct Shell {
     output: Lines<ChildStdout>,
     /// The last line without a mark, which explains a failure.
     last_line: String,
-    is_connected: bool,
+    /// The longest silence; none until the login is done, because ssh may be asking the user.
+    patience: Option<Duration>,
     interrupt: Interrupt,
 }
 
@@ -94,29 +107,47 @@ impl Shell {
             output: Lines::new(output),
             child,
             last_line: String::new(),
-            is_connected: false,
+            patience: None,
             interrupt: interrupt.clone(),
         })
     }
 
-    /// A failed write is no error, because the next read reports why the shell has ended.
+    /// A failed write is no error, because the next read reports the signal, or why the shell has ended.
     fn send(&mut self, bytes: &[u8]) {
-        self.input.take_if(|input| input.write_all(bytes).is_err());
+        // A pipe that has room accepts this much without blocking (pipe(7)).
+        for part in bytes.chunks(libc::PIPE_BUF) {
+            let Some(input) = &mut self.input else { return };
+            match self.interrupt.wait_for_room(input, SILENCE) {
+                Ok(true) if input.write_all(part).is_ok() => {}
+                Ok(true) => self.input = None,
+                Ok(false) => self.give_up(),
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Closes the input, which has the host undo its changes, and waits for no further answer.
+    fn give_up(&mut self) {
+        self.input = None;
+        self.patience = self.patience.and(Some(Duration::ZERO));
     }
 
     /// The text after the next mark.
     fn receive(&mut self) -> Result<String> {
-        while let Some(line) = self.output.read(&self.interrupt, None)? {
+        while let Some(line) = self.output.read(&self.interrupt, self.patience)? {
             match line.split_once(MARK) {
                 Some((_, message)) => return Ok(message.trim_end().into()),
                 None if line.trim().is_empty() => {}
                 None => self.last_line = line.trim().chars().take(300).collect(),
             }
         }
-        Err(match (self.is_connected, self.last_line.as_str()) {
+        self.give_up();
+        Err(match (self.patience.is_some(), self.last_line.as_str()) {
             (false, _) => Error::unreachable("ssh has failed")
                 .hint("check that `ssh` alone can log in there from this shell"),
-            (true, "") => Error::unreachable("the connection was lost"),
+            (true, "") => {
+                Error::unreachable("the connection was lost, or the host is not responding")
+            }
             (true, line) => Error::unreachable(format!("the connection has ended after: {line}")),
         })
     }
@@ -132,11 +163,17 @@ impl Shell {
         self.send(BECOME_ROOT.as_bytes());
         let connection = self.expect("connected")?;
         let server = connection.split(' ').nth(2).and_then(|it| it.parse().ok());
-        self.is_connected = true;
+        self.patience = Some(SILENCE);
         self.last_line.clear();
         let mut prompt = format!("Password for sudo on {label}: ");
         loop {
-            let message = self.receive()?;
+            let message = self.receive().map_err(|error| match error.kind() {
+                Kind::Unreachable if !self.last_line.is_empty() => {
+                    Error::failed(format!("sudo has refused: {}", self.last_line))
+                        .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
+                }
+                _ => error,
+            })?;
             match Vec::from_iter(message.split(' '))[..] {
                 ["root", "Linux", machine] => return Ok((machine.into(), server)),
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
@@ -155,16 +192,34 @@ impl Shell {
     }
 
     /// Copies the programs and starts the installer.
-    fn stage(&mut self, release: &Release) -> Result<()> {
+    fn stage(&mut self, label: &str, release: &Release) -> Result<()> {
         self.last_line.clear();
         self.send(STAGE.as_bytes());
-        for file in [&release.netpipe, &release.member, &release.package] {
-            self.expect("size")?;
+        let files = [&release.netpipe, &release.member, &release.package];
+        let total: usize = files.iter().map(|file| file.len()).sum();
+        let size = format!("{} MiB", total.div_ceil(1 << 20));
+        tell(&format!("{label}: copying the programs ({size})"));
+        self.expect("total")?;
+        self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
+        let (mut sent, mut told) = (0, Instant::now());
+        for file in files {
+            if self.receive()? == "no-room" {
+                let why = format!(
+                    "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
+                );
+                return Err(Error::failed(why)
+                    .hint("free some space in one of these that is not mounted `noexec`"));
+            }
             self.send(format!("{}\n", file.len()).as_bytes());
             self.expect("data")?;
             for part in file.chunks(1 << 16) {
                 self.interrupt.check()?;
                 self.send(part);
+                sent += part.len();
+                if told.elapsed() > PROGRESS {
+                    tell(&format!("{label}: copied {} %", sent * 100 / total));
+                    told = Instant::now();
+                }
             }
         }
         let (source, message) = (&release.source, self.receive()?);
@@ -196,7 +251,7 @@ impl Drop for Shell {
         self.input = None;
         let end = Instant::now() + CLEAN_UP;
         while matches!(self.child.try_wait(), Ok(None)) {
-            if !self.is_connected || Instant::now() > end {
+            if self.patience.is_none() || Instant::now() > end {
                 // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
                 let _ = kill(
                     Pid::from_raw(self.child.id().cast_signed()),
@@ -245,10 +300,8 @@ impl Session {
         }
         let mut shell = Shell::start(command, interrupt)?;
         let (machine, server) = shell.become_root(label)?;
-        let release = destination.map_or(Ok(&releases.own), |_| releases.for_machine(&machine))?;
-        let size = (release.netpipe.len() + release.member.len() + release.package.len()) >> 20;
-        tell(&format!("{label}: copying the programs ({size} MiB)"));
-        shell.stage(release)?;
+        let release = releases.for_machine(&machine)?;
+        shell.stage(label, release)?;
         tell(&format!("{label}: checking the host"));
         let facts = match shell.reply()? {
             Reply::Facts(facts) => *facts,
@@ -298,6 +351,7 @@ impl Session {
     /// Makes the changes permanent. A signal does not stop this, because the outcome would be unknown.
     pub fn commit(&mut self) -> Result<()> {
         let interrupt = std::mem::take(&mut self.shell.interrupt);
+        self.shell.patience = Some(COMMIT);
         let done = self.ask(&Request::Commit);
         self.shell.interrupt = interrupt;
         let hint = "the host may have kept or undone the changes; see `netpipe fabric status`";

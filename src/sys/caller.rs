@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::{CommandExt as _, parent_id};
 use std::process::Command;
 
-use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::unistd::{Gid, Uid, getgrouplist, setgid, setgroups, setuid};
 
 use crate::error::{Context as _, Result};
@@ -74,11 +74,16 @@ pub fn prepare(command: &mut Command) -> Result<()> {
         }
         identity = Some((user, group, groups(user, group, sudo)));
     }
-    // SAFETY: between fork and exec it only makes system calls, which allocate nothing, and installs no handler.
+    // SAFETY: between fork and exec it only makes system calls, which allocate nothing.
     #[allow(unsafe_code)]
     unsafe {
         command.pre_exec(move || {
-            signal(Signal::SIGINT, SigHandler::SigIgn)?;
+            // ssh handles even an ignored SIGINT if it shares a connection (ControlMaster).
+            sigprocmask(
+                SigmaskHow::SIG_BLOCK,
+                Some(&SigSet::from(Signal::SIGINT)),
+                None,
+            )?;
             if let Some((user, group, groups)) = &identity {
                 setgroups(groups)?;
                 setgid(*group)?;

@@ -86,6 +86,13 @@ fn is_name(name: &NetworkName) -> bool {
 }
 
 impl Podman {
+    /// The directories that netpipe's first network would create.
+    pub(super) fn missing_directories(&self) -> Vec<PathBuf> {
+        let all = self.plugins.iter().take(1).chain([&self.networks]);
+        all.flat_map(|directory| super::files::missing_above(&directory.join(DRIVER)))
+            .collect()
+    }
+
     pub fn below(root: &Path) -> Self {
         let below = |path: &str| root.join(path.trim_start_matches('/'));
         let mut podman = Self {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{missing_above, remove, replace};
 use super::manual::{Manual, PAGES, SHELLS};
+use super::podman::Podman;
 use super::systemd::{self, Unit};
 use super::units::UNITS;
 use super::{Places, devices, stand_in};
@@ -43,6 +44,7 @@ impl Snapshot {
         // A link is the administrator's, such as that of a masked unit.
         paths.retain(|path| !path.is_symlink() || path.is_file());
         let mut missing = Vec::from_iter(paths.iter().flat_map(|path| missing_above(path)));
+        missing.extend(Podman::below(&places.root).missing_directories());
         missing.sort_by(|one, other| other.cmp(one));
         let save = |path: PathBuf| {
             let contents = path.exists().then(|| fs::read(&path)).transpose();
