@@ -9,7 +9,7 @@ use super::Action;
 use super::baseline::Baseline;
 use super::checks;
 use super::destination::{self, Destination};
-use super::health::{Health, MARGIN};
+use super::health::{Health, MARGIN, STEADY};
 use super::programs::Method;
 use super::protocol::Request;
 use super::release::{Releases, VERSION};
@@ -68,7 +68,7 @@ fn cannot(destination: &Destination) -> impl Fn(Error) -> Error {
 
 fn warn(ctx: &Context) {
     for text in ctx.warnings() {
-        tell(&format!("warning: {text}"));
+        tell(&format!("warning: this host: {text}"));
     }
 }
 
@@ -93,7 +93,9 @@ impl Add<'_> {
             });
         let Err(mut error) = done else {
             report.created = baseline.is_some();
-            self.warn_of_faults();
+            if report.hosts.iter().any(|it| it.action == Action::Added) {
+                self.warn_of_faults();
+            }
             return Ok(());
         };
         if report.hosts.is_empty() {
@@ -227,9 +229,16 @@ impl Add<'_> {
             advertise: self.advertise,
             patience: TIMEOUT + MARGIN,
         };
+        // The check has warned about the host's firewall, with the commands that open it.
+        let obstacles = session.warnings.clone();
         let joined = session.ask(&request).and_then(|()| {
             tell(&format!("{}: checking that packets pass", session.label));
-            health.await_joined(&name, TIMEOUT)
+            health.await_joined(&name, TIMEOUT).map_err(|error| {
+                let hints = obstacles
+                    .iter()
+                    .map(|text| format!("on `{}`: {text}", session.label));
+                hints.fold(error, Error::hint)
+            })
         });
         let error = match joined {
             Ok(address) => return session.commit().map(|()| address),
@@ -275,7 +284,8 @@ impl Add<'_> {
     }
 
     fn warn_of_faults(&self) {
-        let faults = self.health().settled().map(|status| status.faults);
+        tell("waiting until the fabric is ready");
+        let faults = self.health().calm(STEADY).map(|status| status.faults);
         for Fault { host, what, hint } in faults.unwrap_or_default() {
             tell(&format!("warning: host `{}`: {what}; {hint}", shown(&host)));
         }

@@ -8,7 +8,7 @@ use super::facts;
 use super::release::VERSION;
 use crate::error::{Error, Kind, Result};
 use crate::fabric;
-use crate::observe::fabric::{Fault, Status, settled_status, status};
+use crate::observe::fabric::{Fault, Role, Status, settled_status, status};
 use crate::ops::context::HostOptions;
 use crate::ops::{Context, Purpose};
 use crate::registry::fabric::Hosts;
@@ -16,8 +16,11 @@ use crate::registry::host;
 use crate::spec::shown;
 use crate::sys::signal::Interrupt;
 
-/// How long an upgraded host must stay healthy, so that an agent that crashes after its start is noticed.
-const STEADY: Duration = Duration::from_secs(3);
+/// How long a fabric must stay healthy, so that an agent that crashes after its start is noticed.
+pub const STEADY: Duration = Duration::from_secs(3);
+
+/// How long new managers may take to vote, and the agents to restart afterwards.
+const PROMOTIONS: Duration = Duration::from_secs(30);
 
 const INTERVAL: Duration = Duration::from_millis(300);
 
@@ -65,6 +68,29 @@ impl Health<'_> {
         let ctx = self.context()?;
         let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
         settled_status(&ctx, own, || self.context())
+    }
+
+    /// The state of the fabric once it has all its voters and no fault for the time `steady`, or else after a timeout.
+    /// A third host causes two promotions, which start after its join and restart every agent.
+    pub fn calm(&self, steady: Duration) -> Result<Status> {
+        let calm = self.wait((PROMOTIONS, steady), |ctx| {
+            let found = look(ctx)?;
+            let voters = found
+                .hosts
+                .iter()
+                .filter(|it| it.role == Role::Voter)
+                .count();
+            let candidates = found.hosts.iter().filter(|it| !it.behind_nat).count();
+            let has_members = ctx
+                .membership
+                .as_ref()
+                .is_some_and(|own| own.etcd.is_none());
+            if !found.faults.is_empty() || has_members && candidates >= 3 && voters < 3 {
+                return Err(Error::failed("the fabric is still changing"));
+            }
+            Ok(found)
+        });
+        calm.or_else(|_| self.interrupt.check().and_then(|()| self.settled()))
     }
 
     /// Repeats `look` until it has succeeded for the time `steady`. Returns its last error after the timeout.

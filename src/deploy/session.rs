@@ -276,8 +276,9 @@ pub struct Session {
     pub server: Option<IpAddr>,
     /// Whether the programs were taken from a Debian package.
     pub is_package: bool,
+    /// The warnings that were shown.
+    pub warnings: BTreeSet<String>,
     shell: Shell,
-    warnings: BTreeSet<String>,
 }
 
 impl Session {
@@ -377,7 +378,7 @@ impl Session {
             Ok(None) => undone.into(),
             Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),
             Err(_) => format!(
-                "`{label}` undoes the changes automatically when the connection ends, but has not confirmed it"
+                "`{label}` undoes the changes automatically when the connection ends, but has not confirmed it; run the same command again in a minute"
             ),
         })
     }

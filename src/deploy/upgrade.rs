@@ -100,7 +100,7 @@ impl Upgrade<'_> {
 
     /// The hosts of a healthy fabric in the order of the upgrade. This host has no destination.
     fn destinations(&self) -> Result<Vec<(String, Option<Destination>)>> {
-        let mut status = self.health().settled()?;
+        let mut status = self.health().calm(Duration::ZERO)?;
         if let Some(fault) = status.faults.first() {
             let error = error_of(fault).while_doing("the fabric has a fault");
             return Err(
