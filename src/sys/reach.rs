@@ -144,6 +144,8 @@ fn echo(
         socket.as_raw_fd(),
         &SockaddrStorage::from(SocketAddr::new(to, 0)),
     )?;
+    // Until then the socket has heard everything, also other hosts' replies to other threads, which have the same id.
+    while recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_ok() {}
     send(
         socket.as_raw_fd(),
         &request(to, size, id),
