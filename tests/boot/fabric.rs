@@ -1,11 +1,12 @@
-//! Three hosts that boot, behind a router, joined and upgraded by the commands of docs/fabric.md.
+//! Three hosts that boot, behind a router, joined by the commands of docs/fabric.md.
 
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use crate::machine::Machine;
 use crate::readme::{README, example};
-use crate::{checkout, lists};
+use crate::release::Release;
+use crate::{checkout, lists, ssh};
 
 const PAGE: &str = include_str!("../../docs/fabric.md");
 
@@ -39,8 +40,11 @@ pub fn plug(machine: &Machine, number: usize, router: u32) {
 }
 
 /// Host N is at 198.18.N.10. The third has Podman too.
-fn host(program: &str, number: usize, router: u32) -> Machine {
-    let machine = Machine::with(&[program, &format!("{program}-member")]);
+fn host(program: Option<&str>, number: usize, router: u32) -> Machine {
+    let machine = match program {
+        Some(program) => Machine::with(&[program, &format!("{program}-member")]),
+        None => Machine::with(&[]),
+    };
     plug(&machine, number, router);
     let eth0 = format!("address 198.18.{number}.10/24\n gateway 198.18.{number}.1");
     machine.write(
@@ -58,34 +62,58 @@ fn host(program: &str, number: usize, router: u32) -> Machine {
     machine
 }
 
-/// Runs the page's lines that begin with `hN# `.
-pub fn follow_the_page(hosts: &[Machine]) {
-    let (mut token, mut count) = (String::new(), 0);
-    for line in PAGE.lines().take_while(|line| !line.starts_with("## ")) {
-        let Some((number, line)) = on_host(line) else {
-            continue;
-        };
-        let host = &hosts[number];
-        if line.starts_with("docker") {
-            host.until("docker network inspect shop");
+/// The two ways in which the page joins hosts.
+#[derive(Clone, Copy)]
+pub enum Joining {
+    /// `fabric add`, which needs [`ssh::connect`].
+    Ssh,
+    /// `fabric init` and `fabric join`, which need netpipe on each host.
+    Token,
+}
+
+/// The lines that begin with `hN# `, in the first block of `text` that contains `piece`.
+pub fn block<'t>(text: &'t str, piece: &str) -> Vec<(usize, &'t str)> {
+    let mut blocks = text.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(piece)).unwrap();
+    block.lines().filter_map(on_host).collect()
+}
+
+/// Joins the hosts, and runs the rest of the page's first block, which README shows too.
+pub fn follow_the_page(hosts: &[Machine], joining: Joining) {
+    let first = block(PAGE, "h1# ");
+    assert_eq!(first, block(README, "h1# "));
+    let [(0, add), rest @ ..] = first.as_slice() else {
+        panic!("{first:?}");
+    };
+    match joining {
+        Joining::Ssh => {
+            let added = hosts[0].run(add).status(0).stdout_has("created: fabric");
+            assert_eq!(added.out.matches("\nadded: ").count(), 2, "{added:?}");
         }
-        let line = line.replace("TOKEN", &token);
-        // A third host makes the others voters, which takes a moment.
-        let said = host.until(&line);
-        if line.contains("fabric init") {
-            said.split_whitespace()
-                .last()
-                .unwrap()
-                .clone_into(&mut token);
-        }
-        count += 1;
+        Joining::Token => join_with_a_token(hosts),
     }
-    assert_eq!(count, 6);
-    let shown: Vec<_> = README
-        .lines()
-        .filter(|line| on_host(line).is_some())
-        .collect();
-    assert!(shown.len() > 3 && shown.iter().all(|line| PAGE.contains(line)));
+    assert_eq!(rest.len(), 3);
+    for &(number, line) in rest {
+        if line.starts_with("docker") {
+            hosts[number].until("docker network inspect shop");
+        }
+        // A third host makes the others voters, which takes a moment. A container that did not start keeps its name.
+        let remove = "docker ps -qf status=created | xargs -r docker rm";
+        hosts[number].until(&format!("{line} || {{ {remove}; false; }}"));
+    }
+}
+
+fn join_with_a_token(hosts: &[Machine]) {
+    let lines = block(PAGE, "h2# netpipe fabric join TOKEN");
+    let [(0, init), joins @ ..] = lines.as_slice() else {
+        panic!("{lines:?}");
+    };
+    assert_eq!(joins.len(), 2);
+    let said = hosts[0].until(init);
+    let token = said.split_whitespace().last().unwrap();
+    for &(number, line) in joins {
+        hosts[number].until(&line.replace("TOKEN", token));
+    }
 }
 
 /// The place of a line's host among all, and its command.
@@ -109,6 +137,11 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
 
 /// Three hosts that start with this `netpipe`, and their router.
 pub fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
+    three_hosts_with([Some(program); 3])
+}
+
+/// The same with another `netpipe`, or none, for each host.
+pub fn three_hosts_with(programs: [Option<&str>; 3]) -> (Router, [Machine; 3]) {
     let mut unshare = Command::new("unshare");
     let router = Router(
         unshare
@@ -119,16 +152,19 @@ pub fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
     );
     let pid = router.pid();
     let hosts = thread::scope(|scope| {
-        let all = [1, 2, 3].map(|number| scope.spawn(move || host(program, number, pid)));
+        let all =
+            [1, 2, 3].map(|number| scope.spawn(move || host(programs[number - 1], number, pid)));
         all.map(|thread| thread.join().unwrap())
     });
     (router, hosts)
 }
 
 #[test]
-fn two_commands_join_hosts_and_containers_move_and_keep_their_lists() {
-    let (router, hosts) = three_hosts(checkout::program());
-    follow_the_page(&hosts);
+fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
+    let release = Release::current();
+    let (router, hosts) = three_hosts_with([Some(&release.program()), None, None]);
+    ssh::connect(&hosts);
+    follow_the_page(&hosts, Joining::Ssh);
     let [h1, h2, h3] = &hosts;
     h1.until("netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status");
     h3.until("podman run --rm --cap-add NET_RAW --network shop busybox ping -c 1 -W 2 db");
@@ -166,57 +202,7 @@ fn two_commands_join_hosts_and_containers_move_and_keep_their_lists() {
 #[ignore = "it tries NETPIPE_TEST_SEED on the access lists alone"]
 fn explore_lists() {
     let (router, hosts) = three_hosts(checkout::program());
-    follow_the_page(&hosts);
+    follow_the_page(&hosts, Joining::Token);
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
     lists::packets_agree_with_the_model(&hosts, router.pid());
-}
-
-/// Waits until each host's ping has had some more answers.
-fn pings_are_answered(hosts: &[Machine]) {
-    for host in hosts {
-        let count = "$(grep -c 'bytes from' /run/ping)";
-        let seen = host.until(&format!("echo {count}"));
-        host.until(&format!("(({count} > {seen} + 3))"));
-    }
-}
-
-/// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of the last release. Without it, the hosts start with today's.
-#[test]
-fn setup_upgrades_host_by_host_and_no_packet_is_lost() {
-    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
-    let (_router, hosts) = three_hosts(old.as_deref().unwrap_or(checkout::program()));
-    follow_the_page(&hosts);
-    hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
-    let addresses = hosts.each_ref().map(|host| {
-        host.until(
-            "docker rm -f on-$HOSTNAME >/dev/null; docker run -dit --name on-$HOSTNAME --network shop busybox >/dev/null
-            docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' on-$HOSTNAME",
-        )
-    });
-    for (host, next) in hosts.iter().zip(addresses.iter().cycle().skip(1)) {
-        let ping = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' on-$HOSTNAME) ping -n";
-        host.until(&format!("{ping} -c 1 -W 1 {next}"));
-        host.sh(&format!(
-            "systemd-run -q -u ping -p StandardOutput=append:/run/ping {ping} -i 0.02 {next}"
-        ));
-    }
-    pings_are_answered(&hosts);
-
-    for host in [&hosts[1], &hosts[0], &hosts[2]] {
-        host.copy(checkout::program(), "/usr/local/bin/netpipe");
-        let member = format!("{}-member", checkout::program());
-        host.copy(member, "/usr/local/bin/netpipe-member");
-        host.sh("netpipe setup
-            [[ /proc/$(systemctl show -P MainPID netpipe-agent)/exe -ef /usr/local/bin/netpipe ]]");
-        host.until("netpipe fabric status && netpipe check");
-        host.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
-    }
-
-    pings_are_answered(&hosts);
-    for host in &hosts {
-        let gaps = r#"systemctl stop ping; grep -oP 'bytes from.*icmp_seq=\K[0-9]+' /run/ping | sort -nu |
-            awk '$1 != last + 1 {print "lost", last + 1, "to", $1 - 1} {last = $1}'"#;
-        host.run(gaps).status(0).stdout("");
-        host.no_unit_has_failed();
-    }
 }

@@ -104,6 +104,13 @@ impl Machine {
         self.script("exec", &["bash", "-ec", lines])
     }
 
+    /// The same for lines that may take several minutes on a busy machine.
+    #[track_caller]
+    pub fn run_slow(&self, lines: &str) -> Run {
+        let child = self.command("exec", &["bash", "-ec", lines]).spawn();
+        Run::wait(child.unwrap(), lines, 3 * LONGEST_COMMAND)
+    }
+
     /// The output of lines that must succeed, without the last newline.
     #[track_caller]
     pub fn sh(&self, lines: &str) -> String {

@@ -39,6 +39,7 @@ mod pages;
 mod readme;
 mod release;
 mod services;
+mod ssh;
 mod tenants;
 mod uninstall;
 mod units;

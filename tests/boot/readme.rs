@@ -4,6 +4,7 @@ use std::fs;
 
 use crate::checkout;
 use crate::machine::{Addressing, Machine, Manager};
+use crate::release::{Release, VERSION};
 
 pub const README: &str = include_str!("../../README.md");
 
@@ -34,13 +35,17 @@ fn follow(machine: &Machine, name: &str) -> String {
 
 #[test]
 fn the_quick_start_and_the_projects_for_one_host_work() {
-    let machine = Machine::start();
+    let machine = Machine::with(&[]);
     machine.configure(Manager::Networkd, Addressing::Static);
     machine.sh("images docker; echo 192.0.2.1 example.org >>/etc/hosts");
     let block = README.split("```").nth(1).unwrap().lines().skip(1);
-    let lines: Vec<_> = block.filter(|line| !line.starts_with("cargo")).collect();
-    assert!(lines.len() > 3, "{lines:?}");
-    lines.iter().for_each(|line| drop(machine.sh(line)));
+    let lines: Vec<_> = block.collect();
+    assert!(lines.len() > 4, "{lines:?}");
+    let archive = format!("/root/netpipe-{VERSION}-linux-amd64.tar.gz");
+    machine.copy(Release::current().archive(), &archive);
+    for line in lines {
+        machine.sh(&format!("cd; {line}"));
+    }
     machine.until("netpipe shape db --rate 10mbit");
     machine.sh("netpipe tc db qdisc | grep 10Mbit; netpipe check
         docker restart -t 0 db; docker exec db ping -c 1 example.org");

@@ -11,7 +11,7 @@ use std::{env, thread};
 use load::{Client, FIRST_TRY, Load, PATIENT};
 
 use crate::checkout;
-use crate::fabric::{follow_the_page, plug, three_hosts};
+use crate::fabric::{Joining, follow_the_page, plug, three_hosts};
 use crate::machine::Machine;
 use crate::poll::until_within;
 use crate::readme::example;
@@ -179,7 +179,7 @@ impl Scene {
 fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_seconds() {
     let (router, hosts) = three_hosts(checkout::program());
     hosts[1].sh(UFW);
-    follow_the_page(&hosts);
+    follow_the_page(&hosts, Joining::Token);
     let container = thread::scope(|scope| {
         for host in &hosts[..2] {
             scope.spawn(|| start_backend(host));

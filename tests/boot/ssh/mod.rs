@@ -1,0 +1,49 @@
+//! `fabric add` and `fabric upgrade`, against OpenSSH's server and sudo.
+//!
+//! `fabric.rs` has the plain case, in which root adds two hosts with one command.
+
+mod add;
+mod state;
+mod upgrade;
+
+use std::thread;
+
+use crate::machine::Machine;
+
+/// Does the same on all hosts at once.
+fn on_each<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
+    thread::scope(|scope| {
+        let all: Vec<_> = hosts.iter().map(|it| scope.spawn(|| work(it))).collect();
+        all.into_iter().map(|it| it.join().unwrap()).collect()
+    })
+}
+
+/// Starts sshd at the ports 22 and 2222 of each host, and lets root of the first one log in as root at h1, h2 and h3.
+pub fn connect(hosts: &[Machine]) {
+    let key = hosts[0]
+        .sh("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub");
+    let host_keys = on_each(hosts, |host| {
+        host.sh(&format!(
+            "for n in 1 2 3; do echo 198.18.$n.10 h$n; done >>/etc/hosts
+            echo '{key}' >~/.ssh/authorized_keys
+            printf 'Port 22\\nPort 2222\\n' >/etc/ssh/sshd_config.d/ports.conf
+            ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
+            systemctl start ssh; cat /etc/ssh/ssh_host_ed25519_key.pub"
+        ))
+    });
+    let line = |(key, n)| format!("h{n},198.18.{n}.10 {key}\n");
+    let known: String = host_keys.iter().zip(1..).map(line).collect();
+    hosts[0].write("/etc/ssh/ssh_known_hosts", &known);
+}
+
+/// Calls the hosts h1, h2 and h3 until their next boot, because the commands work in the order of the names.
+fn rename(hosts: &[Machine]) {
+    for (host, number) in hosts.iter().zip(1..) {
+        host.sh(&format!("busybox hostname h{number}"));
+    }
+}
+
+/// Succeeds if the agent and the member run, and no process runs a program that has been replaced.
+const RUNS_INSTALLED_PROGRAMS: &str =
+    "systemctl -q is-active netpipe-agent && pgrep -x netpipe-member &&
+    ! ls -l /proc/[0-9]*/exe 2>/dev/null | grep 'netpipe.* (deleted)'";

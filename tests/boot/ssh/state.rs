@@ -1,0 +1,56 @@
+//! Everything on the hosts that a failed command must leave as it was.
+
+use super::on_each;
+use crate::machine::Machine;
+
+/// Prints files, units, processes, links and firewall rules. The files of a state directory change while an agent
+/// runs, so only its presence counts. A route to a tenant's router is left out, because release 0.2.0 ignores the one
+/// that a later agent has added for NAT. So are empty directories that netpipe shares with other programs.
+const STATE: &str = r"set +e; exec 2>&1
+    find /etc /usr/local /usr/share/containers /usr/lib/netpipe /opt /tmp /var/tmp /root /home /var/backups \
+      -name 'systemd-private-*' -prune -o -type d -empty ! -name '*netpipe*' -o \
+      -type d -printf '%p/ %m %u\n' -o -printf '%p %m %u %l\n' | sort
+    find /etc /usr/local -type f -exec cksum {} + | sort -k 3
+    find /usr/bin /usr/lib/systemd/system /var/lib -maxdepth 1 -name '*netpipe*' | sort
+    dpkg-query -W -f '${Status} ${Version}\n' netpipe
+    systemctl list-units --state=active,failed,activating --no-legend --plain 'netpipe*' | awk '{print $1, $3}'
+    ps -e -o comm= | grep netpipe | sort
+    ip -br link; ip -4 -br address; ip -4 route show table all | grep -v ' via .* dev npr'
+    ip rule; ip -6 rule; ip netns; ss -Hlntu | sort
+    nft -s list ruleset; grep . /proc/sys/net/ipv[46]/conf/{all,eth0}/{forwarding,rp_filter}
+    true";
+
+/// Hosts whose state has been recorded.
+pub struct Recorded<'h>(&'h [Machine]);
+
+impl<'h> Recorded<'h> {
+    pub fn now(hosts: &'h [Machine]) -> Self {
+        on_each(hosts, |host| host.sh(&format!("({STATE}) >/run/state")));
+        Self(hosts)
+    }
+
+    fn comparison() -> String {
+        format!("diff /run/state <({STATE})")
+    }
+
+    #[track_caller]
+    pub fn is_unchanged_after(&self, event: &str) {
+        let differences = on_each(self.0, |host| host.run(&Self::comparison()).succeeded());
+        for (difference, host) in differences.into_iter().zip(self.0) {
+            if let Err(lines) = difference {
+                panic!(
+                    "{} has changed after {event}:\n{lines}",
+                    host.sh("uname -n")
+                );
+            }
+        }
+    }
+
+    /// Waits until the state is back, where an agent or a disconnected host restores it after the command has ended.
+    #[track_caller]
+    pub fn returns(&self) {
+        for host in self.0 {
+            host.until(&Self::comparison());
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! `fabric upgrade` of a fabric of [the previous release](Release::previous), under traffic.
+
+use super::state::Recorded;
+use super::{RUNS_INSTALLED_PROGRAMS, connect, on_each, rename};
+use crate::fabric::{Joining, block, follow_the_page, three_hosts_with};
+use crate::machine::Machine;
+use crate::release::{Release, VERSION};
+use crate::run::Run;
+
+const PAGE: &str = include_str!("../../../docs/hosts.md");
+
+const HEALTHY: &str =
+    "netpipe fabric status | grep -c ' voter ' | grep -x 3 && netpipe fabric status";
+const AGENT: &str = "systemctl show -P MainPID netpipe-agent";
+
+/// The script that [`break_new_agents`] runs before each start of the agent.
+const HOOK: &str = "/run/before-agent";
+
+/// Runs the lines `fault` whenever the agent starts with another program than the host has now.
+fn break_new_agents(host: &Machine, fault: &str) {
+    let program = host.sh("cp $(type -p netpipe) /old; type -p netpipe");
+    host.write(
+        HOOK,
+        &format!("nft 'table ip test; delete table ip test'\ncmp -s /old {program} || {fault}\n"),
+    );
+    host.write(
+        "/run/systemd/system/netpipe-agent.service.d/test.conf",
+        &format!("[Service]\nExecStartPre=+sh {HOOK}\n"),
+    );
+    host.sh("systemctl daemon-reload");
+}
+
+/// Lets a container on each host ping the one on the next host, 50 times a second.
+fn start_pings(hosts: &[Machine]) {
+    let addresses = on_each(hosts, |host| {
+        host.until(
+            "docker rm -f on-$HOSTNAME >/dev/null; docker run -dit --name on-$HOSTNAME --network shop busybox >/dev/null
+            docker inspect -f '{{.NetworkSettings.Networks.shop.IPAddress}}' on-$HOSTNAME",
+        )
+    });
+    for (host, next) in hosts.iter().zip(addresses.iter().cycle().skip(1)) {
+        let ping = "nsenter -n -t $(docker inspect -f '{{.State.Pid}}' on-$HOSTNAME) ping -n";
+        host.until(&format!("{ping} -c 1 -W 1 {next}"));
+        host.sh(&format!(
+            ": >/run/ping; systemd-run -q -u ping -p StandardOutput=append:/run/ping {ping} -i 0.02 {next}"
+        ));
+    }
+    pings_are_answered(hosts);
+}
+
+/// Waits until each host's ping has had some more answers.
+fn pings_are_answered(hosts: &[Machine]) {
+    for host in hosts {
+        let count = "$(grep -c 'bytes from' /run/ping)";
+        let seen = host.until(&format!("echo {count}"));
+        host.until(&format!("(({count} > {seen} + 3))"));
+    }
+}
+
+fn no_ping_was_lost(hosts: &[Machine]) {
+    pings_are_answered(hosts);
+    for host in hosts {
+        let gaps = r#"systemctl stop ping; grep -oP 'bytes from.*icmp_seq=\K[0-9]+' /run/ping | sort -nu |
+            awk '$1 != last + 1 {print "lost", last + 1, "to", $1 - 1} {last = $1}'"#;
+        host.run(gaps).status(0).stdout("");
+    }
+}
+
+/// Each refusal comes before the first host is changed.
+fn checks_come_first(hosts: &[Machine], old_version: &str) {
+    let before = Recorded::now(hosts);
+    let mut refusals = vec![("--from /netpipe.deb --ssh h3=h2", "is another machine")];
+    if old_version != VERSION {
+        refusals.push(("", "from a Debian package"));
+        refusals.push(("--from /old.deb", "has version"));
+    }
+    for (options, reason) in refusals {
+        let run = hosts[0].run(&format!("! netpipe fabric upgrade {options}"));
+        run.status(0)
+            .stderr_has(reason)
+            .stderr_has("no host was changed");
+        before.is_unchanged_after(reason);
+    }
+}
+
+/// Claims that an upgrade fails at the host with this index, which then works as before.
+fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> Run {
+    let (h1, host, name) = (&hosts[0], &hosts[nth], format!("`h{}`", nth + 1));
+    break_new_agents(host, fault);
+    let (before, agent) = (Recorded::now(&hosts[nth..]), h1.sh(AGENT));
+    let run = h1
+        .run(&format!(
+            "! netpipe fabric upgrade --from /netpipe.deb {options}"
+        ))
+        .status(0)
+        .stderr_has(&format!("cannot upgrade {name}"))
+        .stderr_has(&format!("{name} has its earlier programs again"));
+    assert_eq!(h1.sh(AGENT), agent);
+    h1.until(HEALTHY);
+    before.returns();
+    host.sh(&format!("cmp /old $(type -p netpipe); : >{HOOK}"));
+    host.until(RUNS_INSTALLED_PROGRAMS);
+    host.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
+    run
+}
+
+#[test]
+fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
+    let (release, previous) = (Release::current(), Release::previous());
+    let old = previous.program();
+    let (_router, hosts) = three_hosts_with([Some(&old), None, Some(&old)]);
+    let [h1, h2, _] = &hosts;
+    rename(&hosts);
+    connect(&hosts);
+    let old_package = previous.package();
+    h1.copy(&old_package, "/old.deb");
+    h2.copy(&old_package, "/old.deb");
+    h2.sh("dpkg -i /old.deb");
+    follow_the_page(&hosts, Joining::Token);
+    h1.until(HEALTHY);
+    let from = h1.sh("netpipe --version").replace("netpipe ", "");
+    let upgraded = |host: &str| format!("upgraded: {host} from {from} to {VERSION}\n");
+
+    release.install(h1);
+    h1.copy(release.package(), "/netpipe.deb");
+    checks_come_first(&hosts, &from);
+
+    // The new agent runs, but the tunnel loses large packets.
+    let small_mtu = "nft 'table ip test { chain lost { type filter hook input priority 0; \
+        udp dport 4789 meta length > 1000 drop; }; }'";
+    stops_at(&hosts, 1, small_mtu, "--timeout 1")
+        .stdout("")
+        .stderr_has("is not healthy")
+        .stderr_has("not upgraded: h2, h3, h1");
+    start_pings(&hosts);
+    // The new agent does not start.
+    stops_at(&hosts, 2, "false", "")
+        .stdout(&upgraded("h2"))
+        .stderr_has("not upgraded: h3, h1");
+    // A host that returns to 0.2.0 loses packets until the old agent has rewritten its routers' rules. So only the
+    // pings from h1 to h2 count, and new ones start for the last run.
+    no_ping_was_lost(&hosts[..1]);
+    on_each(&hosts[1..], |host| host.sh("systemctl stop ping"));
+    start_pings(&hosts);
+
+    h1.copy(
+        release.archive(),
+        &format!("/netpipe-{VERSION}-linux-amd64.tar.gz"),
+    );
+    let [(0, unpack), (0, upgrade)] = block(PAGE, "h1# tar ")[..] else {
+        panic!("the page has other commands");
+    };
+    let unchanged = format!("unchanged: h2 already runs {VERSION}\n");
+    h1.run(&format!("cd /; {unpack}; {upgrade}"))
+        .status(0)
+        .stdout(&(unchanged + &upgraded("h3") + &upgraded("h1")));
+    h1.sh(HEALTHY);
+    let versions = "netpipe host list --json | jq -r 'map(.version) | unique[]'";
+    assert_eq!(h1.sh(versions), VERSION);
+    let checksum = "cksum <$(type -p netpipe)";
+    let new = h1.sh(checksum);
+    on_each(&hosts, |host| {
+        assert_eq!(host.sh(checksum), new);
+        host.until(RUNS_INSTALLED_PROGRAMS);
+        host.until("netpipe check && docker run --rm --network shop busybox ping -c 1 -W 2 db");
+        host.no_unit_has_failed();
+    });
+    h2.sh(&format!(
+        "dpkg-query -W netpipe | grep -F {VERSION}; [[ ! -e /usr/local/bin/netpipe ]]"
+    ));
+    no_ping_was_lost(&hosts);
+}
