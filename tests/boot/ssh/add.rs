@@ -317,7 +317,6 @@ fn refusals_and_interruptions_change_no_host() {
 }
 
 #[test]
-#[ignore = "it takes minutes; run it before a release"]
 fn users_with_sudo_add_hosts_from_release_files() {
     in_a_scene(|scene| {
         scene.users_add_hosts_and_show_no_secret();
