@@ -1,9 +1,12 @@
 //! The state of a host before it is set up or enters a fabric, and the way back to that state.
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::engines::docker::kept;
-use crate::error::Result;
+use crate::error::{Context as _, Result};
 use crate::fabric;
 use crate::observe::drain::Wait;
 use crate::ops::Purpose;
@@ -18,6 +21,7 @@ pub struct Baseline {
     snapshot: Snapshot,
     was_in_fabric: bool,
     had_agent: bool,
+    backups: BTreeSet<PathBuf>,
     /// Whether the host had neither records nor settings.
     pub was_unused: bool,
 }
@@ -27,8 +31,16 @@ fn host() -> Places {
 }
 
 fn runs_deleted_file(pid: u32) -> bool {
-    let program = std::fs::read_link(format!("/proc/{pid}/exe"));
+    let program = fs::read_link(format!("/proc/{pid}/exe"));
     program.is_ok_and(|path| path.to_string_lossy().ends_with(" (deleted)"))
+}
+
+/// The directory of backups and its entries, if it exists.
+fn backups(options: &HostOptions) -> BTreeSet<PathBuf> {
+    let directory = membership::backups(&options.directory());
+    let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path()).chain([directory]);
+    paths.filter(|path| path.exists()).collect()
 }
 
 impl Baseline {
@@ -39,11 +51,27 @@ impl Baseline {
             snapshot: Snapshot::take(host(), &state_dir)?,
             was_in_fabric: File::Membership.path(&state_dir).exists(),
             had_agent: agent::process(&state_dir).is_some(),
+            backups: backups(&options),
             was_unused: options.own_directory().is_none()
                 && !state_dir.exists()
                 && !options.file()?.path.exists(),
             options,
         })
+    }
+
+    /// A host that has been a voter keeps a copy of the store when it leaves.
+    fn remove_new_backups(&self) -> Result<()> {
+        let now = backups(&self.options);
+        // A directory is sorted before its entries.
+        for path in now.iter().rev().filter(|it| !self.backups.contains(*it)) {
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            };
+            removed.or_failed(|| format!("cannot remove `{}`", path.display()))?;
+        }
+        Ok(())
     }
 
     /// Runs every step even if one fails. `restore_programs` is called when netpipe's new services have stopped.
@@ -55,7 +83,12 @@ impl Baseline {
                 let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
                 fabric::leave(options, force, Wait { timeout, progress }, &interrupt)
             };
-            outcome = leave(false).or_else(|_| leave(true)).map(drop);
+            outcome = match leave(false) {
+                Ok(_) => self.remove_new_backups(),
+                Err(_) if self.was_unused => leave(true).and_then(|_| self.remove_new_backups()),
+                // The copy that is set aside may have records that this host had before.
+                Err(_) => leave(true).map(drop),
+            };
         }
         if self.was_unused && options.directory().exists() {
             let removed =

@@ -220,8 +220,7 @@ impl Scene<'_> {
             .stdout_has("`far` was left as it was")
             .stdout_has("not added: far")
             .stdout_lacks(MARK);
-        // h3 has been a voter meanwhile, and netpipe keeps a former voter's copy of the store.
-        h3.sh("cd /var/lib; [[ ! -e netpipe ]] || { rm -rf netpipe/backups; find netpipe >&2; rmdir netpipe; }");
+        // h3 has been a voter meanwhile, so it has had a copy of the store.
         before.is_unchanged_after("a join without packets");
         self.drop_packets(None);
         let names =
