@@ -34,7 +34,11 @@ fn hooks_alone_wire_a_service_and_unwire_it() {
     );
     project.does("up -d");
     project.is_wired(1);
-    let inside = |project: &Project<'_>| project.exec("web", "ip -o address show eth1").out;
+    // The link-local address is tentative for a second after each start.
+    let inside = |project: &Project<'_>| {
+        let shown = project.exec("web", "ip -o address show eth1").out;
+        shown.replace("tentative ", "")
+    };
     let first = inside(&project);
     assert!(
         first.contains("10.51.0.5/24") && first.contains("fd51::5/64"),
