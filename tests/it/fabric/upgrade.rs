@@ -41,7 +41,13 @@ fn traffic(scene: &Scene) -> (Vec<Guest>, Traffic) {
 }
 
 /// Joins a host with a token of one manager, and lets it ask no other.
-fn join_through(scene: &Scene, number: usize, manager: usize) {
+fn join_through(scene: &Scene, number: usize, preferred: usize) {
+    // On a busy machine, a manager whose restart takes too long is replaced.
+    let voters = of_role(&scene.status(preferred), "voter");
+    let voters = voters.split(' ').filter_map(|it| it.strip_prefix('h'));
+    let voters = voters.map(|it| it.parse::<usize>().unwrap());
+    let manager = voters.min_by_key(|it| *it != preferred);
+    let manager = manager.unwrap_or(preferred);
     let token = scene.does(manager, "fabric token").out;
     scene.host(number).sh(&format!(
         "nft 'add table inet one; add chain inet one out {{ type filter hook output priority 0; }}; \
