@@ -341,7 +341,8 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
         ),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
-                .hint("specify the link itself, with --network for the addresses"));
+                .hint("specify the link itself, with --network for the addresses")
+                .hint("for an isolated network with its own gateway, add the network with --tenant NAME"));
         }
     };
     Ok(Meant {
