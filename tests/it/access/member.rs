@@ -127,7 +127,11 @@ fn the_host_is_refused_where_it_does_not_fit() {
         ("net:shop -p 80:80", 2, option("--publish")),
         ("net:shop --default-route", 2, option("--default-route")),
         ("net:shop -i eth5", 2, option("--ifname")),
-        ("net:shop 10.1.0.9/24@10.1.0.1", 2, "no gateway".into()),
+        (
+            "net:shop 10.1.0.9/24@10.1.0.1",
+            2,
+            "without a gateway".into(),
+        ),
         ("br0 10.0.0.5/24", 2, "routed network".into()),
         ("net:flat", 2, "--layer2".into()),
         ("net:vpn", 3, "its route to 10.8.0.0/16".into()),
