@@ -10,12 +10,15 @@ use netpipe::sys::firewall::{self, Backend, Bridge, BridgeRule, Chain, Family, T
 use netpipe::sys::link::NfCall;
 use nix::sched::{CloneFlags, setns, unshare};
 
+use crate::settings;
+
 /// Runs a test as root of a new network namespace, on a thread of its own: the thread's
 /// end is the namespace's.
 pub fn on_a_new_host(test: impl FnOnce() + Send) {
     thread::scope(|scope| {
         let host = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("these tests need root");
+            settings::reset();
             sh("ip link set lo up");
             test();
         });
@@ -75,6 +78,7 @@ fn behind(link: &str) -> File {
     let namespace = thread::scope(|scope| {
         let made = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            settings::reset();
             this_namespace()
         });
         made.join().unwrap()

@@ -6,6 +6,9 @@
 #![allow(clippy::disallowed_methods, reason = "they are under test")]
 
 mod host;
+#[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../it/support/settings.rs"]
+mod settings;
 
 mod docker;
 mod lasting;

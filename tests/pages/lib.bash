@@ -88,6 +88,7 @@ host() {
     sh -ec "mount -t tmpfs run /run; hostname $1; echo \$\$ >$WORK/$1/pid; exec sleep infinity"
   retry test -s "$WORK/$1/pid" >/dev/null
   ip link add "to-$1" master switch up type veth peer eth0 netns "$(<"$WORK/$1/pid")"
+  on "$1" busybox sysctl -q -p "$ROOT/scripts/netns.conf"
   on "$1" sh -ec "ip link set lo up; ip link set eth0 up; ip address add $2 dev eth0"
 }
 

@@ -7,7 +7,7 @@ use std::thread;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 
-use super::settings::Settings;
+use super::settings::{self, Settings};
 
 /// A network namespace, and perhaps a mount namespace, that work can be done in.
 #[derive(Debug)]
@@ -24,6 +24,7 @@ impl Namespaces {
         on_a_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
                 .expect("these tests need root");
+            settings::reset();
             let none: Option<&str> = None;
             mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
             mount(Some("run"), "/run", Some("tmpfs"), MsFlags::empty(), none).unwrap();
@@ -40,6 +41,7 @@ impl Namespaces {
     pub fn container() -> Self {
         on_a_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            settings::reset();
             Self {
                 net: this("net"),
                 mnt: None,

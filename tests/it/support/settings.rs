@@ -11,6 +11,15 @@ use nix::sys::resource::{Resource, getrlimit};
 /// is looked at this often, if the process may have so many files.
 const OFTEN: u32 = 8;
 
+/// Gives the calling thread's new namespace the kernel's defaults, in place of what it has inherited.
+pub fn reset() {
+    let lines = include_str!("../../../scripts/netns.conf").lines();
+    let settings = lines.filter(|line| !line.starts_with('#'));
+    for (name, value) in settings.filter_map(|line| line.split_once('=')) {
+        fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value).unwrap();
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Settings {
     looks: AtomicU32,

@@ -36,7 +36,8 @@ impl Tables {
             body.extend(wanted.to_ne_bytes());
             rows(libc::RTM_GETLINK, &body)
         };
-        let all = links(0, libc::RTEXT_FILTER_SKIP_STATS);
+        let mut all = links(0, libc::RTEXT_FILTER_SKIP_STATS);
+        all.retain(|row| !is_fallback_device(row));
         let name =
             |row: &Vec<u8>| Some((number(&row[4..]), text(attribute(&row[16..], IFLA_IFNAME)?)));
         let names: Names = all.iter().filter_map(name).collect();
@@ -79,6 +80,15 @@ impl Tables {
             has_nftables: has_nftables(),
         }
     }
+}
+
+/// A module for tunnels adds its device to every namespace when any test makes the kernel load it.
+/// It counts only once somebody has set it up.
+fn is_fallback_device(link: &[u8]) -> bool {
+    const NAMES: &str = "erspan0 gre0 gretap0 ip6_vti0 ip6gre0 ip6tnl0 ip_vti0 sit0 tunl0";
+    let name = attribute(&link[16..], IFLA_IFNAME).map(text);
+    let is_up = number(&link[8..]) & 1 == 1;
+    !is_up && NAMES.split(' ').any(|it| Some(it) == name.as_deref())
 }
 
 fn rows(question: u16, body: &[u8]) -> Vec<Vec<u8>> {
