@@ -108,3 +108,13 @@ async fn data_of_da17702c() {
 async fn a_snapshot_of_da17702c() {
     snapshot_is_restored("da17702c").await;
 }
+
+#[tokio::test]
+async fn data_of_0012020a() {
+    data_opens("0012020a").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_0012020a() {
+    snapshot_is_restored("0012020a").await;
+}

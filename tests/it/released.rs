@@ -13,6 +13,14 @@ fn without_kernel(value: &mut Value) {
     for row in value.as_array_mut().unwrap() {
         let row = row.as_object_mut().unwrap();
         row.retain(|name, _| name != "kernel" && name != "peer_kernel");
+        // A backend's state follows its link.
+        if let Some(state) = row.get_mut("backend") {
+            *state = Value::Null;
+        }
+        let backends = row.get_mut("backends").and_then(Value::as_array_mut);
+        for backend in backends.into_iter().flatten() {
+            backend["state"] = Value::Null;
+        }
         // So does the state of a tunnel, and of a tenant's router.
         if row.get("state").is_some_and(|state| state == "missing") {
             let whole = if row.contains_key("router") {
@@ -53,7 +61,8 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         // A tenant that was stored without a limit on connections has the default one.
         if *command == "tenant list" {
             for tenant in then.as_array_mut().unwrap() {
-                tenant["max_connections"] = 16_384.into();
+                let fields = tenant.as_object_mut().unwrap();
+                fields.entry("max_connections").or_insert(16_384.into());
             }
         }
         assert_eq!(now, then, "{command}");
@@ -90,6 +99,20 @@ fn state_of_da17702c() {
         "tenant list",
     ];
     assert_whole("da17702c", &bridges, &lists);
+}
+
+#[test]
+fn state_of_0012020a() {
+    let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
+    let lists = [
+        "list",
+        "ip list",
+        "network list",
+        "tunnel list",
+        "tenant list",
+        "service list",
+    ];
+    assert_whole("0012020a", &bridges, &lists);
 }
 
 #[test]
