@@ -11,7 +11,8 @@ fn host() -> Host {
 /// What a container sees of a kind of frame while something else goes on.
 fn sees(container: &Container, filter: &str, meanwhile: impl FnOnce()) -> String {
     let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("frames").display().to_string();
+    // AppArmor lets tcpdump write files of this ending.
+    let file = directory.path().join("frames.pcap").display().to_string();
     container.sh(&format!(
         "tcpdump -U -n -e -i eth1 -w {file} '{filter}' >{file}.log 2>&1 & echo $! >{file}.pid; \
          while ! grep -q 'listening on' {file}.log; do :; done"

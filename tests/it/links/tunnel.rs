@@ -46,7 +46,9 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
     for piece in [
         "mtu 1300",
         "vxlan id 10 remote 192.0.2.2 local 192.0.1.2 dev up0",
-        "dstport 4790 nolearning tos 0x10 ttl 9",
+        "dstport 4790",
+        "nolearning",
+        "tos 0x10 ttl 9",
         "group default",
         "alias netpipe:",
     ] {

@@ -71,7 +71,9 @@ fn openssl_agrees() {
         let (good, key) = openssl(&["pkey", "-noout", "-check", "-in", one.key.to_str().unwrap()]);
         assert!(good, "{key}");
         let (_, text) = openssl(&["x509", "-noout", "-text", "-in", one.cert.to_str().unwrap()]);
-        assert!(text.contains(&format!("CN = {}", one.name)), "{text}");
+        // OpenSSL before 3.2 prints blanks around the sign.
+        let text = text.replace(" = ", "=");
+        assert!(text.contains(&format!("CN={}", one.name)), "{text}");
         assert_eq!(
             text.contains("CA:TRUE"),
             one.purpose == Purpose::Ca,
