@@ -7,6 +7,8 @@
 #![allow(dead_code, reason = "no suite uses all of it")]
 
 use std::env;
+use std::fs::OpenOptions;
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -36,6 +38,28 @@ pub fn program() -> &'static str {
         format!("{}/netpipe", directory.display())
     });
     &PROGRAM
+}
+
+/// The path that `scripts/test` has put into a variable: of a download, or of a part of its engine.
+/// Without it the test ends here, and the runner names it as not run.
+#[track_caller]
+pub fn provided(variable: &str) -> String {
+    if let Ok(path) = env::var(variable) {
+        return path;
+    }
+    report_lack("variable", variable);
+    panic!("{variable} is not set: run this test with scripts/test");
+}
+
+/// Adds a line to the file that NETPIPE_TEST_SKIPS names, which tells the runner what a test lacks.
+pub fn report_lack(subject: &str, lacking: &str) {
+    let Some(path) = env::var_os("NETPIPE_TEST_SKIPS") else {
+        return;
+    };
+    let file = OpenOptions::new().append(true).create(true).open(path);
+    // One write, so that tests that run at once do not mix their lines.
+    let line = format!("{subject} {lacking}\n");
+    file.unwrap().write_all(line.as_bytes()).unwrap();
 }
 
 /// Brings the programs in a profile's directory up to date.

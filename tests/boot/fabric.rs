@@ -137,11 +137,11 @@ fn a_stack_of_compose_spans_two_hosts(hosts: &[Machine]) {
 
 /// Three hosts that start with this `netpipe`, and their router.
 pub fn three_hosts(program: &str) -> (Router, [Machine; 3]) {
-    three_hosts_with([Some(program); 3])
+    hosts_with([Some(program); 3])
 }
 
-/// The same with another `netpipe`, or none, for each host.
-pub fn three_hosts_with(programs: [Option<&str>; 3]) -> (Router, [Machine; 3]) {
+/// Hosts that start with these programs as `netpipe`, or with none, and their router.
+pub fn hosts_with<const N: usize>(programs: [Option<&str>; N]) -> (Router, [Machine; N]) {
     let mut unshare = Command::new("unshare");
     let router = Router(
         unshare
@@ -152,8 +152,7 @@ pub fn three_hosts_with(programs: [Option<&str>; 3]) -> (Router, [Machine; 3]) {
     );
     let pid = router.pid();
     let hosts = thread::scope(|scope| {
-        let all =
-            [1, 2, 3].map(|number| scope.spawn(move || host(programs[number - 1], number, pid)));
+        let all = std::array::from_fn(|nth| scope.spawn(move || host(programs[nth], nth + 1, pid)));
         all.map(|thread| thread.join().unwrap())
     });
     (router, hosts)
@@ -162,7 +161,7 @@ pub fn three_hosts_with(programs: [Option<&str>; 3]) -> (Router, [Machine; 3]) {
 #[test]
 fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
     let release = Release::current();
-    let (router, hosts) = three_hosts_with([Some(&release.program()), None, None]);
+    let (router, hosts) = hosts_with([Some(&release.program()), None, None]);
     ssh::connect(&hosts);
     follow_the_page(&hosts, Joining::Ssh);
     let [h1, h2, h3] = &hosts;

@@ -1,12 +1,11 @@
 //! A machine of `scripts/boot`, with its LAN.
 
 use std::os::unix::process::CommandExt;
-use std::process::{self, Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::poll::until_within;
 use crate::run::Run;
 
@@ -59,9 +58,9 @@ impl Machine {
     /// Boots with just these programs in /usr/local/bin.
     #[track_caller]
     pub fn with(programs: &[&str]) -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("test-{}-{count}", process::id());
+        provided("BOOT_DIR");
+        // Its cgroup has this name too, so no machine of another run may have it.
+        let name = format!("test-{:08x}", fastrand::u32(..));
         let mut guard = Command::new(SCRIPT);
         // A group of its own, which a signal to the test's group does not reach.
         guard.args(["guard", &name]).process_group(0);

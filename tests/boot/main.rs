@@ -1,5 +1,5 @@
 //! netpipe on a machine that boots: a Debian with systemd, Docker and Podman (`scripts/boot`).
-//! Each test has a machine and a LAN of its own. If there can be none, the test fails.
+//! Each test has a machine and a LAN of its own. If there can be none, the test is named as not run.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,7 +1,6 @@
 //! The life of the Debian package on a host with running containers, and the upgrade of such a host from an archive.
 //!
-//! The upgrades start from [the previous release](Release::previous), or from the package that
-//! `NETPIPE_TEST_OLD_PACKAGE` names.
+//! The upgrades start from [the previous release](Release::previous).
 
 use std::path::Path;
 
@@ -26,10 +25,7 @@ fn with_old_package() -> Machine {
     let machine = Machine::with(&[]);
     machine.configure(Manager::Networkd, Addressing::Static);
     machine.copy(release.package(), "/new.deb");
-    match std::env::var_os("NETPIPE_TEST_OLD_PACKAGE") {
-        Some(old) => machine.copy(old, "/old.deb"),
-        None => machine.copy(Release::previous().package(), "/old.deb"),
-    }
+    machine.copy(Release::previous().package(), "/old.deb");
     machine.sh(&format!(
         "images docker; dpkg -i /old.deb; {}",
         all_are("active")

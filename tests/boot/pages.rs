@@ -1,9 +1,8 @@
 //! The scenes of tests/pages that need systemd or an engine. tests/it/docs/scenes.rs describes the scenes.
 
-use std::env;
 use std::process::Command;
 
-use crate::checkout::root;
+use crate::checkout::{provided, root};
 use crate::machine::{Addressing, Machine, Manager};
 use crate::release::{Release, VERSION};
 
@@ -40,7 +39,7 @@ fn sh_blocks_for_bridges_and_the_lan() {
 #[test]
 fn sh_blocks_for_a_shared_store() {
     let machine = Machine::start();
-    let etcd = env::var("NETPIPE_TEST_ETCD35").expect("scripts/test sets it");
+    let etcd = provided("NETPIPE_TEST_ETCD35");
     for name in ["etcd", "etcdctl"] {
         machine.copy(format!("{etcd}/{name}"), &format!("/usr/local/bin/{name}"));
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::machine::{Addressing, Machine, Manager};
 use crate::release::{Release, VERSION};
 
@@ -14,7 +14,7 @@ pub fn example(machine: &Machine, name: &str) -> Vec<String> {
     let root = checkout::ROOT;
     let text = fs::read_to_string(format!("{root}/examples/compose/{name}/compose.yaml")).unwrap();
     let plugins = "/usr/local/lib/docker/cli-plugins";
-    let compose = std::env::var("NETPIPE_TEST_COMPOSE").unwrap();
+    let compose = provided("NETPIPE_TEST_COMPOSE");
     machine.copy(compose, &format!("{plugins}/docker-compose"));
     machine.write(&format!("/{name}/compose.yaml"), &text);
     machine.write(&format!("/{name}/.env"), "IMAGE=busybox\n");

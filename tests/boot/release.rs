@@ -84,6 +84,7 @@ impl Release {
     pub fn package(&self) -> PathBuf {
         let package = self.0.path().join("netpipe.deb");
         if !package.is_symlink() {
+            checkout::provided("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
             self.sh(&format!(
                 "NETPIPE_PACKAGE_BIN=bin/netpipe DPKG_DEB_COMPRESSOR_TYPE=none '{}/scripts/package' .
                 mv netpipe_*.deb netpipe.deb",

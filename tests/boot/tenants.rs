@@ -1,5 +1,6 @@
 //! Three tenants with one subnet, each with a server `web`: by Docker, by Compose and by Podman.
 
+use crate::checkout::provided;
 use crate::machine::{ADDRESS, Addressing, Machine, Manager, ROUTER};
 
 /// Each tenant with its network, and the port that its server has on the host.
@@ -38,7 +39,7 @@ WantedBy=multi-user.target
 ";
 
 fn make(machine: &Machine) {
-    let compose = std::env::var("NETPIPE_TEST_COMPOSE").expect("scripts/test sets it");
+    let compose = provided("NETPIPE_TEST_COMPOSE");
     machine.copy(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
     machine.write("/srv/emca/compose.yaml", COMPOSE);
     machine.write("/etc/containers/systemd/web.container", QUADLET);

@@ -27,6 +27,7 @@ struct System {
 
 impl System {
     fn new() -> Self {
+        checkout::provided("NETPIPE_TEST_GIT"); // A package is made from a git checkout.
         let host = Host::new();
         let root = root::make(&host, &host.directory().join("system"));
         host.sh(&format!(

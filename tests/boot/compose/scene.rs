@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{fs, thread};
 
 use super::judge::{Placement, Table};
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::machine::Machine;
 use crate::run::Run;
 
@@ -70,13 +70,9 @@ impl Drop for Scene {
     }
 }
 
-fn variable(name: &str) -> String {
-    env::var(name).unwrap_or_else(|_| panic!("{name} is not set: run scripts/test"))
-}
-
 fn host(number: usize, router: u32) -> Machine {
     let member = format!("{}-member", checkout::program());
-    let traefik = variable("NETPIPE_TEST_TRAEFIK");
+    let traefik = provided("NETPIPE_TEST_TRAEFIK");
     let machine = Machine::with(&[checkout::program(), &member, &traefik]);
     machine
         .lan(&format!(
@@ -102,11 +98,11 @@ fn host(number: usize, router: u32) -> Machine {
 /// Installs Compose, the project, and the image, also under the names that the page uses.
 fn install(machine: &Machine, number: usize) {
     let compose = match number {
-        1 => variable("NETPIPE_TEST_COMPOSE"),
-        _ => variable("NETPIPE_TEST_COMPOSE5"),
+        1 => provided("NETPIPE_TEST_COMPOSE"),
+        _ => provided("NETPIPE_TEST_COMPOSE5"),
     };
     machine.copy(compose, "/usr/local/lib/docker/cli-plugins/docker-compose");
-    machine.copy(variable("NETPIPE_TEST_APPS"), "/apps.tar");
+    machine.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
     for file in fs::read_dir(format!("{DIRECTORY}/project")).unwrap() {
         let file = file.unwrap();
         let name = file.file_name();

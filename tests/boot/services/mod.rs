@@ -5,12 +5,12 @@
 
 mod load;
 
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{env, thread};
 
 use load::{Client, FIRST_TRY, Load, PATIENT};
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::fabric::{Joining, follow_the_page, plug, three_hosts};
 use crate::machine::Machine;
 use crate::poll::until_within;
@@ -60,7 +60,7 @@ struct Scene {
 fn start_backend(host: &Machine) {
     example(host, "service");
     host.write("/service/compose.override.yaml", OVERRIDE);
-    let image = env::var("NETPIPE_TEST_APPS").expect("scripts/apps");
+    let image = provided("NETPIPE_TEST_APPS");
     host.copy(image, "/apps.tar");
     host.until("docker network inspect shop");
     host.sh(

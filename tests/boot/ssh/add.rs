@@ -4,7 +4,7 @@ use std::thread;
 
 use super::state::Recorded;
 use super::{RUNS_INSTALLED_PROGRAMS, connect, on_each, rename};
-use crate::fabric::three_hosts_with;
+use crate::fabric::hosts_with;
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
 use crate::run::Run;
@@ -291,7 +291,7 @@ impl Scene<'_> {
 fn in_a_scene(play: impl FnOnce(&Scene<'_>)) {
     let (release, previous) = (Release::current(), Release::previous());
     let (program, old) = (release.program(), previous.program());
-    let (router, hosts) = three_hosts_with([Some(&program), Some(&old), None]);
+    let (router, hosts) = hosts_with([Some(&program), Some(&old), None]);
     rename(&hosts);
     connect(&hosts);
     hosts[0].copy(release.archive(), "/netpipe.tar.gz");

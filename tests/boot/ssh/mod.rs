@@ -1,6 +1,6 @@
 //! `fabric add` and `fabric upgrade`, against OpenSSH's server and sudo.
 //!
-//! `fabric.rs` has the plain case, in which root adds two hosts with one command.
+//! `fabric.rs` has README's case, in which root adds two hosts with one command.
 
 mod add;
 mod state;
@@ -8,7 +8,9 @@ mod upgrade;
 
 use std::thread;
 
+use crate::fabric::hosts_with;
 use crate::machine::Machine;
+use crate::release::Release;
 
 /// Does the same on all hosts at once.
 fn on_each<T: Send>(hosts: &[Machine], work: impl Fn(&Machine) -> T + Sync) -> Vec<T> {
@@ -47,3 +49,28 @@ fn rename(hosts: &[Machine]) {
 const RUNS_INSTALLED_PROGRAMS: &str =
     "systemctl -q is-active netpipe-agent && pgrep -x netpipe-member &&
     ! ls -l /proc/[0-9]*/exe 2>/dev/null | grep 'netpipe.* (deleted)'";
+
+#[test]
+fn two_hosts_are_joined_upgraded_and_share_a_network() {
+    let release = Release::current();
+    let (_router, hosts) = hosts_with([Some(&release.program()), None]);
+    let [h1, h2] = &hosts;
+    rename(&hosts);
+    connect(&hosts);
+    h1.run("netpipe fabric add h2")
+        .status(0)
+        .stdout_has("added: h2");
+    h1.until("netpipe network add shop");
+    on_each(&hosts, |host| host.until("docker network inspect shop"));
+    h2.sh("docker run -d --name db --network shop busybox");
+
+    // One more byte makes it another program.
+    h1.sh("cd /usr/local/bin; { cat netpipe; echo; } | install /dev/stdin new; mv new netpipe");
+    h1.until("netpipe fabric status");
+    h1.run("netpipe fabric upgrade")
+        .status(0)
+        .stdout_has("upgraded: h2");
+    let checksum = "cksum </usr/local/bin/netpipe";
+    assert_eq!(h2.sh(checksum), h1.sh(checksum));
+    h1.until("docker run --rm --network shop busybox ping -c 1 -W 2 db");
+}

@@ -2,7 +2,7 @@
 
 use super::state::Recorded;
 use super::{RUNS_INSTALLED_PROGRAMS, connect, on_each, rename};
-use crate::fabric::{Joining, block, follow_the_page, three_hosts_with};
+use crate::fabric::{Joining, block, follow_the_page, hosts_with};
 use crate::machine::Machine;
 use crate::release::{Release, VERSION};
 use crate::run::Run;
@@ -108,7 +108,7 @@ fn stops_at(hosts: &[Machine], nth: usize, fault: &str, options: &str) -> Run {
 fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
     let (release, previous) = (Release::current(), Release::previous());
     let old = previous.program();
-    let (_router, hosts) = three_hosts_with([Some(&old), None, Some(&old)]);
+    let (_router, hosts) = hosts_with([Some(&old), None, Some(&old)]);
     let [h1, h2, _] = &hosts;
     rename(&hosts);
     connect(&hosts);

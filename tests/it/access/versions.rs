@@ -1,20 +1,17 @@
-//! Lists beside release 0.2.0, which does not know them. NETPIPE_TEST_OLD_PROGRAM names its `netpipe`.
+//! Lists beside release 0.2.0, which does not know them.
 
 use nix::sys::signal::Signal;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::fabric::scene::Scene;
 use crate::support::{Host, needs};
 
-fn old_program() -> Option<String> {
-    std::env::var("NETPIPE_TEST_OLD_PROGRAM").ok()
-}
-
 #[test]
 fn the_old_release_attaches_nothing_to_a_network_with_lists() {
-    let Some(old) = old_program().filter(|_| needs("nftables")) else {
+    if !needs("nftables") {
         return;
-    };
+    }
+    let old = provided("NETPIPE_TEST_RELEASE_0_2");
     let host = Host::new();
     host.container("web");
     host.netpipe("network add shop --in none").status(0);
@@ -35,9 +32,10 @@ fn the_old_release_attaches_nothing_to_a_network_with_lists() {
 
 #[test]
 fn a_fabric_has_either_older_hosts_or_default_lists() {
-    let Some(old) = old_program().filter(|_| needs("nftables")) else {
+    if !needs("nftables") {
         return;
-    };
+    }
+    let old = provided("NETPIPE_TEST_RELEASE_0_2");
     let scene = Scene::new(3);
     scene.install(2, &old);
     scene.install(3, &old);
@@ -94,9 +92,10 @@ fn a_fabric_has_either_older_hosts_or_default_lists() {
 
 #[test]
 fn a_host_with_default_lists_joins_no_older_manager() {
-    let Some(old) = old_program().filter(|_| needs("nftables")) else {
+    if !needs("nftables") {
         return;
-    };
+    }
+    let old = provided("NETPIPE_TEST_RELEASE_0_2");
     let scene = Scene::new(2);
     scene.install(1, &old);
     let token = scene.init("");

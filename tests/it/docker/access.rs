@@ -4,9 +4,10 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::compose::project::Project;
-use super::engine::variable;
+use super::engine::needs_docker_28;
 use super::network::Site;
 use super::tenants::{add, site, world};
+use crate::checkout::provided;
 use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Call, Etcd, Namespaces, Run};
@@ -206,6 +207,7 @@ fn the_hook_and_attach_obey(site: &Site) {
 
 #[test]
 fn a_compose_project_has_its_lists_and_names_at_once() {
+    needs_docker_28();
     let site = site();
     let (world, _servers) = shop(&site);
     let service = |probes: &str| {
@@ -286,7 +288,7 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
 
 #[test]
 fn before_docker_28_labels_hold_from_the_start_event() {
-    let site = Site::new(Some(variable("NETPIPE_TEST_DOCKER20")));
+    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
     let _world = shop(&site);
     serve(&site, "db", &format!("--network shop {DB} {OUT}"), "");
     site.agent.awaits("network add shop --in none --out none");

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::engine::{Engine, Private, variable};
+use super::engine::{Engine, Private, needs_docker_28};
+use crate::checkout::provided;
 use crate::dhcp::server::Talker;
 use crate::support::poll::until_within;
 use crate::support::{Call, Host, Namespaces, Run};
@@ -74,7 +75,7 @@ impl Machine {
         let file = self.host.directory().join("compose.yaml");
         std::fs::write(&file, text).unwrap();
         let line = format!("-p shop -f {} {line}", file.display());
-        let call = Call::new(self.host.place(), variable(version), line);
+        let call = Call::new(self.host.place(), provided(version), line);
         let call = call.env("DOCKER_HOST", &self.engine.url);
         call.env("HOME", self.host.directory()).run()
     }
@@ -151,7 +152,7 @@ fn a_project_makes_its_tenant_on_two_hosts() {
         let all = both.map(|(machine, version)| {
             std::fs::write(file(machine), PROJECT).unwrap();
             let line = format!("-p shop -f {} {line}", file(machine).display());
-            let call = Call::new(machine.host.place(), variable(version), line);
+            let call = Call::new(machine.host.place(), provided(version), line);
             call.env("DOCKER_HOST", &machine.engine.url).spawn_piped()
         });
         for child in all {
@@ -350,6 +351,7 @@ networks:
 
 #[test]
 fn two_tenants_have_one_subnet_with_netpipes_allocator() {
+    needs_docker_28();
     let mut machine = Machine::new("h1");
     machine.start_agent();
     for tenant in ["acme", "emca"] {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tempfile::TempDir;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::support::{Call, Host, Namespaces, Run};
 
 /// An engine's socket.
@@ -24,10 +24,10 @@ pub struct Container<'a> {
     pub id: String,
 }
 
-pub fn variable(name: &str) -> String {
-    std::env::var(name).unwrap_or_else(|_| {
-        panic!("{name} is not set: run scripts/test, or scripts/engine run cargo test")
-    })
+/// Ends a quick test as not run where `scripts/test` has had to take the Docker of Debian's stable release.
+#[track_caller]
+pub fn needs_docker_28() {
+    provided("NETPIPE_TEST_DOCKER28");
 }
 
 impl Engine {
@@ -51,8 +51,8 @@ impl Engine {
 
     fn at(name: &str) -> Self {
         Self {
-            url: variable(name),
-            place: Namespaces::open(&variable("NETPIPE_TEST_NETNS")),
+            url: provided(name),
+            place: Namespaces::open(&provided("NETPIPE_TEST_NETNS")),
         }
     }
 

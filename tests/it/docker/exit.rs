@@ -4,9 +4,11 @@ use std::net::TcpListener;
 
 use super::tenants::{first, site, world};
 use crate::dns::dnsmasq_in;
+use crate::docker::engine::needs_docker_28;
 
 #[test]
 fn a_docker_network_gives_its_tenant_an_exit() {
+    needs_docker_28();
     let mut site = site();
     let world = world(&site);
     site.host.sh("ip address add 192.0.2.11/24 dev out0");

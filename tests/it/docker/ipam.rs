@@ -1,6 +1,6 @@
 //! Docker's own networks with addresses of netpipe's (`--ipam-driver netpipe`).
 
-use super::engine::{Container, Engine, Private};
+use super::engine::{Container, Engine, Private, needs_docker_28};
 use crate::dhcp::server::Talker;
 use crate::support::Host;
 use crate::support::poll::until;
@@ -108,6 +108,7 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
 
 #[test]
 fn gc_frees_the_address_of_a_removed_container_at_once() {
+    needs_docker_28();
     let site = Site::new();
     let _agent = site.agent();
     for line in ["network add lab --subnet 10.91.0.0/24", "agent pause"] {

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use super::compose::project::Project;
-use super::engine::{Container, Engine, Private, variable};
+use super::engine::{Container, Engine, Private};
+use crate::checkout::provided;
 use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Call, Host, Namespaces};
@@ -178,7 +179,7 @@ fn ports_are_published_of_todays_docker() {
 
 #[test]
 fn ports_are_published_of_docker_20_10() {
-    ports_are_published(Some(variable("NETPIPE_TEST_DOCKER20")));
+    ports_are_published(Some(provided("NETPIPE_TEST_DOCKER20")));
 }
 
 fn two_networks_at_once(programs: Option<String>) {
@@ -211,7 +212,7 @@ fn two_networks_at_once_of_todays_docker() {
 
 #[test]
 fn two_networks_at_once_of_docker_20_10() {
-    two_networks_at_once(Some(variable("NETPIPE_TEST_DOCKER20")));
+    two_networks_at_once(Some(provided("NETPIPE_TEST_DOCKER20")));
 }
 
 /// Networks with the same addresses in two VLANs of one switch.
@@ -437,5 +438,5 @@ fn a_network_of_todays_docker() {
 
 #[test]
 fn a_network_of_docker_20_10() {
-    a_network_does_what_people_expect(Some(variable("NETPIPE_TEST_DOCKER20")));
+    a_network_does_what_people_expect(Some(provided("NETPIPE_TEST_DOCKER20")));
 }

@@ -2,9 +2,9 @@
 
 use std::net::UdpSocket;
 
-use super::engine::{Container, variable};
+use super::engine::Container;
 use super::network::Site;
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::dhcp::server::Talker;
 use crate::dns::dnsmasq;
 use crate::support::poll::until;
@@ -118,7 +118,7 @@ fn both_are_asked_of_todays_docker() {
 
 #[test]
 fn both_are_asked_of_docker_20_10() {
-    both_are_asked(Some(variable("NETPIPE_TEST_DOCKER20")));
+    both_are_asked(Some(provided("NETPIPE_TEST_DOCKER20")));
 }
 
 /// An agent for which the host's server is on the loopback interface.

@@ -7,10 +7,9 @@ use serde_json::Value;
 
 use super::access::{clear, docker, netpipe, set_up_devices};
 use super::compose::project::Project;
-use super::engine::variable;
 use super::network::Site;
 use super::tenants::{add, ports, site, world};
-use crate::checkout::root;
+use crate::checkout::{provided, root};
 use crate::support::poll::until;
 use crate::support::{Call, Namespaces, Run, needs};
 
@@ -317,7 +316,7 @@ fn before_docker_28_a_container_is_a_backend_from_the_start_event() {
     if !needs("nftables") {
         return;
     }
-    let site = Site::new(Some(variable("NETPIPE_TEST_DOCKER20")));
+    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
     let world = world(&site);
     add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     let replica = format!("--network shop {API} -l netpipe.publish=8080:80");
@@ -346,7 +345,7 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
     netpipe(&site, line.unwrap()).status(0);
     does(
         &site,
-        &format!("import {} apps", variable("NETPIPE_TEST_APPS")),
+        &format!("import {} apps", provided("NETPIPE_TEST_APPS")),
     );
     let project = Project::new(&site.engine, &site.host, &text).with("IMAGE", "apps");
     project.does("up -d --wait");

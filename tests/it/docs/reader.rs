@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::console::{Shown, fits, joined, renamed};
 use super::{is_executable, root};
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::support::{Args, Call, Host, Run};
 
 /// Programs whose lines are run, and those whose lines are left to other tests.
@@ -24,8 +24,7 @@ pub struct Reader {
 impl Reader {
     /// One beside the tests' engine, for commands that make these containers.
     pub fn beside_engine(containers: Vec<String>) -> Self {
-        let engine = std::env::var("NETPIPE_TEST_ENGINE")
-            .expect("no engine: run scripts/test, or scripts/engine run cargo test");
+        let engine = provided("NETPIPE_TEST_ENGINE");
         let reader = Self {
             host: Host::new(),
             engine: Some(engine),

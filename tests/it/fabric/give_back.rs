@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::outage::{cut_off, heal};
 use super::scene::{FAILOVER, Scene, matrix};
+use crate::checkout::provided;
 use crate::support::poll::until_within;
 use crate::support::{Call, needs};
 
@@ -16,7 +17,7 @@ pub const URL: &str = "http://192.0.4.2:2379";
 
 pub fn start_etcd(scene: &Scene, data: &str) -> Child {
     let host = scene.host(STORE);
-    let program = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
+    let program = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
     let line = format!(
         "--data-dir {} --listen-client-urls {URL} --advertise-client-urls {URL} --log-level fatal",
         host.directory().join(data).display()

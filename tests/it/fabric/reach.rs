@@ -4,6 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::checkout::provided;
 use crate::support::poll::until_within;
 use crate::support::wan::{fits, transfers};
 use crate::support::{Call, Namespaces};
@@ -91,7 +92,7 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
 #[test]
 fn the_same_in_etcd_over_ipv6_at_another_port() {
     let scene = Scene::new(4);
-    let etcd = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
+    let etcd = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
     let (url, data) = (
         "http://[fd00:4::2]:2379",
         scene.host(4).directory().join("etcd"),

@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use super::scene::{FAILOVER, Guest, Scene, matrix};
+use crate::checkout::provided;
 use crate::support::poll::until_within;
 use crate::support::{Call, Run};
 
@@ -389,7 +390,7 @@ fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
 
 /// Starts an etcd with a password on h4, and a fabric of the other three hosts in it.
 fn in_etcd(scene: &Scene) -> Child {
-    let etcd = format!("{}/etcd", std::env::var("NETPIPE_TEST_ETCD35").unwrap());
+    let etcd = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
     let (url, data) = (
         "http://192.0.4.2:2379",
         scene.host(4).directory().join("etcd"),

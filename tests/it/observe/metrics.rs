@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::checkout::provided;
 use crate::dhcp::server::{Lan, Talker};
-use crate::docker::engine::{Engine, Private, variable};
+use crate::docker::engine::{Engine, Private};
 use crate::support::{Call, Host};
 
 #[test]
@@ -77,7 +78,7 @@ fn of_cadvisor() {
     let private = Private::start(None);
     let engine = Engine::in_directory(&private.directory());
     let host = engine.host();
-    let programs = variable("NETPIPE_TEST_MONITORING");
+    let programs = provided("NETPIPE_TEST_MONITORING");
     let program = |name: &str| format!("{programs}/{name}");
     let web = engine.create_as(
         &Engine::new_name(),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cni::Runtime;
 use super::engines::{PODMAN, run};
 use super::podman_served::{HOST, LAN};
-use crate::docker::engine::variable;
+use crate::checkout::provided;
 use crate::support::{Host, needs};
 
 /// A probe is the first instruction of a container.
@@ -62,7 +62,7 @@ $netpipe list --json >list
 #[test]
 fn podman_obeys_labels_annotations_and_options() {
     let script = [PODMAN, LAN, HOST, PROBES, WAYS].concat();
-    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
     assert!(names.contains(&"db".to_owned()), "{names:?}");
 }
 
@@ -73,7 +73,7 @@ fn labels_are_read_from_boltdb_too() {
     let podman = PODMAN.replace("[engine]", "[engine]\ndatabase_backend = \"boltdb\"");
     let end = "test -e root/libpod/bolt_state.db\n$netpipe list --json >list\n";
     let script = [bolt, &podman, LAN, HOST, PROBES, end].concat();
-    run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
 }
 
 #[test]

@@ -3,8 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use crate::checkout;
-use crate::docker::engine::variable;
+use crate::checkout::{self, provided};
 use crate::support::Host;
 
 /// The start of both: a place of their own for what they mount, and the file system of a container.
@@ -148,7 +147,7 @@ fn podman_5_has_a_network_of_netpipes() {
     let names = run(
         &host,
         &[PODMAN, PLUGIN].concat(),
-        &variable("NETPIPE_TEST_PODMAN5"),
+        &provided("NETPIPE_TEST_PODMAN5"),
     );
     assert_eq!(names, ["db", "web"]);
     before.assert_same(&host.snapshot());
@@ -157,7 +156,7 @@ fn podman_5_has_a_network_of_netpipes() {
 #[test]
 fn a_container_finds_podmans_names_and_the_agents() {
     let script = [PODMAN, NAMES].concat();
-    run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
 }
 
 #[test]

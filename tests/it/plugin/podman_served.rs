@@ -1,7 +1,7 @@
 //! Podman 5 on a host whose networks have a tenant or NAT.
 
 use super::engines::{PODMAN, run};
-use crate::docker::engine::variable;
+use crate::checkout::provided;
 use crate::support::Host;
 
 /// A machine `lan` beside the host, and the checks of a script.
@@ -116,13 +116,13 @@ lacks 8080:80
 #[test]
 fn podman_has_each_served_network_with_ports_and_aliases() {
     let script = [PODMAN, LAN, HOST, NETWORKS].concat();
-    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["blog", "blog", "web"]);
 }
 
 #[test]
 fn an_annotation_publishes_ports() {
     let script = [PODMAN, LAN, HOST, HOOK].concat();
-    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["web"]);
 }

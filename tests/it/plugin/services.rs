@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cni::Runtime;
 use super::engines::{PODMAN, run};
 use super::podman_served::{HOST, LAN};
-use crate::docker::engine::variable;
+use crate::checkout::provided;
 use crate::support::{Host, needs};
 
 const SOCKET: &str = "/run/podman/podman.sock";
@@ -67,7 +67,7 @@ fn podmans_containers_are_backends_while_they_are_healthy() {
     }
     let host = HOST.replace("/run/none.sock", SOCKET);
     let script = [PODMAN, LAN, &host, BACKENDS].concat();
-    let names = run(&Host::new(), &script, &variable("NETPIPE_TEST_PODMAN5"));
+    let names = run(&Host::new(), &script, &provided("NETPIPE_TEST_PODMAN5"));
     assert_eq!(names, ["a", "a", "a", "b"]);
 }
 

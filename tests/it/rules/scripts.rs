@@ -23,6 +23,20 @@ fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
     Engine::in_directory(&theirs).client("ps").status(0);
 }
 
+#[test]
+fn the_test_runner_passes_its_own_tests() {
+    let mut python = Command::new("python3");
+    python
+        .arg("-B")
+        .arg(root().join("tests/runner/test_runner.py"));
+    let ended = python.output().unwrap();
+    assert!(
+        ended.status.success(),
+        "{}",
+        String::from_utf8_lossy(&ended.stderr)
+    );
+}
+
 /// The shell scripts that have `set -e` and no trap that reports a failure.
 fn silent_scripts(files: &Files) -> Vec<&str> {
     let is_silent = |text: &str| {

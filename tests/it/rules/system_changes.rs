@@ -8,7 +8,7 @@ use std::process::Command;
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use super::{Files, files, is_mark, sample};
-use crate::checkout::root;
+use crate::checkout::{provided, root};
 
 /// A function whose name starts with one of these words only reads, and needs no entry in either list.
 const READING: [&str; 7] = ["as", "find", "get", "has", "is", "list", "read"];
@@ -207,7 +207,7 @@ fn clippy_refuses_a_change_outside_exec() {
         }";
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("netpipe.rs"), code).unwrap();
-    let mut clippy = Command::new("clippy-driver");
+    let mut clippy = Command::new(provided("NETPIPE_TEST_CLIPPY"));
     clippy.args([
         "netpipe.rs",
         "--edition=2024",

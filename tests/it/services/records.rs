@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::fabric::outage::{cut_off, heal};
 use crate::fabric::scene::{FAILOVER, Scene};
 use crate::support::poll::until_within;
@@ -346,13 +346,12 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     assert_eq!(services(), all);
 }
 
-/// NETPIPE_TEST_OLD_PROGRAM names the `netpipe` of release 0.2.0.
 #[test]
 fn a_fabric_has_either_older_hosts_or_services() {
-    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM").ok();
-    let Some(old) = old.filter(|_| needs("nftables")) else {
+    if !needs("nftables") {
         return;
-    };
+    }
+    let old = provided("NETPIPE_TEST_RELEASE_0_2");
     let scene = Scene::new(3);
     (2..=3).for_each(|number| scene.install(number, &old));
     let token = scene.init("");

@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::process::Child;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::support::poll::until;
 use crate::support::wan::{Site, Wan};
 use crate::support::{Args, Call, Run};
@@ -35,10 +35,7 @@ struct Scene {
 
 impl Scene {
     fn new(release: &str, hosts: usize) -> Self {
-        let find = |release: &str| {
-            let binaries = std::env::var_os(release);
-            PathBuf::from(binaries.unwrap_or_else(|| panic!("set {release}: scripts/fetch etcd")))
-        };
+        let find = |release: &str| PathBuf::from(provided(release));
         let (program, binaries, first) = match release {
             OWN => {
                 let program = PathBuf::from(checkout::program());
@@ -109,6 +106,11 @@ impl Scene {
         let host = &self.site(1).host;
         let words = format!("--endpoints {} {line}", self.url());
         let call = Call::new(host.place(), self.binaries.join("etcdctl"), words);
+        // A login checks a password's hash, for which the default of two seconds is too short on a busy machine.
+        let call = call.envs([
+            ("ETCDCTL_DIAL_TIMEOUT", "30s"),
+            ("ETCDCTL_COMMAND_TIMEOUT", "30s"),
+        ]);
         call.env("ETCDCTL_API", "3").run()
     }
 

@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::{Call, Namespaces};
+use crate::checkout::provided;
 
 /// It ends with the value.
 pub struct Etcd {
@@ -45,8 +46,7 @@ impl Etcd {
     }
 
     fn call(&self, program: &str, line: &str) -> Call<'_> {
-        let binaries = std::env::var("NETPIPE_TEST_ETCD35");
-        let binaries = binaries.expect("set NETPIPE_TEST_ETCD35: scripts/fetch etcd");
+        let binaries = provided("NETPIPE_TEST_ETCD35");
         let line = line.replace("URL", &self.url);
         Call::new(&self.place, format!("{binaries}/{program}"), line)
     }
@@ -83,13 +83,14 @@ impl Etcd {
         kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
     }
 
-    /// Writes keys and values that have no single quotes.
+    /// Writes keys and values of ASCII text.
     #[track_caller]
     pub fn put(&self, pairs: &[(String, String)]) {
         let path = self.directory.path().join("txn");
         // The default of --max-txn-ops.
         for some in pairs.chunks(128) {
-            let put = |(key, value): &(String, String)| format!("put '{key}' '{value}'\n");
+            // etcdctl 3.5.16 cuts words in single quotes short.
+            let put = |(key, value): &(String, String)| format!("put {key:?} {value:?}\n");
             let puts: String = some.iter().map(put).collect();
             fs::write(&path, format!("\n{puts}\n\n")).unwrap();
             let txn = self.etcdctl("--command-timeout 30s txn");

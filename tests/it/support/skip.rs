@@ -1,9 +1,7 @@
 //! What the running kernel lacks.
 
-use std::fs::OpenOptions;
-use std::io::Write;
-
 use super::{Call, Host, Namespaces};
+use crate::checkout;
 
 /// Whether the kernel has a feature: `br_netfilter`, `iptables`, `nftables`, `vlan_filtering`,
 /// `spare_cards`, or a kind of link such as `macvlan`. The kernel itself is asked.
@@ -81,15 +79,5 @@ fn note(feature: &str) {
     let thread = std::thread::current();
     let test = thread.name().expect("a test's thread has its name");
     eprintln!("skipped: {test} needs {feature}");
-    let Some(path) = std::env::var_os("NETPIPE_TEST_SKIPS") else {
-        return;
-    };
-    let mut file = OpenOptions::new()
-        .append(true)
-        .create(true)
-        .open(path)
-        .unwrap();
-    // One write, so that tests that run at once do not mix their lines.
-    file.write_all(format!("{test} {feature}\n").as_bytes())
-        .unwrap();
+    checkout::report_lack(test, feature);
 }

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
 use super::drain;
-use crate::checkout;
+use crate::checkout::{self, provided};
 
 /// The versions that tests run.
 pub const VERSIONS: [&str; 2] = ["34", "35"];
@@ -34,12 +34,7 @@ pub fn server(version: &str) -> Command {
 
 /// The binaries of a version.
 fn binaries(version: &str) -> PathBuf {
-    let name = format!("NETPIPE_TEST_ETCD{version}");
-    std::env::var_os(&name)
-        .unwrap_or_else(|| {
-            panic!("no {name}: run scripts/test, or set it to what scripts/fetch etcd prints")
-        })
-        .into()
+    provided(&format!("NETPIPE_TEST_ETCD{version}")).into()
 }
 
 /// A running etcd, stopped with the value.

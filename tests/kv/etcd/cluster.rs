@@ -13,7 +13,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 
 /// Which etcd.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -29,18 +29,16 @@ impl Release {
     pub const NEWEST: &[Self] = &[Self::V35, Self::Own];
 
     fn command(self) -> Command {
-        let (name, version) = match self {
-            Self::V34 => ("NETPIPE_TEST_ETCD34", "3.4"),
-            Self::V35 => ("NETPIPE_TEST_ETCD35", "3.5"),
+        let name = match self {
+            Self::V34 => "NETPIPE_TEST_ETCD34",
+            Self::V35 => "NETPIPE_TEST_ETCD35",
             Self::Own => {
                 let mut command = Command::new(checkout::program());
                 command.arg0("etcd");
                 return command;
             }
         };
-        let directory = std::env::var_os(name);
-        let directory =
-            directory.unwrap_or_else(|| panic!("set {name}: scripts/fetch etcd {version}"));
+        let directory = provided(name);
         Command::new(Path::new(&directory).join("etcd"))
     }
 }

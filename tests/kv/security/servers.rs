@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::free_port;
 
 /// How long a server may take to start.
@@ -16,11 +16,7 @@ const START: Duration = Duration::from_secs(60);
 
 /// Where etcd and etcdctl 3.5 are.
 pub fn binaries() -> String {
-    std::env::var("NETPIPE_TEST_ETCD35").unwrap_or_else(|_| {
-        panic!(
-            "no NETPIPE_TEST_ETCD35: run scripts/test, or set it to what scripts/fetch etcd prints"
-        )
-    })
+    provided("NETPIPE_TEST_ETCD35")
 }
 
 /// A member of real etcd, or one of netpipe's that is called as `etcd`; it ends with the value.

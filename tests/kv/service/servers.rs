@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::checkout;
+use crate::checkout::{self, provided};
 
 /// Whose server it is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,11 +110,7 @@ pub fn binaries(maker: Maker) -> PathBuf {
         Maker::Etcd34 => "NETPIPE_TEST_ETCD34",
         _ => "NETPIPE_TEST_ETCD35",
     };
-    let set = std::env::var_os(name);
-    set.unwrap_or_else(|| {
-        panic!("no {name}: run scripts/test, or set it to what scripts/fetch etcd prints")
-    })
-    .into()
+    provided(name).into()
 }
 
 impl Drop for Server {

@@ -5,8 +5,7 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use crate::checkout::root;
-use crate::docker::engine::variable;
+use crate::checkout::{provided, root};
 use crate::support::{Call, Host};
 
 /// What the build copies is there, and all that cargo needs to find its way.
@@ -89,7 +88,7 @@ fn every_project_is_whole() {
         assert!(path.join("README.md").exists(), "{}", path.display());
         Call::new(
             host.place(),
-            variable("NETPIPE_TEST_COMPOSE"),
+            provided("NETPIPE_TEST_COMPOSE"),
             "config --quiet",
         )
         .env("HOME", host.directory())
@@ -115,7 +114,7 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let host = Host::new();
     for block in whole {
         let (project, _) = block.split_once("```").unwrap();
-        let compose = variable("NETPIPE_TEST_COMPOSE");
+        let compose = provided("NETPIPE_TEST_COMPOSE");
         let call = Call::new(host.place(), compose, "-p shop -f - config");
         let run = call.env("HOME", host.directory()).input(project).run();
         run.status(0).stderr("");

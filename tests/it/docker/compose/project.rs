@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::checkout;
 use crate::checkout::root;
-use crate::docker::engine::{Engine, variable};
+use crate::checkout::{self, provided};
+use crate::docker::engine::Engine;
 use crate::support::{Args, Call, Host, Run, locked};
 
 /// The variables with the paths of Compose's versions.
@@ -84,7 +84,7 @@ impl<'a> Project<'a> {
             words.extend(["-f".into(), file.into()]);
         }
         words.extend(line.words());
-        let mut call = Call::new(self.host.place(), variable(self.program), words.as_slice())
+        let mut call = Call::new(self.host.place(), provided(self.program), words.as_slice())
             .env(
                 "PATH",
                 format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", netpipe.display()),

@@ -2,6 +2,7 @@
 
 use super::Ready;
 use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5, Project};
+use crate::docker::engine::needs_docker_28;
 
 fn text(ready: &Ready, more: &str) -> String {
     format!(
@@ -34,6 +35,7 @@ fn addresses(ready: &Ready, project: &Project<'_>) -> Vec<String> {
 
 #[test]
 fn a_project_is_scaled_and_updated_without_a_manual_step() {
+    needs_docker_28();
     scale_and_update(COMPOSE_2);
 }
 

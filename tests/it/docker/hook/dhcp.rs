@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::Ready;
 use super::agent::Agent;
+use crate::docker::engine::needs_docker_28;
 use crate::docker::locks::watched;
 use crate::support::Call;
 use crate::support::poll::until;
@@ -45,6 +46,7 @@ impl Drop for Server {
 
 #[test]
 fn a_lease_is_there_at_the_start_and_kept_by_a_process_of_its_own() {
+    needs_docker_28();
     let ready = Ready::new();
     let _server = Server::start(&ready);
     let label = format!("netpipe.attach={} dhcp", ready.class);

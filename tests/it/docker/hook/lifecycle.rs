@@ -1,9 +1,11 @@
 //! One container, from its first start to the one that takes its place.
 
 use super::Ready;
+use crate::docker::engine::needs_docker_28;
 
 #[test]
 fn an_address_is_there_before_the_first_instruction_and_stays() {
+    needs_docker_28();
     let ready = Ready::new();
     ready.run("web", "lan", &["--network", "none"]).status(0);
     ready.run("db", "lan", &[]).status(0);

@@ -23,7 +23,8 @@ mod tenant_names;
 use std::fs;
 use std::path::Path;
 
-use super::engine::{Engine, variable};
+use super::engine::Engine;
+use crate::checkout::provided;
 use crate::support::{Call, Host, Run};
 
 /// What a container runs that tells first what it was started with.
@@ -72,7 +73,7 @@ impl Ready {
     }
 
     fn devices(&self) -> std::path::PathBuf {
-        Path::new(&variable("NETPIPE_TEST_CDI")).join(format!("{}.json", self.class))
+        Path::new(&provided("NETPIPE_TEST_CDI")).join(format!("{}.json", self.class))
     }
 
     #[track_caller]

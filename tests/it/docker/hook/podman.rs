@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::checkout::root;
-use crate::docker::engine::{Engine, variable};
+use crate::checkout::{provided, root};
+use crate::docker::engine::Engine;
 use crate::support::{Call, Host, Run};
 
 /// Podman itself, in the private engine's namespaces, with hooks of the test's own.
@@ -62,7 +62,7 @@ impl Drop for Podman {
 
 #[test]
 fn an_annotation_alone_is_enough() {
-    assert!(Path::new(&variable("NETPIPE_TEST_HOOKS")).is_dir());
+    assert!(Path::new(&provided("NETPIPE_TEST_HOOKS")).is_dir());
     let podman = Podman::new();
     let name = podman.class.as_str();
     let attach = format!("netpipe.attach={name} 10.7.0.5/24");

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use crate::checkout;
-use crate::docker::engine::{Engine, Private, variable};
+use crate::checkout::{self, provided};
+use crate::docker::engine::{Engine, Private};
 use crate::plugin::podman_served::LAN;
 
 const BEGIN: &str = r#"
@@ -79,7 +79,7 @@ fn a_device_gives_the_way_out_and_a_label_the_ports() {
         script.display(),
         host.directory().display(),
         checkout::program(),
-        variable("NETPIPE_TEST_COMPOSE"),
+        provided("NETPIPE_TEST_COMPOSE"),
         engine = engine.display(),
     ));
 }

@@ -6,7 +6,8 @@ use std::os::unix::fs::symlink;
 use serde_json::Value;
 
 use super::Ready;
-use crate::docker::engine::{Engine, variable};
+use crate::checkout::provided;
+use crate::docker::engine::Engine;
 
 #[track_caller]
 fn find<'a>(checks: &'a Value, name: &str) -> &'a Value {
@@ -59,7 +60,7 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
         "{devices}"
     );
     fs::remove_dir_all(root.join("etc/cdi")).unwrap();
-    symlink(variable("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
+    symlink(provided("NETPIPE_TEST_CDI"), root.join("etc/cdi")).unwrap();
     let all = doctor();
     assert_eq!(find(&all, "engine devices")["status"], "ok");
     // It is in the settings of the tests' engine, and the program is not there.
@@ -69,6 +70,6 @@ fn doctor_says_whether_docker_reads_the_devices_and_runs_the_runtime() {
         runtime["detail"]
             .as_str()
             .unwrap()
-            .contains(&variable("NETPIPE_TEST_RUNTIME"))
+            .contains(&provided("NETPIPE_TEST_RUNTIME"))
     );
 }

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::checkout;
-use crate::docker::engine::{Engine, Private, variable};
+use crate::checkout::{self, provided};
+use crate::docker::engine::{Engine, Private};
 use crate::support::{Call, Host, Run};
 
 /// What a container runs: its addresses are the first that it tells.
@@ -161,7 +161,7 @@ fn survives_everything(site: &Site, ways: &[Way<'_>]) {
 
 #[test]
 fn containers_of_todays_docker_are_connected_at_every_start() {
-    let site = Site::new(Some(variable("NETPIPE_ENGINE_PATH")));
+    let site = Site::new(Some(provided("NETPIPE_ENGINE_PATH")));
     let label = "netpipe.attach=br7 10.7.0.98/24";
     survives_everything(
         &site,
@@ -184,7 +184,7 @@ fn containers_of_todays_docker_are_connected_at_every_start() {
 
 #[test]
 fn containers_of_docker_20_are_connected_by_the_runtime() {
-    let site = Site::new(Some(variable("NETPIPE_TEST_DOCKER20")));
+    let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
     let label = "netpipe.attach=net:lan auto";
     survives_everything(
         &site,
@@ -202,7 +202,7 @@ fn containers_of_docker_20_are_connected_by_the_runtime() {
 /// Swarm gives its containers labels, but neither devices nor a runtime.
 #[test]
 fn with_the_default_runtime_labels_are_enough() {
-    let site = Site::new(Some(variable("NETPIPE_ENGINE_PATH")));
+    let site = Site::new(Some(provided("NETPIPE_ENGINE_PATH")));
     let file = site.private.directory().join("runtime/default");
     fs::write(file, "netpipe").unwrap();
     site.private.script(&["restart"]);

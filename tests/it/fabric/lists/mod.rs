@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use tempfile::TempDir;
 
 use super::scene::{FAILOVER, Scene};
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::support::poll::until_within;
 use crate::support::{Call, Namespaces, Run};
 use matrix::{Guest, NETWORKS, Site, Twins};
@@ -108,7 +108,7 @@ impl Drop for Server {
 /// The store is an etcd on the router, because three members are too much for an emulated machine.
 fn start_etcd(scene: &Scene, data: &Path) -> Server {
     scene.on_router(&format!("ip address add {STORE} dev lo"));
-    let programs = std::env::var("NETPIPE_TEST_ETCD35").expect("scripts/fetch etcd");
+    let programs = provided("NETPIPE_TEST_ETCD35");
     let options = format!(
         "--data-dir {} --listen-client-urls http://{STORE}:2379 --advertise-client-urls http://{STORE}:2379 \
          --unsafe-no-fsync --logger zap --log-level fatal",

@@ -18,7 +18,7 @@ use super::lists::OPEN;
 use super::services;
 use super::state::{Addresses, Power};
 use super::step::{Name, Network, Store};
-use crate::checkout;
+use crate::checkout::{self, provided};
 use crate::support::poll::until_within;
 use crate::support::{Container, routers};
 
@@ -123,7 +123,7 @@ impl World {
             Some(url) => format!(
                 "{}/etcd --data-dir state/etcd --listen-client-urls {url} --advertise-client-urls {url} \
                  --logger zap --log-level error",
-                std::env::var("NETPIPE_TEST_ETCD35").expect("scripts/fetch etcd")
+                provided("NETPIPE_TEST_ETCD35")
             ),
             None => format!("{} agent", checkout::program()),
         };

@@ -1,0 +1,52 @@
+"""tests/plan.toml: the size that each test belongs to, and the room that it takes."""
+
+import tomllib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Self
+
+
+@dataclass(frozen=True, eq=False)
+class Kind:
+    """Tests that load the machine in the same way."""
+
+    tests: tuple[str, ...]
+    slots: int = 2
+    at_once: int = 1000
+    minutes: float = 10
+
+
+@dataclass(frozen=True)
+class Plan:
+    sizes: dict[str, str]  # by the start of a test's name
+    kinds: dict[str, Kind]  # likewise, in the order in which tests start
+    seeded: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        table = tomllib.loads(text)
+        sizes = {start: size for size, starts in table["size"].items() for start in starts}
+        kinds = [Kind(**kind | {"tests": tuple(kind["tests"])}) for kind in table["kind"].values()]
+        by_start = {start: kind for kind in kinds for start in kind.tests}
+        return cls(sizes, by_start, tuple(table["seeded"]))
+
+    def size(self, name: str) -> str:
+        return self.sizes[closest(self.sizes, name)]
+
+    def kind(self, name: str) -> Kind:
+        return self.kinds[closest(self.kinds, name)]
+
+    def position(self, name: str) -> int:
+        return list(self.kinds).index(closest(self.kinds, name))
+
+    def is_seeded(self, name: str) -> bool:
+        return name.startswith(self.seeded)
+
+    def unused(self, names: list[str]) -> list[str]:
+        """The entries that name no test, such as one that was renamed and would change its size."""
+        starts = {*self.sizes, *self.kinds, *self.seeded}
+        return sorted(it for it in starts if not any(name.startswith(it) for name in names))
+
+
+def closest(starts: Iterable[str], name: str) -> str:
+    return max((start for start in starts if name.startswith(start)), key=len)
