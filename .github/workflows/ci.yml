@@ -4,18 +4,21 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     # The tests need Debian's packages, and root for their namespaces, cgroups and engines.
     # An engine's overlay file system cannot lie on the container's own, so /tmp is a volume.
     container:
@@ -25,11 +28,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the upgrade tests build the last release
+          fetch-depth: 0 # the upgrade tests build older releases
           persist-credentials: false
-      - uses: taiki-e/install-action@v2
-        with:
-          tool: cargo-nextest
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -37,4 +37,7 @@ jobs:
       - run: |
           git config --global --add safe.directory '*'
           rustup component add clippy rustfmt
-      - run: .ci/run
+      - if: github.event_name == 'push' || github.event_name == 'pull_request'
+        run: .ci/run
+      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+        run: scripts/test --all --ci
