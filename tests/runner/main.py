@@ -53,6 +53,11 @@ def run(options: argparse.Namespace) -> None:
     with options.results.open("a", buffering=1) as table:
 
         def record(result: Result) -> None:
+            needs_emulator = result.status == Status.NO_FEATURE and result.name.startswith(
+                plan.emulated
+            )
+            if needs_emulator and "all" not in options.sizes:
+                result = Result(Status.LEFT_OUT, 0, result.name, "all")
             print(dataclasses.replace(result, name=result.name + options.suffix), file=table)
 
         def attempt(tests: list[Test], success: Status) -> list[Test]:

@@ -21,6 +21,7 @@ class Plan:
     sizes: dict[str, str]  # by the start of a test's name
     kinds: dict[str, Kind]  # likewise, in the order in which tests start
     seeded: tuple[str, ...]
+    emulated: tuple[str, ...]
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -28,7 +29,7 @@ class Plan:
         sizes = {start: size for size, starts in table["size"].items() for start in starts}
         kinds = [Kind(**kind | {"tests": tuple(kind["tests"])}) for kind in table["kind"].values()]
         by_start = {start: kind for kind in kinds for start in kind.tests}
-        return cls(sizes, by_start, tuple(table["seeded"]))
+        return cls(sizes, by_start, tuple(table["seeded"]), tuple(table["emulated"]))
 
     def size(self, name: str) -> str:
         return self.sizes[closest(self.sizes, name)]
@@ -44,7 +45,7 @@ class Plan:
 
     def unused(self, names: list[str]) -> list[str]:
         """The entries that name no test, such as one that was renamed and would change its size."""
-        starts = {*self.sizes, *self.kinds, *self.seeded}
+        starts = {*self.sizes, *self.kinds, *self.seeded, *self.emulated}
         return sorted(it for it in starts if not any(name.startswith(it) for name in names))
 
 

@@ -28,6 +28,7 @@ esac
 
 PLAN = """
 seeded = ["it::seeded"]
+emulated = []
 size = {quick = [""], all = ["it::large"]}
 kind.short = {tests = ["it::hangs"], minutes = 0.001}
 kind.other = {tests = [""]}
@@ -67,6 +68,10 @@ class Runs(unittest.TestCase):
     def test_a_test_that_cannot_run_is_named_and_fails_only_a_strict_run(self) -> None:
         self.assert_run(run("passes lacks"), 0, "it::lacks_vlan (vlan)", "it::lacks_etcd (ETCD)")
         self.assert_run(run("passes lacks", "--strict"), 1, "1 passed, 2 failed")
+
+    def test_a_test_that_needs_the_emulator_is_left_out(self) -> None:
+        plan = PLAN.replace("emulated = []", 'emulated = ["it::lacks_vlan"]')
+        self.assert_run(run("passes vlan", "--strict", plan), 0, "1  in it::lacks_vlan")
 
     def test_a_second_attempt_is_reported_and_a_seeded_test_gets_none(self) -> None:
         self.assert_run(run("--retry flaky"), 0, "failed, then passed:\n  it::flaky")
