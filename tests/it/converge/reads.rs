@@ -164,6 +164,8 @@ fn of_a_dns_answer() {
         let web = shared.host.known("web");
         shared.stays_cheap(|nth| {
             let address = Ipv4Addr::new(10, 64, 101, nth);
+            // The agent may still be reading about its start, or about the filling.
+            shared.meter.calms_down();
             shared.meter.read_by(|| {
                 shared.etcd.put(&shared.of_other("h2", "db", address));
                 until("another answer", || {
