@@ -7,15 +7,11 @@ use super::host;
 use crate::checkout;
 use crate::support::{Call, Host};
 
-/// netpipe as the user `nobody`, with a state directory of its own. The program is
-/// copied to where everybody may run it.
+/// netpipe as the user `nobody`, with a state directory of its own.
 fn nobody(host: &Host, args: &str) -> crate::support::Run {
     let open = fs::Permissions::from_mode(0o777);
-    fs::set_permissions(host.directory(), open.clone()).unwrap();
-    let program = host.directory().join("netpipe");
-    fs::copy(checkout::program(), &program).unwrap();
-    fs::set_permissions(&program, open).unwrap();
-    Call::new(host.place(), program, args)
+    fs::set_permissions(host.directory(), open).unwrap();
+    Call::new(host.place(), checkout::program(), args)
         .env("NETPIPE_STATE_DIR", host.directory().join("own"))
         .env("NETPIPE_HOST", "h1")
         .directory("/")

@@ -7,6 +7,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use nix::errno::Errno;
+use nix::unistd::{setgid, setgroups, setuid};
+
 use super::{Namespaces, Run};
 
 /// No command of a test runs longer than this: a hang is a failure, not a wait.
@@ -131,8 +134,22 @@ impl<'a> Call<'a> {
 
     /// Runs it as another user, without any capability.
     #[must_use]
+    #[expect(
+        unsafe_code,
+        reason = "std changes the user before it looks for the program"
+    )]
     pub fn user(mut self, id: u32) -> Self {
-        self.command.uid(id).gid(id);
+        // The capabilities stay until the program starts, because it may be below a closed home directory.
+        let become_user = move || {
+            let keep = libc::c_ulong::try_from(libc::SECBIT_NO_SETUID_FIXUP).unwrap();
+            // SAFETY: this call takes only numbers.
+            Errno::result(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, keep) })?;
+            setgroups(&[])?;
+            setgid(id.into())?;
+            Ok(setuid(id.into())?)
+        };
+        // SAFETY: the closure makes only system calls.
+        unsafe { self.command.pre_exec(become_user) };
         self
     }
 
