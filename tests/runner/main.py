@@ -26,7 +26,9 @@ SLOTS = 6 * min(len(os.sched_getaffinity(0)), 4) + 1
 def built_tests(messages: Path) -> list[Test]:
     """The tests in the programs that cargo's JSON messages name, without the ignored ones."""
     tests = []
-    for message in map(json.loads, messages.read_text().splitlines()):
+    # Cargo passes on what a procedural macro prints.
+    lines = [line for line in messages.read_text().splitlines() if line.startswith("{")]
+    for message in map(json.loads, lines):
         if message.get("executable") and message["profile"]["test"]:
             program, directory = message["executable"], Path(message["manifest_path"]).parent
             ignored = listed(program, "--ignored")
