@@ -1,6 +1,7 @@
 //! Rules for the repository that the compiler does not check. Each check is a function of files, and has a
 //! second test in which it finds a planted violation.
 
+mod fresh_machine;
 mod generated;
 mod imports;
 mod modules;
