@@ -51,6 +51,15 @@ pub fn provided(variable: &str) -> String {
     panic!("{variable} is not set: run this test with scripts/test");
 }
 
+/// The start of a command line whose program has mounts of its own, also without root. Root takes no user
+/// namespace, in which another user's home, and so the checkout, would be closed to it.
+pub fn with_own_mounts() -> &'static [&'static str] {
+    match nix::unistd::geteuid().is_root() {
+        true => &["unshare", "--mount"],
+        false => &["unshare", "--mount", "--map-root-user"],
+    }
+}
+
 /// Adds a line to the file that NETPIPE_TEST_SKIPS names, which tells the runner what a test lacks.
 pub fn report_lack(subject: &str, lacking: &str) {
     let Some(path) = env::var_os("NETPIPE_TEST_SKIPS") else {

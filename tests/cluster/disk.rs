@@ -8,6 +8,7 @@ use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Code;
 
 use super::support::{Cluster, Member, until};
+use crate::checkout;
 
 /// Gives a member a small disk of its own, which only its process sees.
 fn shrink(member: &mut Member) {
@@ -16,16 +17,10 @@ fn shrink(member: &mut Member) {
         "mount -t tmpfs -o size=32m none '{}' && exec \"$@\"",
         member.data.display()
     );
-    let around = [
-        "unshare",
-        "--map-root-user",
-        "--mount",
-        "sh",
-        "-c",
-        &mount,
-        "sh",
-    ];
-    member.program.splice(0..0, around.map(Into::into));
+    let around = [checkout::with_own_mounts(), &["sh", "-c", &mount, "sh"]].concat();
+    member
+        .program
+        .splice(0..0, around.into_iter().map(Into::into));
 }
 
 /// Fills the disk of a member to the last byte; returns the file that does.

@@ -94,8 +94,10 @@ fn what_needs_a_server_says_so_and_reading_makes_no_store() {
 
 /// Runs a script with the program as `$0` and a state directory as `$1`, where it may mount.
 fn script(state: &std::path::Path, script: &str) -> String {
-    let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--mount", "sh", "-ec", script]);
+    let mut command = Command::new("env");
+    command
+        .args(checkout::with_own_mounts())
+        .args(["sh", "-ec", script]);
     command.arg(checkout::program()).arg(state);
     super::stdout(command.env("NETPIPE_STATE_DIR", state))
 }
