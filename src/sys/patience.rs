@@ -22,22 +22,6 @@ pub fn tell(text: &str) {
     }
 }
 
-/// The process that has a lock of flock(2) on the file with that inode, if the kernel tells (/proc/locks).
-pub fn holder(inode: u64) -> Option<u32> {
-    let inode = inode.to_string();
-    // Between small reads, a lock that ends makes the kernel skip another.
-    let all = super::procfile::read("/proc/locks").ok()?;
-    // `1: FLOCK  ADVISORY  WRITE 1234 08:02:5678 0 EOF`; who waits has `->` after the number.
-    all.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, "FLOCK", _, _, pid, place, ..] = words.as_slice() else {
-            return None;
-        };
-        let same = place.rsplit(':').next() == Some(&inode);
-        pid.parse().ok().filter(|_| same)
-    })
-}
-
 /// A process as people know it: `netpipe attach web br0` (process 1234).
 pub fn described(pid: u32) -> String {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -55,17 +39,8 @@ pub fn described(pid: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
-    use nix::fcntl::{Flock, FlockArg};
-
     #[test]
-    fn who_has_a_lock_is_known() {
-        let file = tempfile::tempfile().unwrap();
-        let inode = file.metadata().unwrap().ino();
-        assert_eq!(super::holder(inode), None);
-        let _held = Flock::lock(file, FlockArg::LockExclusive).unwrap();
-        assert_eq!(super::holder(inode), Some(std::process::id()));
+    fn a_process_is_described_with_its_number() {
         let shown = super::described(std::process::id());
         assert!(
             shown.ends_with(&format!("(process {})", std::process::id())),

@@ -2,7 +2,7 @@
 //! readers, with a bounded wait.
 
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -183,7 +183,9 @@ fn cannot_open(path: &Path, error: io::Error) -> KvError {
 }
 
 fn held_too_long(path: &Path, wait: Duration) -> KvError {
-    let holder = holder(path);
+    let holder = std::fs::metadata(path)
+        .ok()
+        .and_then(|file| lock_holder(file.ino()));
     let who = holder.map_or_else(|| "another process".into(), |pid| format!("process {pid}"));
     let error = Error::failed(format!(
         "cannot lock the key-value store {}: {who} has held it for {wait:?}",
@@ -195,19 +197,43 @@ fn held_too_long(path: &Path, wait: Duration) -> KvError {
     })
 }
 
-/// Finds the process that locked the file in `/proc/locks`, whose lines read
-/// `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`.
-fn holder(path: &Path) -> Option<u32> {
-    let inode = std::fs::metadata(path).ok()?.ino();
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    locks.lines().find_map(|line| {
-        // A waiting process has `->` in the second place.
+/// The process that has a lock of flock(2) on the file with that inode, if the kernel tells.
+pub fn lock_holder(inode: u64) -> Option<u32> {
+    // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`. A waiting process has `->` in the second place.
+    let holder = |line: String| {
         let [_, "FLOCK", _, _, pid, place, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        (place.rsplit(':').next()?.parse() == Ok(inode))
-            .then(|| pid.parse().ok())
-            .flatten()
+        let is_that_file = place.rsplit(':').next()?.parse() == Ok(inode);
+        pid.parse().ok().filter(|_| is_that_file)
+    };
+    // Each read goes on at a line's number, so a lock that ends between two reads hides another (`locks_start`
+    // in fs/locks.c). The buffer takes a whole page at a time, and a longer list gets further tries.
+    (0..3).find_map(|_| {
+        let locks = BufReader::new(File::open("/proc/locks").ok()?);
+        locks.lines().map_while(io::Result::ok).find_map(holder)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_holder_is_found_while_other_locks_come_and_go() {
+        let [held, other] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+        let inode = held.metadata().unwrap().ino();
+        assert_eq!(lock_holder(inode), None);
+        held.lock().unwrap();
+        thread::scope(|scope| {
+            let is_found = move |_| lock_holder(inode) == Some(std::process::id());
+            let reader = scope.spawn(move || (0..300).all(is_found));
+            while !reader.is_finished() {
+                other.lock().unwrap();
+                other.unlock().unwrap();
+            }
+            assert!(reader.join().unwrap());
+        });
+    }
 }

@@ -25,6 +25,7 @@ use super::{
     TxnResponse,
 };
 use engine::Engine;
+pub use lock::lock_holder;
 use lock::{Inode, Lock, Share};
 use source::Source;
 
