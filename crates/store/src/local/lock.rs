@@ -228,7 +228,7 @@ mod tests {
         held.lock().unwrap();
         thread::scope(|scope| {
             let is_found = move |_| lock_holder(inode) == Some(std::process::id());
-            let reader = scope.spawn(move || (0..300).all(is_found));
+            let reader = scope.spawn(move || (0..3000).all(is_found));
             while !reader.is_finished() {
                 other.lock().unwrap();
                 other.unlock().unwrap();
