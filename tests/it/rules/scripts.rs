@@ -1,12 +1,14 @@
 //! The shell scripts of the repository.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use super::{Files, files, sample};
-use crate::checkout::root;
+use crate::checkout::{self, root};
 use crate::docker::engine::{Engine, Private};
-use crate::support::Host;
+use crate::support::{Host, Run};
 
 /// The kernel gives the number of a mount namespace that has ended to the next one, which may be another
 /// engine's in a directory of the same name.
@@ -21,6 +23,27 @@ fn an_engine_that_is_stopped_kills_nobody_in_a_namespace_of_the_same_number() {
     let script = root().join("scripts/engine");
     host.sh(&format!("{} stop {}", script.display(), ended.display()));
     Engine::in_directory(&theirs).client("ps").status(0);
+}
+
+/// All of `scripts/demo` after its build.
+#[test]
+fn an_engine_plays_the_demo_and_no_file_is_left() {
+    let host = Host::new();
+    let programs = Path::new(checkout::program()).parent().unwrap();
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
+    let temporary = host.directory().join("tmp");
+    fs::create_dir(&temporary).unwrap();
+    let demo = (host.call_as(root().join("scripts/engine"), "run scripts/demo private"))
+        .env("PATH", path)
+        .env("TMPDIR", &temporary)
+        .env("NETPIPE_ENGINE_PODMAN", "no")
+        .directory(root())
+        .spawn_piped();
+    (Run::wait(demo, "the demo", Duration::from_secs(300)).status(0))
+        .stdout_has("this is emca")
+        .stdout_lacks("conflicts with the route");
+    assert_eq!(fs::read_dir(temporary).unwrap().count(), 0);
+    host.sh("test ! -e /run/netpipe/journal");
 }
 
 #[test]
