@@ -19,8 +19,11 @@ pub struct Site {
 }
 
 impl Site {
+    /// The host has a /run of its own, because other sites run at the same time and have the same names there.
     pub fn new(programs: Option<String>) -> Self {
-        Self::within(programs, Engine::host)
+        Self::within(programs, |engine| {
+            Host::within(engine.place().seen_from(&Namespaces::host()))
+        })
     }
 
     /// The same with another view of the engine's host.

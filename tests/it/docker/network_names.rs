@@ -28,6 +28,10 @@ fn both_are_asked(programs: Option<String>) {
     let site = Site::new(programs);
     // `far` is as unknown to Docker as a container of another host; `db` and `log` are in another network.
     let _others = ["far", "db", "log"].map(|name| site.host.container(name));
+    assert!(
+        !std::path::Path::new("/run/netns/log").exists(),
+        "other sites see it"
+    );
     for line in [
         "bridge add br92 --address 10.92.0.1/24",
         "attach netns:far br92 10.92.0.50/24",
