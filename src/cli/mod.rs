@@ -22,6 +22,7 @@ mod export;
 #[cfg(feature = "cluster")]
 mod fabric;
 mod gc;
+mod global;
 mod graph;
 mod help;
 mod hook;
@@ -64,15 +65,14 @@ mod vlan;
 mod wait;
 
 use std::ffi::OsString;
-use std::ops::{Deref, RangeInclusive};
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
+use crate::cli::global::{Global, finish, seconds};
 use crate::cli::output::Output;
 use crate::error::Result;
-use crate::ops::context::HostOptions;
 use crate::ops::router;
 use crate::ops::{Context, Purpose};
 use crate::spec::options::{by, grammar};
@@ -133,28 +133,6 @@ pub struct Cli {
     pub(crate) global: Global,
     #[command(subcommand)]
     pub(crate) command: Command,
-}
-
-/// Options of every subcommand.
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Global options")]
-pub struct Global {
-    /// Print JSON with stable field names
-    #[arg(long, global = true)]
-    json: bool,
-    /// Print each step on stderr; -vv prints more details
-    #[arg(short, long, global = true, action = ArgAction::Count)]
-    verbose: u8,
-    #[command(flatten)]
-    host: HostOptions,
-}
-
-impl Deref for Global {
-    type Target = HostOptions;
-
-    fn deref(&self) -> &HostOptions {
-        &self.host
-    }
 }
 
 /// A subcommand that works with the records of this host.
@@ -276,7 +254,7 @@ impl Command {
             Self::Pipework(command) => return command.run(global, out),
             // It changes nothing but keys, and knows itself what signals mean to it.
             #[cfg(feature = "etcd")]
-            Self::Kv(command) => return command.run(global, out),
+            Self::Kv(command) => return command.run(global, out, &service::OfTenants),
             // Nothing to undo: signals do what they do to any program.
             Self::Events(_) | Self::Exec(_) | Self::Route(_) | Self::Rule(_) | Self::Tc(_) => {
                 Interrupt::default()
@@ -310,21 +288,6 @@ impl Command {
             Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Gc(_) | Tunnel(_)
         );
         changes_links && !self.purpose().is_read_only()
-    }
-}
-
-fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>) -> Result<()> {
-    ctx.finish(&|warning| out.warn(warning), work)
-}
-
-/// Parses a time in whole seconds: `90`, `90s` or `1m30s`.
-pub(crate) fn seconds<T: From<u32>>(
-    bounds: RangeInclusive<u32>,
-) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {
-    move |text| match crate::spec::seconds(text) {
-        Some(seconds) if bounds.contains(&seconds) => Ok(seconds.into()),
-        Some(seconds) => Err(format!("{seconds} is not in {bounds:?}")),
-        None => Err("write a number of seconds, such as 90 or 1m30s".into()),
     }
 }
 
@@ -389,7 +352,7 @@ pub fn main() -> ExitCode {
 pub fn member() -> ExitCode {
     nss::use_built_in();
     run(arguments().collect(), |cli, out| match cli.command {
-        Command::Kv(kv) => kv.run_as_member(&cli.global, out),
+        Command::Kv(kv) => kv.run_as_member(&cli.global, out, &service::OfTenants),
         _ => Err(crate::Error::usage(
             "this program only runs members of the store; use netpipe instead",
         )),

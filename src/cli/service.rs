@@ -1,25 +1,48 @@
 //! The tenants' services in `netpipe service list` and `show`. `kv::client::service` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
+use super::kv::{ServiceList, TenantServices};
 use super::output::{Output, Tone, columns};
 use super::view::{listed, toned_state};
 use crate::error::Result;
 use crate::observe::service::{Backend, Service, Services};
 use crate::ops::Context;
+use crate::ops::ipam::tenant;
 use crate::spec::{ServiceName, TenantName, shown};
 
-/// The services with this name and tenant, with their connections.
-pub fn find(
-    ctx: &Context,
-    name: Option<&str>,
-    tenant: Option<&TenantName>,
-) -> Result<Vec<Service>> {
-    let mut services = Services::read(ctx)?;
-    services.all.retain(|one| {
-        name.is_none_or(|it| it.eq_ignore_ascii_case(one.name.as_str()))
-            && tenant.is_none_or(|it| *it == one.tenant)
-    });
-    completed(ctx, services)
+pub struct OfTenants;
+
+impl TenantServices for OfTenants {
+    fn list(
+        &self,
+        ctx: &Context,
+        name: Option<&str>,
+        tenant: Option<&TenantName>,
+    ) -> Result<ServiceList> {
+        if let Some(tenant) = tenant {
+            tenant::find(ctx, tenant)?;
+        }
+        let mut services = Services::read(ctx)?;
+        services.all.retain(|one| {
+            name.is_none_or(|it| it.eq_ignore_ascii_case(one.name.as_str()))
+                && tenant.is_none_or(|it| *it == one.tenant)
+        });
+        let all = completed(ctx, services)?;
+        Ok(ServiceList {
+            json: all.iter().map(|one| serde_json::json!(one)).collect(),
+            print_table: Box::new(move |out| table(&all, out)),
+        })
+    }
+
+    fn show(
+        &self,
+        ctx: &Context,
+        name: &ServiceName,
+        tenant: Option<&TenantName>,
+        out: &Output,
+    ) -> Result<()> {
+        show(ctx, name, tenant, out)
+    }
 }
 
 fn completed(ctx: &Context, mut services: Services) -> Result<Vec<Service>> {
@@ -61,7 +84,7 @@ fn cells(backend: &Backend, out: &Output) -> [String; 5] {
     ]
 }
 
-pub fn table(all: &[Service], out: &Output) {
+fn table(all: &[Service], out: &Output) {
     let mut spare = vec!["PORTS"];
     spare.extend(
         all.windows(2)
@@ -86,7 +109,7 @@ fn conflicts(service: &Service) -> impl Iterator<Item = String> {
     })
 }
 
-pub fn show(
+fn show(
     ctx: &Context,
     name: &ServiceName,
     tenant: Option<&TenantName>,

@@ -51,20 +51,6 @@ pub struct Trace {
     named_port: Option<u16>,
 }
 
-impl FromStr for Spot {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        if let Ok(ip) = text.parse::<IpAddr>() {
-            return Ok(Self::Address(ip));
-        }
-        match text {
-            "host" => Ok(Self::Host),
-            _ => text.parse().map(Self::Target),
-        }
-    }
-}
-
 /// The readings of a word that may end with a port. It has at least one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Destination {

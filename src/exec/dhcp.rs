@@ -414,15 +414,6 @@ pub fn held6(lease: &Lease) -> Option<Held6> {
     })
 }
 
-impl Client {
-    fn side(&self) -> (Side, &IfName) {
-        match &self.by_nic {
-            Some(nic) => (Side::Host, nic),
-            None => (Side::Target, &self.dev),
-        }
-    }
-}
-
 fn left_until(end: Instant) -> Duration {
     end.saturating_duration_since(Instant::now())
 }

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnetwork::IpNetwork;
 
+use super::Side;
 use super::command::{address_flags, lines};
 use crate::registry::lease::{FOREVER, Lease, LeaseKind};
 use crate::spec::{DhcpClientId, DhcpHostname, IfName, Mac};
@@ -24,6 +25,16 @@ pub struct Client {
     /// it has the address that the frame is for (`ipvlan_addr_lookup` in
     /// drivers/net/ipvlan/ipvlan_core.c).
     pub by_nic: Option<IfName>,
+}
+
+impl Client {
+    /// The link that sends its requests.
+    pub fn side(&self) -> (Side, &IfName) {
+        match &self.by_nic {
+            Some(nic) => (Side::Host, nic),
+            None => (Side::Target, &self.dev),
+        }
+    }
 }
 
 /// One question to a server or to routers.

@@ -332,8 +332,9 @@ fn only_in<T: PartialEq + Display>(
 }
 
 /// One example of each option, for the tests of engines, topology files, records and comparison.
-#[cfg(test)]
-pub(crate) mod samples {
+#[doc(hidden)]
+#[allow(clippy::unwrap_used, reason = "only tests call it")]
+pub mod samples {
     use clap::{Args, Command, FromArgMatches};
 
     use super::AttachArgs;

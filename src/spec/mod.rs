@@ -48,9 +48,7 @@ pub use ifname::IfName;
 pub use ip::{destination, ip, subnet};
 pub use ipoib::{Ipoib, IpoibMode, Pkey};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};
-#[cfg(test)]
-pub(crate) use link_config::samples;
-pub use link_config::{AttachArgs, Diff, LinkConfig};
+pub use link_config::{AttachArgs, Diff, LinkConfig, samples};
 pub use mac::{Mac, MacSpec};
 pub use netpipe_store::{KvUrl, shown};
 pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};

@@ -206,7 +206,7 @@ static STUCK: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
 /// Says who has a lock, and waits until it is free.
 fn await_holder(done: &UnixStream, inode: u64, name: &str, interrupt: &Interrupt) -> Result<()> {
-    let holder = netpipe_store::local::lock_holder(inode);
+    let holder = netpipe_store::lock_holder::lock_holder(inode);
     let shown = holder.map_or_else(|| "another netpipe".into(), patience::described);
     // Not kept while it waits: others of this process may have to wait for less.
     let stuck = || locked(&STUCK);

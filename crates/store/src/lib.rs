@@ -18,6 +18,7 @@ pub mod etcd;
 mod key_range;
 pub mod local;
 mod location;
+pub mod lock_holder;
 pub mod own_member;
 pub mod prometheus;
 #[cfg(feature = "etcd")]

@@ -6,6 +6,8 @@ pub mod member;
 
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 
+pub use client::{ServiceList, TenantServices};
+
 use super::Global;
 use super::output::Output;
 use crate::error::Result;
@@ -74,7 +76,7 @@ fn described(command: clap::Command) -> clap::Command {
 }
 
 /// `netpipe service` for the shells, whose words get no `kv` before it.
-pub(super) fn service_command() -> clap::Command {
+pub fn service_command() -> clap::Command {
     client::Service::augment_subcommands(clap::Command::new("service"))
 }
 
@@ -99,9 +101,9 @@ impl FromArgMatches for Kv {
 }
 
 impl Kv {
-    pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
+    pub fn run(self, global: &Global, out: &Output, tenants: &dyn TenantServices) -> Result<()> {
         match self.0.command {
-            Command::Verb(verb) => verb.run(&self.0.connect, global, out),
+            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
             #[cfg(feature = "cluster")]
             Command::Own(_) => member::start(),
         }
@@ -110,11 +112,16 @@ impl Kv {
     /// Runs subcommands that need the code of a member. Only the program `netpipe-member` calls
     /// this, so that `netpipe` does not contain that code.
     #[cfg(feature = "cluster")]
-    pub(super) fn run_as_member(self, global: &Global, out: &Output) -> Result<()> {
+    pub fn run_as_member(
+        self,
+        global: &Global,
+        out: &Output,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
         match self.0.command {
             Command::Own(command) => command.run(&self.0.connect, global, out),
             Command::Verb(client::Verb::Snapshot(verb)) => verb.restore(out),
-            Command::Verb(verb) => verb.run(&self.0.connect, global, out),
+            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
         }
     }
 }

@@ -21,6 +21,7 @@ mod walls;
 mod wiring;
 
 use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
 
 use serde::Serialize;
 
@@ -45,6 +46,20 @@ pub enum Spot {
     Host,
     Target(Target),
     Address(IpAddr),
+}
+
+impl FromStr for Spot {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            return Ok(Self::Address(ip));
+        }
+        match text {
+            "host" => Ok(Self::Host),
+            _ => text.parse().map(Self::Target),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]

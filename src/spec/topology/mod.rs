@@ -88,7 +88,6 @@ impl Topology {
 }
 
 /// The keys of the things of a section.
-#[cfg(test)]
 pub fn keys(section: &str) -> Vec<&'static str> {
     let keys = match section {
         "networks" => &sections::NETWORK,

@@ -25,7 +25,6 @@ use super::{
     TxnResponse,
 };
 use engine::Engine;
-pub use lock::lock_holder;
 use lock::{Inode, Lock, Share};
 use source::Source;
 

@@ -47,7 +47,7 @@ use netpipe_store::local::taken::was_taken;
 use netpipe_store::own_member;
 use print::Printer;
 use remote::Server;
-pub use service::Service;
+pub use service::{Service, ServiceList, TenantServices};
 use store::{Need, Store};
 
 /// The names that the file of every verb imports.
@@ -133,7 +133,13 @@ impl Verb {
         )
     }
 
-    pub fn run(self, connect: &Connect, global: &Global, out: &Output) -> Result<()> {
+    pub fn run(
+        self,
+        connect: &Connect,
+        global: &Global,
+        out: &Output,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
         let printer = Printer {
             out,
             form: connect.write_out,
@@ -164,7 +170,7 @@ impl Verb {
             Self::Barrier(verb) => verb.run(store(Need::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
-            Self::Service(verb) => verb.run((connect, global), is_named, printer),
+            Self::Service(verb) => verb.run((connect, global), is_named, printer, tenants),
             Self::Member(verb) => server("member")?.run(|remote| verb.run(remote, printer)),
             Self::Endpoint(verb) => verb.run(server("endpoint")?, printer),
             Self::MoveLeader(verb) => verb.run(server("move-leader")?, printer),

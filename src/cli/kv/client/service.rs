@@ -16,9 +16,8 @@ use super::print::Form;
 use super::run::Program;
 use super::session::{Session, Signals, Stop};
 use crate::cli::output::Output;
-use crate::cli::{Global, finish, grammar, service};
-use crate::ops::Purpose;
-use crate::ops::ipam::tenant;
+use crate::cli::{Global, finish, grammar};
+use crate::ops::{Context, Purpose};
 use crate::registry::announced::{ADDRESSES, key, value};
 use crate::spec::{ServiceName, TenantName};
 use crate::sys::signal::Interrupt;
@@ -191,6 +190,29 @@ fn range(prefix: String) -> (Vec<u8>, Vec<u8>) {
     (prefix.into(), end)
 }
 
+/// The services of tenants. The program supplies them, so that the store's commands need not know tenants.
+pub trait TenantServices {
+    fn list(
+        &self,
+        ctx: &Context,
+        name: Option<&str>,
+        tenant: Option<&TenantName>,
+    ) -> Result<ServiceList>;
+    fn show(
+        &self,
+        ctx: &Context,
+        name: &ServiceName,
+        tenant: Option<&TenantName>,
+        out: &Output,
+    ) -> Result<()>;
+}
+
+pub struct ServiceList {
+    /// One object for each service.
+    pub json: Vec<serde_json::Value>,
+    pub print_table: Box<dyn FnOnce(&Output)>,
+}
+
 impl Service {
     /// `is_named` tells whether the options name servers, which need not have this host's records.
     pub fn run(
@@ -198,6 +220,7 @@ impl Service {
         options: (&Connect, &Global),
         is_named: bool,
         printer: Printer<'_>,
+        tenants: &dyn TenantServices,
     ) -> Result<()> {
         let (connect, global) = options;
         let server = || Server::of(connect, global, "service");
@@ -205,13 +228,13 @@ impl Service {
             Self::List(list) if is_named && list.tenant.is_none() => {
                 printer.print(&list.announced(options)?)
             }
-            Self::List(list) => list.run(options, printer),
+            Self::List(list) => list.run(options, printer, tenants),
             Self::Show { name, tenant } => {
                 let as_json = (printer.form == Form::Json).then(|| Output::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
                 let ctx = global.context(Purpose::Report, Interrupt::default())?;
                 finish(ctx, out, |ctx| {
-                    service::show(ctx, &name, tenant.as_ref(), out)
+                    tenants.show(ctx, &name, tenant.as_ref(), out)
                 })
             }
             Self::Register(verb) => {
@@ -241,23 +264,25 @@ impl List {
     }
 
     /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
-    fn run(self, options: (&Connect, &Global), printer: Printer<'_>) -> Result<()> {
+    fn run(
+        self,
+        options: (&Connect, &Global),
+        printer: Printer<'_>,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
         let (out, tenant) = (printer.out, self.tenant.as_ref());
         let ctx = options.1.context(Purpose::Report, Interrupt::default());
         let found = ctx.and_then(|ctx| {
             ctx.finish(&|warning| out.warn(warning), |ctx| {
-                if let Some(tenant) = tenant {
-                    tenant::find(ctx, tenant)?;
-                }
                 Ok((
-                    service::find(ctx, self.name.as_deref(), tenant)?,
+                    tenants.list(ctx, self.name.as_deref(), tenant)?,
                     ctx.records.is_offline(),
                 ))
             })
         });
         let (places, services) = match found {
             Ok((services, is_offline))
-                if tenant.is_some() || is_offline && !services.is_empty() =>
+                if tenant.is_some() || is_offline && !services.json.is_empty() =>
             {
                 (Vec::new(), services)
             }
@@ -268,15 +293,14 @@ impl List {
             Err(error) => {
                 let places = self.announced(options)?;
                 out.warn(&format!("the tenants' services are not listed: {error}"));
-                (places, Vec::new())
+                return printer.print(&places);
             }
         };
-        if services.is_empty() {
+        if services.json.is_empty() {
             return printer.print(&places);
         }
         let announced = places.iter().map(|one| serde_json::json!(json(one)));
-        let all =
-            Vec::from_iter(announced.chain(services.iter().map(|one| serde_json::json!(one))));
+        let all = Vec::from_iter(announced.chain(services.json));
         if out.is_json() {
             out.json(&all);
         } else if printer.form == Form::Json {
@@ -286,7 +310,7 @@ impl List {
                 printer.print(&places)?;
                 out.line("");
             }
-            service::table(&services, out);
+            (services.print_table)(out);
         }
         Ok(())
     }
