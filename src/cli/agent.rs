@@ -4,21 +4,19 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::output::Output;
-use super::{Global, Run, metrics};
-use crate::agent::{self, dns};
-use crate::engines::docker::server;
-use crate::error::{Error, Result};
-use crate::ops::context::Settings;
-use crate::ops::context::agent::{Event, follow};
-use crate::ops::context::pause::{self, Pause};
-use crate::ops::{Context, Purpose};
-use crate::reconcile::{self, Kind};
-use crate::registry::lease::now;
-use crate::spec::{near_miss, released, shown};
-use crate::sys::signal::Interrupt;
-use crate::sys::{clock, inherited};
-use crate::telemetry;
+use super::{Run, metrics};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::{Global, telemetry};
+use netpipe_context::agent::{Event, follow};
+use netpipe_context::pause::{self, Pause};
+use netpipe_context::{Context, Purpose, Settings};
+use netpipe_engines::docker::server;
+use netpipe_reconcile::Kind;
+use netpipe_registry::lease::now;
+use netpipe_spec::{near_miss, released, shown};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{clock, inherited};
 
 /// Run the background service that keeps this host's networks working
 ///
@@ -80,7 +78,7 @@ Examples:
         thing: Option<String>,
         /// The duration of the pause, such as 90s, 30m or 2h; at most 168h
         #[arg(long = "for", value_name = "TIME", default_value = "10m")]
-        #[arg(value_parser = super::seconds::<u64>(1..=604_800))]
+        #[arg(value_parser = netpipe_console::seconds::<u64>(1..=604_800))]
         seconds: u64,
     },
     /// Resume automatic repairs after a pause
@@ -102,7 +100,7 @@ impl Agent {
             }
             Some(Command::Resume { thing }) => resume(global, out, thing.as_deref()),
             None => {
-                crate::sys::heap::keep_small();
+                netpipe_sys::heap::keep_small();
                 let is_read = match self.log_format {
                     Some(format) => format == LogFormat::Json,
                     None => !Output::is_terminal(),
@@ -118,7 +116,7 @@ impl Agent {
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
                 let log = move |event: &Event| say(event, "", &Output::new(is_json));
                 let mut server = None;
-                agent::run(
+                netpipe_agent::run(
                     global,
                     settings.clone(),
                     plugin,
@@ -126,17 +124,20 @@ impl Agent {
                     log,
                     |docker| {
                         if !self.no_dns {
-                            let started = dns::start(settings, docker.sandboxes.clone());
+                            let started =
+                                netpipe_dns::server::start(settings, docker.sandboxes.clone());
                             server = started.map_err(|error| out.warn(&error.to_string())).ok();
                         }
                     },
                 )?;
-                server.into_iter().for_each(dns::Running::stop);
+                server
+                    .into_iter()
+                    .for_each(netpipe_dns::server::Running::stop);
                 // It ends without a signal when the settings have changed.
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),
                     #[cfg(feature = "cluster")]
-                    Err(_) => crate::fabric::process::stop(&state_dir),
+                    Err(_) => netpipe_fabric::process::stop(&state_dir),
                     #[cfg(not(feature = "cluster"))]
                     Err(_) => Ok(()),
                 }
@@ -150,7 +151,7 @@ impl Agent {
         let mut settings = global.settings()?;
         #[cfg(feature = "cluster")]
         if let Some(socket) = &self.kv_proxy {
-            crate::agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
+            netpipe_agent::proxy::start(settings.remote.clone(), socket, out.is_json())?;
         }
         settings.start_cache()?;
         self.metrics.start(&settings)?;
@@ -159,7 +160,7 @@ impl Agent {
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let mut status = crate::ops::context::agent::status(&global.completed()?.directory())?;
+    let mut status = netpipe_context::agent::status(&global.completed()?.directory())?;
     if out.is_json() {
         for problem in &mut status.problems {
             problem.detail = released::text(&problem.detail);
@@ -202,7 +203,11 @@ fn recorded(ctx: &Context, thing: &str) -> Result<String> {
     let mut names = Vec::new();
     for kind in Kind::ALL {
         let objects = kind.objects(ctx)?;
-        names.extend(objects.iter().flat_map(|one| reconcile::names(ctx, &**one)));
+        names.extend(
+            objects
+                .iter()
+                .flat_map(|one| netpipe_reconcile::names(ctx, &**one)),
+        );
     }
     let as_target = || Some(ctx.recorded(&thing.parse().ok()?).ok()?.to_string());
     let known = |name: &String| names.contains(name);

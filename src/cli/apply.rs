@@ -3,15 +3,15 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::output::{Output, Tone};
 use super::topology::FileOptions;
 use super::{Run, attach, plan};
-use crate::engines::docker::kept;
-use crate::error::{Error, Result};
-use crate::ops::attachment::dhcp::hold;
-use crate::ops::{Context, Purpose};
-use crate::spec::released;
-use crate::topology::apply::{self, Action, Change, Fate, Report, Sort};
+use netpipe_attach::dhcp::hold;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_engines::docker::kept;
+use netpipe_spec::released;
+use netpipe_topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create or update the networks, links and attachments that a topology file describes
 ///

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::Output;
 use super::view::{AttachmentView, listed, view};
-use super::{Run, dhcp, seconds, typed};
-use crate::error::{Error, Result};
-use crate::ops::attachment::attach::{self, Change, Outcome};
-use crate::ops::attachment::check;
-use crate::ops::attachment::dhcp::hold as holding;
-use crate::ops::{Context, Origin, Purpose};
-use crate::spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg};
+use super::{Run, dhcp, typed};
+use netpipe_attach::attach::{self, Change, Outcome};
+use netpipe_attach::check;
+use netpipe_attach::dhcp::hold as holding;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::{Context, Origin, Purpose};
+use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg};
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -132,7 +133,7 @@ impl Run for Attach {
         }
         if dry_run {
             let commands = attach::dry_run(ctx, &request, wait)?;
-            crate::ops::attachment::publish::foresee(ctx, &request)?;
+            netpipe_attach::publish::foresee(ctx, &request)?;
             warn_of_repair(ctx, &request);
             return out.commands(Ok(commands));
         }

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use clap::{Args, Parser};
 
 use super::attach::{self, Attach, Report};
-use super::output::Output;
 use super::{Cli, Command, Run, topology};
-use crate::error::{Context as _, Error, Result};
-use crate::ops::Context;
-use crate::ops::attachment::attach::batch;
-use crate::ops::attachment::dhcp::hold;
+use netpipe_attach::attach::batch;
+use netpipe_attach::dhcp::hold;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::Context;
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 64 << 20;

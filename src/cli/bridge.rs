@@ -6,18 +6,18 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Run;
-use super::output::Output;
 use super::port::Port;
 use super::view::{listed, view};
-use crate::error::{Error, Result};
-use crate::ops::host::bridge::ovs_owner::{PortOwner, is_ours};
-use crate::ops::host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
-use crate::ops::{Context, Purpose};
-use crate::spec::{
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
+use netpipe_host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
+use netpipe_spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name, shown,
 };
-use crate::sys::ovsdb;
+use netpipe_sys::ovsdb;
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
@@ -287,7 +287,7 @@ fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     out.field("vlans", vlans(&view));
     out.field("addresses", listed(&view.addresses));
     for port in &found.ports {
-        let alias = port.alias.as_deref().map(crate::spec::shown);
+        let alias = port.alias.as_deref().map(netpipe_spec::shown);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
         out.field("port", format!("{}{alias}", port.name));
     }

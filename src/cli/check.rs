@@ -6,15 +6,15 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::Run;
-use super::output::{Output, Tone};
 use super::view::AttachmentView;
-use crate::error::{Error, Result};
-use crate::observe::fabric::{self, Fault};
-use crate::ops::attachment::access;
-use crate::ops::router::exit_faults;
-use crate::ops::{Context, Purpose};
-use crate::reconcile::{self, Finding, Kind, Remedy, Scope};
-use crate::spec::{TargetArg, released, shown};
+use netpipe_attach::access;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::fabric::{self, Fault};
+use netpipe_reconcile::{Finding, Kind, Remedy, Scope};
+use netpipe_spec::{TargetArg, released, shown};
+use netpipe_tenants::router::exit_faults;
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
 ///
@@ -53,7 +53,7 @@ impl Run for Check {
             (false, _) => Purpose::Read,
             (true, false) => Purpose::RESTORE,
             // A boot waits for the host's repair, when the network or the members may not be up yet.
-            (true, true) => Purpose::restore_within(crate::ops::records::BOOT_TIMEOUT),
+            (true, true) => Purpose::restore_within(netpipe_context::records::BOOT_TIMEOUT),
         }
     }
 
@@ -65,7 +65,7 @@ impl Run for Check {
             None => Scope::All,
         };
         let bar = std::cell::OnceCell::new();
-        let found = reconcile::check(ctx, scope, self.repair, |nth, total| {
+        let found = netpipe_reconcile::check(ctx, scope, self.repair, |nth, total| {
             let bar = bar.get_or_init(|| out.progress(total, "checking"));
             bar.set_position(nth as u64);
         });

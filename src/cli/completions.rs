@@ -8,13 +8,13 @@ use clap::builder::PossibleValuesParser;
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
-use super::output::Output;
 use super::{overview, quick};
-use crate::error::{Error, Result};
-use crate::ops::hints::complete;
-use crate::ops::setup::manual::ASKED;
-use crate::ops::{Context, Purpose, dns};
-use crate::sys::signal::Interrupt;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::hints::complete;
+use netpipe_context::{Context, Purpose};
+use netpipe_host::setup::manual::ASKED;
+use netpipe_sys::signal::Interrupt;
 
 /// Bash cuts words at `:`, `=` and `@`, and replaces only the last piece. This joins the pieces for
 /// clap's function, and takes what stays from its answers.
@@ -83,7 +83,7 @@ pub fn answer(words: &[OsString]) -> bool {
 fn offered() -> clap::Command {
     let root = super::command();
     #[cfg(feature = "etcd")]
-    let root = root.subcommand(super::kv::service_command());
+    let root = root.subcommand(netpipe_kv::service_command());
     let root = named(root, "").disable_help_subcommand(true);
     let commands = root.get_subcommands().map(clap::Command::get_name);
     let all = commands.chain(overview::TOPICS.map(|(topic, _)| topic));
@@ -131,9 +131,11 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
 }
 
 fn dns_names(ctx: &Context) -> Vec<String> {
-    let found = dns::Directory::read(ctx);
-    let all = found.iter().flat_map(dns::Directory::all);
-    let names = all.flat_map(dns::Names::all).map(|one| one.name.clone());
+    let found = netpipe_dns::Directory::read(ctx);
+    let all = found.iter().flat_map(netpipe_dns::Directory::all);
+    let names = all
+        .flat_map(netpipe_dns::Names::all)
+        .map(|one| one.name.clone());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 

@@ -5,14 +5,15 @@ use std::ffi::{OsStr, OsString};
 use clap::{Args, Subcommand};
 
 use super::Run;
-use super::output::Output;
 use super::view::{listed, view};
-use crate::engines::compose::options::{self, Options};
-use crate::engines::compose::{self as provider, Message, metadata};
-use crate::error::{Error, Result};
-use crate::ops::{Context, Purpose, compose};
-use crate::registry::compose::ComposeRecord;
-use crate::spec::ComposeName;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_engines::compose::options::{self, Options};
+use netpipe_engines::compose::{self as provider, Message, metadata};
+use netpipe_registry::compose::ComposeRecord;
+use netpipe_spec::ComposeName;
+use netpipe_tenants::compose;
 
 /// Provide bridges, networks and tunnels to Docker Compose
 ///

@@ -3,15 +3,16 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::output::{Output, Tone};
-use super::{Run, grammar};
-use crate::error::Result;
-use crate::observe::access::rows::Row;
-use crate::observe::access::suggest::Suggestion;
-use crate::observe::access::{State, Survey};
-use crate::ops::{Context, Purpose};
-use crate::router::access::NOTED_FOR;
-use crate::spec::{Target, listed};
+use super::Run;
+use netpipe_base::Result;
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::access::rows::Row;
+use netpipe_observe::access::suggest::Suggestion;
+use netpipe_observe::access::{State, Survey};
+use netpipe_plan::router::access::NOTED_FOR;
+use netpipe_spec::options::grammar;
+use netpipe_spec::{Target, listed};
 
 /// Show the connections that access lists have denied, on all hosts
 ///

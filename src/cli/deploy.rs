@@ -8,13 +8,14 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::output::Output;
-use super::{Global, seconds, setup};
-use crate::deploy::{self, Action, AddReport, Destination, Releases, Upgraded, VERSION};
-use crate::error::{Error, Result};
-use crate::ops::setup::{Places, systemd};
-use crate::spec::{refused, shown};
-use crate::sys::signal::Interrupt;
+use super::setup;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::{Global, seconds};
+use netpipe_host::setup::{Places, systemd};
+use netpipe_install::deploy::{self, Action, AddReport, Destination, Releases, Upgraded, VERSION};
+use netpipe_spec::{refused, shown};
+use netpipe_sys::signal::Interrupt;
 
 #[derive(Debug, Args)]
 pub struct Files {

@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
 use super::view::{AttachmentView, listed};
-use crate::error::Result;
-use crate::ops::attachment::detach::{self, Which, preview};
-use crate::ops::{Context, Purpose};
-use crate::spec::{IfName, TargetArg};
+use netpipe_attach::detach::{self, Which, preview};
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_spec::{IfName, TargetArg};
 
 /// Disconnect a container from a network
 ///

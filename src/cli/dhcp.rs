@@ -5,15 +5,15 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Run;
-use super::output::{Output, Tone, columns};
 use super::view::{AttachmentView, listed};
-use crate::error::Result;
-use crate::ops::attachment::dhcp::holding::End;
-use crate::ops::attachment::dhcp::{self, hold};
-use crate::ops::{Context, Purpose};
-use crate::registry::lease::{FOREVER, Lease, LeaseKind, now};
-use crate::registry::record::{AttachmentRecord, Owner};
-use crate::spec::{IfName, Target};
+use netpipe_attach::dhcp::holding::End;
+use netpipe_attach::dhcp::{self, hold};
+use netpipe_base::Result;
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_registry::lease::{FOREVER, Lease, LeaseKind, now};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::{IfName, Target};
 
 /// List, renew and release DHCP leases
 ///

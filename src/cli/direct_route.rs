@@ -6,14 +6,15 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::output::Output;
+use super::Run;
 use super::view::{listed, view};
-use super::{Run, grammar};
-use crate::error::{Error, Result};
-use crate::ops::host::direct_route::{self, Request};
-use crate::ops::{Context, Purpose};
-use crate::registry::port::DirectRouteRecord;
-use crate::spec::{IfName, RouteSpec, shown};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_host::direct_route::{self, Request};
+use netpipe_registry::port::DirectRouteRecord;
+use netpipe_spec::options::grammar;
+use netpipe_spec::{IfName, RouteSpec, shown};
 
 /// Route to containers on other hosts of the LAN, without a tunnel
 ///

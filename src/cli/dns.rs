@@ -3,13 +3,12 @@
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
-use crate::error::{Error, Result};
-use crate::ops::context::agent;
-use crate::ops::dns::{self, Directory, Named, Names};
-use crate::ops::host::name_server;
-use crate::ops::{Context, Purpose};
-use crate::spec::{TenantName, listed};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose, agent};
+use netpipe_dns::{Directory, Named, Names};
+use netpipe_host::name_server;
+use netpipe_spec::{TenantName, listed};
 
 /// Show the DNS records of containers and services
 ///
@@ -54,7 +53,7 @@ impl Run for Dns {
         if let (Some(name), true) = (&self.name, found.is_empty()) {
             let missing = Error::not_found(format!(
                 "there is no DNS record for `{}`",
-                crate::spec::shown(name)
+                netpipe_spec::shown(name)
             ));
             return Err(missing.hint("list the DNS records with: netpipe dns"));
         }
@@ -108,10 +107,13 @@ impl Dns {
 }
 
 fn print_servers(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<()> {
-    let all: Vec<_> = dns::servers(ctx)?.into_iter().map(|(_, ip)| ip).collect();
+    let all: Vec<_> = netpipe_dns::servers(ctx)?
+        .into_iter()
+        .map(|(_, ip)| ip)
+        .collect();
     let mut served = all
         .iter()
-        .filter(|server| dns::is_served(server.ip()))
+        .filter(|server| netpipe_dns::is_served(server.ip()))
         .peekable();
     if served.peek().is_none() && !answers_tenants {
         out.line(match (agent::status(&ctx.state_dir), all.is_empty()) {

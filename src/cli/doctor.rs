@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Global;
-use super::output::{Output, Tone, columns};
-use crate::error::{Error, Result};
-use crate::observe::doctor::{self, Check, Status};
-use crate::sys::signal::Interrupt;
+use netpipe_base::{Error, Result};
+use netpipe_console::Global;
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_observe::doctor::{self, Check, Status};
+use netpipe_sys::signal::Interrupt;
 
 /// Check that this host can run netpipe, and suggest fixes
 ///

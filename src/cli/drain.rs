@@ -6,18 +6,18 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
-use super::output::Output;
-use super::seconds;
-use crate::error::{Error, Kind, Result};
-use crate::observe::drain::{Impact, Left, TIMEOUT, Wait};
-use crate::observe::host_list;
-use crate::ops::Context;
-use crate::ops::router::{drain, mesh};
-use crate::registry::keys;
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{near_miss, shown};
-use crate::sys::boot::{self, Phase};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::Context;
+use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait};
+use netpipe_observe::host_list;
+use netpipe_registry::keys;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{near_miss, shown};
 use netpipe_store::Kv as _;
+use netpipe_sys::boot::{self, Phase};
+use netpipe_tenants::router::{drain, mesh};
 
 #[derive(Debug, Args)]
 pub struct Drain {

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
-use crate::error::Result;
-use crate::ops::Context;
-use crate::ops::targets::enter;
-use crate::spec::Target;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::Context;
+use netpipe_context::targets::enter;
+use netpipe_spec::Target;
 
 /// Run a program of this host in a container's network namespace
 ///

@@ -3,11 +3,11 @@
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
-use crate::error::Result;
-use crate::ops::{Context, Purpose};
-use crate::spec::TopologyName;
-use crate::topology::export;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_spec::TopologyName;
+use netpipe_topology::export;
 
 /// Export the networks, bridges, tunnels and attachments of this host as a topology file
 ///

@@ -9,18 +9,17 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::output::{Output, Tone, columns};
-use super::{Global, deploy, seconds, setup, trust};
-use crate::error::{Context as _, Error, Result};
-use crate::fabric::{self, Admin, Entered, FabricOptions, Token, UnderlayOptions};
-use crate::observe::drain::{self, Wait};
-use crate::observe::fabric::{self as observed, Fault, Host, Status};
-use crate::ops::Purpose;
-use crate::ops::context::agent;
-use crate::ops::setup::{Places, systemd};
-use crate::spec::{Transport, shown};
-use crate::sys::signal::Interrupt;
-use crate::telemetry;
+use super::{deploy, setup, trust};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_console::{Global, seconds, telemetry};
+use netpipe_context::{Purpose, agent};
+use netpipe_fabric::{Admin, Entered, FabricOptions, Token, UnderlayOptions};
+use netpipe_host::setup::{Places, systemd};
+use netpipe_observe::drain::{self, Wait};
+use netpipe_observe::fabric::{self as observed, Fault, Host, Status};
+use netpipe_spec::{Transport, shown};
+use netpipe_sys::signal::Interrupt;
 
 const DAY: u64 = 24 * 60 * 60;
 
@@ -216,7 +215,9 @@ impl Fabric {
         match self {
             Self::Add(add) => add.run(global, out),
             Self::Upgrade(upgrade) => upgrade.run(global, out),
-            Self::Installer => crate::deploy::installer::run(global, &|it| out.raw(it.as_bytes())),
+            Self::Installer => {
+                netpipe_install::deploy::installer::run(global, &|it| out.raw(it.as_bytes()))
+            }
             Self::Init {
                 own,
                 transport,
@@ -230,7 +231,9 @@ impl Fabric {
                     control_port,
                     recover,
                 };
-                let entered = enter(out, |it| fabric::init(global, fixed, own.into(), it))?;
+                let entered = enter(out, |it| {
+                    netpipe_fabric::init(global, fixed, own.into(), it)
+                })?;
                 let admin = Admin::for_command(&entered.ctx, "create a token").ok();
                 let token = admin.map(|admin| admin.token(DAY, None)).transpose()?;
                 let verb = if recover { "recovered" } else { "created" };
@@ -241,7 +244,7 @@ impl Fabric {
             Self::RotateCa => trust::rotate_ca(global, out),
             Self::Join { token, own, port } => {
                 let (token, own) = (read_token(&token)?, UnderlayOptions { port, ..own.into() });
-                let entered = enter(out, |it| fabric::join(global, &token, own, it))?;
+                let entered = enter(out, |it| netpipe_fabric::join(global, &token, own, it))?;
                 tell(out, &entered, "joined", None)
             }
             Self::Leave {
@@ -257,7 +260,7 @@ impl Fabric {
                     progress: &Output::notice,
                 };
                 let (was_in, warnings) =
-                    fabric::leave(global, force, wait, &Interrupt::install()?)?;
+                    netpipe_fabric::leave(global, force, wait, &Interrupt::install()?)?;
                 warnings.iter().for_each(|text| out.warn(text));
                 let line = if was_in {
                     "left: the fabric"
@@ -271,9 +274,9 @@ impl Fabric {
             Self::Restore { file, own } => restore(global, out, &file, own.into()),
             Self::Status => status(global, out),
             Self::Controller => {
-                crate::sys::heap::keep_small();
+                netpipe_sys::heap::keep_small();
                 telemetry::collected("warn", Output::log_line);
-                fabric::controller::run(global, &Interrupt::install()?)
+                netpipe_fabric::controller::run(global, &Interrupt::install()?)
             }
         }
     }
@@ -297,7 +300,7 @@ fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
         );
     }
     let ctx = global.context(Purpose::Read, Interrupt::default())?;
-    let saved = fabric::backup::save(&ctx, file)?;
+    let saved = netpipe_fabric::backup::save(&ctx, file)?;
     ctx.warnings().iter().for_each(|text| out.warn(text));
     let line = format!(
         "saved: {}, with the CA and {} keys of the store",
@@ -311,11 +314,14 @@ fn backup(global: &Global, out: &Output, file: &Path) -> Result<()> {
 fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -> Result<()> {
     let (mut backup_at, mut missing) = (0, Vec::new());
     let Entered { ctx, has_units, .. } = enter(out, |interrupt| {
-        let restored = fabric::backup::restore(global, file, asked, interrupt)?;
+        let restored = netpipe_fabric::backup::restore(global, file, asked, interrupt)?;
         (backup_at, missing) = (restored.backup_at, restored.missing);
         Ok(restored.entered)
     })?;
-    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
+    let own = ctx
+        .membership
+        .as_ref()
+        .ok_or_else(netpipe_fabric::no_fabric)?;
     ctx.warnings().iter().for_each(|text| out.warn(text));
     out.both(
         &json!({ "host": own.name, "address": own.address, "backup_at": backup_at, "missing": missing }),
@@ -327,7 +333,7 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
              agent is running; a host that is behind NAT or has a new address may need `netpipe \
              fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
              HOST`",
-            crate::spec::listed(&missing)
+            netpipe_spec::listed(&missing)
         ));
     }
     if !has_units && agent::process(&ctx.state_dir).is_none() {
@@ -339,7 +345,7 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
 /// Asks whether containers are to lose the other hosts, if there are both.
 fn confirm_leave(global: &Global) -> Result<()> {
     // Whatever fails here is for the command itself to report.
-    let count = fabric::connected_containers(global).unwrap_or(0);
+    let count = netpipe_fabric::connected_containers(global).unwrap_or(0);
     let question = format!(
         "Containers on this host ({count}) will no longer reach the other hosts. Leave the fabric?"
     );
@@ -366,7 +372,10 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         brought,
         has_units,
     } = entered;
-    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
+    let own = ctx
+        .membership
+        .as_ref()
+        .ok_or_else(netpipe_fabric::no_fabric)?;
     // It has joined, whatever the probes find.
     let probed = observed::status(ctx, own, Some(PROBED.0), PROBED.1);
     let faults = probed.map(|it| it.faults).unwrap_or_default();
@@ -418,12 +427,16 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
 fn status(global: &Global, out: &Output) -> Result<()> {
     let open = || global.context(Purpose::Report, Interrupt::default());
     let ctx = open()?;
-    let own = ctx.membership.as_ref().ok_or_else(fabric::no_fabric)?;
+    let own = ctx
+        .membership
+        .as_ref()
+        .ok_or_else(netpipe_fabric::no_fabric)?;
     let status = observed::settled_status(&ctx, own, open);
-    let status = status.map_err(|error| fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
+    let status =
+        status.map_err(|error| netpipe_fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;
     // The store closes the connections of a removed host, which looks like an outage.
     if let Some(removal) = (!status.store_answers)
-        .then(|| fabric::told_removal(&ctx.state_dir, own))
+        .then(|| netpipe_fabric::told_removal(&ctx.state_dir, own))
         .flatten()
     {
         return Err(removal);

@@ -3,14 +3,13 @@
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
-use crate::engines::docker::holder;
-use crate::error::Result;
-use crate::exec::pretend;
-use crate::ops::attachment::detach;
-use crate::ops::{Context, Purpose};
-use crate::reconcile;
-use crate::spec::released;
+use netpipe_attach::detach;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_engines::docker::holder;
+use netpipe_exec::pretend;
+use netpipe_spec::released;
 
 /// Clean up after crashed commands and removed containers
 ///
@@ -38,7 +37,7 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let outcome = reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
+        let outcome = netpipe_reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::output::Output;
-use super::{Global, attach};
-use crate::engines::hook;
-use crate::error::Result;
-use crate::ops::dns::start::Listing;
-use crate::spec::NetworkName;
+use super::attach;
+use netpipe_base::Result;
+use netpipe_console::Global;
+use netpipe_console::output::Output;
+use netpipe_engines::hook;
+use netpipe_engines::hook::dns::Listing;
+use netpipe_spec::NetworkName;
 
 /// Connect a container while it starts (called by container engines)
 ///

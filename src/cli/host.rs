@@ -6,16 +6,16 @@ use serde_json::{Value, json};
 use super::Run;
 use super::agent::ago;
 use super::drain::Drain;
-use super::output::{Output, Tone, columns};
-use crate::error::{Error, Result};
-use crate::observe::host_list;
-use crate::ops::router::{drain, unreachable};
-use crate::ops::{Context, Purpose};
-use crate::registry::fabric::Hosts;
-use crate::registry::lease::now;
-use crate::registry::retire::Estate;
-use crate::registry::trust::Removed;
-use crate::spec::shown;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::host_list;
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::lease::now;
+use netpipe_registry::retire::Estate;
+use netpipe_registry::trust::Removed;
+use netpipe_spec::shown;
+use netpipe_tenants::router::{drain, unreachable};
 
 /// List, drain and remove the hosts of a fabric or shared store
 #[derive(Debug, Subcommand)]
@@ -127,13 +127,13 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
-            let admin = crate::fabric::Admin::for_command(ctx, "remove a host")?;
+            let admin = netpipe_fabric::Admin::for_command(ctx, "remove a host")?;
             let silent = match may_run {
                 true => admin.expel(ctx, host)?,
                 false => admin.remove_stopped(ctx, host, &estate)?,
             };
             if is_there && !silent.is_empty() {
-                let silent = crate::spec::listed(&silent);
+                let silent = netpipe_spec::listed(&silent);
                 out.warn(&format!(
                     "these hosts accept the removed host's packets until their agents run: \
                      {silent}"
@@ -145,7 +145,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
                 .remote()
                 .filter(|_| own.etcd.is_some() && is_there)
             {
-                out.warn(&crate::fabric::credentials_to_change(etcd));
+                out.warn(&netpipe_fabric::credentials_to_change(etcd));
             }
             let ca = follow_up(ctx, out, &admin, host, force);
             report["ca"] = ca.as_ref().ok().cloned().into();
@@ -167,7 +167,7 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
 fn follow_up(
     ctx: &Context,
     out: &Output,
-    admin: &crate::fabric::Admin,
+    admin: &netpipe_fabric::Admin,
     host: &str,
     force: bool,
 ) -> Result<Value> {

@@ -5,17 +5,18 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::output::{Output, columns};
+use super::Run;
 use super::view::{listed, view};
-use super::{Run, by};
-use crate::error::{Error, Result};
-use crate::ops::attachment::stray;
-use crate::ops::ipam::network;
-use crate::ops::{Context, Purpose};
-use crate::registry::host_address::HostLink;
-use crate::registry::note::Note;
-use crate::registry::record::{AddressRecord, Owner};
-use crate::spec::{self, MARK, NetworkName, shown};
+use netpipe_attach::stray;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_registry::host_address::HostLink;
+use netpipe_registry::note::Note;
+use netpipe_registry::record::{AddressRecord, Owner};
+use netpipe_spec::options::by;
+use netpipe_spec::{MARK, NetworkName, shown};
+use netpipe_tenants::ipam::network;
 
 /// Reserve, release and list IP addresses
 #[derive(Debug, Subcommand)]
@@ -43,7 +44,7 @@ pub struct Address {
     /// The name of the network
     network: NetworkName,
     /// The address, without a prefix length
-    #[arg(value_name = "IP", value_parser = by(spec::ip))]
+    #[arg(value_name = "IP", value_parser = by(netpipe_spec::ip))]
     ip: IpAddr,
 }
 

@@ -6,10 +6,10 @@ use clap::Args;
 
 use super::Run;
 use super::exec::become_program;
-use super::output::Output;
-use crate::error::Result;
-use crate::ops::Context;
-use crate::spec::Target;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::Context;
+use netpipe_spec::Target;
 
 macro_rules! subcommand {
     ($name:ident, $words:literal, $about:literal, $examples:literal) => {

@@ -4,15 +4,15 @@ use clap::Args;
 use serde_json::Value;
 
 use super::Run;
-use super::output::{Output, Tone, columns};
 use super::view::{Surroundings, listed};
-use crate::error::{Kind, Result};
-use crate::observe::list::{self, Kernel, Listed};
-use crate::ops::ipam::tenant;
-use crate::ops::{Context, Purpose};
-use crate::registry::lease::now;
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{LinkKind, TargetArg, TenantName};
+use netpipe_base::{Kind, Result};
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::list::{self, Kernel, Listed};
+use netpipe_registry::lease::now;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{LinkKind, TargetArg, TenantName};
+use netpipe_tenants::ipam::tenant;
 
 /// List the attachments (container interfaces) of this host and their state
 ///

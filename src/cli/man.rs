@@ -9,9 +9,9 @@ use clap::{Args, Command};
 use clap_mangen::Man as Page;
 
 use super::help;
-use super::output::Output;
-use crate::error::{Context as _, Error, Result};
-use crate::ops::setup::manual::TITLE;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_console::output::Output;
+use netpipe_host::setup::manual::TITLE;
 
 /// The reference on a page without a parent.
 const RELATED: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
@@ -52,7 +52,7 @@ impl Man {
             command = command.find_subcommand(name).ok_or_else(|| {
                 Error::usage(format!(
                     "there is no subcommand `{}`",
-                    crate::spec::shown(name)
+                    netpipe_spec::shown(name)
                 ))
                 .hint("`netpipe --help` lists the commands")
             })?;

@@ -7,10 +7,10 @@ use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use super::typed;
-use crate::error::Error;
-use crate::ops::Typed;
-use crate::spec::pipework::{self, Line};
-use crate::spec::{self, AddressSpec, IfName, StaticAddress};
+use netpipe_base::Error;
+use netpipe_context::Typed;
+use netpipe_spec::pipework::{self, Line};
+use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 
 /// Adds working command lines to the error for a command line in pipework's order, and for an attach
 /// command whose words are in another order.
@@ -92,7 +92,7 @@ fn value_apart(typed: &Typed) -> Option<(String, String)> {
         let (option, value) = (typed.words[at - 1].as_str(), typed.words[*at].as_str());
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
-            "--wait" => spec::seconds(value).is_some(),
+            "--wait" => netpipe_spec::seconds(value).is_some(),
             _ => false,
         };
         is_value.then(|| {

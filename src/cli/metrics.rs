@@ -8,12 +8,10 @@ use std::sync::Arc;
 use clap::Args;
 
 use super::Run;
-use super::output::Output;
-use crate::agent;
-use crate::error::{Context as _, Error, Result};
-use crate::observe::metrics;
-use crate::ops::context::Settings;
-use crate::ops::{Context, Purpose};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose, Settings};
+use netpipe_observe::metrics;
 
 /// Print metrics for Prometheus
 ///
@@ -85,6 +83,6 @@ impl Served {
             return Err(Error::usage(open)
                 .hint("listen on 127.0.0.1, or add --insecure if a firewall guards the port"));
         }
-        agent::metrics::start(settings, address, self.cadvisor)
+        netpipe_agent::metrics::start(settings, address, self.cadvisor)
     }
 }

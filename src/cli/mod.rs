@@ -22,23 +22,18 @@ mod export;
 #[cfg(feature = "cluster")]
 mod fabric;
 mod gc;
-mod global;
 mod graph;
 mod help;
 mod hook;
 mod host;
 mod ip;
 mod iproute;
-#[cfg(feature = "etcd")]
-mod kv;
-mod layout;
 mod list;
 mod man;
 mod meant;
 mod metrics;
 mod netns;
 mod network;
-pub mod output;
 mod overview;
 mod pipework;
 mod plan;
@@ -70,16 +65,14 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::cli::global::{Global, finish, seconds};
-use crate::cli::output::Output;
-use crate::error::Result;
-use crate::ops::router;
-use crate::ops::{Context, Purpose};
-use crate::spec::options::{by, grammar};
-use crate::spec::shown;
-use crate::sys::signal::Interrupt;
-use crate::sys::{nss, patience};
-use crate::telemetry;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_console::{Global, finish, telemetry};
+use netpipe_context::{Context, Purpose};
+use netpipe_spec::shown;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{nss, patience};
+use netpipe_tenants::router;
 
 macro_rules! after_help {
     () => {
@@ -233,7 +226,7 @@ subcommands! {
     Agent(agent::Agent),
     Pipework(pipework::Pipework),
     #[cfg(feature = "etcd")]
-    Kv(kv::Kv),
+    Kv(netpipe_kv::Kv),
     Completions(completions::Completions),
     Man(man::Man),
 }
@@ -353,7 +346,7 @@ pub fn member() -> ExitCode {
     nss::use_built_in();
     run(arguments().collect(), |cli, out| match cli.command {
         Command::Kv(kv) => kv.run_as_member(&cli.global, out, &service::OfTenants),
-        _ => Err(crate::Error::usage(
+        _ => Err(netpipe_base::Error::usage(
             "this program only runs members of the store; use netpipe instead",
         )),
     })
@@ -361,7 +354,7 @@ pub fn member() -> ExitCode {
 
 fn run(words: Vec<OsString>, command: impl FnOnce(Cli, &Output) -> Result<()>) -> ExitCode {
     #[cfg(feature = "cluster")]
-    let words = kv::member::heard(words);
+    let words = netpipe_kv::member::heard(words);
     let (words, for_compose) = compose::heard(words);
     if let Some(text) = overview::asked(&words) {
         Output::new(false).raw(text.as_bytes());

@@ -2,13 +2,14 @@
 
 use clap::{Args, Subcommand};
 
-use super::output::Output;
+use super::Run;
 use super::view::{listed, view};
-use super::{Run, grammar};
-use crate::error::Result;
-use crate::ops::Context;
-use crate::ops::host::netns::{self, Named};
-use crate::spec::Target;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::Context;
+use netpipe_host::netns::{self, Named};
+use netpipe_spec::Target;
+use netpipe_spec::options::grammar;
 
 /// Create, remove and list named network namespaces
 ///
@@ -75,5 +76,5 @@ fn cells(row: &Row<'_>) -> Vec<String> {
         true => listed(&row.attachments),
         false => "(no namespace behind the name)".into(),
     };
-    vec![crate::spec::shown(row.name), attached]
+    vec![netpipe_spec::shown(row.name), attached]
 }

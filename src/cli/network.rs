@@ -6,18 +6,19 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::output::{Output, columns};
 use super::view::{listed, view};
-use super::{Run, by, ip};
-use crate::engines::docker::kept;
-use crate::error::{Error, Result};
-use crate::ops::attachment::stray;
-use crate::ops::ipam::{defaults, exit, network};
-use crate::ops::{Context, Purpose};
-use crate::spec::{
-    self, AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
+use super::{Run, ip};
+use netpipe_attach::stray;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_engines::docker::kept;
+use netpipe_spec::options::by;
+use netpipe_spec::{
+    AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     VlanChoice,
 };
+use netpipe_tenants::ipam::{defaults, exit, network};
 
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
@@ -92,14 +93,14 @@ pub struct Add {
     /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
     /// or --nat: a free subnet]
     #[arg(long = "subnet", value_name = "SUBNET")]
-    #[arg(value_parser = by(spec::subnet), value_delimiter = ',')]
+    #[arg(value_parser = by(netpipe_spec::subnet), value_delimiter = ',')]
     subnets: Vec<IpNetwork>,
     /// Add a free IPv6 subnet; requires --tenant or --nat
     #[arg(long)]
     ipv6: bool,
     /// The gateway of a subnet, which --default-route uses and `auto` never assigns [default with
     /// --tenant or --nat: the first address]; repeatable
-    #[arg(long = "gateway", value_name = "IP", value_parser = by(spec::ip), value_delimiter = ',')]
+    #[arg(long = "gateway", value_name = "IP", value_parser = by(netpipe_spec::ip), value_delimiter = ',')]
     gateways: Vec<IpAddr>,
     /// Give every container a default route through the gateway [default with --tenant or --nat]
     #[arg(long)]
@@ -116,11 +117,11 @@ pub struct Add {
     /// The default inbound access list: the clients that may connect to containers without their
     /// own list, such as 'proxy' [default: any]
     #[arg(long = "in", value_name = "LIST")]
-    inbound: Option<spec::InList>,
+    inbound: Option<netpipe_spec::InList>,
     /// The default outbound access list: the destinations outside the tenant that containers
     /// without their own list may connect to, such as 'internet' [default: any]
     #[arg(long = "out", value_name = "LIST")]
-    outbound: Option<spec::OutList>,
+    outbound: Option<netpipe_spec::OutList>,
     /// Remove the network's inbound access list
     #[arg(long, conflicts_with = "inbound")]
     no_in: bool,

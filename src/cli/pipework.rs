@@ -5,15 +5,15 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::attach::Report;
-use super::output::Output;
-use super::{Global, finish};
-use crate::error::{Error, Kind, Result};
-use crate::ops::attachment::attach::{self, Outcome, pipework};
-use crate::ops::attachment::dhcp::hold;
-use crate::ops::targets::{enter, wait};
-use crate::ops::{Context, Purpose};
-use crate::spec::pipework::{Line, Plug, Run, parse};
-use crate::sys::signal::Interrupt;
+use netpipe_attach::attach::{self, Outcome, pipework};
+use netpipe_attach::dhcp::hold;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_console::output::Output;
+use netpipe_console::{Global, finish};
+use netpipe_context::targets::{enter, wait};
+use netpipe_context::{Context, Purpose};
+use netpipe_spec::pipework::{Line, Plug, Run, parse};
+use netpipe_sys::signal::Interrupt;
 
 /// The name by which the program is this subcommand alone.
 pub const NAME: &str = "pipework";

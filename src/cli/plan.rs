@@ -4,12 +4,12 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::Run;
-use super::output::{Output, Tone};
 use super::topology::FileOptions;
-use crate::error::{Error, Result};
-use crate::ops::{Context, Purpose};
-use crate::spec::released;
-use crate::topology::apply::{self, Action, Change};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_spec::released;
+use netpipe_topology::apply::{self, Action, Change};
 
 /// The exit status with --exit-code if there are changes.
 pub const DIFFERS: u8 = 5;

@@ -3,12 +3,11 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use super::output::Output;
-use crate::engines;
+use netpipe_console::output::Output;
 
 /// Prints the answer to an engine's call; none if the call is not an engine's.
 pub fn answer(words: &[OsString]) -> Option<ExitCode> {
-    let reply = engines::answer(words, &|text| Output::new(false).warn(text))?;
+    let reply = netpipe_engines::answer(words, &|text| Output::new(false).warn(text))?;
     let out = Output::new(false);
     if let Some(text) = reply.text {
         out.raw(format!("{text}\n").as_bytes());

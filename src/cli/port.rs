@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::output::Output;
-use super::seconds;
 use super::view::{listed, view};
-use crate::error::Result;
-use crate::ops::Context;
-use crate::ops::host::bridge::port::{self, Request};
-use crate::registry::port::Moved;
-use crate::spec::{IfName, Mac};
-use crate::sys::link::FORWARDING;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::Context;
+use netpipe_host::bridge::port::{self, Request};
+use netpipe_registry::port::Moved;
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::link::FORWARDING;
 
 /// Manage the host interfaces that connect a bridge to the LAN
 #[derive(Debug, Subcommand)]

@@ -5,7 +5,8 @@ use std::ffi::OsString;
 
 use clap::{Args, FromArgMatches, Subcommand};
 
-use super::{Cli, Command, Global, pipework};
+use super::{Cli, Command, pipework};
+use netpipe_console::Global;
 
 /// Parses a command line. None where clap must see the whole: help, and whatever is wrong.
 pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {

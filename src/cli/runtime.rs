@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use super::output::Output;
-use crate::ops::setup::runtime;
+use netpipe_console::output::Output;
+use netpipe_host::setup::runtime;
 
 /// The name by which the program is the runtime.
 const NAME: &str = "netpipe-runc";

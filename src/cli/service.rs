@@ -1,14 +1,14 @@
 //! The tenants' services in `netpipe service list` and `show`. `kv::client::service` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
-use super::kv::{ServiceList, TenantServices};
-use super::output::{Output, Tone, columns};
 use super::view::{listed, toned_state};
-use crate::error::Result;
-use crate::observe::service::{Backend, Service, Services};
-use crate::ops::Context;
-use crate::ops::ipam::tenant;
-use crate::spec::{ServiceName, TenantName, shown};
+use netpipe_base::Result;
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_context::Context;
+use netpipe_kv::{ServiceList, TenantServices};
+use netpipe_observe::service::{Backend, Service, Services};
+use netpipe_spec::{ServiceName, TenantName, shown};
+use netpipe_tenants::ipam::tenant;
 
 pub struct OfTenants;
 

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 
-use super::Global;
-use super::output::Output;
-use crate::engines::docker::kept;
-use crate::error::{Error, Result};
-use crate::ops::Context;
-use crate::ops::context::settings_file::Member;
-use crate::ops::setup::manual::{self, Manual, SHELLS};
-use crate::ops::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
-use crate::sys::signal::Interrupt;
-use crate::uninstall::Uninstall;
+use netpipe_base::{Error, Result};
+use netpipe_console::Global;
+use netpipe_console::output::Output;
+use netpipe_context::Context;
+use netpipe_context::settings_file::Member;
+use netpipe_engines::docker::kept;
+use netpipe_host::setup::manual::{self, Manual, SHELLS};
+use netpipe_host::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
+use netpipe_install::uninstall::Uninstall;
+use netpipe_sys::signal::Interrupt;
 
 /// Set up this host: install the settings, container engine hooks and systemd services
 ///
@@ -244,9 +244,9 @@ pub(super) fn bring(
 /// The settings for a member with these options of `netpipe kv serve`.
 #[cfg(feature = "cluster")]
 fn member(words: &[String]) -> Result<Member> {
-    use crate::ops::context::settings_file::{is_path, member_option};
+    use netpipe_context::settings_file::{is_path, member_option};
 
-    let given = super::kv::member::flags(words)?.into_iter();
+    let given = netpipe_kv::member::flags(words)?.into_iter();
     let full = given.map(|(key, value)| match std::path::absolute(&value) {
         Ok(path) if is_path(key) => member_option(key, &path.to_string_lossy().into()),
         _ => member_option(key, &value.into()),

@@ -3,13 +3,13 @@
 use clap::Args;
 
 use super::Run;
-use super::output::{Output, Tone};
 use super::view::{listed, view};
-use crate::error::{Error, Result};
-use crate::ops::attachment::shape;
-use crate::ops::{Context, Purpose};
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, Shape as Wanted, Target, TargetArg};
+use netpipe_attach::shape;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg};
 
 /// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///

@@ -3,15 +3,15 @@
 use clap::Args;
 
 use super::Run;
-use super::output::{Output, Tone};
 use super::view::{Surroundings, listed, shim_name, toned_state};
-use crate::error::Result;
-use crate::observe::list::link_of;
-use crate::ops::attachment::check::{self, Checked};
-use crate::ops::{Context, Purpose};
-use crate::registry::lease::{FOREVER, now};
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{IfName, TargetArg};
+use netpipe_attach::check::{self, Checked};
+use netpipe_base::Result;
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::list::link_of;
+use netpipe_registry::lease::{FOREVER, now};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, TargetArg};
 
 /// Show the details of a container's attachments, and any differences from the records
 ///

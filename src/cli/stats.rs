@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::HumanBytes;
 
-use super::output::{Output, Tone};
-use super::{Run, seconds};
-use crate::error::{Error, Result};
-use crate::observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
-use crate::ops::{Context, Purpose};
-use crate::spec::Target;
+use super::Run;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone};
+use netpipe_console::seconds;
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::stats::{self, Container, Host, Interface, Sampler, Traffic};
+use netpipe_spec::Target;
 
 /// Show the resource usage of containers and the traffic of each interface
 ///

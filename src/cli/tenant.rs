@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::output::{Output, columns};
 use super::view::{AttachmentView, listed, view};
 use super::{Run, network};
-use crate::engines::docker::kept;
-use crate::error::Result;
-use crate::observe::elsewhere::{self, OtherHost};
-use crate::ops::attachment::stray;
-use crate::ops::ipam::tenant;
-use crate::ops::{Context, Purpose};
-use crate::registry::record::AttachmentRecord;
-use crate::spec::{Exit, IfName, NetworkName, Publish, TenantName};
+use netpipe_attach::stray;
+use netpipe_base::Result;
+use netpipe_console::output::{Output, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_engines::docker::kept;
+use netpipe_observe::elsewhere::{self, OtherHost};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{Exit, IfName, NetworkName, Publish, TenantName};
+use netpipe_tenants::ipam::tenant;
 
 /// Manage tenants: isolated groups of networks, created by `network add`
 #[derive(Debug, Subcommand)]
@@ -235,7 +235,7 @@ impl Run for Tenant {
                 let line = match removed {
                     true => format!(
                         "removed: tenant {tenant}, with {}",
-                        crate::spec::listed(&networks)
+                        netpipe_spec::listed(&networks)
                     ),
                     false => format!("not there: tenant {tenant}"),
                 };

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::output::Output;
-use super::seconds;
-use crate::error::{Error, Result};
-use crate::ops::Context;
-use crate::spec::topology::Problems;
-use crate::spec::{Topology, TopologyName, shown};
-use crate::topology::apply::{self, Options, Prune, Settled};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::Context;
+use netpipe_spec::topology::Problems;
+use netpipe_spec::{Topology, TopologyName, shown};
+use netpipe_topology::apply::{self, Options, Prune, Settled};
 
 /// The most bytes a file may have.
 const LONGEST: u64 = 8 << 20;
@@ -135,7 +135,7 @@ pub fn read(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use crate::cli::command;
-    use crate::spec::topology::keys;
+    use netpipe_spec::topology::keys;
 
     #[test]
     fn every_option_has_its_key() {

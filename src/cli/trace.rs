@@ -6,12 +6,13 @@ use std::str::FromStr;
 
 use clap::Args;
 
-use super::output::{Output, Tone, columns};
+use super::Run;
 use super::view::toned_state;
-use super::{Run, grammar};
-use crate::error::{Error, Result};
-use crate::observe::trace::{self, Spot};
-use crate::ops::{Context, Purpose};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::{Output, Tone, columns};
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::trace::{self, Spot};
+use netpipe_spec::options::grammar;
 
 /// Trace the path between two containers, hosts or addresses, and find where packets stop
 ///

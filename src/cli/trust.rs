@@ -3,14 +3,14 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::Global;
-use super::output::{Output, columns};
-use crate::error::Result;
-use crate::fabric::{Admin, Rotated, TokenId};
-use crate::ops::Purpose;
-use crate::registry::lease::now;
-use crate::spec::listed;
-use crate::sys::signal::Interrupt;
+use netpipe_base::Result;
+use netpipe_console::Global;
+use netpipe_console::output::{Output, columns};
+use netpipe_context::Purpose;
+use netpipe_fabric::{Admin, Rotated, TokenId};
+use netpipe_registry::lease::now;
+use netpipe_spec::listed;
+use netpipe_sys::signal::Interrupt;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -19,7 +19,7 @@ pub struct Tokens {
     verb: Option<Verb>,
     /// The lifetime of the token, such as 90s, 30m or 2h; at most 8760h
     #[arg(long, value_name = "TIME", default_value = "24h")]
-    #[arg(value_parser = super::seconds::<u64>(1..=31_536_000))]
+    #[arg(value_parser = netpipe_console::seconds::<u64>(1..=31_536_000))]
     ttl: u64,
     /// The number of hosts that can join with the token [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]

@@ -6,14 +6,15 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::output::Output;
+use super::Run;
 use super::view::{listed, view};
-use super::{Run, by};
-use crate::error::Result;
-use crate::ops::host::tunnel::{self, Listed, choice, ovs_tunnel};
-use crate::ops::{Context, Purpose};
-use crate::spec::{
-    self, Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_host::tunnel::{self, Listed, choice, ovs_tunnel};
+use netpipe_spec::options::by;
+use netpipe_spec::{
+    Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
 };
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
@@ -133,7 +134,7 @@ pub struct Add {
     #[arg(value_delimiter = ',')]
     addresses: Vec<StaticAddress>,
     /// gre: a subnet behind the other host; repeatable
-    #[arg(long = "route", value_name = "SUBNET", value_parser = by(spec::destination))]
+    #[arg(long = "route", value_name = "SUBNET", value_parser = by(netpipe_spec::destination))]
     #[arg(value_delimiter = ',')]
     routes: Vec<IpNetwork>,
     /// Print the equivalent iproute2 commands and change nothing
@@ -212,7 +213,7 @@ pub struct Host {
     /// The name of the tunnel
     name: IfName,
     /// The remote host's address on the underlying network
-    #[arg(value_name = "IP", value_parser = by(spec::ip))]
+    #[arg(value_name = "IP", value_parser = by(netpipe_spec::ip))]
     host: IpAddr,
 }
 
@@ -314,7 +315,7 @@ fn encap(listed: &Listed) -> &Encap {
     }
 }
 
-const UNKNOWN: Encap = crate::sys::tunnel::empty(TunnelKind::Gre);
+const UNKNOWN: Encap = netpipe_sys::tunnel::empty(TunnelKind::Gre);
 
 impl View<'_> {
     fn show(&self, out: &Output) {

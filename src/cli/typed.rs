@@ -4,9 +4,9 @@ use std::ffi::OsString;
 
 use clap::{Args, Command};
 
-use super::Global;
 use super::attach::Attach;
-use crate::ops::Typed;
+use netpipe_console::Global;
+use netpipe_context::Typed;
 
 /// The command line of this process, if it is an attach command.
 pub fn of_process() -> Option<Typed> {

@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 use serde_json::{Value, json};
 
-use super::output::{Output, Tone};
-use crate::error::Result;
-use crate::observe::list::link_of;
-use crate::observe::service::Services;
-use crate::ops::Context;
-use crate::registry::ends::{Home, PeerEnd};
-use crate::registry::lease::{Lease, LeaseKind};
-use crate::registry::record::AttachmentRecord;
-use crate::registry::service::State;
-use crate::spec::{
+use netpipe_base::Result;
+use netpipe_console::output::{Output, Tone};
+use netpipe_context::Context;
+use netpipe_observe::list::link_of;
+use netpipe_observe::service::Services;
+use netpipe_registry::ends::{Home, PeerEnd};
+use netpipe_registry::lease::{Lease, LeaseKind};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::service::State;
+use netpipe_spec::{
     Alias, IfName, InList, LinkMode, Mac, NetworkName, NetworkSpec, OutList, Pkey, PortVlan,
     Publish, RouteSpec, ServiceName, Shape, TenantName, VlanId,
 };

@@ -4,12 +4,12 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::Run;
-use super::output::Output;
 use super::view::{listed, view};
-use crate::error::{Error, Result};
-use crate::ops::host::bridge::vlan::{self, Change, Listed, Way};
-use crate::ops::{Context, Purpose};
-use crate::spec::{IfName, VlanId, VlanSet};
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_host::bridge::vlan::{self, Change, Listed, Way};
+use netpipe_spec::{IfName, VlanId, VlanSet};
 
 /// Manage the VLANs of bridge ports
 ///

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::Output;
-use super::seconds;
-use crate::error::Result;
-use crate::ops::targets::wait;
-use crate::spec::IfName;
-use crate::sys::signal::Interrupt;
+use netpipe_base::Result;
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::targets::wait;
+use netpipe_spec::IfName;
+use netpipe_sys::signal::Interrupt;
 
 /// Wait inside a container until an interface is ready
 ///

@@ -7,7 +7,7 @@ use crate::machine::{Addressing, Machine, Manager};
 use crate::release::{Release, VERSION};
 
 /// The parts of the repository that the scenes read.
-const FILES: &str = "README.md docs scripts/strict.bash src/ops/setup tests/pages";
+const FILES: &str = "README.md docs scripts/strict.bash crates/host/src/setup tests/pages";
 
 #[track_caller]
 fn scene(machine: &Machine, name: &str) {

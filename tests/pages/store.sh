@@ -23,7 +23,7 @@ start proxy.log block docs/cluster.md 'netpipe kv proxy' '1!d'
 retry shows hello block docs/cluster.md 'netpipe kv proxy' 1d
 
 # The units and the path of the Debian package.
-cp "$ROOT"/src/ops/setup/netpipe-backup.* /etc/systemd/system
+cp "$ROOT"/crates/host/src/setup/netpipe-backup.* /etc/systemd/system
 ln -s /usr/local/bin/netpipe /usr/bin
 block docs/cluster.md 'systemctl enable --now netpipe-backup.timer'
 systemctl is-active netpipe-backup.timer

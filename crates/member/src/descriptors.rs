@@ -3,7 +3,7 @@
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::sync::Semaphore;
 
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// How many are kept for the log, the state and the other members (etcd: `reservedInternalFDNum`).
 const RESERVED: u64 = 150;

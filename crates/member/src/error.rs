@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
+use netpipe_base::Error;
 use netpipe_store::KvError;
-use netpipe_store::error::Error;
 
 /// A refusal in etcd's words, or another error.
 pub type Checked<T = ()> = Result<T, EtcdError>;

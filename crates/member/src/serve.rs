@@ -23,7 +23,7 @@ use super::service::{CLUSTER_VERSION, Services};
 use super::threads::Threads;
 use super::tls::{self, Connector, Listener, Side, Tls};
 use super::{Node, descriptors, host, notify};
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_store::own_member::{socket, socket_beside};
 
 /// How many connections there may be to the port for health and metrics.

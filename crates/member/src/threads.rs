@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use netpipe_store::error::{Context as _, Result};
+use netpipe_base::{Context as _, Result};
 
 /// More would wait for Raft's thread more than they serve.
 const MOST: usize = 3;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::error::Result;
 use crate::watch::Watchable;
 use crate::{Kv, KvUrl};
+use netpipe_base::Result;
 
 /// How long one member has to take a connection (etcdctl's `--dial-timeout`).
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,6 +95,6 @@ impl Access {
     #[cfg(not(feature = "etcd"))]
     pub(crate) fn watchable(&self, _prefix: &str, _mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
         let message = "this netpipe was built without the client of a shared store";
-        Err(crate::error::Error::failed(message).hint("build it with --features etcd"))
+        Err(netpipe_base::Error::failed(message).hint("build it with --features etcd"))
     }
 }

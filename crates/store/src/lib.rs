@@ -11,21 +11,17 @@ pub mod bolt;
 mod cache;
 #[cfg(feature = "etcd")]
 pub mod convert;
-pub mod duration;
-pub mod error;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 mod key_range;
 pub mod local;
 mod location;
-pub mod lock_holder;
 pub mod own_member;
 pub mod prometheus;
 #[cfg(feature = "etcd")]
 pub mod proto;
 mod refusal;
 pub mod state;
-mod text;
 mod txn;
 pub mod types;
 mod url;
@@ -37,7 +33,6 @@ pub use key_range::KeyRange;
 pub use local::LocalKv;
 pub use location::Location;
 pub use refusal::{KvError, damaged};
-pub use text::{shown, without_mark};
 pub use txn::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Op, OpResponse, PutRequest,
     PutResponse, Txn, TxnResponse,

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::error::Error;
 use crate::local::{FILE_NAME, taken};
 use crate::watch::Watchable;
 use crate::{Access, KvError, KvUrl, LocalKv, Result, own_member};
+use netpipe_base::Error;
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
 /// [`Access::open`].

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::error::Error;
+use netpipe_base::Error;
 
 /// Declares the refusals that have a fixed text.
 macro_rules! refusals {

@@ -3,8 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::shown;
-use crate::error::{Error, Result};
+use netpipe_base::{Error, Result, shown};
 
 /// The port of etcd's clients (IANA: etcd-client).
 const PORT: u16 = 2379;

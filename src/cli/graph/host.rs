@@ -8,7 +8,7 @@ use super::colour::Palette;
 use super::picture::{Block, Label, Line, Look, Picture, Rect};
 use super::text::{Face, natural};
 use super::{edges, title, wished};
-use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 const PAD: i32 = 16;
 const HEAD: i32 = 38;

@@ -8,7 +8,7 @@ use super::host::{self, Host, label};
 use super::picture::{Block, Label, Line, Look, Picture, Rect};
 use super::text::{Face, natural};
 use super::{edges, nodes, wished};
-use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 const EDGE: i32 = 20;
 const LANE: i32 = 150;

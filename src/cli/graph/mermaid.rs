@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::colour::{BAD, Palette, WEAK};
 use super::{edge_text, members, network_of, node_text, nodes};
-use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 pub fn render(graph: &Graph) -> String {
     let palette = Palette::new(graph.networks());

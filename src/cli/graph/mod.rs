@@ -19,13 +19,13 @@ use std::cmp::Ordering;
 use clap::{Args, ValueEnum};
 
 use super::Run;
-use super::output::Output;
-use crate::error::{Error, Result};
-use crate::observe::access::Survey;
-use crate::observe::graph;
-use crate::observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
-use crate::ops::{Context, Purpose};
-use crate::spec::TenantName;
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::access::Survey;
+use netpipe_observe::graph;
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph as Model, Node, NodeKind};
+use netpipe_spec::TenantName;
 
 /// The most arrows of a tenant in an image. Nobody could follow more, and their layout would take long.
 const MOST_ARROWS: usize = 300;

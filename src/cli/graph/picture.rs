@@ -1,6 +1,6 @@
 //! The elements of a drawing, with their positions.
 
-use crate::observe::graph::model::State;
+use netpipe_observe::graph::model::State;
 
 use super::text::Face;
 

@@ -1,6 +1,6 @@
 //! A network to draw: two hosts, three tenants, twenty containers.
 
-use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 pub fn node(kind: NodeKind, host: &str, name: &str, state: State) -> Node {
     let id = match kind {

@@ -7,7 +7,7 @@ use super::colour::{BAD, Palette, WEAK};
 use super::layout::lay_out;
 use super::picture::{Block, Label, Line, Look, Picture};
 use super::text::Face;
-use crate::observe::graph::model::{Graph, State};
+use netpipe_observe::graph::model::{Graph, State};
 
 const STYLE: &str = "\
 text{font-family:system-ui,'Segoe UI',Helvetica,Arial,'DejaVu Sans',sans-serif;fill:#1f2328}\

@@ -7,7 +7,7 @@ use super::layout::lay_out;
 use super::picture::{Block, Look, Picture, Rect};
 use super::sample::{attachment, node, sample};
 use super::{dot, mermaid, nodes, svg};
-use crate::observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
+use netpipe_observe::graph::model::{Edge, EdgeKind, Graph, Node, NodeKind, State};
 
 fn picture(graph: &Graph) -> Picture {
     lay_out(graph, &Palette::new(graph.networks()))

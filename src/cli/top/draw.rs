@@ -8,7 +8,7 @@ use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
 use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
-use crate::observe::stats::{Container, Host};
+use netpipe_observe::stats::{Container, Host};
 
 const TENANT: &str = "TENANT";
 const SERVICE: &str = "SERVICE";
@@ -171,10 +171,10 @@ fn style(screen: &Screen, colour: Color) -> Style {
 /// All cells of a container, also of columns that are not shown.
 fn cells(screen: &Screen, one: &Container) -> [String; 13] {
     let load = one.usage.as_ref();
-    let of = |value: &dyn Fn(&crate::observe::stats::Load) -> String| {
+    let of = |value: &dyn Fn(&netpipe_observe::stats::Load) -> String| {
         load.map(value).unwrap_or_default()
     };
-    let sum = |of: fn(&crate::observe::stats::Interface) -> f64| {
+    let sum = |of: fn(&netpipe_observe::stats::Interface) -> f64| {
         one.interfaces.iter().map(of).sum::<f64>()
     };
     let name = match screen.grouped {
@@ -275,7 +275,7 @@ mod tests {
 
     use super::{HISTORY, LOOKS, Screen, draw, graph};
     use crate::cli::top::screen::Act;
-    use crate::observe::stats::{Container, Interface, Load, Stats, Traffic};
+    use netpipe_observe::stats::{Container, Interface, Load, Stats, Traffic};
 
     fn container(name: &str, cpu: f64, vlan: &str) -> Container {
         let traffic = Traffic {

@@ -10,14 +10,15 @@ use clap::Args;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
-use super::output::Output;
-use super::{Run, seconds};
-use crate::error::{Context as _, Error, Result};
-use crate::observe::host_list;
-use crate::observe::service::Services;
-use crate::observe::stats::Sampler;
-use crate::observe::trace::{self, Spot, Trace};
-use crate::ops::{Context, Purpose};
+use super::Run;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::seconds;
+use netpipe_context::{Context, Purpose};
+use netpipe_observe::host_list;
+use netpipe_observe::service::Services;
+use netpipe_observe::stats::Sampler;
+use netpipe_observe::trace::{self, Spot, Trace};
 use screen::{Act, Screen};
 
 const HUNG_UP: i32 = 128 + libc::SIGHUP;

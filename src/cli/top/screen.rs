@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-use crate::observe::service::Service;
-use crate::observe::stats::{Container, Stats};
+use netpipe_observe::service::Service;
+use netpipe_observe::stats::{Container, Stats};
 
 /// How many looks back the graph of a container goes.
 pub(super) const HISTORY: usize = 60;

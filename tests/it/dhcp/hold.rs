@@ -360,7 +360,7 @@ fn a_server_that_refuses_everything_is_not_asked_without_end() {
 /// The agent starts holders too, which cannot have more than its unit gives it.
 #[test]
 fn a_holder_needs_no_more_than_the_agent_may() {
-    let unit = include_str!("../../../src/ops/setup/netpipe-agent.service");
+    let unit = include_str!("../../../crates/host/src/setup/netpipe-agent.service");
     let may = unit
         .lines()
         .find_map(|line| line.strip_prefix("CapabilityBoundingSet="));

@@ -317,7 +317,7 @@ fn the_newest_snapshots_are_kept_and_nothing_else_is_removed() {
 #[test]
 fn the_backup_units_command_saves_a_snapshot() {
     let etcd = Etcd::start(super::server::OWN);
-    let unit = include_str!("../../../src/ops/setup/netpipe-backup.service");
+    let unit = include_str!("../../../crates/host/src/setup/netpipe-backup.service");
     let (_, line) = unit.split_once("ExecStart=/usr/bin/netpipe kv ").unwrap();
     let (words, _) = line.split_once(" /var/backups/netpipe").unwrap();
     let directory = etcd.directory().join("not there yet");

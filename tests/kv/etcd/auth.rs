@@ -72,7 +72,7 @@ fn a_user_is_known_by_the_password() {
         assert_eq!(kv.lease_grant(60, 0).unwrap().ttl, 60);
 
         let anonymous = EtcdKv::open(&access(&urls, None)).unwrap();
-        let error = netpipe_store::error::Error::from(anonymous.get(b"a").unwrap_err());
+        let error = netpipe_base::Error::from(anonymous.get(b"a").unwrap_err());
         assert!(error.hints()[0].contains("--kv-user"), "{error}");
         let wrong = EtcdKv::open(&access(&urls, Some(("root", "wrong"))));
         let error = wrong.err().unwrap();

@@ -8,8 +8,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPubl
 use webpki::EndEntityCert;
 use yasna::models::ObjectIdentifier;
 
-use netpipe_store::error::{Error, Result};
-use netpipe_store::shown;
+use netpipe_base::{Error, Result, shown};
 
 /// A key, with the one way in which it signs.
 #[derive(Debug)]

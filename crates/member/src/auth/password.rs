@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::error::Checked;
-use crate::error::EtcdError;
-use netpipe_store::error::Error;
+use crate::error::{Checked, EtcdError};
+use netpipe_base::Error;
 
 /// The cost of a hash if none is asked for; 1 more is twice the time (etcd: `--bcrypt-cost`).
 pub const DEFAULT_COST: u32 = 10;

@@ -15,8 +15,7 @@ use super::command::Identity;
 use super::keys::Key;
 use crate::EtcdError;
 use crate::error::Checked;
-use netpipe_store::error::{Context as _, Error, Result};
-use netpipe_store::{duration, shown};
+use netpipe_base::{Context as _, Error, Result, duration, shown};
 
 /// How long a token lives (etcd: `DefaultTTL`).
 const TTL: Duration = Duration::from_secs(300);
@@ -80,7 +79,7 @@ impl Signer {
             let path = option(name);
             let read = |path| fs::read(path).or_failed(|| format!("cannot read `{path}`"));
             let bytes = path.map(read).transpose()?;
-            Ok::<_, Error>(bytes.map(netpipe_store::without_mark))
+            Ok::<_, Error>(bytes.map(netpipe_base::without_mark))
         };
         let ttl = match option("ttl") {
             None => TTL,

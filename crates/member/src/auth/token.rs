@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How many letters a token starts with; with 52 of them to choose from, 91 random bits.
 const LETTERS: usize = 16;

@@ -15,7 +15,7 @@ use super::files::Directory;
 use super::{Made, Purpose, common_name};
 use crate::auth::draw_prefix;
 use crate::tls;
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How many days a CA is good for, and a certificate at the most.
 pub(super) const DAYS: u32 = 3650;

@@ -6,7 +6,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 const MAX_FILE: u64 = 1 << 20;
 

@@ -20,8 +20,7 @@ use serde::Serialize;
 use authority::Authority;
 use files::Directory;
 
-use netpipe_store::error::{Error, Result};
-use netpipe_store::shown;
+use netpipe_base::{Error, Result, shown};
 
 /// The user whom the certificate of clients names, if none is asked for: the one who may do
 /// everything.

@@ -10,7 +10,7 @@ use tokio_stream::StreamExt as _;
 use super::values::Values;
 use super::{Url, url};
 use crate::node::identity::Identity;
-use netpipe_store::error::{Context as _, Error, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_store::etcd::{Access, Connection, EtcdKv, User, open_stream, srv};
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::types::prefix_end;

@@ -5,8 +5,7 @@ use saphyr_parser::{Event, Parser};
 
 use super::Given;
 use super::flags::{self, Kind};
-use netpipe_store::error::{Error, Result};
-use netpipe_store::shown;
+use netpipe_base::{Error, Result, shown};
 
 pub const LONGEST: u64 = 1 << 20;
 

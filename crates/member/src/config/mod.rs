@@ -17,7 +17,7 @@ pub(super) use url::of_clients;
 
 use super::auth::Signer;
 use super::tls::Terms;
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use values::Values;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

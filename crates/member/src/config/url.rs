@@ -4,8 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-use netpipe_store::error::Error;
-use netpipe_store::shown;
+use netpipe_base::{Error, shown};
 
 /// `http://HOST:PORT` or `https://HOST:PORT`; for clients also the path of a socket, `unix:///PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use super::{Bootstrap, Compaction, Given, Style, TlsFiles, Url, flags, url};
 use crate::tls::Terms;
-use netpipe_store::error::{Error, Result};
-use netpipe_store::{duration, shown};
+use netpipe_base::{Error, Result, duration, shown};
 
 /// The values, with etcd's where none was given.
 pub(super) struct Values<'a> {

@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::local::disk::Disk;
 
 /// A directory of files. Created, renamed and removed files survive a power cut once
@@ -45,7 +45,7 @@ pub struct Directory {
 
 impl Directory {
     /// Opens a directory, which it makes if need be (mode 0700), and locks it.
-    pub fn open(path: &Path) -> netpipe_store::error::Result<Self> {
+    pub fn open(path: &Path) -> netpipe_base::Result<Self> {
         let failed = |error: io::Error| {
             Error::failed(format!("cannot open the Raft log `{}`", path.display())).because(error)
         };

@@ -39,7 +39,7 @@ use self::files::{Directory, Files};
 use self::record::Kind;
 use self::state::State;
 use super::{MemberId, TypeConfig};
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 
 type Entry = EntryOf<TypeConfig>;
 type LogId = LogIdOf<TypeConfig>;
@@ -137,15 +137,12 @@ impl Known {
 
 impl Log {
     /// Opens the log in a directory, which is made if it is not there.
-    pub fn open(dir: &Path) -> netpipe_store::error::Result<Self> {
+    pub fn open(dir: &Path) -> netpipe_base::Result<Self> {
         Self::open_with(Arc::new(Directory::open(dir)?), Settings::default())
     }
 
     /// Opens the log in a directory of one's own.
-    pub fn open_with(
-        files: Arc<dyn Files>,
-        settings: Settings,
-    ) -> netpipe_store::error::Result<Self> {
+    pub fn open_with(files: Arc<dyn Files>, settings: Settings) -> netpipe_base::Result<Self> {
         let state = recover::open(&*files, &settings)?;
         let shared = Shared {
             state: Mutex::new(state),
@@ -160,7 +157,7 @@ impl Log {
     }
 
     /// Makes it a member's, durably; does nothing if it is that member's already.
-    pub async fn claim(&self, owner: Owner) -> netpipe_store::error::Result<()> {
+    pub async fn claim(&self, owner: Owner) -> netpipe_base::Result<()> {
         match self.owner() {
             Some(found) if found == owner => return Ok(()),
             Some(found) => return Err(self.belongs_to(found, owner)),

@@ -12,9 +12,9 @@ use super::segment::{FIRST, Segment, Spare, cannot_read, damaged, unknown};
 use super::state::State;
 use super::upkeep::{spare_name, spare_number};
 use super::{Known, LogId, Settings};
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 
-pub(super) fn open(files: &dyn Files, settings: &Settings) -> netpipe_store::error::Result<State> {
+pub(super) fn open(files: &dyn Files, settings: &Settings) -> netpipe_base::Result<State> {
     let names = files.names().map_err(|e| cannot_read(files, "", e))?;
     let mut numbers: Vec<u32> = names.iter().filter_map(|n| Segment::number(n)).collect();
     numbers.sort_unstable();
@@ -125,7 +125,7 @@ impl<'f> Replay<'f> {
         damaged(self.files, &Segment::name(segment), offset as u64, why)
     }
 
-    fn segment(&mut self, number: u32) -> netpipe_store::error::Result<()> {
+    fn segment(&mut self, number: u32) -> netpipe_base::Result<()> {
         let before = self.segments.keys().next_back().copied();
         if let Some(before) = before.filter(|before| before + 1 != number) {
             return Err(self.damaged(before + 1, 0, "the file is missing"));
@@ -155,7 +155,7 @@ impl<'f> Replay<'f> {
     }
 
     /// Reads the records of a segment up to the first that is not there.
-    fn records(&mut self, segment: &Segment, bytes: &[u8]) -> netpipe_store::error::Result<()> {
+    fn records(&mut self, segment: &Segment, bytes: &[u8]) -> netpipe_base::Result<()> {
         self.tail = FIRST as usize;
         while let Some(record) = record_at(bytes, segment, self.tail)
             && self.chain == Some(record.before)
@@ -213,7 +213,7 @@ impl<'f> Replay<'f> {
     }
 
     /// Cuts a torn tail off, or says that it is none; returns the log.
-    fn finish(mut self, size: u64, spare: u64) -> netpipe_store::error::Result<State> {
+    fn finish(mut self, size: u64, spare: u64) -> netpipe_base::Result<State> {
         let Some((&number, last)) = self.segments.last_key_value() else {
             return Err(self.damaged(1, 0, "the file is missing"));
         };
@@ -238,7 +238,7 @@ impl<'f> Replay<'f> {
         Ok(State::new(self.known, self.entries, appender, spare))
     }
 
-    fn check_begin(&self) -> netpipe_store::error::Result<()> {
+    fn check_begin(&self) -> netpipe_base::Result<()> {
         let expected = self.known.purged.map_or(0, |id| id.index + 1);
         let oldest = self.segments.keys().next().copied().unwrap_or(1);
         let found = self.entries.first().unwrap_or(expected);

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Owner;
 use super::files::Files;
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::local::disk::Disk;
 
 /// The version of the layout that this netpipe writes and reads.
@@ -100,7 +100,7 @@ impl Segment {
         self.disk.write(0, &head)
     }
 
-    pub(super) fn open(files: &dyn Files, number: u32) -> netpipe_store::error::Result<Self> {
+    pub(super) fn open(files: &dyn Files, number: u32) -> netpipe_base::Result<Self> {
         let name = Self::name(number);
         let cannot = |error| cannot_read(files, &name, error);
         let bad = |offset, why| Err(damaged(files, &name, offset, why));

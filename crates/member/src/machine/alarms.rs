@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Checked;
 use crate::{Change, EtcdError, MemberId};
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{KvError, Op, Result, Txn};
 

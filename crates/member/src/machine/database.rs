@@ -17,8 +17,8 @@ use super::image::{Position, View};
 use super::state::{ALARMS, AUTH, Loaded};
 use crate::auth::{AuthState, ROLE, SETTINGS, USER, settings};
 use crate::service::CLUSTER_VERSION;
+use netpipe_base::{Context as _, Error};
 use netpipe_store::bolt::{Bolt, Writer};
-use netpipe_store::error::{Context as _, Error};
 use netpipe_store::proto::{etcdserverpb as pb, mvccpb};
 use netpipe_store::state::{Event, EventKind, Import, Reader};
 use netpipe_store::{KeyValue, Result, Revision};
@@ -132,10 +132,7 @@ fn write_position(
 }
 
 /// Fills an empty state; returns its revision, and about how many bytes its rows take.
-pub(super) fn read(
-    from: &Bolt,
-    txn: &WriteTransaction,
-) -> netpipe_store::error::Result<(Revision, u64)> {
+pub(super) fn read(from: &Bolt, txn: &WriteTransaction) -> netpipe_base::Result<(Revision, u64)> {
     let mut compacted = 0;
     from.bucket(b"meta", &mut |name, value| {
         if COMPACTED.contains(&name) {
@@ -172,7 +169,7 @@ pub(super) fn read(
 }
 
 /// Reads what is not keys: alarms, users and roles.
-fn read_system(from: &Bolt, into: &mut Import<'_>) -> netpipe_store::error::Result<()> {
+fn read_system(from: &Bolt, into: &mut Import<'_>) -> netpipe_base::Result<()> {
     let mut alarms = Alarms::new();
     from.bucket(b"alarm", &mut |alarm, _| {
         alarms.extend(Alarm::from_proto(&decode(alarm)?));
@@ -200,13 +197,13 @@ fn read_system(from: &Bolt, into: &mut Import<'_>) -> netpipe_store::error::Resu
     Ok(())
 }
 
-fn number(row: &[u8]) -> netpipe_store::error::Result<i64> {
+fn number(row: &[u8]) -> netpipe_base::Result<i64> {
     let number = row.first_chunk().map(|bytes| i64::from_be_bytes(*bytes));
     let number = number.filter(|number| *number >= 0);
     number.ok_or_else(|| damaged("a number is cut off"))
 }
 
-fn decode<M: Message + Default>(bytes: &[u8]) -> netpipe_store::error::Result<M> {
+fn decode<M: Message + Default>(bytes: &[u8]) -> netpipe_base::Result<M> {
     M::decode(bytes).or_failed(|| "the snapshot is damaged: a row cannot be read".into())
 }
 

@@ -12,8 +12,8 @@ use super::image::{Image, Position, sync_dir};
 use super::snapshot::PARTIAL;
 use super::state::Loaded;
 use super::{FILE_NAME, database};
+use netpipe_base::Error;
 use netpipe_store::bolt::Bolt;
-use netpipe_store::error::Error;
 use netpipe_store::state::Tables;
 use netpipe_store::{KvError, LocalKv, Result, Revision};
 
@@ -44,11 +44,7 @@ fn is_partial(name: &OsStr) -> bool {
 /// Makes the state of a new member of a snapshot of etcd's or netpipe's, at a place in the log of a
 /// new cluster: which must not be the log's begin, or others would not be sent the state. Returns
 /// the revision of the last change.
-pub fn restore(
-    from: &Bolt,
-    dir: &Path,
-    position: &Position,
-) -> netpipe_store::error::Result<Revision> {
+pub fn restore(from: &Bolt, dir: &Path, position: &Position) -> netpipe_base::Result<Revision> {
     let mut last = 0;
     make(dir, position, |txn| {
         let (revision, live) = database::read(from, txn).map_err(KvError::storage)?;
@@ -61,11 +57,7 @@ pub fn restore(
 /// Makes the state of a new cluster's first member of an embedded store, at a place in its log as
 /// [`restore`] takes it. The store is left as it is: it is the caller's to move away, for nothing
 /// that is written to it from now on is in the cluster.
-pub fn import_local(
-    store: &LocalKv,
-    dir: &Path,
-    position: &Position,
-) -> netpipe_store::error::Result<()> {
+pub fn import_local(store: &LocalKv, dir: &Path, position: &Position) -> netpipe_base::Result<()> {
     let rows = store.rows(0)?;
     let mut rows = rows.into_iter().map(Ok);
     make(dir, position, |txn| {
@@ -76,7 +68,7 @@ pub fn import_local(
 /// Makes an embedded store in `state_dir` of the state in `dir`, whose member must have stopped
 /// and been told to checkpoint first, for what is in its log alone is not exported. Every lease
 /// begins anew.
-pub fn export_local(dir: &Path, state_dir: &Path) -> netpipe_store::error::Result<()> {
+pub fn export_local(dir: &Path, state_dir: &Path) -> netpipe_base::Result<()> {
     let path = dir.join(FILE_NAME);
     if !path.exists() {
         return Err(Error::not_found(format!(
@@ -93,7 +85,7 @@ fn make(
     dir: &Path,
     position: &Position,
     mut fill: impl FnMut(&WriteTransaction) -> Result<u64>,
-) -> netpipe_store::error::Result<()> {
+) -> netpipe_base::Result<()> {
     let path = dir.join(FILE_NAME);
     if path.exists() {
         return Err(Error::conflict(format!(

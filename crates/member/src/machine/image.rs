@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::behind;
 use super::checksummed::{self, Checksummed, FORMAT, Head, Waiting, head};
 use crate::{TypeConfig, figures};
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::local::disk::Disk;
 use netpipe_store::state::Frozen;
 use netpipe_store::{KvError, Result};
@@ -87,13 +87,13 @@ pub(super) struct View {
 
 impl Image {
     /// Opens the image in a file, which is made if it is missing. No two processes have it open.
-    pub(super) fn open(path: &Path, waiting: &Arc<Waiting>) -> netpipe_store::error::Result<Self> {
+    pub(super) fn open(path: &Path, waiting: &Arc<Waiting>) -> netpipe_base::Result<Self> {
         let disk = Arc::new(Arc::new(Self::file(path)?));
         let within = |error| Error::from(error).while_doing(&path.display().to_string());
         Self::on(disk, waiting).map_err(within)
     }
 
-    fn file(path: &Path) -> netpipe_store::error::Result<File> {
+    fn file(path: &Path) -> netpipe_base::Result<File> {
         let within = |error: Error| error.while_doing(&path.display().to_string());
         let failed =
             |cause: io::Error| within(Error::failed("cannot open the state").because(cause));
@@ -188,7 +188,7 @@ impl Image {
         patience: Option<&Arc<Waiting>>,
         position: &Position,
         work: impl FnMut(&WriteTransaction) -> Result<(u64, bool)>,
-    ) -> netpipe_store::error::Result<()> {
+    ) -> netpipe_base::Result<()> {
         let impatient = Arc::new(Waiting {
             ended: AtomicBool::new(true),
             ..Waiting::default()

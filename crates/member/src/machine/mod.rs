@@ -47,7 +47,7 @@ use state::{Loaded, State};
 
 use super::Auth;
 use super::auth::AuthOptions;
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::local::disk::Disk;
 use netpipe_store::state::{Events, EventsRequest, Reader};
 use netpipe_store::{Result, Revision};
@@ -108,7 +108,7 @@ impl Machine {
     ///
     /// # Errors
     /// The state is damaged, of another format, or open elsewhere; or the disk fails.
-    pub fn open(dir: &Path, options: &MachineOptions) -> netpipe_store::error::Result<Self> {
+    pub fn open(dir: &Path, options: &MachineOptions) -> netpipe_base::Result<Self> {
         let path = dir.join(FILE_NAME);
         let waiting = Arc::default();
         let image = Image::open(&path, &waiting)?;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::image::{Position, View};
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::state::{Copied, CopyPlace};
 use netpipe_store::{KvError, Result, Revision};
 

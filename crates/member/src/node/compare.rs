@@ -9,8 +9,8 @@ use crate::error::Checked;
 use crate::machine::{Alarm, AlarmKind, AlarmRequest, Machine};
 use crate::peer::{Answer, Links, Question};
 use crate::{Change, Command, MemberId};
+use netpipe_base::{Error, Result};
 use netpipe_store::Revision;
-use netpipe_store::error::{Error, Result};
 
 /// How long a member is waited for before this one serves.
 const ASK: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::{Member, MemberId};
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// The version of what is in a data directory.
 const FORMAT: u32 = 1;

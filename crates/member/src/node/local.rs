@@ -13,7 +13,7 @@ use super::identity::{Identity, Lock};
 use super::{place, recover};
 use crate::config::{Bootstrap, Config};
 use crate::machine::{self, Machine, MachineOptions};
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::local::taken::{NOTE, was_taken};
 use netpipe_store::{Kv as _, LocalKv};

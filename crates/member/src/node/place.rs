@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use super::local::sync;
-use netpipe_store::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 const LOG: &str = "log";
 

@@ -17,9 +17,9 @@ use crate::config::Config;
 use crate::log::Log;
 use crate::machine::{self, Machine, Position};
 use crate::{Member, MemberId, TypeConfig};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_store::Revision;
 use netpipe_store::bolt::{self, Bolt};
-use netpipe_store::error::{Context as _, Error, Result};
 
 /// How many entries are read from the log at once.
 const BATCH: u64 = 1000;

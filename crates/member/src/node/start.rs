@@ -23,7 +23,7 @@ use crate::machine::{DEFAULT_QUOTA, Machine, MachineOptions};
 use crate::peer::{self, Answer, Links, Peers};
 use crate::tls::{Connector, Listener};
 use crate::{Member, MemberId, ids};
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How long the members of a cluster to join are asked who they are.
 const JOIN: Duration = Duration::from_secs(10);

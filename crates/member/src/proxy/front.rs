@@ -17,7 +17,7 @@ use super::namespace::{Within, has_keys};
 use super::watches::Watches;
 use super::way::Way;
 use crate::service::{Answer, Gateway, is_grpc, text};
-use netpipe_store::error::Result;
+use netpipe_base::Result;
 use netpipe_store::etcd::Namespace;
 use netpipe_store::prometheus::{Labels, Text};
 use netpipe_store::proto::etcdserverpb as pb;

@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use netpipe_base::Result;
 use netpipe_store::KvUrl;
-use netpipe_store::error::Result;
 use netpipe_store::etcd::{Access, Connection, Transport, is_of_member};
 use netpipe_store::proto::etcdserverpb as pb;
 use tonic::Status;

@@ -32,10 +32,9 @@ use super::serve::{MONITORS, listen, told_to_end, within};
 use super::service::MAX_STREAMS;
 use super::tls::{self, Listener, Side, Terms};
 use super::{descriptors, notify};
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result, shown};
 use netpipe_store::etcd::{Access, Gathered};
 use netpipe_store::proto::etcdserverpb as pb;
-use netpipe_store::shown;
 
 #[derive(Debug)]
 pub struct Config {

@@ -50,7 +50,7 @@ macro_rules! served {
 }
 
 impl Front {
-    pub fn new(services: &Services) -> netpipe_store::error::Result<Self> {
+    pub fn new(services: &Services) -> netpipe_base::Result<Self> {
         Ok(Self(Arc::new(Parts {
             gateway: Gateway::new()?,
             kv: served!(pb::kv_server::KvServer<Services>, services),

@@ -45,8 +45,8 @@ use self::watch::Hub;
 pub(crate) use self::watch::fragments;
 use super::Node;
 use super::tls::{Listener, Welcome};
+use netpipe_base::Error;
 use netpipe_store::Revision;
-use netpipe_store::error::Error;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -103,7 +103,7 @@ impl Services {
         self,
         listener: Listener,
         runtimes: Vec<Handle>,
-    ) -> netpipe_store::error::Result<()> {
+    ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
         let is_user = move |name: &str| node.machine().auth().state().knows(name);
         let only_users = self.node.config().known_users_only;
@@ -112,7 +112,7 @@ impl Services {
     }
 
     /// Serves health and metrics, and nothing else, until the listener fails.
-    pub async fn serve_metrics(self, listener: Listener) -> netpipe_store::error::Result<()> {
+    pub async fn serve_metrics(self, listener: Listener) -> netpipe_base::Result<()> {
         let here = [Handle::current()];
         self.answer(&Monitored(self.clone()), listener, &here).await
     }
@@ -122,7 +122,7 @@ impl Services {
         service: &S,
         listener: Listener,
         runtimes: &[Handle],
-    ) -> netpipe_store::error::Result<()>
+    ) -> netpipe_base::Result<()>
     where
         S: Service<Request<Body>, Response = Answer, Error = Infallible> + Clone + Send + 'static,
         S::Future: Send,

@@ -17,7 +17,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
 use super::{Tls, silence};
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How long opening a connection may take, TLS included.
 const OPEN: Duration = Duration::from_secs(5);

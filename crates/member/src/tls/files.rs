@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::TlsFiles;
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_store::etcd::Trust;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
@@ -217,7 +217,7 @@ fn contents(path: &Path) -> Result<Vec<u8>> {
     File::open(path)
         .and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
         .map_err(|cause| Error::failed(format!("cannot read {}", path.display())).because(cause))?;
-    Ok(netpipe_store::without_mark(bytes))
+    Ok(netpipe_base::without_mark(bytes))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{Terms, Tls, TlsFiles};
 use crate::certs;
 use crate::config::TlsFiles as Flags;
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {

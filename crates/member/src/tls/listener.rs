@@ -336,7 +336,7 @@ async fn hand_on(
 
 /// Notes why a connection was refused. A client that only tests whether the port is open is not
 /// logged.
-fn tell_refused(tls: &Tls, from: &str, why: netpipe_store::error::Error) {
+fn tell_refused(tls: &Tls, from: &str, why: netpipe_base::Error) {
     let cause = std::error::Error::source(&why).and_then(|cause| cause.downcast_ref());
     let went = cause.is_some_and(|cause: &io::Error| cause.kind() == io::ErrorKind::UnexpectedEof);
     let refused = why.while_doing(&format!("refused a connection from {from}"));
@@ -347,8 +347,8 @@ fn tell_refused(tls: &Tls, from: &str, why: netpipe_store::error::Error) {
     }
 }
 
-async fn shake_hands(tls: &Tls, stream: TcpStream) -> netpipe_store::error::Result<Way> {
-    let failed = || netpipe_store::error::Error::failed("the TLS handshake failed");
+async fn shake_hands(tls: &Tls, stream: TcpStream) -> netpipe_base::Result<Way> {
+    let failed = || netpipe_base::Error::failed("the TLS handshake failed");
     let stream = timeout(HANDSHAKE, TlsAcceptor::from(tls.server()).accept(stream))
         .await
         .map_err(|slow| failed().because(slow))?

@@ -35,7 +35,7 @@ use refused::Refused;
 pub use standing::Welcome;
 pub use terms::Terms;
 
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How often open connections have the files looked at, in milliseconds.
 const LOOK: u64 = 200;

@@ -4,7 +4,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 
 use super::TlsFiles;
-use netpipe_store::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// The object identifier of a common name: 2.5.4.3 (X.520, RFC 5280 appendix A).
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];

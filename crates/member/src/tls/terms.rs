@@ -6,8 +6,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 
-use netpipe_store::error::{Error, Result};
-use netpipe_store::shown;
+use netpipe_base::{Error, Result, shown};
 
 /// The versions and ciphers that a handshake may end with.
 #[derive(Debug, Clone)]

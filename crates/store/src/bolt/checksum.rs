@@ -6,7 +6,7 @@ use std::path::Path;
 
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
-use crate::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// The block size of a database; the bytes after a multiple of it are its checksum.
 const SECTOR: u64 = 512;

@@ -8,7 +8,7 @@ use super::{
     BRANCH_PAGE, BUCKET, BUCKET_HEADER, ELEMENT, LEAF_PAGE, MAGIC, META, PAGE_HEADER, VERSION,
     fnv1a,
 };
-use crate::error::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// Deeper than any tree of pages can be that one disk holds.
 const MOST_DEEP: usize = 48;

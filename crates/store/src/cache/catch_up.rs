@@ -5,11 +5,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{Progress, Shared, State};
-use crate::error::Error;
 use crate::{
     Compare, CompareOp, CompareTarget, Kv, KvError, Op, OpResponse, RangeRequest, Result, Revision,
     Txn,
 };
+use netpipe_base::Error;
 
 /// How long the watch has to report the revision, before the store is asked to compare. The time
 /// doubles with each try.

@@ -11,7 +11,6 @@ use std::sync::{
 };
 use std::thread::{self, ThreadId};
 
-use crate::error::{Context as _, Error};
 use crate::location::{Handle, Location};
 use crate::watch::Waker;
 use crate::{
@@ -19,6 +18,7 @@ use crate::{
     Txn, TxnResponse,
 };
 pub use contents::Contents;
+use netpipe_base::{Context as _, Error};
 
 /// What a subscriber of a [`Cache`] is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

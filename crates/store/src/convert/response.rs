@@ -84,7 +84,7 @@ impl TryFrom<pb::ResponseOp> for OpResponse {
             Some(Response::ResponseTxn(nested)) => Self::Txn(nested.try_into()?),
             None => {
                 let empty = "the store's answer lacks a response";
-                return Err(KvError::storage(crate::error::Error::failed(empty)));
+                return Err(KvError::storage(netpipe_base::Error::failed(empty)));
             }
         })
     }

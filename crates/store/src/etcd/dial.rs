@@ -11,9 +11,9 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
 use super::transport::Transport;
 use super::{Connection, srv, trust};
+use crate::KvUrl;
 use crate::access::Access;
-use crate::error::{Context as _, Error, Result};
-use crate::{KvUrl, without_mark};
+use netpipe_base::{Context as _, Error, Result, without_mark};
 
 /// How often a connection in use is asked for a sign of life; etcd refuses more than one in 5 s
 /// (`--grpc-keepalive-min-time`).

@@ -4,7 +4,7 @@ use tonic::{Code, Status};
 
 use super::transport::{Transport, was_not_sent};
 use crate::KvError;
-use crate::error::Error;
+use netpipe_base::Error;
 
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
 const OLD_REVISION: &str = "etcdserver: revision of auth store is old";

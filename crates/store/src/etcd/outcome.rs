@@ -12,13 +12,13 @@
 use std::hash::{BuildHasher, RandomState};
 
 use super::store::EtcdKv;
-use crate::error::Error;
 use crate::proto::etcdserverpb as pb;
 use crate::state::MAX_TXN_OPS;
 use crate::{
     Compare, DeleteRequest, DeleteResponse, KvError, Op, OpResponse, PutRequest, PutResponse,
     RangeRequest, Result, Revision, Txn, TxnResponse,
 };
+use netpipe_base::Error;
 
 /// How many later changes of the same writer are looked through.
 const MOST_STEPS: usize = 256;

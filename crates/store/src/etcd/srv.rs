@@ -8,7 +8,7 @@ use std::time::Duration;
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
-use crate::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// The service for clients.
 pub const CLIENTS: &str = "etcd-client";

@@ -12,9 +12,9 @@ use super::namespace::Namespace;
 use super::outcome::{Marked, changes};
 use super::{Access, Connection, fault};
 use crate::convert::revision;
-use crate::error::{Context as _, Error};
 use crate::proto::etcdserverpb as pb;
 use crate::{KvError, LeaseId, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse};
+use netpipe_base::{Context as _, Error};
 
 /// How many times the deadline of one request all attempts at one may take together: time for a
 /// cluster to elect another leader.
@@ -48,7 +48,7 @@ pub struct EtcdKv {
 }
 
 impl EtcdKv {
-    pub fn open(access: &Access) -> crate::error::Result<Self> {
+    pub fn open(access: &Access) -> netpipe_base::Result<Self> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
@@ -263,7 +263,7 @@ impl Drop for EtcdKv {
 fn wait<T: Send>(
     runtime: &Runtime,
     work: impl Future<Output = T> + Send,
-) -> crate::error::Result<T> {
+) -> netpipe_base::Result<T> {
     if Handle::try_current().is_err() {
         return Ok(runtime.block_on(work));
     }

@@ -20,7 +20,7 @@ use tonic::{Code, ConnectError, Status};
 use tower::ServiceExt as _;
 
 use super::Gathered;
-use crate::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// The metadata in which a token is sent (etcd: `rpctypes.TokenFieldNameGRPC`).
 const TOKEN: &str = "token";

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 
-use crate::error::{Error, Result};
+use netpipe_base::{Error, Result};
 
 /// Accepts whom another verifier does, and who has one of these certificates itself.
 #[derive(Debug)]

@@ -18,9 +18,9 @@ use super::disk::Disk;
 use super::head::{self, FORMAT, Head, IMAGE_AT};
 use super::image::{self, STAMP};
 use super::journal::Journal;
-use crate::error::Error;
 use crate::state::{Copied, Reader, Tables, UnixMillis, Writer, forget};
 use crate::{KvError, Result, Revision};
+use netpipe_base::Error;
 
 /// How much of the journal is read at once: all that most hold; and of a store that was read
 /// before, what one change adds.

@@ -9,9 +9,9 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::error::Error;
-use crate::lock_holder::lock_holder;
 use crate::{KvError, Result};
+use netpipe_base::Error;
+use netpipe_base::lock_holder::lock_holder;
 
 /// The other openers that a lock keeps out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

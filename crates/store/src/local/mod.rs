@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::error::Error;
+use netpipe_base::Error;
 
 use super::state::{Copied, Reader, Tables, UnixMillis, Writer, check_limits};
 use super::{
@@ -37,7 +37,7 @@ pub const FORMAT: u32 = head::FORMAT;
 pub const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// Makes the state directory (0700) if it is missing.
-pub fn make_directory(state_dir: &Path) -> crate::error::Result<()> {
+pub fn make_directory(state_dir: &Path) -> netpipe_base::Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -77,7 +77,7 @@ struct Kept {
 impl LocalKv {
     /// Opens the store in `state_dir`, and makes the directory (0700) if it is missing; the first
     /// call makes the file (0600).
-    pub fn open(state_dir: &Path) -> crate::error::Result<Self> {
+    pub fn open(state_dir: &Path) -> netpipe_base::Result<Self> {
         make_directory(state_dir)?;
         Ok(Self::at(state_dir, true))
     }

@@ -12,10 +12,10 @@ use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
 use super::LocalKv;
-use crate::error::Error;
 use crate::state::EventsRequest;
 use crate::watch::{Batch, Waker, Watch, Watchable, await_readable, was_woken};
 use crate::{KeyRange, KvError, Result, Revision};
+use netpipe_base::Error;
 
 /// A command writes several times in a row, and would wait for the lock of a watch that reads after
 /// each write. So the watch reads when the file was left alone for this long...

@@ -16,7 +16,7 @@ impl Reader<'_> {
             .iter()
             .map(|op| match op {
                 Op::Range(range) => self.walk(range),
-                _ => Err(KvError::storage(crate::error::Error::failed(
+                _ => Err(KvError::storage(netpipe_base::Error::failed(
                     "a read-only transaction has a change",
                 ))),
             })

@@ -22,8 +22,8 @@ use std::sync::Arc;
 
 use redb::{ReadTransaction, WriteTransaction};
 
-use crate::error::Error;
 use crate::{KvError, Result, Revision};
+use netpipe_base::Error;
 
 use super::checkpoint::Frozen;
 use super::codec::{damaged, take_i64};

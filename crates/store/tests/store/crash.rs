@@ -355,7 +355,7 @@ fn a_full_disk_refuses_the_commit_and_nothing_is_half_done() {
     let mut engine = Engine::open(disk.clone()).unwrap();
     let put = Txn::all([Op::put("big", vec![1; 1 << 20]), Op::put("counter", "9")]);
     let error = engine.write(0, |writer| writer.txn(&put)).unwrap_err();
-    let error = netpipe_store::error::Error::from(error);
+    let error = netpipe_base::Error::from(error);
     assert!(error.to_string().contains("disk is full"), "{error}");
     assert!(
         error

@@ -98,7 +98,7 @@ fn damaged_files_are_refused_with_words() {
             store.prefix(b"").unwrap_err(),
             store.put(b"a", b"").unwrap_err(),
         ] {
-            let error = netpipe_store::error::Error::from(error);
+            let error = netpipe_base::Error::from(error);
             let text = error.to_string();
             assert!(
                 text.contains(want) && text.contains("kv.redb"),

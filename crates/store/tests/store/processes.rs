@@ -164,7 +164,7 @@ fn a_lock_held_too_long_names_the_file_and_the_holder() {
         store.put(b"b", b"").unwrap_err(),
         store.get(b"a").unwrap_err(),
     ] {
-        let error = netpipe_store::error::Error::from(error);
+        let error = netpipe_base::Error::from(error);
         assert!(
             error
                 .to_string()
@@ -198,7 +198,7 @@ fn reading_makes_nothing() {
     let store = LocalKv::open_read_only(&state);
     assert_eq!(store.prefix(b"").unwrap(), []);
     assert!(store.leases().unwrap().is_empty());
-    let error = netpipe_store::error::Error::from(store.put(b"a", b"").unwrap_err());
+    let error = netpipe_base::Error::from(store.put(b"a", b"").unwrap_err());
     assert_eq!(error.exit_code(), 4, "{error}");
     assert!(!state.exists());
     LocalKv::open(&state).unwrap().put(b"a", b"").unwrap();
@@ -218,7 +218,7 @@ fn a_directory_that_cannot_be_written() {
     // root may write it all the same
     if File::create(locked.join("probe")).is_err() {
         let error = LocalKv::open(&locked).unwrap().put(b"a", b"").unwrap_err();
-        let error = netpipe_store::error::Error::from(error);
+        let error = netpipe_base::Error::from(error);
         assert!(error.to_string().contains("kv.redb"), "{error}");
         assert!(error.hints()[0].contains("root"), "{error:?}");
     }

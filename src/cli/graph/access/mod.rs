@@ -11,8 +11,8 @@ use std::fmt::Write as _;
 
 use super::colour::{BAD, GOOD, NONE, WEAK};
 use super::{dot, mermaid};
-use crate::observe::access::State;
-use crate::observe::access::paths::{Edge, Kind, Node, Paths};
+use netpipe_observe::access::State;
+use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
 
 /// The most ports that are written at an arrow.
 const MOST_PORTS: usize = 4;

@@ -8,8 +8,8 @@ use super::super::svg::{document, escaped};
 use super::super::text::Face;
 use super::layers::{self, Arrow, Item, Layout, Route};
 use super::{colour, dashes, details, edge_text};
-use crate::observe::access::State;
-use crate::observe::access::paths::{Edge, Kind, Node, Paths};
+use netpipe_observe::access::State;
+use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
 
 const EDGE: i32 = 20;
 

@@ -2,8 +2,8 @@ use std::path::Path;
 
 use super::super::picture::Rect;
 use super::{flowchart, graphviz, svg};
-use crate::observe::access::State;
-use crate::observe::access::paths::{Edge, Kind, Node, Paths};
+use netpipe_observe::access::State;
+use netpipe_observe::access::paths::{Edge, Kind, Node, Paths};
 
 /// Paths from lines `FROM TO PORTS STATE`. A client begins with `<`, and a destination with `>`.
 fn paths(lines: &str) -> Paths {

@@ -24,7 +24,7 @@ use self::codec::to_json;
 use self::source::Source;
 use self::stream::Lines;
 use super::front::Answer;
-use netpipe_store::error::Error;
+use netpipe_base::Error;
 use netpipe_store::proto::DESCRIPTION;
 
 pub struct Gateway {
@@ -32,7 +32,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    pub fn new() -> netpipe_store::error::Result<Self> {
+    pub fn new() -> netpipe_base::Result<Self> {
         let interface = DescriptorPool::decode(DESCRIPTION).map_err(|e| {
             Error::failed("cannot read the description of etcd's interface").because(e)
         })?;

@@ -145,7 +145,7 @@ async fn a_flipped_bit_is_found_and_never_served() {
             ),
             Err(error) => {
                 found += 1;
-                let error = netpipe_store::error::Error::from(error);
+                let error = netpipe_base::Error::from(error);
                 words += usize::from(error.to_string().contains("damaged"));
             }
         }

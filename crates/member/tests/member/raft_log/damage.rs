@@ -179,7 +179,7 @@ fn another_members_log_is_refused() {
     ];
     for other in others {
         let error = wait(log.claim(other)).unwrap_err();
-        assert_eq!(error.kind(), netpipe_store::error::Kind::Conflict);
+        assert_eq!(error.kind(), netpipe_base::Kind::Conflict);
         let text = error.to_string();
         assert!(
             text.contains("`/log` belongs to member a1 of cluster c1"),

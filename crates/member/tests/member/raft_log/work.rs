@@ -72,7 +72,7 @@ pub fn wait<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Opens a log whose directory fails.
-pub fn open(files: &FaultFiles) -> netpipe_store::error::Result<Log> {
+pub fn open(files: &FaultFiles) -> netpipe_base::Result<Log> {
     Log::open_with(Arc::new(files.clone()), SMALL)
 }
 

@@ -1,0 +1,348 @@
+//! Keeps the health in the records of this host's backends as their engines report it.
+//!
+//! A stopping container still gets new connections until its record changes. So the writes have a queue of their own,
+//! and never wait for an engine, which may have locked the container. Questions to engines have a second queue.
+
+mod state;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+
+use crate::queue::{GATHER, Notice, Outcome, Priority, Ranked};
+use crate::run::{self, Message, Runner};
+use crate::work::Work;
+use netpipe_attach::backend;
+use netpipe_base::{Context as _, Kind, Result};
+use netpipe_context::Context;
+use netpipe_context::agent::{self, What};
+use netpipe_registry::keys;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::awake;
+use netpipe_resolve::created::SHORT;
+use netpipe_resolve::events::{Event, Sign};
+use netpipe_spec::Health;
+use netpipe_store::Change;
+use netpipe_sys::lock::locked;
+use netpipe_tenants::router;
+use state::State;
+
+/// The interval at which all backends are compared, because Docker drops the events of a slow reader.
+const REVIEW: Duration = Duration::from_mins(1);
+
+/// The pause before an engine that has not answered is asked again.
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// The interval at which Podman is asked which containers it stops.
+const POLL: Duration = Duration::from_millis(500);
+
+/// A container is named by its short id.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Write(String),
+    /// Has the routers follow all records that have been written.
+    Route,
+    Ask(String),
+    /// Has the containers of all backends asked about.
+    Review,
+    /// Finds the containers that the Podman at this socket stops.
+    Poll(PathBuf),
+}
+
+impl Ranked for Job {
+    fn rank(&self) -> Option<u8> {
+        None
+    }
+}
+
+pub struct Follower {
+    work: Arc<Work>,
+    containers: Mutex<BTreeMap<String, State>>,
+    /// The engines whose events arrive.
+    connected: Mutex<BTreeSet<PathBuf>>,
+    /// The containers of backends that each Podman has.
+    polled: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
+    /// The written records that the routers have yet to follow. One batch for each would make the last of many
+    /// stopping replicas wait for all others.
+    unrouted: Mutex<Vec<AttachmentRecord>>,
+    writes: UnboundedSender<Message<Job>>,
+    questions: UnboundedSender<Message<Job>>,
+}
+
+pub fn start(work: Arc<Work>, host: &str) -> Result<Arc<Follower>> {
+    let ((writes, to_write), (questions, to_ask)) = (unbounded_channel(), unbounded_channel());
+    let follower = Arc::new(Follower {
+        work,
+        containers: Mutex::default(),
+        connected: Mutex::default(),
+        polled: Mutex::default(),
+        unrouted: Mutex::default(),
+        writes,
+        questions,
+    });
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().build();
+    let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
+    let runner = Arc::clone(&follower);
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                _ = run::run(to_write, &runner) => {}
+                _ = run::run(to_ask, &runner) => {}
+            }
+        });
+    });
+    let (weak, own) = (Arc::downgrade(&follower), keys::attachments(host));
+    follower.work.cache.subscribe(move |change, _| {
+        let Some(follower) = weak.upgrade() else {
+            return;
+        };
+        match change {
+            Change::Key {
+                key,
+                now: Some(now),
+                ..
+            } if key.starts_with(&own) => {
+                if let Some(record) = AttachmentRecord::backend_at(key, now) {
+                    follower.doubt(&record);
+                }
+            }
+            Change::Listed | Change::Resumed => follower.add(Job::Review, Duration::ZERO),
+            _ => {}
+        }
+    });
+    Ok(follower)
+}
+
+impl Runner<Job> for Arc<Follower> {
+    type Subject = ();
+
+    async fn run(&self, job: Job) -> ((), Outcome) {
+        let (done, result) = oneshot::channel();
+        let follower = Self::clone(self);
+        let thread = std::thread::Builder::new().spawn(move || drop(done.send(follower.on(&job))));
+        let why = thread.map_or_else(|error| error.to_string(), |_| "it has crashed".into());
+        ((), result.await.unwrap_or(Outcome::Failed(why)))
+    }
+
+    fn notice(&self, job: Job, (): (), notice: Notice) {
+        let text = match (job, notice) {
+            (Job::Write(id) | Job::Ask(id), Notice::Failed(why)) => {
+                format!("cannot record the health of container {id}: {why}")
+            }
+            (Job::Route, Notice::Failed(why)) => {
+                format!("cannot change the backends of a service: {why}")
+            }
+            _ => return,
+        };
+        let event = agent::Event::new(What::Warning, &text);
+        self.work.reporter.report(&event);
+    }
+}
+
+impl Follower {
+    /// Takes in an event of the engine at a socket. It does not wait.
+    pub fn hear(&self, socket: &Path, event: &Event) {
+        match event {
+            Event::Connected => {
+                locked(&self.containers)
+                    .values_mut()
+                    .for_each(State::forget);
+                locked(&self.connected).insert(socket.into());
+                self.add(Job::Review, Duration::ZERO);
+            }
+            // Its containers may run on, so their health stays.
+            Event::Gone => _ = locked(&self.connected).remove(socket),
+            Event::Started { id, was_paused, .. } => self.change(id, |state| {
+                if !was_paused {
+                    state.start();
+                }
+                true
+            }),
+            Event::Stopped { id } | Event::Removed { id } => self.change(id, |state| {
+                state.end();
+                // Podman may log the end of a run after the next start.
+                locked(&self.polled).contains_key(socket)
+            }),
+            Event::Health { id, sign } => self.change(id, |state| state.note(*sign)),
+            Event::Changed { id } => self.change(id, |state| state.note(Sign::Unclear)),
+            _ => {}
+        }
+    }
+
+    /// `change` returns whether the engine has to be asked.
+    fn change(&self, id: &str, change: impl FnOnce(&mut State) -> bool) {
+        let Some(id) = id.get(..SHORT) else { return };
+        let asks = change(locked(&self.containers).entry(id.into()).or_default());
+        self.add(Job::Write(id.into()), Duration::ZERO);
+        if asks {
+            self.add(Job::Ask(id.into()), Duration::ZERO);
+        }
+    }
+
+    /// Has the engine asked if another process has written a health that differs from the known one. That process may
+    /// know of a start whose event is yet to come.
+    fn doubt(&self, record: &AttachmentRecord) {
+        let recorded = record.health();
+        if let Some(id) = record.short_id()
+            && self.health_of(record, &record.boot_id) != recorded
+        {
+            self.add(Job::Ask(id.into()), Duration::ZERO);
+        }
+    }
+
+    fn health_of(&self, record: &AttachmentRecord, boot_id: &str) -> Option<Health> {
+        // Docker has put its link into the container by the time that it answers.
+        let is_in = |cookie| {
+            record.boot_id == boot_id && (record.awaits_engine() || record.netns_cookie == cookie)
+        };
+        let containers = locked(&self.containers);
+        let state = containers.get(record.short_id()?)?;
+        state.health(record.health()?, is_in)
+    }
+
+    fn add(&self, job: Job, delay: Duration) {
+        let queue = match job {
+            Job::Write(_) | Job::Route => &self.writes,
+            _ => &self.questions,
+        };
+        // A send fails only when the loop has ended.
+        let _ = queue.send(Message::Add(job, delay, Priority::Engine));
+    }
+
+    fn on(&self, job: &Job) -> Outcome {
+        let outcome = match job {
+            Job::Write(id) => self.write(id),
+            Job::Route => self.route(),
+            Job::Ask(id) => self.ask(id),
+            Job::Review => self.review(),
+            Job::Poll(socket) => Ok(self.poll(socket)),
+        };
+        outcome.unwrap_or_else(|error| match error.kind() {
+            Kind::Interrupted(_) => Outcome::Done,
+            // The agent reports an unreachable engine or store as a problem of its own.
+            Kind::Unreachable => Outcome::Again(AGAIN),
+            _ => Outcome::Failed(error.to_string()),
+        })
+    }
+
+    /// The backends of a container. One that has none is forgotten.
+    fn backends(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
+        let mut all = ctx.registry()?.attachments_naming(&[id])?;
+        all.retain(|record| record.backend.is_some() && record.short_id() == Some(id));
+        if all.is_empty() {
+            locked(&self.containers).remove(id);
+            for ids in locked(&self.polled).values_mut() {
+                ids.remove(id);
+            }
+        }
+        Ok(all)
+    }
+
+    fn write(&self, id: &str) -> Result<Outcome> {
+        let reader = self.work.reader(None)?;
+        let mut outcome = Outcome::Done;
+        for record in self.backends(&reader, id)? {
+            let health = self.health_of(&record, reader.boot_id()?);
+            let recorded = record.health();
+            // The cache may still lack an earlier write. It then shows that write later, which causes a question.
+            let Some(health) = health.filter(|it| Some(*it) != recorded) else {
+                continue;
+            };
+            let ctx = self.work.context(None)?;
+            let written = backend::record_health(&ctx, &record.owner, health);
+            if let Ok(Some(record)) = &written {
+                locked(&self.unrouted).push(record.clone());
+                self.add(Job::Route, Duration::ZERO);
+            }
+            if self.work.finish(&ctx, written)?.is_none() {
+                // The record has just been renamed or removed.
+                outcome = Outcome::Again(GATHER);
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// A failure is not repeated here, because the agent compares each changed backend a second later.
+    fn route(&self) -> Result<Outcome> {
+        let ctx = self.work.context(None)?;
+        let records = std::mem::take(&mut *locked(&self.unrouted));
+        let followed = router::services::attachments(&ctx, &Vec::from_iter(&records));
+        self.work.finish(&ctx, followed).map(|_| Outcome::Done)
+    }
+
+    fn ask(&self, id: &str) -> Result<Outcome> {
+        let backends = self.backends(&self.work.reader(None)?, id)?;
+        let Some(record) = backends.first() else {
+            return Ok(Outcome::Done);
+        };
+        let mut engines = locked(&self.connected).clone();
+        if let Some(own) = &record.engine {
+            engines.retain(|socket| socket.canonicalize().is_ok_and(|it| it == Path::new(own)));
+        }
+        for socket in engines.into_iter().filter(|it| awake::answers(it)) {
+            let ctx = self.work.reader(Some(&socket))?;
+            let events = locked(&self.containers)
+                .entry(id.into())
+                .or_default()
+                .events;
+            let vitals = match ctx.engine()?.vitals(id, &ctx.interrupt) {
+                Err(error) if error.kind() == Kind::NotFound => continue,
+                vitals => vitals?,
+            };
+            if vitals.is_podmans {
+                self.watch(socket, id, vitals.health != Health::Stopped);
+            }
+            let mut containers = locked(&self.containers);
+            let state = containers.get_mut(id);
+            if !state.is_some_and(|state| state.learn(vitals, events)) {
+                self.add(Job::Ask(id.into()), Duration::ZERO);
+            }
+            self.add(Job::Write(id.into()), Duration::ZERO);
+            break;
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn review(&self) -> Result<Outcome> {
+        let reader = self.work.reader(None)?;
+        let all = reader.registry()?.own_backends()?;
+        for id in all.iter().filter_map(AttachmentRecord::short_id) {
+            let message = Message::Add(Job::Ask(id.into()), Duration::ZERO, Priority::Background);
+            let _ = self.questions.send(message);
+        }
+        Ok(Outcome::Again(REVIEW))
+    }
+
+    /// Podman is polled only while it runs a backend.
+    fn watch(&self, socket: PathBuf, id: &str, runs: bool) {
+        let mut polled = locked(&self.polled);
+        let ids = polled.entry(socket.clone()).or_default();
+        if runs {
+            ids.insert(id.into());
+            self.add(Job::Poll(socket), POLL);
+        } else {
+            ids.remove(id);
+        }
+    }
+
+    fn poll(&self, socket: &Path) -> Outcome {
+        let ids = locked(&self.polled).get(socket).cloned();
+        let ids = ids.unwrap_or_default();
+        if ids.is_empty() || !locked(&self.connected).contains(socket) {
+            return Outcome::Done;
+        }
+        let ctx = self.work.reader(Some(socket));
+        let ids = Vec::from_iter(ids.iter().map(String::as_str));
+        let stopping = ctx.and_then(|ctx| ctx.engine()?.stopping(&ids, &ctx.interrupt));
+        for id in stopping.unwrap_or_default() {
+            self.change(&id, |state| state.note(Sign::Unclear));
+        }
+        self.add(Job::Poll(socket.into()), POLL);
+        Outcome::Done
+    }
+}

@@ -1,0 +1,175 @@
+//! The agent holds the host to its records, and serves DNS, metrics and Docker's calls.
+//!
+//! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
+//! compares the current record with the current host. Everything else works without the agent.
+
+mod backends;
+mod health;
+mod inbox;
+mod members;
+mod mesh;
+pub mod metrics;
+mod probes;
+#[cfg(feature = "cluster")]
+pub mod proxy;
+mod queue;
+mod run;
+mod sources;
+mod status;
+mod work;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+
+use inbox::{GRACE, Inbox, Key};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::agent::{self, Event, What};
+use netpipe_context::records::BOOT_TIMEOUT;
+use netpipe_context::{HostOptions, Purpose, Settings};
+use netpipe_engines::docker::{Cleanup, Driver, server};
+use netpipe_resolve::endpoint;
+use netpipe_sys::process;
+use netpipe_sys::signal::Interrupt;
+use status::Reporter;
+use work::Work;
+
+/// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
+/// `log` gets each event. `ready` is called once the agent is subscribed
+/// to all sources and has caught up with the store, or has found it unreachable.
+pub fn run(
+    options: &HostOptions,
+    mut settings: Settings,
+    docker_plugin: Option<&Path>,
+    interrupt: &Interrupt,
+    log: impl Fn(&Event) + Send + Sync + 'static,
+    ready: impl FnOnce(&Driver),
+) -> Result<()> {
+    settings
+        .context(Purpose::Read, Interrupt::default())?
+        .require_kernel()?;
+    let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
+    let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
+    let (retries, warnings) = (inbox.clone(), reporter.clone());
+    let plugin = server::start(
+        (options, &settings),
+        docker_plugin,
+        move |cleanup| match cleanup {
+            // Docker's list still shows the address while Docker releases it.
+            Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
+            _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
+        },
+        move |text| warnings.report(&Event::new(What::Warning, text)),
+    )?;
+    let docker = &plugin.driver;
+    let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
+        Error::conflict("another agent runs on this host").hint("netpipe agent status")
+    })?;
+    process::stay();
+    #[cfg(feature = "cluster")]
+    netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
+    let cache = settings.start_cache()?;
+    let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
+    mesh::start(&ctx, &cache, inbox.clone())?;
+    members::start(&ctx, &cache, inbox.clone())?;
+    backends::start(&ctx, &settings, &cache, inbox.clone());
+    probes::start((&ctx, &settings), &cache, inbox.clone(), reporter.clone())?;
+    let host = ctx.host;
+    // A usual socket in the settings is the commands' choice: the other engine's containers count too.
+    let engine = settings.engine.as_deref();
+    let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));
+    let engines = endpoint::all(engine)?;
+    let watches = sources::kernel::start(inbox.clone())?;
+    let _socket = reporter.listen(&settings, &engines, docker.is_serving)?;
+    let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
+    let state_dir = settings.state_dir.clone();
+    sources::store::start(
+        &cache,
+        (host.clone(), state_dir),
+        engines.clone(),
+        to_inbox,
+        to_reporter,
+    );
+    stop_at_signal(interrupt.clone(), inbox.clone());
+    let work = Arc::new(Work {
+        origin: work::Origin::new(options, &settings),
+        settings,
+        cache,
+        interrupt: interrupt.clone(),
+        engines,
+        inbox: inbox.clone(),
+        reporter,
+        watches,
+        docker: docker.clone(),
+        switches: Default::default(),
+        memory: work::Memory::default(),
+    });
+    // A failure is reported by the full pass, which tries again.
+    let _ = work.catch_up(BOOT_TIMEOUT);
+    ready(docker);
+    follow_engines(&work, &host)?;
+    inbox.add(Key::All, Duration::ZERO);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().build();
+    let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
+    runtime.spawn(notify_systemd());
+    let end = runtime.block_on(async {
+        tokio::select! {
+            end = run::run(messages, &work) => end,
+            () = stuck(&work) => Ok(()),
+        }
+    });
+    work.leave();
+    end
+}
+
+fn follow_engines(work: &Arc<Work>, host: &str) -> Result<()> {
+    let follower = health::start(work.clone(), host)?;
+    for socket in &work.engines {
+        let (docker, follower) = (work.docker.clone(), follower.clone());
+        let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
+        sources::engine::start(
+            socket.clone(),
+            docker,
+            inbox,
+            reporter,
+            move |socket, event| follower.hear(socket, event),
+        );
+    }
+    Ok(())
+}
+
+fn stop_at_signal(interrupt: Interrupt, inbox: Arc<Inbox>) {
+    thread::spawn(move || {
+        while interrupt.check().is_ok() && interrupt.sleep(&[], None).is_ok() {}
+        inbox.stop(Ok(()));
+    });
+}
+
+/// How long work may go on after the agent was told to stop, while the store is unreachable.
+const LAST: Duration = Duration::from_millis(500);
+
+/// Returns when the agent was told to stop, and its work waits for an unreachable store. That would hold up a
+/// shutdown or the change to another store, and the next start settles what is cut off.
+async fn stuck(work: &Work) {
+    work.inbox.stopped.notified().await;
+    loop {
+        tokio::time::sleep(LAST).await;
+        if work.is_stuck() {
+            return;
+        }
+    }
+}
+
+/// Reports readiness, and feeds systemd's watchdog from the thread of the loop.
+async fn notify_systemd() {
+    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
+    let mut limit = 0;
+    while sd_notify::watchdog_enabled(false, &mut limit) {
+        let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+        tokio::time::sleep(Duration::from_micros(limit / 2)).await;
+    }
+}

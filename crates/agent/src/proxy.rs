@@ -1,0 +1,53 @@
+//! The proxy of a shared store that the agent keeps running, in the program that members run in.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::records::remote::Remote;
+use netpipe_store::KvUrl;
+
+/// The pause before a proxy that has ended is started again.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// Has a proxy listen at a socket for as long as this process runs.
+pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<()> {
+    let shared = shared.ok_or_else(|| {
+        Error::usage("--kv-proxy needs a shared store")
+            .hint("specify its members with --kv (NETPIPE_KV)")
+    })?;
+    let url = KvUrl::socket(socket)
+        .ok_or_else(|| Error::usage("--kv-proxy needs the absolute path of a socket"))?;
+    if !socket.parent().is_some_and(Path::is_dir) {
+        let text = format!(
+            "there is no directory for the socket `{}`",
+            socket.display()
+        );
+        return Err(Error::not_found(text).hint("create it, or pass another path to --kv-proxy"));
+    }
+    let program = std::env::current_exe().or_failed(|| "cannot find this program's file".into())?;
+    let mut words = shared.words()?;
+    words.extend(["kv", "proxy", "--with-parent", "--listen-addr"].map(Into::into));
+    words.push(url.to_string().into());
+    thread::spawn(move || {
+        loop {
+            let mut proxy = Command::new(&program);
+            proxy.args(&words).stdin(Stdio::null());
+            proxy.env(
+                "NETPIPE_LOG_FORMAT",
+                if logs_json { "json" } else { "text" },
+            );
+            match proxy.spawn() {
+                // Somebody else here may have waited for it.
+                Ok(mut child) => drop(child.wait()),
+                Err(error) => tracing::error!("cannot start the store's proxy: {error}"),
+            }
+            // At the end of both, nobody is left to say so.
+            thread::sleep(AGAIN);
+            tracing::warn!("the store's proxy has stopped, and is being restarted");
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! Tells from the records when other processes connect and disconnect containers.
+
+use std::collections::HashMap;
+
+use netpipe_context::agent::{Event, What};
+use netpipe_registry::found;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::Mac;
+
+#[derive(Default)]
+pub struct Attachments {
+    /// The boot and the namespace that each record was connected in, while a command changes it.
+    connected: HashMap<Vec<u8>, (String, u64)>,
+    /// That of the last change, if it made a record that was active at once, as a rename does.
+    renamed: Option<Mac>,
+}
+
+impl Attachments {
+    /// The event for a change of a record, if a link has come or gone. The agent finishes the links of
+    /// Docker's networks itself, and tells of them then.
+    pub fn event(&mut self, key: &[u8], values: [Option<&[u8]>; 2]) -> Option<Event> {
+        let place = |it: &AttachmentRecord| (it.boot_id.clone(), it.netns_cookie);
+        let [before, now] = values.map(|value| found::read(key, value?).ok());
+        let active = before.as_ref().filter(|it| !it.is_unfinished());
+        let connected = self.connected.remove(key).or(active.map(place));
+        let whole = now
+            .as_ref()
+            .filter(|it| before.is_none() && !it.is_unfinished());
+        let renamed = std::mem::replace(&mut self.renamed, whole.map(|it| it.mac));
+        let (what, record) = match (before?, now) {
+            (_, Some(now)) if now.is_unfinished() => {
+                self.connected
+                    .extend(connected.map(|it| (key.to_vec(), it)));
+                return None;
+            }
+            (_, Some(now)) if connected != Some(place(&now)) && !now.is_dockers() => {
+                (What::Attached, now)
+            }
+            (before, None) if connected.is_some() && renamed != Some(before.mac) => {
+                (What::Detached, before)
+            }
+            _ => return None,
+        };
+        let network = record.network.as_ref().map(ToString::to_string);
+        let detail = network.unwrap_or_else(|| record.link.to_string());
+        Some(Event::of_attachment(what, &record.owner, &detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Attachments;
+
+    /// The events for a record that goes through these states, each with the cookie of its namespace.
+    fn events(states: &[(&str, u64)]) -> String {
+        let value = |(state, cookie): &(&str, u64)| {
+            let record = json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": "bridge",
+                "state": if *state == "active" { "active" } else { "pending" }, "detaching": *state == "detaching",
+                "netns_cookie": cookie, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+            });
+            (*state != "none").then(|| record.to_string())
+        };
+        let (values, mut all): (Vec<_>, _) =
+            (states.iter().map(value).collect(), Attachments::default());
+        let events = values.windows(2).filter_map(|pair| {
+            let pair = [0, 1].map(|nth| pair[nth].as_ref().map(String::as_bytes));
+            all.event(b"/netpipe/v1/attachments/h/web/eth1", pair)
+        });
+        events.map(|it| it.event).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_a_link_that_comes_or_goes_is_told() {
+        let (none, pending, active) = (("none", 0), ("pending", 1), ("active", 1));
+        let life = [none, pending, active, ("detaching", 1), none];
+        assert_eq!(events(&life), "attached detached");
+        assert_eq!(events(&[active, none]), "detached");
+        let restart = [active, ("pending", 2), ("active", 2)];
+        assert_eq!(events(&restart), "attached");
+        let (failed, repaired) = ([none, pending, none], [active, pending, active]);
+        for quiet in [failed, repaired, [none, active, none]] {
+            assert_eq!(events(&quiet), "");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The services that the containers of this host announce by label to the hosts of a shared store.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use super::Work;
+use super::presence::Services;
+use crate::inbox::Key;
+use crate::queue::Outcome;
+use netpipe_base::{Kind, Result};
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::running::Shown;
+use netpipe_spec::{Announced, ServiceLabel, Target, shown};
+use netpipe_sys::lock::locked;
+
+/// The pause between two looks at what is left of an engine that does not answer.
+const AGAIN: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Memory {
+    of_engines: Mutex<BTreeMap<PathBuf, Services>>,
+    /// The label of each image, which never changes.
+    of_images: Mutex<HashMap<String, Option<String>>>,
+}
+
+impl Memory {
+    pub(super) fn all(&self) -> Services {
+        let all = locked(&self.of_engines);
+        all.values().flatten().cloned().collect()
+    }
+
+    fn served(&self, ctx: &Context) -> Result<Services> {
+        let mut all = ctx.engine()?.shown(&ctx.interrupt)?;
+        all.retain(|one| one.state == "running" && one.labels.contains_key(ServiceLabel::NAME));
+        if all.is_empty() {
+            return Ok(BTreeSet::new());
+        }
+        let engine = ctx.engine()?.address();
+        let mut records = ctx.registry()?.attachments()?.records;
+        records.retain(|record| record.engine.as_ref().is_none_or(|own| *own == engine));
+        let mut found = BTreeSet::new();
+        for container in &all {
+            // The builder of an image does not decide which names lead to its containers.
+            let of_image = self.label_of_image(ctx, &container.image_id)?;
+            if of_image.as_ref() != container.labels.get(ServiceLabel::NAME) {
+                found.extend(services_of(container, &records));
+            }
+        }
+        Ok(found)
+    }
+
+    fn label_of_image(&self, ctx: &Context, id: &str) -> Result<Option<String>> {
+        if let Some(known) = locked(&self.of_images).get(id) {
+            return Ok(known.clone());
+        }
+        let mut labels = ctx.engine()?.image_labels(id, &ctx.interrupt)?;
+        let label = labels.remove(ServiceLabel::NAME);
+        locked(&self.of_images).insert(id.to_owned(), label.clone());
+        Ok(label)
+    }
+}
+
+/// Lists the services of an engine's containers, and has them published if they have changed.
+pub(super) fn list(work: &Work, socket: &Path) -> Result<Outcome> {
+    let ctx = work.reader(Some(socket))?;
+    if !ctx.records.is_shared() {
+        return Ok(Outcome::Done);
+    }
+    let memory = &work.memory.services;
+    let before = locked(&memory.of_engines).get(socket).cloned();
+    let before = before.unwrap_or_default();
+    let (now, outcome) = match work.answers(socket).then(|| memory.served(&ctx)) {
+        Some(Ok(served)) => (served, Outcome::Done),
+        Some(Err(error)) if error.kind() != Kind::Unreachable => return Err(error),
+        _ if before.is_empty() => return Ok(Outcome::Done),
+        _ => (still_there(&ctx, &before)?, Outcome::Again(AGAIN)),
+    };
+    if now != before {
+        locked(&memory.of_engines).insert(socket.into(), now);
+        work.inbox.add(Key::Presence, Duration::ZERO);
+    }
+    Ok(outcome)
+}
+
+/// Containers may outlive their engine: a service stays while the namespace with its address does.
+fn still_there(ctx: &Context, before: &Services) -> Result<Services> {
+    let mut records = ctx.registry()?.attachments()?.records;
+    records.retain(|record| ctx.namespaces().contains_key(&record.netns_cookie));
+    let addresses = records.iter().flat_map(AttachmentRecord::own_addresses);
+    let addresses: BTreeSet<_> = addresses.map(|address| address.ip()).collect();
+    let left = before.iter().filter(|(_, at)| addresses.contains(&at.ip()));
+    Ok(left.cloned().collect())
+}
+
+/// The services of a container, at its first address; IPv4 comes first.
+fn services_of(container: &Shown, records: &[AttachmentRecord]) -> Services {
+    let target = Target::Container(container.name.clone());
+    let is_its = |record: &&AttachmentRecord| {
+        let own = record.container.as_ref() == Some(&container.id) || record.owner.target == target;
+        own && !record.is_unfinished()
+    };
+    let own = records.iter().filter(is_its);
+    let addresses = own.flat_map(AttachmentRecord::own_addresses);
+    let address = addresses.map(|one| one.ip()).min_by_key(|ip| !ip.is_ipv4());
+    let (Some(address), Some(label)) = (address, container.labels.get(ServiceLabel::NAME)) else {
+        return Services::new();
+    };
+    let services = label.parse::<ServiceLabel>().map(|label| label.announced);
+    let services = services.unwrap_or_else(|error| {
+        let name = shown(&container.name);
+        tracing::warn!("container {name}, label {}: {error}", ServiceLabel::NAME);
+        Vec::new()
+    });
+    let at_address = |Announced { name, port }| (name, SocketAddr::new(address, port));
+    services.into_iter().map(at_address).collect()
+}

@@ -1,0 +1,45 @@
+//! Changes the record of an attachment whose link stays, and has the host follow it: all or nothing.
+
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_sys::lock::Lock;
+
+/// Locks the target, reads the record again, and writes the copy that `change` has edited. Returns that record.
+///
+/// `change` may return a lock, which is held until the record is written. `follow` brings the host from one record to
+/// the other, and is called with the two swapped after a failure. `subject` names the changed things in the hint.
+pub(super) fn run(
+    ctx: &Context,
+    owner: &Owner,
+    subject: &str,
+    change: impl FnOnce(&AttachmentRecord, &mut AttachmentRecord) -> Result<Option<Lock>>,
+    follow: impl Fn(&Context, &AttachmentRecord, &AttachmentRecord) -> Result<()>,
+) -> Result<AttachmentRecord> {
+    let _target = ctx.lock_target(&owner.target)?;
+    let registry = ctx.registry()?;
+    let before = registry.attachment(owner)?;
+    let before =
+        before.ok_or_else(|| Error::not_found(format!("`{}` is not attached", owner.target)))?;
+    let mut after = before.clone();
+    let lock = change(&before, &mut after)?;
+    if after == before {
+        return Ok(before);
+    }
+    registry.update(&before, &after)?;
+    drop(lock);
+    let Err(error) = follow(ctx, &before, &after) else {
+        return Ok(after);
+    };
+    let ctx = ctx.uninterruptible();
+    let undone = ctx.registry().and_then(|registry| {
+        registry.update(&after, &before)?;
+        follow(&ctx, &after, &before)
+    });
+    Err(match undone {
+        Ok(()) => error.hint(format!("{subject} have not changed")),
+        Err(why) => error.hint(format!(
+            "not all was taken back ({why}): netpipe check --repair"
+        )),
+    })
+}

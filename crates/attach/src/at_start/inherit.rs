@@ -1,0 +1,162 @@
+//! Takes over records from before this start: the container's own, or those of an earlier container
+//! with its name.
+
+use crate::check;
+use crate::link::names;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::{Place, starting};
+use netpipe_spec::Target;
+use netpipe_tenants::router;
+
+/// A record that belonged to another container until this start.
+pub(super) struct Moved {
+    before: AttachmentRecord,
+    now: AttachmentRecord,
+}
+
+/// The records under the container's name. Those of an earlier container of that name are
+/// transferred to the new one and listed in `moved`. The earlier one is gone, or was renamed and
+/// may be removed once this one runs. Its links are deleted when the new ones are created.
+pub(super) fn records(
+    ctx: &Context,
+    place: &Place,
+    asks: bool,
+    moved: &mut Vec<Moved>,
+) -> Result<Vec<AttachmentRecord>> {
+    follow_rename(ctx, place)?;
+    let registry = ctx.registry()?;
+    let mut own = Vec::new();
+    for record in registry.of_target(&place.target)? {
+        if record.sandbox.is_some() {
+            // Its engine manages it.
+            continue;
+        }
+        if record.container == place.container {
+            own.push(record);
+            continue;
+        }
+        if is_of_other_engine(&record, place) {
+            refuse_other_engine(&record, asks)?;
+            continue;
+        }
+        let now = AttachmentRecord {
+            container: place.container.clone(),
+            engine: place.engine.clone(),
+            described_in: place.described_in.clone(),
+            ..record.clone()
+        };
+        registry.update(&record, &now)?;
+        own.push(now.clone());
+        moved.push(Moved {
+            before: record,
+            now,
+        });
+    }
+    Ok(own)
+}
+
+/// Whether the recorded container belongs to another engine. Two engines may be recorded with the
+/// same socket, but each has its own directory, which describes a container as long as it exists.
+fn is_of_other_engine(record: &AttachmentRecord, place: &Place) -> bool {
+    match (&record.described_in, &place.described_in) {
+        (Some(made), Some(own)) => {
+            let id = record.container.as_deref().unwrap_or_default();
+            made != own && !matches!(starting::described(made, id), Ok(None))
+        }
+        _ => record.engine.is_some() && record.engine != place.engine,
+    }
+}
+
+/// Refuses a name clash between two engines, since records identify containers by name.
+fn refuse_other_engine(record: &AttachmentRecord, asks: bool) -> Result<()> {
+    if !asks {
+        return Ok(());
+    }
+    let target = &record.owner.target;
+    let engine = match (&record.described_in, &record.engine) {
+        (Some(directory), _) => format!("with its containers in {}", directory.display()),
+        (None, engine) => format!("at {}", engine.as_deref().unwrap_or_default()),
+    };
+    Err(Error::conflict(format!(
+        "the engine {engine} has a container `{target}` too, with links of netpipe's"
+    ))
+    .hint("give this container another name; if the other one was deleted: netpipe gc"))
+}
+
+/// Moves a renamed container's records to its new name.
+fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
+    // Renaming waits until the shared store is reachable.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(());
+    };
+    let is_new = ctx
+        .origin
+        .starting()
+        .is_some_and(|starting| starting.is_new);
+    if is_new || registry.knows(&place.target)? {
+        return Ok(());
+    }
+    let is_its = |record: &AttachmentRecord| {
+        // The other end of a veth pair refers to this one by its old name.
+        record.container.is_some() && record.container == place.container && record.peer.is_none()
+    };
+    let naming = registry.attachments_naming(place.container.as_deref().as_slice())?;
+    for record in naming.into_iter().filter(is_its) {
+        let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
+            continue;
+        };
+        let after = under(&record, &place.target)?;
+        registry.rename(&record, &after)?;
+        router::access::renamed(ctx, &record, &after)?;
+    }
+    Ok(())
+}
+
+fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord> {
+    let mut after = record.clone();
+    after.owner.target.clone_from(target);
+    // Derive MAC and host end from the new name: another container may get the old name, and with
+    // it the old ones.
+    if record.mac == names::mac(&record.owner) {
+        after.mac = names::mac(&after.owner);
+    }
+    let cookie = record.netns_cookie;
+    if record.host_ifname == Some(names::host_ifname(&record.owner, cookie)?) {
+        after.host_ifname = Some(names::host_ifname(&after.owner, cookie)?);
+    }
+    Ok(after)
+}
+
+/// Returns the records that a container took over if it fails to start. Their previous owner may
+/// still run under another name.
+pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
+    let registry = ctx.registry()?;
+    for Moved { before, now } in moved {
+        let current = registry.attachment(&before.owner)?;
+        let back = AttachmentRecord {
+            container: before.container.clone(),
+            engine: before.engine.clone(),
+            described_in: before.described_in.clone(),
+            inbound: before.inbound.clone(),
+            outbound: before.outbound.clone(),
+            backend: before.backend.clone(),
+            ..current.as_ref().unwrap_or(before).clone()
+        };
+        match &current {
+            Some(current) => registry.update(current, &back)?,
+            // The record was removed because the new container did not request it.
+            None => {
+                let ips: Vec<_> = back.all_addresses().map(|ip| ip.ip()).collect();
+                registry.reserve(&back, None, &ips)??;
+            }
+        }
+        if current.as_ref() != Some(now)
+            && let Err(error) = check::repair(ctx, &back, true)
+        {
+            tracing::info!(%error, owner = %back.owner, "not given back");
+        }
+    }
+    Ok(())
+}

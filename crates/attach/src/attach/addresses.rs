@@ -1,0 +1,257 @@
+//! An attachment's addresses: the static ones, and those that `auto` allocates.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::compare::Difference;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::targets::site::Site;
+use netpipe_context::{Context, links};
+use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
+use netpipe_registry::pool;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::segment::{Networks, Segment};
+use netpipe_resolve::host::AttachPoint;
+use netpipe_spec::{
+    AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, LinkKind, NetworkName, NetworkSpec,
+    check_gateway, check_host_address, is_on_link,
+};
+use netpipe_tenants::ipam::{network, stale};
+
+/// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
+/// and the MTU suffices for IPv6. A gateway's subnet may also come from a lease.
+pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
+    for gateway in &record.gateways {
+        let all = record.addresses.iter();
+        let of_family = all.filter(|ip| ip.is_ipv4() == gateway.is_ipv4());
+        let reasons: Vec<_> = of_family.map(|ip| check_gateway(*ip, *gateway)).collect();
+        let mut leases = record.leasing.asks.iter();
+        let is_leased = leases.any(|kind| kind.is_v4() == gateway.is_ipv4());
+        if is_leased || is_on_link(&record.routes, *gateway) || reasons.iter().any(Result::is_ok) {
+            continue;
+        }
+        let outside = || {
+            Error::usage(format!("gateway `{gateway}` is in no subnet of this link"))
+                .hint("specify an address of its subnet as well")
+        };
+        let mut reasons = reasons.into_iter().filter_map(Result::err);
+        return Err(reasons.next().unwrap_or_else(outside));
+    }
+    if record.mtu < LEAST_MTU_OF_IPV6 && record.all_addresses().any(IpNetwork::is_ipv6) {
+        return Err(Error::usage(format!(
+            "IPv6 needs an MTU of at least 1280 (RFC 8200 section 5), and this is {}",
+            record.mtu
+        ))
+        .hint("pass --mtu, or use a host link with a larger MTU"));
+    }
+    Ok(())
+}
+
+/// Where an attachment's addresses come from.
+pub struct Source<'a> {
+    /// The attachment, without the new addresses.
+    pub record: &'a AttachmentRecord,
+    pub on: &'a AttachPoint,
+    pub networks: &'a Networks,
+}
+
+/// The requested addresses that are still missing, admitted and checked against the target's. `auto`
+/// ones come from the network's pool.
+pub fn wanted_addresses(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    missing: &Difference,
+    source: &Source<'_>,
+) -> Result<Vec<IpNetwork>> {
+    let Source {
+        record,
+        on,
+        networks,
+    } = *source;
+    let network = record.network.as_ref();
+    let spaces = address::spaces(ctx, networks, Segment::of(record).as_ref(), network)?;
+    let reserved = request.may_be_reserved();
+    let wanted = Wanted {
+        // Without a record, no network has a say.
+        networks: if request.no_register { &[] } else { networks },
+        ..Wanted::new(Taker::Attachment(&reserved), &[], &spaces)
+    };
+    let mut addresses = missing.addresses.clone();
+    if let Some(name) = network.filter(|_| missing.auto) {
+        // The replaced attachment's addresses may be reused.
+        let own = record.replaces.as_ref().map(|_| &record.owner);
+        addresses.extend(choose(ctx, site, request, &wanted, (name, own))?);
+    }
+    let replaced = record
+        .replaces
+        .iter()
+        .flat_map(|before| before.all_addresses());
+    let had: Vec<IpAddr> = replaced.map(|ip| ip.ip()).collect();
+    let ips = addresses.iter().map(|address| address.ip());
+    let ips: Vec<IpAddr> = ips.filter(|ip| !had.contains(ip)).collect();
+    let asked_by = if request.no_probe || ips.is_empty() {
+        None
+    } else {
+        let vlan = request.port_vlan();
+        neighbours::asked_by(ctx, &mut site.host, (request.nic_mode(), vlan.as_ref()), on)?
+    };
+    let wanted = Wanted {
+        ips: &ips,
+        near: occupied::near(request, on).filter(|_| !request.no_probe),
+        asked_by: asked_by.map_or(&[], |(link, _)| std::slice::from_ref(link)),
+        ..wanted
+    };
+    address::admit(ctx, &mut site.host, &wanted)?;
+    // A new member has a stricter check of its own, whose hint fits the host.
+    if source.record.is_host() && source.record.addresses.is_empty() {
+        return Ok(addresses);
+    }
+    let new = || IfName::eth(u32::MAX);
+    let dev = request.ifname.clone().unwrap_or_else(new);
+    for address in &addresses {
+        site.inside
+            .check_free(*address, &dev, request.same_subnet)?;
+    }
+    Ok(addresses)
+}
+
+fn choose(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    wanted: &Wanted<'_>,
+    (name, own): (&NetworkName, Option<&Owner>),
+) -> Result<Vec<IpNetwork>> {
+    let registry = ctx.registry()?;
+    let spec = wanted.networks.iter().find(|(known, _)| known == name);
+    let network = narrowed(spec.map(|(_, spec)| spec), request)?;
+    let mut beside = wanted.spaces.to_vec();
+    beside.retain(|space| space != name);
+    let mut used = in_use(ctx, site, request, own)?;
+    used.extend(wanted.gateways().map(|(_, ip)| ip));
+    let pool = pool::Pool {
+        from_top: ctx.records.awaits_hosts()?,
+        name,
+        beside: &beside,
+        network: &network,
+        used: &used,
+        avoided: &stale::addresses(ctx, name, &network),
+        own,
+    };
+    let chosen = pool.choose(&registry, site.lost);
+    chosen.map_err(|error| match error.kind() {
+        Kind::Conflict => {
+            site.full = beside;
+            site.full.push(name.clone());
+            registry.hint_at_absent(name, shown_by_lists(ctx, &site.full, error))
+        }
+        Kind::Usage if network.subnets.is_empty() => suggest_subnet(site, request, name, error),
+        _ => error,
+    })
+}
+
+/// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.
+pub(super) fn narrowed(
+    registered: Option<&NetworkSpec>,
+    request: &Attachment,
+) -> Result<NetworkSpec> {
+    let mut network = registered.cloned().unwrap_or_default();
+    if !request.subnets.is_empty() {
+        let given = NetworkSpec {
+            subnets: request.subnets.clone(),
+            ..NetworkSpec::default()
+        };
+        network.subnets = given.validated()?.subnets;
+        let subnets = &network.subnets;
+        let fits = |range: &AddressRange| subnets.iter().any(|net| net.contains(range.first));
+        network.ranges.retain(fits);
+    }
+    if !request.ranges.is_empty() {
+        network.ranges.clone_from(&request.ranges);
+    }
+    network.exclude.extend(&request.exclude);
+    Ok(network)
+}
+
+/// Adds a hint to list the address spaces that fill the pool, since those of one segment share it.
+fn shown_by_lists(ctx: &Context, spaces: &[NetworkName], error: Error) -> Error {
+    let holds = |name: &&NetworkName| {
+        let taken = network::taken(ctx, Some(name));
+        taken.is_ok_and(|taken| !taken.is_empty())
+    };
+    let lists = spaces.iter().filter(holds);
+    let lists: Vec<_> = lists
+        .map(|name| format!("`netpipe ip list {name}`"))
+        .collect();
+    match lists.is_empty() {
+        true => error,
+        false => error.hint_instead(format!("see {}, or add a subnet", lists.join(" and "))),
+    }
+}
+
+/// For a network without subnets, suggests the subnet of its link.
+fn suggest_subnet(
+    site: &mut Site<'_>,
+    request: &Attachment,
+    name: &NetworkName,
+    error: Error,
+) -> Error {
+    let Ok(Some(link)) = links::find(&mut site.host, &request.link.name) else {
+        return error;
+    };
+    let held = links::addresses(&mut site.host).unwrap_or_default();
+    let mut own = held.into_iter().filter(|held| held.link == link.index);
+    let subnet = own.find(|held| !held.link_scope && check_host_address(held.ip).is_ok());
+    let Some(ip) = subnet.map(|held| held.ip) else {
+        return error;
+    };
+    let subnet = format!("{}/{}", ip.network(), ip.prefix());
+    error.hint_instead(format!(
+        "pass --subnet {subnet}, or register it: netpipe network add {name} --subnet {subnet}"
+    ))
+}
+
+/// A warning about addresses outside all subnets of their network.
+pub fn outside(
+    network: Option<(&NetworkName, &NetworkSpec)>,
+    addresses: &[IpNetwork],
+) -> Vec<String> {
+    let Some((name, spec)) = network.filter(|(_, spec)| !spec.subnets.is_empty()) else {
+        return Vec::new();
+    };
+    let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
+    let subnets: Vec<_> = spec.subnets.iter().map(ToString::to_string).collect();
+    let outside = addresses.iter().filter(|ip| !is_in(ip));
+    let warnings = outside.map(|ip| {
+        let subnets = subnets.join(", ");
+        format!("{ip} is in no subnet of network `{name}`, which has {subnets}")
+    });
+    warnings.collect()
+}
+
+/// The addresses that are in use although no address space records them.
+fn in_use(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    request: &Attachment,
+    own: Option<&Owner>,
+) -> Result<Vec<IpAddr>> {
+    let mut used = request.all_gateways();
+    used.extend(request.given_ips());
+    if let (None, Some(ifname)) = (own, &request.ifname) {
+        // An attachment that gains addresses keeps its gateways.
+        let known = ctx
+            .registry()?
+            .attachment(&ctx.owner(&site.place.target, ifname))?;
+        used.extend(known.into_iter().flat_map(|record| record.gateways));
+    }
+    used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
+    // The host is not on a routed network.
+    if request.link.kind != Some(LinkKind::Routed) {
+        used.extend(occupied::of_host(ctx, &mut site.host)?);
+    }
+    used.extend(ctx.probes.taken());
+    Ok(used)
+}

@@ -1,0 +1,146 @@
+//! Many attaches in one process. Those of a target run together, and several targets share one
+//! store transaction (`group`). Each attachment is still atomic by itself.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::Outcome;
+use super::group::{self, Job, OPERATIONS};
+use crate::attach;
+use crate::change::resolver;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_spec::{Attachment, Target};
+use netpipe_sys::lock;
+
+/// Attaches in groups, reports the count to `progress`, and returns the outcomes in request order.
+/// Requests for one target keep their order, so that each plan sees the previous one's result.
+pub fn attach_all(
+    ctx: &Context,
+    requests: &[Attachment],
+    progress: impl Fn(usize),
+) -> Vec<Result<Outcome>> {
+    let mut queues: BTreeMap<&Target, VecDeque<usize>> = BTreeMap::new();
+    for (index, request) in requests.iter().enumerate() {
+        queues.entry(&request.target).or_default().push_back(index);
+    }
+    let mut outcomes: BTreeMap<usize, Result<Outcome>> = BTreeMap::new();
+    while outcomes.len() < requests.len() {
+        let picked = pick(ctx, requests, &mut queues, &mut outcomes);
+        let (indices, jobs): (Vec<Vec<usize>>, Vec<Job<'_>>) = picked.into_iter().unzip();
+        let done = match together(&jobs) {
+            true => group::attach(ctx, &jobs),
+            false => None,
+        };
+        let mut done = done.map(Vec::into_iter);
+        for (indices, job) in indices.into_iter().zip(&jobs) {
+            match done.as_mut().and_then(Iterator::next) {
+                Some(Ok(mut done)) => {
+                    for outcome in &mut done {
+                        resolver::offer(ctx, &mut outcome.record);
+                    }
+                    outcomes.extend(indices.into_iter().zip(done.into_iter().map(Ok)));
+                }
+                Some(Err(error)) if indices.len() == 1 => {
+                    outcomes.extend(indices.into_iter().zip([Err(error)]));
+                }
+                // The group cannot be batched, or one request failed: retry one by one, so that
+                // each gets its own result.
+                _ => {
+                    let each = job.requests.iter();
+                    let each = each.map(|request| attach::attach(ctx, request, None));
+                    outcomes.extend(indices.into_iter().zip(each));
+                }
+            }
+            progress(outcomes.len());
+        }
+    }
+    outcomes.into_values().collect()
+}
+
+fn together(jobs: &[Job<'_>]) -> bool {
+    let mut all = jobs.iter().flat_map(|job| &job.requests);
+    let several = jobs.iter().map(|job| job.requests.len()).sum::<usize>() > 1;
+    several && all.all(|request| group::is_plain(request))
+}
+
+/// Takes the queue's first request and, if it is plain, the following plain ones that fit.
+fn take(requests: &[Attachment], queue: &mut VecDeque<usize>, room: &mut usize) -> Vec<usize> {
+    let mut taken: Vec<usize> = Vec::new();
+    while let Some(index) = queue.front().copied() {
+        let size = group::size(&requests[index]);
+        let is_plain = |index: usize| group::is_plain(&requests[index]);
+        let fits = match taken.first() {
+            None => true,
+            Some(first) => is_plain(*first) && is_plain(index) && size <= *room,
+        };
+        if !fits {
+            break;
+        }
+        *room = room.saturating_sub(size);
+        taken.push(index);
+        queue.pop_front();
+    }
+    taken
+}
+
+/// The next group, by target: as many requests as fit into one transaction, from targets that do
+/// not share a lock file. A request that is not plain runs alone. One whose target is missing fails
+/// here.
+fn pick<'r>(
+    ctx: &Context,
+    requests: &'r [Attachment],
+    queues: &mut BTreeMap<&Target, VecDeque<usize>>,
+    outcomes: &mut BTreeMap<usize, Result<Outcome>>,
+) -> Vec<(Vec<usize>, Job<'r>)> {
+    let mut picked: Vec<(Vec<usize>, Job<'r>)> = Vec::new();
+    let mut buckets = BTreeSet::new();
+    let mut room = OPERATIONS;
+    for (target, queue) in queues.iter_mut() {
+        let Some(first) = queue.front().map(|index| &requests[*index]) else {
+            continue;
+        };
+        let alone = !group::is_plain(first);
+        if !picked.is_empty() && (alone || group::size(first) > room) {
+            break;
+        }
+        let place = match ctx.place(target, None) {
+            Ok(place) if buckets.insert(lock::bucket(&place.target.to_string())) => place,
+            // It shares a lock file with a target in this group, or is the same target: defer it.
+            Ok(_) => continue,
+            Err(error) => {
+                if let Some(index) = queue.pop_front() {
+                    let doing = format!("cannot attach `{target}` to `{}`", first.plug());
+                    outcomes.insert(index, Err(error.while_doing(&doing)));
+                }
+                continue;
+            }
+        };
+        let indices = take(requests, queue, &mut room);
+        let requests = indices.iter().map(|index| &requests[*index]).collect();
+        picked.push((indices, Job { place, requests }));
+        if alone {
+            break;
+        }
+    }
+    queues.retain(|_, queue| !queue.is_empty());
+    picked
+}
+
+/// Combines the errors of many input lines, each with its line number.
+pub fn failures(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let signal = errors.iter().find_map(|(_, error)| match error.kind() {
+        Kind::Interrupted(signal) => Some(signal),
+        _ => None,
+    });
+    let mut all = match signal {
+        Some(signal) => Error::interrupted(signal),
+        None => Error::failed(format!("{} of {total} failed", errors.len())),
+    };
+    for (line, error) in errors {
+        all = all.hint(format!("line {line}: {error}"));
+    }
+    Err(all)
+}

@@ -1,0 +1,219 @@
+//! Finds the recorded attachment that a request means, and how the two differ.
+
+use ipnetwork::IpNetwork;
+
+use netpipe_base::Error;
+use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::place::canonical;
+use netpipe_spec::{Attachment, Diff, LinkKind, Lists, ServiceName};
+
+/// The differences between a request and a record.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Difference {
+    /// What only a new attachment can change: see [`Diff`].
+    pub conflicts: Vec<String>,
+    /// What the attachment has beyond the request. It satisfies the request all the same.
+    pub extras: Vec<String>,
+    /// The number of conflicts that are only a different prefix length.
+    pub resized: usize,
+    /// Static addresses that the attachment lacks.
+    pub addresses: Vec<IpNetwork>,
+    pub auto: bool,
+    pub asks: Vec<LeaseKind>,
+    /// The access lists that the attachment is to have, if they differ. They change in place.
+    pub lists: Option<Lists>,
+    /// The same for its services.
+    pub services: Option<Vec<ServiceName>>,
+}
+
+impl Difference {
+    /// Whether the attachment already satisfies the request.
+    pub fn is_none(&self) -> bool {
+        !self.is_update() && self.is_same_link()
+    }
+
+    /// Whether the access lists or the services differ.
+    pub fn is_update(&self) -> bool {
+        self.lists.is_some() || self.services.is_some()
+    }
+
+    /// Whether at most the access lists and the services differ.
+    pub fn is_same_link(&self) -> bool {
+        self.conflicts.is_empty() && !self.adds_addresses() && self.asks.is_empty()
+    }
+
+    /// Whether the request adds static or `auto` addresses.
+    pub fn adds_addresses(&self) -> bool {
+        self.auto || !self.addresses.is_empty()
+    }
+
+    /// Whether prefix lengths are the only conflicts.
+    pub fn only_resizes(&self) -> bool {
+        self.resized > 0 && self.resized == self.conflicts.len()
+    }
+
+    /// Notes a requested address if it is missing or has another prefix length.
+    fn check_address(&mut self, ip: IpNetwork, record: &AttachmentRecord) {
+        match record.addresses.iter().find(|held| held.ip() == ip.ip()) {
+            None => self.addresses.push(ip),
+            Some(held) if *held == ip => {}
+            Some(held) => {
+                let (is, asked) = (held.prefix(), ip.prefix());
+                let what = format!("it has {} as /{is}, not /{asked}", ip.ip());
+                self.conflicts.push(what);
+                self.resized += 1;
+            }
+        }
+    }
+}
+
+/// Compares a request with a record, for `attach`, `apply` and a container's start.
+pub fn difference(request: &Attachment, record: &AttachmentRecord) -> Difference {
+    let mut has = record.config();
+    // A tunnel on the bridge may have lowered the MTU since.
+    if request
+        .mtu
+        .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
+    {
+        has.mtu = request.mtu;
+    }
+    // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
+    if record.leasing.asks.is_empty() {
+        has.dhcp_client_id.clone_from(&request.dhcp_client_id);
+        has.dhcp_hostname.clone_from(&request.dhcp_hostname);
+    }
+    let given: Vec<_> = request.static_addresses().map(|given| given.ip).collect();
+    let mut asks: Vec<_> = request.addresses.iter().filter_map(LeaseKind::of).collect();
+
+    let mut diff = Diff::default();
+    let (has_link, link) = plugs(request, record);
+    diff.value("link", &Some(link), &Some(has_link), "none");
+    diff.value("kind", &request.link.kind, &Some(record.kind), "none");
+    if !request.wants_auto() {
+        diff.surplus(&given, &record.addresses, "it has the address {}");
+    }
+    diff.surplus(&asks, &record.leasing.asks, "it requests {}");
+    diff.options(request, &has);
+
+    asks.retain(|kind| !record.leasing.asks.contains(kind));
+    let lists = request.lists().or(record.lists());
+    // `net:NAME` alone implies `auto`, but a request that changes a list or a service is not meant to add an address.
+    let is_update = updates(request, record) || record.is_host();
+    let has_address = record.auto || is_update && !record.addresses.is_empty();
+    let mut found = Difference {
+        conflicts: diff.conflicts,
+        extras: diff.extras,
+        auto: request.wants_auto() && !has_address,
+        lists: Some(lists).filter(|lists| *lists != record.lists()),
+        services: Some(wanted_services(request, record)).filter(|it| *it != record.service_names()),
+        asks,
+        ..Difference::default()
+    };
+    for ip in given {
+        found.check_address(ip, record);
+    }
+    found
+}
+
+/// The services that an attachment is to have. A request without any keeps them, but a container's start names all
+/// that it wants.
+pub fn wanted_services(request: &Attachment, record: &AttachmentRecord) -> Vec<ServiceName> {
+    match request.services.is_empty() && !request.no_service && request.at_start.is_none() {
+        true => record.service_names(),
+        false => request.services.clone(),
+    }
+}
+
+/// Whether the request has access lists or services for the container's link in the record's network.
+fn updates(request: &Attachment, record: &AttachmentRecord) -> bool {
+    let has_lists = request.inbound.is_some() || request.outbound.is_some();
+    let has_services = !request.services.is_empty() || request.no_service;
+    (has_lists || has_services) && request.network == record.network && !request.same_subnet
+}
+
+/// The recorded link and the requested one.
+fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
+    match (&record.peer, &request.peer) {
+        (Some(peer), Some(_)) => {
+            let plug = format!("{}:{}", LinkKind::Veth, peer.target);
+            (plug, request.plug())
+        }
+        (None, Some(_)) => (record.plug(), request.plug()),
+        (_, None) if request.link.kind == Some(LinkKind::Routed) => (record.plug(), request.plug()),
+        (_, None) => (record.plug(), request.link.name.to_string()),
+    }
+}
+
+/// Whether a request without an interface name means this attachment, whatever access lists and services it has. A
+/// request for a link without addresses does not mean one that has some.
+pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
+    let has_static = request.static_addresses().next().is_some();
+    let wants_address = has_static || request.wants_auto() || request.wants_lease();
+    difference(request, record).is_same_link()
+        && (wants_address || record.own_addresses().is_empty())
+}
+
+/// The attachment that a request refers to. The first match counts: the named interface, a record that
+/// satisfies the request, one that differs only in prefix lengths, and one in the same network if the
+/// request only adds ports, aliases, access lists or services.
+pub fn counterpart<'r>(
+    request: &Attachment,
+    records: &'r [AttachmentRecord],
+) -> Option<(&'r AttachmentRecord, Difference)> {
+    let compared = || {
+        let all = records.iter();
+        all.map(|record| (record, difference(request, record)))
+    };
+    if let Some(ifname) = &request.ifname {
+        return compared().find(|(record, _)| record.owner.ifname == *ifname);
+    }
+    let resized = || compared().find(|(_, difference)| difference.only_resizes());
+    let is_same_place = |(record, difference): &(&AttachmentRecord, Difference)| {
+        let offers = !request.publish.is_empty() || !request.aliases.is_empty();
+        let is_in = request.network.is_some() && record.network == request.network;
+        let offers = offers || updates(request, record);
+        offers && is_in && !request.same_subnet && difference.addresses.is_empty()
+    };
+    let offering = || compared().find(is_same_place);
+    let satisfying = compared().filter(|(record, _)| satisfies(request, record));
+    let satisfying = satisfying.min_by_key(|(_, difference)| difference.is_update());
+    satisfying.or_else(resized).or_else(offering)
+}
+
+pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
+    let what = difference.conflicts.join("; ");
+    let error = Error::conflict(format!(
+        "`{}` is attached already, and {what}",
+        record.owner.ifname
+    ));
+    if difference.only_resizes() {
+        error.hint("pass --replace to attach it again")
+    } else {
+        error.hint("pass --replace to attach it again, or another --ifname")
+    }
+}
+
+/// Copies the replaced attachment's access lists into a request that has none, so that a change of another
+/// option does not open the container. A container's start names all the lists that it wants.
+pub fn keep_lists(mut request: Attachment, before: &AttachmentRecord) -> Attachment {
+    if request.at_start.is_none() {
+        let Lists { inbound, outbound } = request.lists().or(before.lists());
+        (request.config.inbound, request.config.outbound) = (inbound, outbound);
+    }
+    request
+}
+
+/// Copies the replaced attachment's shape into the request. Shaping is set by its own command, and
+/// lasts until it is cleared or changed.
+pub fn keep_shape(request: &Attachment, before: &AttachmentRecord) -> Attachment {
+    let mut request = request.clone();
+    request.shape = request.shape.or(before.shape);
+    if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
+        let named = request.config.peer_ifname.as_ref();
+        if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {
+            wanted.shape = wanted.shape.or(end.shape);
+        }
+    }
+    request
+}

@@ -1,0 +1,112 @@
+//! Finds the gateway for a default route that names none: the bridge's own address, since the host
+//! routes what its bridge receives. An on-link default route would make the target send ARP for
+//! every destination, which nobody answers.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::links;
+use netpipe_host::address::neighbours::is_host_there;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::host::{AttachPoint, Bridge};
+use netpipe_spec::{NicMode, PortVlan, shown};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route;
+
+/// The gateways that a link needs beyond the known ones.
+///
+/// # Errors
+/// The link needs a router and there is none.
+pub fn find(
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    on: &AttachPoint,
+) -> Result<Vec<IpAddr>> {
+    if !record.default_route || !needs_router(record, on) {
+        return Ok(Vec::new());
+    }
+    let is_given = |ip: &&IpNetwork| match ip.is_ipv4() {
+        true => record.leasing.asks_v4(),
+        false => record.leasing.asks_v6(),
+    };
+    let is_known = |ip: &&IpNetwork| {
+        let mut known = record.gateways.iter();
+        known.any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
+    };
+    let open = record.addresses.iter();
+    let open = open.filter(|ip| !is_given(ip) && !is_known(ip));
+    let open: Vec<IpNetwork> = open.copied().collect();
+    let Some(first) = open.first() else {
+        return Ok(Vec::new());
+    };
+    let mut found: Vec<IpAddr> = Vec::new();
+    for own in bridges_own(host, on, record.vlan.as_ref())? {
+        let is_new = !found.iter().any(|other| other.is_ipv4() == own.is_ipv4());
+        if is_new && open.iter().any(|ip| ip.contains(own)) {
+            found.push(own);
+        }
+    }
+    match found.is_empty() && record.gateways.is_empty() {
+        true => Err(unknown(host, record, on, *first)?),
+        false => Ok(found),
+    }
+}
+
+/// Whether the link is a shared segment. A point-to-point, dummy or host-routed link accepts
+/// packets for any destination.
+fn needs_router(record: &AttachmentRecord, on: &AttachPoint) -> bool {
+    match on {
+        AttachPoint::Bridge(_) | AttachPoint::Ovs(_) | AttachPoint::Router(_) => true,
+        AttachPoint::OnNic(_) => !record.mode().is_some_and(NicMode::is_routed),
+        // A moved virtual link is a veth pair or a tunnel.
+        AttachPoint::Nic(_, link) => link.kind.is_none(),
+        AttachPoint::Nothing | AttachPoint::Veth => false,
+    }
+}
+
+fn bridges_own(
+    host: &mut NetlinkSocket,
+    on: &AttachPoint,
+    vlan: Option<&PortVlan>,
+) -> Result<Vec<IpAddr>> {
+    let link = match on {
+        AttachPoint::Bridge(Bridge::Existing(link)) if is_host_there(vlan, link) => Some(link),
+        AttachPoint::Ovs(bridge) if vlan.is_none() => bridge.link.as_ref(),
+        _ => None,
+    };
+    let Some(Link { index, .. }) = link else {
+        return Ok(Vec::new());
+    };
+    let mut held = links::addresses(host)?;
+    held.retain(|held| held.link == *index && !held.link_scope);
+    Ok(held.into_iter().map(|held| held.ip.ip()).collect())
+}
+
+/// The error for a missing gateway, which suggests the host's own router on that link if it fits.
+fn unknown(
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    on: &AttachPoint,
+    ip: IpNetwork,
+) -> Result<Error> {
+    let name = shown(record.link.as_str());
+    let refused = Error::usage(match on.link().is_some_and(Link::is_bridge) {
+        true => format!(
+            "--default-route needs a gateway, and `{name}` has no address in the subnet of {ip}"
+        ),
+        false => format!("--default-route needs a gateway, and none is known for `{name}`"),
+    });
+    let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let link = on.link().map(|link| link.index);
+    let mut near = routes.iter().filter(|route| Some(route.link) == link);
+    let near = near.find_map(|route| route.gateway.filter(|gateway| ip.contains(*gateway)));
+    Ok(match near {
+        Some(gateway) => refused.hint(format!(
+            "specify the gateway; the host's own router there is --gateway {gateway}"
+        )),
+        None => refused.hint("specify it with --gateway IP, or register it: netpipe network add"),
+    })
+}

@@ -1,0 +1,38 @@
+//! From arguments to a validated request. The command line and all engines come this way.
+
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_spec::{AddressSpec, AttachArgs, Attachment, Target};
+use netpipe_tenants::ipam::network::{self, Meant};
+
+/// Looks up the link, and checks that the options agree with it and with each other.
+pub fn request(ctx: &Context, target: Target, args: AttachArgs) -> Result<Attachment> {
+    on_link(target, network::link(ctx, args.link.clone())?, args)
+}
+
+/// The request for a link that was looked up.
+pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<Attachment> {
+    let mut request = Attachment::new(target, meant.link, args.addresses);
+    request.config = args.options;
+    request.peer = meant.peer;
+    if let Some(network) = meant.network {
+        request.network.get_or_insert(network);
+        if request.addresses.is_empty() {
+            request.addresses.push(AddressSpec::Auto);
+        }
+    }
+    request.join_vlan(meant.vlan)?;
+    request.default_route |= meant.gives_default_route && request.metric.is_some();
+    let of_peer = [
+        ("--peer-ifname", request.peer_ifname.is_some()),
+        ("--peer-address", !request.peer_addresses.is_empty()),
+        ("--peer-mac", request.peer_mac.is_some()),
+    ];
+    if let (None, Some((option, _))) = (&request.peer, of_peer.iter().find(|(_, given)| *given)) {
+        let link = &request.link;
+        let needs = format!("{option} needs the link `veth:TARGET`, not `{link}`");
+        return Err(Error::usage(needs).hint("specify the other target as the link: `veth:TARGET`"));
+    }
+    super::member::fit(&mut request)?;
+    request.validated()
+}

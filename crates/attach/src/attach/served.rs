@@ -1,0 +1,200 @@
+//! Gives an attachment what its network serves: a tenant, a default route, and ports. Every way in drafts its
+//! record here, so all give the same container.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::link::names;
+use crate::multihomed::{self, BEHIND, INTERNAL};
+use crate::publish;
+use netpipe_base::{Error, Result};
+use netpipe_plan::router;
+use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
+
+type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
+
+/// Whether an attachment is on the link where a served network has its gateway.
+pub fn is_member(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+    spec.is_served() && is_there((record.kind, &record.link, record.access_vlan()), spec)
+}
+
+fn is_there((kind, link, vlan): (LinkKind, &IfName, Option<VlanId>), spec: &NetworkSpec) -> bool {
+    match &spec.bridge {
+        None => kind == LinkKind::Routed,
+        Some(bridge) => kind.has_host_end() && link == bridge && vlan == spec.vlan,
+    }
+}
+
+/// Refuses a link that does not lead to the network's gateway, and a lease where no server can answer.
+fn check_link(
+    link: (LinkKind, &IfName, Option<VlanId>),
+    lease: Option<LeaseKind>,
+    network: Network<'_>,
+) -> Result<()> {
+    let Some((name, spec)) = network.filter(|(_, spec)| spec.is_served()) else {
+        return match link.0 {
+            LinkKind::Routed => {
+                Err(Error::usage("a routed link needs its network").hint("leave --no-register out"))
+            }
+            _ => Ok(()),
+        };
+    };
+    if !is_there(link, spec) {
+        return Err(Error::conflict(format!(
+            "the addresses would be of network `{name}`, whose gateway is not on this link"
+        ))
+        .hint(format!(
+            "attach to `net:{name}`, or specify another network with --network"
+        )));
+    }
+    match lease.filter(|_| spec.is_routed()) {
+        Some(kind) => Err(Error::usage(format!(
+            "`{kind}` needs broadcasts, and network `{name}` is routed"
+        ))
+        .hint("leave the address out, or specify a fixed one")),
+        None => Ok(()),
+    }
+}
+
+/// Makes a record a member of its network, before it has addresses.
+pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
+    let link = (record.kind, &record.link, record.access_vlan());
+    let network = record.network.as_ref().zip(spec);
+    check_link(link, record.leasing.asks.first().copied(), network)?;
+    if record.kind == LinkKind::Routed {
+        record.router_port = Some(names::host_ifname(&record.owner, record.netns_cookie)?);
+    }
+    record.tenant = network.and_then(|(_, spec)| spec.tenant.clone());
+    Ok(())
+}
+
+/// The checks of [`join`] and [`route`], for a request whose target and link may not exist yet.
+pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
+    let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
+    let lease = request.addresses.iter().find_map(LeaseKind::of);
+    check_link((kind, &request.link.name, request.vlan), lease, network)?;
+    // A subnet stands in for the address that `auto` will choose in it.
+    let chosen = network.filter(|_| request.wants_auto());
+    let chosen = chosen
+        .into_iter()
+        .flat_map(|(_, spec)| spec.subnets.iter().copied());
+    let addresses: Vec<_> = request
+        .static_addresses()
+        .map(|one| one.ip)
+        .chain(chosen)
+        .collect();
+    check_routed(
+        &addresses,
+        &request.all_gateways(),
+        lease.is_some(),
+        network,
+    )?;
+    publish::check(&request.publish, &addresses, network.map(|(_, spec)| spec))
+}
+
+/// Refuses addresses that the router would not route, or that would take others' packets.
+pub fn check_addresses(record: &AttachmentRecord, network: Network<'_>) -> Result<()> {
+    let has_lease = !record.leasing.asks.is_empty();
+    check_routed(&record.addresses, &record.gateways, has_lease, network)
+}
+
+fn check_routed(
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    has_lease: bool,
+    network: Network<'_>,
+) -> Result<()> {
+    let Some((name, spec)) = network.filter(|(_, spec)| spec.is_routed()) else {
+        return Ok(());
+    };
+    let is_in = |own: &&IpNetwork| {
+        let mut subnets = spec.subnets.iter();
+        subnets.any(|subnet| subnet.contains(own.ip()) && subnet.prefix() == own.prefix())
+    };
+    let subnets = netpipe_spec::listed(&spec.subnets);
+    let why = if let Some(own) = addresses.iter().find(|own| !is_in(own)) {
+        format!("{own} is not an address of network `{name}`, which has {subnets}")
+    } else if let Some(own) = addresses
+        .iter()
+        .find(|own| spec.gateways.contains(&own.ip()))
+    {
+        format!("{} is the gateway of network `{name}`", own.ip())
+    } else if let Some(other) = gateways.iter().find(|one| !spec.gateways.contains(one)) {
+        format!("{other} is not the gateway of network `{name}`, which is routed and has no other")
+    } else if addresses.is_empty() || has_lease {
+        format!("network `{name}` is routed, so a container needs one of its addresses")
+    } else {
+        return Ok(());
+    };
+    Err(Error::usage(why).hint("leave the address and the gateway out: netpipe chooses them"))
+}
+
+/// Adds the routes and checks the ports, once the addresses are chosen. With `own_routes` it adds no
+/// default route.
+pub fn route(
+    record: &mut AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+    own_routes: bool,
+) -> Result<()> {
+    if let Some(spec) = spec.filter(|_| record.default_route) {
+        add_gateways(record, spec);
+    }
+    let name = record.network.clone();
+    check_addresses(record, name.as_ref().zip(spec))?;
+    publish::fit(record, spec)?;
+    // In other networks, Docker's own gateway counts.
+    let is_dockers = record.is_routed_by_docker();
+    let Some(spec) = spec.filter(|it| it.is_served() || it.default_route && !is_dockers) else {
+        return Ok(());
+    };
+    if !own_routes {
+        add_gateways(record, spec);
+    }
+    if spec.internal && !record.gateways.is_empty() {
+        record.metric.get_or_insert(INTERNAL);
+    }
+    let is_used = |to: IpNetwork| record.addresses.iter().any(|own| own.contains(to.ip()));
+    let mut routes = router::routes_inside(spec);
+    routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
+    record.routes.splice(..0, routes);
+    if record.backend.is_some() {
+        multihomed::add_answers(record, spec);
+    }
+    Ok(())
+}
+
+/// Adds the network's gateway for each address family that has none.
+fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
+    for own in &record.addresses {
+        let mut known = record.gateways.iter();
+        if !known.any(|gateway| gateway.is_ipv4() == own.is_ipv4()) {
+            record.gateways.extend(spec.gateway_for(*own));
+        }
+    }
+}
+
+/// A record without the routes that [`route`] has added.
+pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
+    let mut asked = record.clone();
+    // A metric needs its gateway beside it, unless the link is named by its network.
+    let is_given =
+        |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
+    if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
+        let implied = [
+            router::routes_inside(spec),
+            multihomed::answers(record, spec),
+        ]
+        .concat();
+        asked
+            .routes
+            .retain(|route| !implied.contains(route) && !multihomed::leads_to_service(route));
+        asked.gateways.retain(|ip| !spec.gateways.contains(ip));
+        asked
+            .metric
+            .take_if(|metric| *metric == if spec.internal { INTERNAL } else { BEHIND });
+    }
+    asked
+}

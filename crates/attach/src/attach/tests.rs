@@ -1,0 +1,250 @@
+//! Drafting, comparing and address choice, on requests as they are typed. These tests need no root.
+
+use serde_json::json;
+
+use super::addresses::{check_parts, narrowed, outside};
+use super::compare::{Difference, counterpart, difference};
+use super::draft::{check_link, record};
+use super::request::on_link;
+use super::served;
+use crate::link::names;
+use netpipe_base::Result;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::host::{AttachPoint, Bridge};
+use netpipe_resolve::nic::Nic;
+use netpipe_spec::{
+    Attachment, IfName, LinkArg, LinkKind, Mac, NetworkSpec, NicMode, PeerSpec, samples,
+};
+use netpipe_sys::link::Link;
+use netpipe_tenants::ipam::network::Meant;
+
+/// The request for what follows `netpipe attach web`.
+fn request(line: &str) -> Attachment {
+    let args = samples::parse(line);
+    let (link, peer) = match args.link.clone() {
+        LinkArg::Link(link) => (link, None),
+        LinkArg::Veth(target) => ("veth:wire".parse().unwrap(), Some(PeerSpec::new(target))),
+        other => panic!("{other:?} needs a host"),
+    };
+    let meant = Meant {
+        link,
+        network: None,
+        vlan: None,
+        peer,
+        gives_default_route: false,
+    };
+    on_link("web".parse().unwrap(), meant, args).unwrap()
+}
+
+/// Its record with the static addresses, on a host whose NICs have an MTU of 9000.
+fn drafted(line: &str) -> Result<AttachmentRecord> {
+    let request = request(line);
+    let (name, mac) = (request.link.name.to_string(), Some(Mac::derived(b"NIC")));
+    let nic = Link {
+        name,
+        mac,
+        mtu: 9000,
+        ..Link::default()
+    };
+    let on = match request.link.kind {
+        None => AttachPoint::Bridge(Bridge::Missing(request.link.name.clone())),
+        Some(LinkKind::Dummy) => AttachPoint::Nothing,
+        Some(LinkKind::Veth) => AttachPoint::Veth,
+        Some(kind @ (LinkKind::Phys | LinkKind::Ipoib)) => AttachPoint::Nic(kind, nic),
+        Some(kind) => AttachPoint::OnNic(Box::new(Nic::new(kind, nic))),
+    };
+    let name = |given: &Option<IfName>| given.clone().unwrap_or(IfName::eth(1));
+    let (host, target) = ("h".into(), request.target.clone());
+    let owner = Owner {
+        host,
+        target,
+        ifname: name(&request.ifname),
+    };
+    let peer = request.peer.as_ref().map(|peer| {
+        let mac = request
+            .peer_mac
+            .as_ref()
+            .map_or(Mac::derived(b"far"), |mac| mac.0);
+        let end = json!({"target": peer.target, "ifname": name(&request.peer_ifname), "mac": mac,
+                "addresses": request.peer_addresses, "netns_cookie": 2});
+        serde_json::from_value(end).unwrap()
+    });
+    let on_nic = check_link(&request, &on)?;
+    let mut record = record(&request, (owner, 1), (&on, on_nic), peer, &[])?;
+    record.addresses = request.static_addresses().map(|given| given.ip).collect();
+    Ok(record)
+}
+
+fn network(subnets: &str) -> NetworkSpec {
+    let subnets = subnets.split(' ').map(|net| net.parse().unwrap()).collect();
+    NetworkSpec {
+        subnets,
+        ..NetworkSpec::default()
+    }
+}
+
+#[test]
+fn what_is_not_requested_comes_from_the_owner_and_the_link() {
+    let port = drafted("br0 none --vlan=10").unwrap();
+    assert_eq!((port.mac, port.mtu), (names::mac(&port.owner), 1500));
+    assert_eq!(port.host_ifname, names::host_ifname(&port.owner, 1).ok());
+    assert_eq!(port.network, "br0.10".parse().ok());
+    let ipvlan = drafted("ipvlan:eth0 none --no-register").unwrap();
+    assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::derived(b"NIC"), 9000));
+    assert_eq!(ipvlan.mode(), Some(NicMode::L2));
+    assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
+    assert!(port.announce && !drafted("ipoib:ib0 none").unwrap().announce);
+}
+
+#[test]
+fn options_for_another_kind_of_link_are_refused() {
+    for (line, why) in [
+        ("br0 none --pkey=0x8001", "--pkey is for a child"),
+        ("br0 none --take-default-route", "interface that moves"),
+        ("dummy none --host-ifname=end", "has no end on the host"),
+        ("phys:eth0 none --trunk=10,20", "--vlan is not for"),
+        ("ipoib:ib0 dhcp", "`dhcp` is for Ethernet links"),
+        ("ipvlan:eth0 none --mac=U:web", "it has the MAC of `eth0`"),
+        ("ipvlan:eth0 slaac --mode=l3", "`slaac` needs broadcasts"),
+    ] {
+        let error = drafted(line).unwrap_err().to_string();
+        assert!(error.contains(why), "{line}: {error}");
+    }
+}
+
+#[test]
+fn a_default_route_takes_the_networks_gateway_where_none_is_given() {
+    let mut lan = network("10.0.0.0/24 fd00::/64");
+    lan.gateways = ["10.0.0.1", "fd00::1"].map(|ip| ip.parse().unwrap()).into();
+    let gateways = |line| {
+        let mut record = drafted(line).unwrap();
+        served::route(&mut record, Some(&lan), false).unwrap();
+        netpipe_spec::listed(record.gateways)
+    };
+    assert_eq!(gateways("br0 10.0.0.5/24"), "");
+    let both = gateways("br0 10.0.0.5/24@10.0.0.9 fd00::5/64 --default-route");
+    assert_eq!(both, "10.0.0.9, fd00::1");
+}
+
+fn compared(asked: &str, made: &str) -> Difference {
+    difference(&request(asked), &drafted(made).unwrap())
+}
+
+#[test]
+fn every_option_is_recorded_and_compared() {
+    for [without, option, conflict, extra] in samples::all() {
+        let with = format!("{without} {option}");
+        assert_eq!(compared(&with, &with), Difference::default(), "{with}");
+        let (more, less) = (compared(&with, without), compared(without, &with));
+        for (found, start) in [(more.conflicts, conflict), (less.extras, extra)] {
+            let is_expected = found.is_empty() == start.is_empty();
+            assert!(
+                is_expected && found.concat().starts_with(start),
+                "{with}: {found:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn access_lists_change_in_place_and_stay_unless_named() {
+    let made = "br0 10.0.0.5/24 --network=br0 --in=web --out=none";
+    assert!(compared("br0 10.0.0.5/24", made).is_none());
+    let records = [drafted(made).unwrap()];
+    for asked in ["br0 10.0.0.5/24", "br0 auto --network=br0"] {
+        let asked = request(&format!("{asked} --in=any"));
+        let (_, found) = counterpart(&asked, &records).unwrap();
+        assert!(found.is_same_link() && !found.is_none());
+        let options = found.lists.unwrap().options();
+        assert_eq!(options, ["--in 'any'", "--out 'none'"]);
+    }
+}
+
+#[test]
+fn services_change_in_place_and_stay_unless_named() {
+    let made = "br0 10.0.0.5/24 --network=br0 --service=api";
+    assert!(compared("br0 10.0.0.5/24", made).is_none());
+    let records = [drafted(made).unwrap()];
+    let mut asked = request("br0 auto --network=br0 --service=web");
+    let (_, found) = counterpart(&asked, &records).unwrap();
+    assert!(found.is_same_link());
+    assert_eq!(found.services.as_ref(), Some(&asked.services));
+    (asked.config.services, asked.no_service) = (Vec::new(), true);
+    let (_, found) = counterpart(&asked, &records).unwrap();
+    assert_eq!(found.services, Some(Vec::new()));
+}
+
+#[test]
+fn further_addresses_are_no_conflict() {
+    let found = compared(
+        "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
+        "br0 10.0.0.5/24",
+    );
+    assert!(found.conflicts.is_empty() && found.auto && found.asks.len() == 1);
+    assert_eq!(found.addresses, ["10.0.0.6/24".parse().unwrap()]);
+    let extras = compared("br0 none", "br0 10.0.0.5/24 dhcp").extras;
+    assert_eq!(
+        extras,
+        ["it has the address 10.0.0.5/24", "it requests dhcp"]
+    );
+}
+
+#[test]
+fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
+    let records = ["br0 10.0.0.5/24 -i a", "br1 none -i b"].map(|line| drafted(line).unwrap());
+    let meant = |line| {
+        let (record, found) = counterpart(&request(line), &records)?;
+        Some(format!(
+            "{}: {}",
+            record.owner.ifname,
+            found.conflicts.concat()
+        ))
+    };
+    assert_eq!(meant("br0 10.0.0.5/24").unwrap(), "a: ");
+    assert_eq!(meant("br1 none").unwrap(), "b: ");
+    assert_eq!(
+        meant("br0 none -i b").unwrap(),
+        "b: its link is br1, not br0"
+    );
+    assert_eq!(
+        meant("br0 10.0.0.5/16").unwrap(),
+        "a: it has 10.0.0.5 as /24, not /16"
+    );
+    assert_eq!((meant("br0 none"), meant("br0 10.0.0.6/24")), (None, None));
+}
+
+#[test]
+fn a_request_narrows_the_network_that_auto_chooses_from() {
+    let mut lan = network("10.0.0.0/24 10.0.1.0/24");
+    lan.ranges = ["10.0.0.8-10.0.0.9", "10.0.1.8-10.0.1.9"]
+        .map(|range| range.parse().unwrap())
+        .into();
+    assert_eq!(narrowed(Some(&lan), &request("br0 auto")).unwrap(), lan);
+    let mut asked = request("br0 auto --subnet=10.0.1.0/24");
+    let second = narrowed(Some(&lan), &asked).unwrap();
+    assert_eq!(second.subnets, lan.subnets[1..]);
+    assert_eq!(second.ranges, lan.ranges[1..]);
+    asked.ranges = vec!["10.0.1.20-10.0.1.29".parse().unwrap()];
+    asked.exclude = vec!["10.0.1.21-10.0.1.22".parse().unwrap()];
+    let own = narrowed(Some(&lan), &asked).unwrap();
+    assert_eq!((own.ranges, own.exclude), (asked.ranges, asked.exclude));
+}
+
+#[test]
+fn chosen_addresses_must_fit_gateway_mtu_and_network() {
+    let check = |options: &str, chosen: &str| {
+        let mut record = drafted(&format!("br0 auto {options}")).unwrap();
+        record.addresses.push(chosen.parse().unwrap());
+        check_parts(&record).is_ok()
+    };
+    assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
+    assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
+    assert!(check("dhcp --gateway=10.0.0.1", "10.0.1.5/24"));
+    assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
+    assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
+
+    let (name, lan) = ("lan".parse().unwrap(), network("10.0.0.0/24"));
+    let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
+    let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
+    assert_eq!(outside(Some((&name, &lan)), &ips), [warning]);
+}

@@ -1,0 +1,228 @@
+//! The steps that repair an attachment whose link exists.
+
+use crate::inspect::drift::Drift;
+use crate::inspect::{HostSide, chain, lost_subnets};
+use crate::link::{ovs_side, steps};
+use netpipe_base::Result;
+use netpipe_context::targets::site::Site;
+use netpipe_host::bridge::host_bridge::accept_ra;
+use netpipe_plan::kind::bridge;
+use netpipe_plan::nic_step::{Manner, NicStep};
+use netpipe_plan::{Side, Step, VlanStep, default_routes, shape, veth_step};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::IfName;
+use netpipe_sys::route::DevRoute;
+
+/// The step that puts the host end back into its bridge. Its undo restores the previous master.
+fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
+    record.host_ifname.clone().map(|name| Step::SetMaster {
+        name,
+        master: Some(record.link.clone()),
+        before: host.elsewhere().cloned(),
+    })
+}
+
+/// The steps that repair one drift, unless configuring the link does.
+fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Drift) -> Vec<Step> {
+    let dev = &record.owner.ifname;
+    match drift {
+        Drift::Down(name) if name != dev => vec![Step::up(Side::Host, name)],
+        Drift::NotInBridge(_) => Vec::from_iter(plug_in(record, host)),
+        Drift::Mtu(name, is, should) => vec![Step::SetMtu {
+            side: match name == dev {
+                true => Side::Target,
+                false => Side::Host,
+            },
+            name: name.clone(),
+            mtu: *should,
+            before: *is,
+        }],
+        Drift::Duplicate(ip) => vec![
+            Step::del_address(Side::Target, dev, *ip),
+            Step::add_address(Side::Target, dev, *ip),
+        ],
+        Drift::Mac(name) => vec![mac_step(record, inside, name)],
+        Drift::Manner(name, is, wanted) => vec![manner(name, is, wanted)],
+        Drift::NoFiltering(_) | Drift::Vlans(..) => {
+            Vec::from_iter(vlan_step(drift).map(Step::Vlan))
+        }
+        Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
+        Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
+        Drift::NoBridge(name) => {
+            let owner = record.owner.to_string();
+            let whose = (record.store, owner.as_str());
+            let mut steps = bridge::make(name, whose, None, accept_ra().as_deref());
+            steps.extend(plug_in(record, host));
+            steps
+        }
+        Drift::Shape(name, differ) => {
+            let (root, wanted) = &**differ;
+            vec![shape::step(name, *wanted, root.ours())]
+        }
+        Drift::Down(_)
+        | Drift::NoShim(_)
+        | Drift::NoHostRoute(_)
+        | Drift::NoAddress(_)
+        | Drift::NoRoute(..)
+        | Drift::Overtaken(_)
+        | Drift::NoPolicy(_)
+        | Drift::Lease(..)
+        | Drift::NoHolder
+        | Drift::DnsGuard { .. }
+        | Drift::Sysctl(..)
+        | Drift::TargetGone(_)
+        | Drift::Unseen(_)
+        | Drift::Stopped(_)
+        | Drift::NewNamespace
+        | Drift::NoHostLink(_)
+        | Drift::NoLink(_)
+        | Drift::NoParent(_)
+        | Drift::NotOn(_)
+        | Drift::NoRouterPort(_)
+        | Drift::Switch(_)
+        | Drift::Far(_) => Vec::new(),
+    }
+}
+
+/// The steps that repair an attachment whose link exists.
+pub(crate) fn mending(
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+    found: &[Drift],
+    host: &HostSide,
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let mend = |one| mend(record, host, inside, one);
+    let mut steps: Vec<_> = found.iter().flat_map(mend).collect();
+    if let HostSide::Ovs(side) = host
+        && found.iter().any(|one| matches!(one, Drift::Switch(_)))
+    {
+        steps.extend(ovs_side::mending(record, side)?);
+    }
+    steps.extend(configuring(record, all, found, inside)?);
+    steps.extend(host.ways_to(record));
+    Ok(steps)
+}
+
+fn mac_step(record: &AttachmentRecord, inside: &Inside, name: &IfName) -> Step {
+    let before = inside.link(name).and_then(|link| link.mac);
+    Step::SetMac {
+        name: name.clone(),
+        mac: record.mac,
+        before: before.unwrap_or(record.mac),
+    }
+}
+
+fn manner(name: &IfName, is: &Manner, wanted: &Manner) -> Step {
+    Step::Nic(NicStep::SetManner {
+        name: name.clone(),
+        wanted: wanted.clone(),
+        before: is.clone(),
+    })
+}
+
+/// The step that corrects a port's VLANs, or turns the bridge's VLAN filtering on.
+fn vlan_step(found: &Drift) -> Option<VlanStep> {
+    match found {
+        Drift::NoFiltering(bridge) => Some(VlanStep::SetFiltering {
+            bridge: bridge.clone(),
+            on: true,
+            before: false,
+        }),
+        Drift::Vlans(port, is, should) => Some(VlanStep::SetPortVlans {
+            port: port.clone(),
+            own: false,
+            wanted: (**should).clone(),
+            before: (**is).clone(),
+        }),
+        _ => None,
+    }
+}
+
+/// The steps that repair the existing far end of a veth pair.
+pub(crate) fn mending_far(
+    record: &AttachmentRecord,
+    found: &[Drift],
+    site: &Site<'_>,
+) -> Result<Vec<Step>> {
+    let (Some(far), Some(end)) = (record.far(), &site.far) else {
+        return Ok(Vec::new());
+    };
+    let of_far = found.iter().filter_map(|one| match one {
+        Drift::Far(drift) => Some((**drift).clone()),
+        _ => None,
+    });
+    let found: Vec<Drift> = of_far.collect();
+    if found.is_empty() {
+        return Ok(Vec::new());
+    }
+    let steps = mending(&far, &[], &found, &HostSide::Nothing, &end.inside)?;
+    let steps = steps.into_iter();
+    Ok(steps.map(|step| veth_step::far(&end.enter, step)).collect())
+}
+
+/// The steps that configure the link and repair the differences.
+fn configuring(
+    record: &AttachmentRecord,
+    all: &[AttachmentRecord],
+    found: &[Drift],
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let dev = &record.owner.ifname;
+    let addresses = found.iter().filter_map(|one| match one {
+        Drift::NoAddress(ip) => Some(*ip),
+        _ => None,
+    });
+    let addresses: Vec<_> = addresses.collect();
+    // A link loses its routes when it goes down.
+    let routes = found.iter().any(|one| match one {
+        Drift::Down(name) => name == dev,
+        one => matches!(one, Drift::NoRoute(..) | Drift::Overtaken(_)),
+    });
+    let index = inside.link(dev).map(|link| link.index);
+    let left = chain::as_left(record, inside);
+    let defaults = default_routes::in_effect(&left, all);
+    let configure = steps::addressing_steps(&left, &defaults, &addresses, inside)?;
+    let wanted = configure.into_iter().filter(|step| match step {
+        Step::AddRoute(wanted) => {
+            routes
+                && !inside.routes.iter().any(|route| {
+                    Some(route.link) == index
+                        && route.destination == wanted.route.destination
+                        && route.gateway == wanted.route.gateway
+                        && route.metric == wanted.route.metric
+                })
+        }
+        Step::DelRoute(rival) => routes && rival.dev != *dev,
+        // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
+        Step::SetSysctl { setting, .. } if chain::is_chained(record) => {
+            setting.key.ends_with("/disable_ipv6") && !addresses.is_empty()
+        }
+        // Skip a sysctl for which another attachment of the target wants a different value.
+        Step::SetSysctl { setting, .. } if record.sysctls.contains(setting) => found
+            .iter()
+            .any(|one| matches!(one, Drift::Sysctl(wanted, _) if wanted == setting)),
+        _ => true,
+    });
+    let on_link = |route| DevRoute {
+        dev: dev.clone(),
+        route,
+    };
+    // Gateways are reached by these.
+    let subnets = lost_subnets(record, inside).into_iter();
+    let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
+    for step in wanted {
+        if let Step::AddRoute(DevRoute { route: new, .. }) = &step {
+            // Somebody has changed its gateway.
+            let mut changed = inside.routes.clone();
+            changed.retain(|old| {
+                Some(old.link) == index
+                    && (old.destination, old.metric) == (new.destination, new.metric)
+            });
+            steps.extend(changed.into_iter().map(on_link).map(Step::DelRoute));
+        }
+        steps.push(step);
+    }
+    Ok(steps)
+}

@@ -1,0 +1,176 @@
+//! The agent's line in the resolv.conf of a running container that gains or loses a link.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use netpipe_base::{Kind, Result};
+use netpipe_context::{Context, agent};
+use netpipe_exec::resolver::{Listed, ResolvConf};
+use netpipe_host::dns_guard;
+use netpipe_host::name_server::{self, is_refused, needs_agent, server_for};
+use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_resolve::starting;
+use netpipe_spec::LinkKind;
+use netpipe_tenants::router;
+
+/// Lists the agent first for a running container on a served network, unless the container asks the agent
+/// already. One with servers of its own gets the agent only in the place of Docker's server. A list `out` that
+/// needs the agent makes it the only server in every case. The record gets the file. The link stays if this fails.
+pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
+    // Engines and the hook name the servers of the containers that they connect.
+    let is_engines = record.engine_network.is_some() || record.at_start.is_some();
+    if is_engines
+        || ctx.origin.is_engine()
+        || record.container.is_none()
+        || name_server::served(ctx, record).is_none()
+    {
+        return;
+    }
+    let is_alone = needs_agent(ctx, record);
+    if !is_alone && !name_server::agent_answers(ctx) {
+        return;
+    }
+    let listed = list(ctx, record, is_alone);
+    if is_alone {
+        agent::await_dns(&ctx.state_dir, record.netns_cookie);
+    }
+    match listed {
+        Err(error) if error.kind() != Kind::NotFound => {
+            let target = &record.owner.target;
+            ctx.warn(format!(
+                "`{target}` does not ask the agent for names: {error}"
+            ));
+        }
+        _ => {}
+    }
+}
+
+fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<()> {
+    let id = record.container.as_deref().unwrap_or_default();
+    let found = ctx.engine_of(record)?.resolver(id, &ctx.interrupt)?;
+    let Some(file) = found
+        .file
+        .filter(|_| is_alone || !is_refused(&found.labels))
+    else {
+        return Ok(());
+    };
+    if !found.servers.is_empty() {
+        let has_dockers = ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers());
+        if has_dockers || is_alone {
+            note_servers(ctx, record, &found.servers, found.pid);
+        }
+        if has_dockers || !is_alone {
+            return Ok(());
+        }
+    }
+    let Some(server) = server_for(ctx, record) else {
+        return Ok(());
+    };
+    let _lock = ctx.lock_targets([&record.owner.target])?;
+    // The agent finds the engine's own server by the file, so the record comes first.
+    let Some(noted) = note(ctx, record, |it| it.resolv_conf = Some(file.clone()))? else {
+        return Ok(());
+    };
+    *record = noted;
+    let process = found.pid;
+    edit(ctx, &file, |conf| {
+        conf.listed.get_or_insert(Listed { server, process });
+        conf.is_alone |= is_alone;
+    });
+    Ok(())
+}
+
+/// Records a container's own DNS servers, to which the agent then forwards its other names. With `process`, the
+/// agent answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
+pub fn note_servers(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    servers: &[IpAddr],
+    process: Option<u32>,
+) {
+    let dns = Box::new(ContainerDns {
+        servers: servers.into(),
+        process,
+        ..ContainerDns::default()
+    });
+    let target = &record.owner.target;
+    let noted = ctx.lock_targets([target]);
+    if let Err(error) = noted.and_then(|_lock| note(ctx, record, |it| it.dns = Some(dns))) {
+        ctx.warn(format!(
+            "cannot record the DNS servers of `{target}`: {error}"
+        ));
+    }
+}
+
+/// Changes the current record of a locked target, and returns it; none if it has been detached.
+fn note(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    change: impl FnOnce(&mut AttachmentRecord),
+) -> Result<Option<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    let Some(now) = registry.attachment(&record.owner)? else {
+        return Ok(None);
+    };
+    let mut noted = now.clone();
+    change(&mut noted);
+    if noted != now {
+        registry.update(&now, &noted)?;
+        router::access::renamed(ctx, &now, &noted)?;
+    }
+    Ok(Some(noted))
+}
+
+/// Takes the agent out of the resolv.conf of a container that has reached it only by an attachment
+/// that is removed or replaced. Each of its questions would wait for the agent first. The gateway of
+/// another served network takes its place.
+pub fn forget(ctx: &Context, former: &AttachmentRecord) {
+    let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
+    let Some(file) = file_of(ctx, former).filter(is_listed) else {
+        return;
+    };
+    edit(ctx, &file, |conf| {
+        let Some(listed) = conf.listed else { return };
+        let reaches = |record: &AttachmentRecord| {
+            let own = record.own_addresses();
+            own.iter().any(|own| own.contains(listed.server))
+        };
+        let left = || ctx.registry()?.of_target(&former.owner.target);
+        if reaches(former)
+            && let Ok(left) = left()
+            && !left.iter().any(reaches)
+        {
+            let next = left.iter().find_map(|it| name_server::gateway_for(ctx, it));
+            conf.listed = next.map(|server| Listed { server, ..listed });
+        }
+    });
+    dns_guard::hide_others(ctx, former);
+}
+
+fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
+    if let Err(error) = ResolvConf::edit(file, edit)
+        && error.kind() != ErrorKind::NotFound
+    {
+        ctx.warn(format!("`{}` is as before: {error}", file.display()));
+    }
+}
+
+fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
+    let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
+    // On an engine's network, the engine or the agent names the next server.
+    if !leads_to_agent || record.engine_network.is_some() {
+        return None;
+    }
+    let id = record.container.as_ref()?;
+    match &record.described_in {
+        Some(all) => starting::resolv_conf(all, id),
+        None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
+        None if ctx.origin.is_engine() => None,
+        // A link that was added later may be the last way to the agent.
+        None => {
+            let mut engine = ctx.engine_of(record).ok()?;
+            engine.resolver(id, &ctx.interrupt).ok()?.file
+        }
+    }
+}

@@ -1,0 +1,352 @@
+//! Reserves, runs the steps and commits, or rolls everything back. It serves a single attachment as
+//! well as many links of several targets.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::link::displaced;
+use crate::{dhcp, publish};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::targets::site::Site;
+use netpipe_context::undo::with_leftover;
+use netpipe_context::{Context, agent};
+use netpipe_exec::{Executor, fault};
+use netpipe_host::bridge::filtering;
+use netpipe_host::dns_guard;
+use netpipe_plan::Step;
+use netpipe_plan::router::names;
+use netpipe_registry::Taken;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_resolve::{Inside, Place};
+use netpipe_spec::{NetworkSpec, OutList};
+use netpipe_sys::lock::Lock;
+use netpipe_sys::netns::Netns;
+use netpipe_tenants::ipam::service;
+use netpipe_tenants::router;
+
+/// A pending record to be written.
+pub struct Reservation<'a> {
+    pub pending: &'a AttachmentRecord,
+    /// The current record, which is restored on failure.
+    pub known: Option<&'a AttachmentRecord>,
+    /// The addresses that are not reserved for it yet.
+    pub fresh: Vec<IpAddr>,
+}
+
+impl<'a> Reservation<'a> {
+    /// A reservation that replaces `known`, if any.
+    pub fn new(pending: &'a AttachmentRecord, known: Option<&'a AttachmentRecord>) -> Self {
+        let network = pending.network.as_ref();
+        let has = |ip: &IpAddr| known.is_some_and(|known| known.holds(network, *ip));
+        let all = pending.all_addresses().map(|ip| ip.ip());
+        Self {
+            pending,
+            known,
+            fresh: all.filter(|ip| !has(ip)).collect(),
+        }
+    }
+}
+
+/// The atomic work in one target.
+pub struct Work<'a, 'p> {
+    pub site: &'a mut Site<'p>,
+    pub steps: &'a [Step],
+    pub reservations: Vec<Reservation<'a>>,
+}
+
+/// Reserves for all targets in one transaction, runs each one's steps, and activates the finished
+/// records in another. Returns each target's active records or its error, rolled back; or [`Taken`]
+/// if an address was taken.
+///
+/// On a bridge with spanning tree, a port takes up to a minute to forward, and earlier
+/// announcements are lost. That wait comes after the commit and without `bridges`, the bridges'
+/// locks, since the attachment does not depend on the announcement.
+///
+/// # Errors
+/// The reservation failed. Nothing has changed then, nor if an address was taken.
+pub fn run(
+    ctx: &Context,
+    works: Vec<Work<'_, '_>>,
+    mut bridges: Vec<Lock>,
+) -> Result<Result<Vec<Result<Vec<AttachmentRecord>>>, Taken>> {
+    ctx.interrupt.check()?;
+    if let Err(taken) = reserve(ctx, &works)? {
+        return Ok(Err(taken));
+    }
+    let works = works.into_iter();
+    let mut all: Vec<Result<Begun<'_>>> = works
+        .map(|work| Begun::run(ctx, work, &mut bridges))
+        .collect();
+    if let Err(error) = mark(ctx, &mut all)
+        && let [Ok(begun)] = all.as_mut_slice()
+    {
+        all = vec![Err(begun.take_back(ctx, error))];
+    }
+    drop(bridges);
+    let ended = all.into_iter().map(|one| one?.end(ctx));
+    Ok(Ok(ended.collect()))
+}
+
+/// [`run`] for one attachment.
+///
+/// # Errors
+/// The failed step; everything has been undone, unless the error says otherwise.
+pub fn install(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    steps: &[Step],
+    reservation: Reservation<'_>,
+    bridge: Option<Lock>,
+) -> Result<Result<AttachmentRecord, Taken>> {
+    let work = Work {
+        site,
+        steps,
+        reservations: vec![reservation],
+    };
+    only(run(ctx, vec![work], Vec::from_iter(bridge))?)
+}
+
+/// The result of an attachment that was attached alone.
+pub fn only<T>(done: Result<Vec<Result<Vec<T>>>, Taken>) -> Result<Result<T, Taken>> {
+    let done = match done {
+        Ok(done) => done.into_iter().collect::<Result<Vec<_>>>()?,
+        Err(taken) => return Ok(Err(taken)),
+    };
+    let one = done.into_iter().flatten().next();
+    one.map(Ok)
+        .ok_or_else(|| Error::failed("nothing was attached"))
+}
+
+fn reserve(ctx: &Context, works: &[Work<'_, '_>]) -> Result<Result<(), Taken>> {
+    let registry = ctx.registry()?;
+    let all: Vec<_> = works.iter().flat_map(|work| &work.reservations).collect();
+    if let [one] = all.as_slice() {
+        let _ports = publish::admit(ctx, one.pending, one.known)?;
+        return registry.reserve(one.pending, one.known, &one.fresh);
+    }
+    let records: Vec<_> = all.iter().map(|one| one.pending).collect();
+    match registry.reserve_all(&records)? {
+        true => Ok(Ok(())),
+        false => Err(Error::conflict("another process was faster")),
+    }
+}
+
+/// Activates the finished records. If that fails, the next command on the target completes it. Only
+/// a single target is rolled back, and only if the store is reachable.
+fn mark(ctx: &Context, all: &mut [Result<Begun<'_>>]) -> Result<()> {
+    let is_single = all.len() == 1;
+    let done = all.iter().flatten().flat_map(|begun| &begun.leased);
+    let done: Vec<_> = done.map(|(record, _)| record).collect();
+    let marked = match done.as_slice() {
+        [] => return Ok(()),
+        [one] => finish(ctx, one).map(|record| vec![record]),
+        several => ctx.registry()?.activate_all(several),
+    };
+    let noted = marked.and_then(|active| {
+        let leased = all.iter_mut().flatten().flat_map(|begun| &mut begun.leased);
+        leased
+            .zip(active)
+            .for_each(|((record, _), active)| *record = active);
+        fault::point("the commit")
+    });
+    match noted {
+        Err(error) if !is_single || error.kind() == Kind::Unreachable => {
+            ctx.warn(format!("the record may still say pending: {error}"));
+            Ok(())
+        }
+        noted => noted,
+    }
+}
+
+/// The steps that have run in a target and can still be undone.
+struct Begun<'a> {
+    executor: Executor<'a>,
+    reservations: Vec<Reservation<'a>>,
+    /// The records with their leases, each with the addresses that it no longer needs.
+    leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
+    later: &'a [Step],
+    netns: &'a Netns,
+    /// Whether a list `out` of its links needs the agent's DNS server.
+    needs_agent: bool,
+}
+
+impl<'a> Begun<'a> {
+    /// Requests leases. That can be slow, so the bridges' locks are released first; the ports exist
+    /// by now.
+    fn ask(&mut self, steps: &[Step], bridges: &mut Vec<Lock>) -> Result<()> {
+        if !steps.is_empty() {
+            bridges.clear();
+        }
+        self.executor.run(steps)
+    }
+
+    fn run(ctx: &'a Context, work: Work<'a, '_>, bridges: &mut Vec<Lock>) -> Result<Self> {
+        let Site {
+            place,
+            inside,
+            target,
+            host,
+            far,
+            ..
+        } = work.site;
+        let place: &Place = place;
+        let far = far.as_mut();
+        let (far_place, far) = far
+            .map(|far| (&far.place, (&far.place.netns, &mut far.netlink)))
+            .unzip();
+        let target = Some((&place.netns, target));
+        let (steps, later) = split(work.steps, |step| {
+            matches!(step, Step::AwaitForwarding { .. })
+        });
+        let (made, asked) = split(steps, |step| matches!(step, Step::Dhcp(_)));
+        let mut begun = Self {
+            executor: Executor::new(host, target, &ctx.interrupt).with_far(far),
+            reservations: work.reservations,
+            leased: Vec::new(),
+            later,
+            netns: &place.netns,
+            needs_agent: false,
+        };
+        let pending = Vec::from_iter(begun.pending());
+        let done = fault::point("the reservation")
+            .and_then(|()| {
+                pending
+                    .iter()
+                    .try_for_each(|record| begun.prepare(ctx, record))
+            })
+            // Before the links, so that the tables are ready for the first packet.
+            .and_then(|()| router::converge(ctx, router::Scope::NewAttachments(&pending)))
+            .and_then(|_| begun.executor.run(made))
+            .and_then(|()| router::converge(ctx, router::Scope::Linked(&pending)))
+            .and_then(|_| begun.ask(asked, bridges))
+            .and_then(|()| place.still_there())
+            .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
+            .and_then(|()| begun.apply_leases(ctx, inside));
+        match done {
+            Ok(()) => Ok(begun),
+            Err(error) => Err(begun.take_back(ctx, error)),
+        }
+    }
+
+    /// Confirms a link's network and services, and guards the container's DNS before the link exists.
+    fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+        let network = confirm_network(ctx, record)?;
+        service::confirm(ctx, record)?;
+        router::port_claims::claim(ctx, record)?;
+        let list = network.as_ref().and_then(|it| record.outbound_list(it));
+        let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
+        self.needs_agent |=
+            !record.awaits_engine() && (uses_exit || list.is_some_and(OutList::needs_agent));
+        dns_guard::prepare(record, network.as_ref(), self.netns)
+    }
+
+    fn apply_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
+        for one in &mut self.reservations {
+            let executor = &mut self.executor;
+            let leased = dhcp::apply_leases(ctx, executor, inside, one.pending, &mut one.fresh)?;
+            self.leased.push(leased);
+        }
+        Ok(())
+    }
+
+    fn take_back(&mut self, ctx: &Context, error: Error) -> Error {
+        let leftover = self.executor.roll_back();
+        let new = self.reservations.iter().filter(|one| one.known.is_none());
+        for one in new.filter(|_| self.needs_agent) {
+            if let Err(error) = dns_guard::release(one.pending, self.netns) {
+                ctx.warn(error.to_string());
+            }
+        }
+        let mut all = self.reservations.iter();
+        let forgotten = all.try_for_each(|one| forget(ctx, one));
+        let error = with_leftover(error, leftover, forgotten);
+        publish::undo(ctx, &Vec::from_iter(self.pending()), error)
+    }
+
+    fn pending(&self) -> impl Iterator<Item = &'a AttachmentRecord> {
+        self.reservations.iter().map(|one| one.pending)
+    }
+
+    /// Frees unused addresses and runs the steps that follow the commit.
+    fn end(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+        self.executor.commit();
+        for (record, gone) in &self.leased {
+            if !gone.is_empty() {
+                ctx.registry()?.free(record, gone)?;
+            }
+        }
+        // The agent may still know the address's last holder, which had another list.
+        if let Some((record, _)) = self.leased.first().filter(|_| self.needs_agent) {
+            agent::await_dns(&ctx.state_dir, record.netns_cookie);
+        }
+        if let Err(error) = self.executor.run(self.later)
+            && !matches!(error.kind(), Kind::Interrupted(_))
+        {
+            ctx.warn(format!("attached, but not announced: {error}"));
+        }
+        Ok(self.leased.into_iter().map(|(record, _)| record).collect())
+    }
+}
+
+/// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
+/// addresses keep the network. Returns the network of a tenant, or of published ports.
+fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
+    let is_served = record.tenant.is_some() || !record.publish.is_empty();
+    let Some(name) = record.network.as_ref().filter(|_| is_served) else {
+        return Ok(None);
+    };
+    let is_same = |NetworkRecord { spec, router, .. }: &NetworkRecord| {
+        let is_in = |own: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(own.ip()));
+        let is_there = match &spec.bridge {
+            Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
+            None => {
+                router.map(names::uplink).as_ref() == Some(&record.link)
+                    && record.addresses.iter().all(is_in)
+            }
+        };
+        spec.is_served() && spec.tenant == record.tenant && is_there
+    };
+    if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_same) {
+        return Ok(Some(network.spec));
+    }
+    Err(Error::conflict(format!(
+        "another process has removed or changed network `{name}`"
+    ))
+    .hint("see `netpipe network list`"))
+}
+
+/// Splits the steps before the first one that matches.
+fn split(steps: &[Step], is: impl Fn(&Step) -> bool) -> (&[Step], &[Step]) {
+    steps.split_at(steps.iter().position(is).unwrap_or(steps.len()))
+}
+
+/// Activates a pending record. The attachment that it replaces passes on what it had displaced.
+pub fn finish(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
+    if let Some(before) = &pending.replaces {
+        displaced::bequeath(ctx, before)?;
+        let mut host = ctx.host_netlink()?;
+        let steps = filtering::last_user(ctx, &mut host, before, std::slice::from_ref(before))?;
+        for (_, error) in Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps) {
+            ctx.warn(error.to_string());
+        }
+    }
+    ctx.registry()?.activate(pending)
+}
+
+/// Undoes a reservation: restores the previous record and frees the fresh addresses.
+fn forget(ctx: &Context, reservation: &Reservation<'_>) -> Result<()> {
+    let pending = reservation.pending;
+    let registry = ctx.registry()?;
+    // The record may have been activated before the failure.
+    let Some(now) = registry.attachment(&pending.owner)? else {
+        return Ok(());
+    };
+    let Some(known) = reservation.known else {
+        return registry.release(&now);
+    };
+    registry.update(&now, known)?;
+    let mut fresh: Vec<_> = now.all_addresses().copied().collect();
+    fresh.retain(|ip| reservation.fresh.contains(&ip.ip()));
+    registry.free(pending, &fresh)
+}

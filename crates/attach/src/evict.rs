@@ -1,0 +1,68 @@
+//! Disconnects a container whose address or tenant a fabric has given up or given away, while this host was cut off
+//! from the store. The store's record wins, because all other hosts route by it.
+
+use crate::change::remove;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::targets::target_state::{self, Locked, Presence, TargetState};
+use netpipe_plan::router::names;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::LinkKind;
+
+/// Says why an attachment with a disputed address must go; none if it may stay.
+pub fn reason(ctx: &Context, owner: &Owner) -> Result<Option<String>> {
+    if ctx.overlay().is_none() || owner.host != ctx.host || ctx.records.is_offline() {
+        return Ok(None);
+    }
+    let record = ctx.registry()?.attachment(owner)?;
+    record.map_or(Ok(None), |record| judged(ctx, &record))
+}
+
+fn judged(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
+    let (Some(tenant), Some(name)) = (&record.tenant, &record.network) else {
+        return Ok(None);
+    };
+    let registry = ctx.registry()?;
+    let network = registry.network_record(name)?;
+    let number = network.filter(|it| it.spec.tenant.as_ref() == Some(tenant));
+    // A later tenant of the same name has another number.
+    let is_its = |number| record.kind != LinkKind::Routed || names::uplink(number) == record.link;
+    if !number
+        .and_then(|network| network.router)
+        .is_some_and(is_its)
+    {
+        let why = format!("network `{name}` of tenant `{tenant}` was removed");
+        return Ok(Some(why));
+    }
+    for address in &record.addresses {
+        if let Some(held) = registry.holder(name, address.ip())?
+            && held.host().is_some_and(|host| host != ctx.host)
+            && !held.is_of_stopped()
+        {
+            return Ok(Some(format!("it belongs to {}", held.described())));
+        }
+    }
+    Ok(None)
+}
+
+/// Removes the attachment if there is still a [`reason`].
+pub fn run(ctx: &Context, owner: &Owner) -> Result<()> {
+    let seen = ctx.registry()?.attachment(owner)?;
+    let locked = seen.map(|seen| target_state::locked(ctx, &seen));
+    let Some(Locked {
+        record,
+        target_state,
+        locks: _locks,
+    }) = &locked.transpose()?.flatten()
+    else {
+        return Ok(());
+    };
+    if judged(ctx, record)?.is_none() {
+        return Ok(());
+    }
+    let presence = match target_state {
+        TargetState::Here(place) => Presence::Here(place),
+        _ => Presence::Gone,
+    };
+    remove::record(ctx, presence, record)
+}

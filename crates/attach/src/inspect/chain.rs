@@ -1,0 +1,92 @@
+//! What the plugins after netpipe in a CNI chain may change. `tuning` sets the MAC, the MTU and
+//! sysctls, and `sbr` and `vrf` move routes to another table. None of that is a drift, and no repair
+//! undoes it.
+
+use std::borrow::Cow;
+
+use ipnetwork::IpNetwork;
+
+use super::drift::Drift;
+use netpipe_plan::default_routes;
+use netpipe_registry::record::{AttachmentRecord, EngineNetwork};
+use netpipe_resolve::Inside;
+use netpipe_spec::RouteSpec;
+use netpipe_sys::route::Route;
+
+pub fn is_chained(record: &AttachmentRecord) -> bool {
+    let network = record.engine_network.as_ref();
+    network.is_some_and(EngineNetwork::is_chained)
+}
+
+/// Whether the link has a route to a destination in another table than the main one, and the
+/// record does not ask for it there.
+fn is_moved(record: &AttachmentRecord, inside: &Inside, to: IpNetwork) -> bool {
+    let link = inside.link(&record.owner.ifname).map(|link| link.index);
+    let is_asked = |table: u32, route: &Route| {
+        let mut asked = record.routes.iter();
+        asked.any(|one| one.table == Some(table) && one.destination == route.destination)
+    };
+    inside.policy.routes.iter().any(|one| {
+        Some(one.route.link) == link
+            && one.route.destination == to
+            && !is_asked(one.table, &one.route)
+    })
+}
+
+/// Whether a later plugin may have made this change on purpose.
+pub fn may_be_meant(record: &AttachmentRecord, inside: &Inside, drift: &Drift) -> bool {
+    use Drift::{Mac, Mtu, NoRoute, Overtaken, Shape, Sysctl};
+    is_chained(record)
+        && match drift {
+            Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..) => true,
+            NoRoute(missing, _) => is_moved(record, inside, *missing),
+            _ => false,
+        }
+}
+
+/// The table to which a later plugin has moved the route to the link's subnet of that family. Only
+/// there can the link's gateways be reached.
+fn table_of(record: &AttachmentRecord, inside: &Inside, v4: bool) -> Option<u32> {
+    let link = inside.link(&record.owner.ifname)?.index;
+    let is_subnet = |route: &Route| {
+        let mut own = record.addresses.iter().filter(|ip| ip.is_ipv4() == v4);
+        let to = (route.destination.ip(), route.destination.prefix());
+        route.link == link && own.any(|ip| (ip.network(), ip.prefix()) == to)
+    };
+    let moved = inside
+        .policy
+        .routes
+        .iter()
+        .find(|one| is_subnet(&one.route))?;
+    (!inside.routes.iter().any(is_subnet)).then_some(moved.table)
+}
+
+/// The record as later plugins have left the link: with its present MAC, without the routes that they
+/// moved, and with the missing ones in the table that they chose.
+pub fn as_left<'r>(record: &'r AttachmentRecord, inside: &Inside) -> Cow<'r, AttachmentRecord> {
+    if !is_chained(record) {
+        return Cow::Borrowed(record);
+    }
+    let mut left = record.clone();
+    let link = inside.link(&record.owner.ifname);
+    left.mac = link.and_then(|link| link.mac).unwrap_or(record.mac);
+    let table = |to: IpNetwork| table_of(record, inside, to.is_ipv4());
+    for default in default_routes::recorded(record) {
+        if let Ok(route) = default.route(default_routes::metric(record))
+            && (table(route.destination).is_some() || is_moved(record, inside, route.destination))
+        {
+            left.default_route = false;
+            left.gateways
+                .retain(|gateway| Some(*gateway) != route.gateway);
+            left.routes
+                .push(RouteSpec::new(route.destination, route.gateway));
+        }
+    }
+    left.routes
+        .retain(|route| route.table.is_some() || !is_moved(record, inside, route.destination));
+    let is_in_main = |spec: &RouteSpec| inside.has_route(&record.owner.ifname, &Route::from(*spec));
+    for route in left.routes.iter_mut().filter(|route| !is_in_main(route)) {
+        route.table = route.table.or(table(route.destination));
+    }
+    Cow::Owned(left)
+}

@@ -1,0 +1,86 @@
+//! The host side of many attachments, from one dump of the links.
+
+use std::collections::HashMap;
+
+use super::{BridgeSide, HostSide};
+use crate::inspect;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, LinkKind};
+use netpipe_sys::firewall::{self, BridgeRule};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+
+pub struct HostView<'a> {
+    ctx: &'a Context,
+    netlink: NetlinkSocket,
+    links: HashMap<String, Link>,
+    names: HashMap<u32, String>,
+    /// The kernel's names by alternative name.
+    others: HashMap<String, String>,
+    /// A cache of each bridge's missing firewall rules.
+    rules: HashMap<IfName, Vec<BridgeRule>>,
+}
+
+impl<'a> HostView<'a> {
+    pub fn read(ctx: &'a Context) -> Result<Self> {
+        let mut netlink = ctx.host_netlink()?;
+        let all = links::list(&mut netlink)?;
+        let names = all.iter().map(|link| (link.index, link.name.clone()));
+        let others = all.iter().flat_map(|link| {
+            let others = link.other_names.iter();
+            others.map(|other| (other.clone(), link.name.clone()))
+        });
+        Ok(Self {
+            ctx,
+            names: names.collect(),
+            others: others.collect(),
+            links: all
+                .into_iter()
+                .map(|link| (link.name.clone(), link))
+                .collect(),
+            rules: HashMap::new(),
+            netlink,
+        })
+    }
+
+    fn link(&self, name: &IfName) -> Option<&Link> {
+        let other = || self.links.get(self.others.get(name.as_str())?);
+        self.links.get(name.as_str()).or_else(other)
+    }
+
+    pub fn side(&mut self, record: &AttachmentRecord) -> Result<HostSide> {
+        if record.kind != LinkKind::Bridge {
+            return inspect::host_side(self.ctx, &mut self.netlink, record);
+        }
+        let (name, _) = record.host_end()?;
+        let port = self.link(name).cloned();
+        let bridge = self.link(&record.link).cloned();
+        let rules = match record.firewall {
+            true => self.rules_of(&record.link, bridge.as_ref())?,
+            false => Vec::new(),
+        };
+        let (names, links) = (&self.names, &self.links);
+        let by_index = |_: &mut NetlinkSocket, index| {
+            let name = names.get(&index);
+            Ok(name.and_then(|name| links.get(name)).cloned())
+        };
+        let netlink = &mut self.netlink;
+        BridgeSide::of(netlink, record, (port, bridge), rules, by_index).map(HostSide::Bridge)
+    }
+
+    fn rules_of(&mut self, name: &IfName, bridge: Option<&Link>) -> Result<Vec<BridgeRule>> {
+        if let Some(known) = self.rules.get(name) {
+            return Ok(known.clone());
+        }
+        let nf_call = bridge
+            .filter(|link| link.is_bridge())
+            .map(|bridge| bridge.nf_call)
+            .unwrap_or_default();
+        let kernels = bridge.map_or(name.as_str(), |bridge| &bridge.name);
+        let rules = firewall::needed(kernels, nf_call)?;
+        self.rules.insert(name.clone(), rules.clone());
+        Ok(rules)
+    }
+}

@@ -1,0 +1,85 @@
+//! Compares an attachment's leases and default routes with the kernel.
+
+use std::net::IpAddr;
+
+use super::drift::Drift;
+use netpipe_plan::addressing::DefaultRoute;
+use netpipe_plan::default_routes::{metric, stands};
+use netpipe_registry::lease::{Lease, LeaseKind, now};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::RouteSpec;
+use netpipe_sys::link::Link;
+
+/// Describes how a lease has expired, or which part of it the link has lost.
+fn lost(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    (link, inside): (&Link, &Inside),
+    lease: &Lease,
+) -> Option<String> {
+    let (at, address) = (now(), lease.address);
+    // Router advertisements renew SLAAC addresses without netpipe.
+    if lease.is_over(at) && lease.kind != LeaseKind::Slaac {
+        let past = at - lease.obtained - u64::from(lease.seconds);
+        return Some(format!("the lease of {address} ended {past} s ago"));
+    }
+    let mut held = inside.addresses_of(link.index);
+    if !held.any(|held| held.ip == address) {
+        return Some(format!("address {address} is missing"));
+    }
+    let default = lease.default_via.filter(IpAddr::is_ipv4);
+    let has_default = |via| has_default(record, others, (link, inside), DefaultRoute::Via(via));
+    if default.is_some_and(|via| !has_default(via)) {
+        return Some("its default route is missing".into());
+    }
+    let has = |route: &&RouteSpec| {
+        inside.routes.iter().any(|other| {
+            other.link == link.index
+                && other.destination == route.destination
+                && other.gateway == route.via
+        })
+    };
+    let route = lease.routes.iter().find(|route| !has(route))?;
+    Some(format!("route `{}` is missing", route.destination))
+}
+
+/// The drift of the leases. The clock decides whether a lease has expired, not the kernel's state.
+pub fn drift(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    link: &Link,
+    inside: &Inside,
+) -> Vec<Drift> {
+    let mut found = Vec::new();
+    for kind in &record.leasing.asks {
+        let mut leases = record.leasing.of(*kind).peekable();
+        if leases.peek().is_none() {
+            found.push(Drift::Lease(*kind, "it has no lease".into()));
+        }
+        for lease in leases {
+            let lost = lost(record, others, (link, inside), lease);
+            found.extend(lost.map(|what| Drift::Lease(*kind, what)));
+        }
+    }
+    found
+}
+
+/// Whether a default route exists, or another attachment of the target has displaced it.
+pub fn has_default(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    (link, inside): (&Link, &Inside),
+    default: DefaultRoute,
+) -> bool {
+    let Ok(wanted) = default.route(metric(record)) else {
+        return true;
+    };
+    let present = inside.routes.iter().any(|route| {
+        route.link == link.index
+            && route.is_default()
+            && route.gateway == wanted.gateway
+            && route.destination.is_ipv4() == wanted.destination.is_ipv4()
+    });
+    present || !stands(record, others, default)
+}

@@ -1,0 +1,479 @@
+//! Compares attachment records with the kernel.
+
+pub mod chain;
+pub mod drift;
+pub mod host_view;
+mod leases;
+
+use std::collections::BTreeSet;
+
+use crate::link::nic_side::NicSide;
+use crate::link::ovs_side::{self, OvsSide};
+use drift::Drift;
+use netpipe_base::{Context as _, Result};
+use netpipe_context::targets::target_state;
+use netpipe_context::{Context, links};
+use netpipe_plan::nic_step::Manner;
+use netpipe_plan::{Side, Step, default_routes, policy_step, shape};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_resolve::router::OpenRouter;
+use netpipe_spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
+use netpipe_sys::bridge_vlan;
+use netpipe_sys::firewall::{self, BridgeRule};
+use netpipe_sys::link::{self, Link, NfCall};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route::{self, Route};
+
+pub fn host_side(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<HostSide> {
+    Ok(match record.kind {
+        LinkKind::Bridge => HostSide::Bridge(bridge_side(netlink, record)?),
+        LinkKind::Ovs => HostSide::Ovs(ovs_side::read(ctx, netlink, record)?),
+        // A moved NIC has no part on the host.
+        LinkKind::Dummy | LinkKind::Phys => HostSide::Nothing,
+        LinkKind::Routed => HostSide::Router(router_drift(ctx, record)?),
+        LinkKind::Veth => HostSide::Far(far_drift(ctx, record)?),
+        _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
+        _ => HostSide::Nic(links::find(netlink, &record.link)?),
+    })
+}
+
+/// All else in the router is compared with the router.
+fn router_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Drift>> {
+    let (Some(tenant), Some(port)) = (&record.tenant, &record.router_port) else {
+        return Ok(None);
+    };
+    let router = OpenRouter::open(&netpipe_plan::router::names::netns(tenant, ctx.store_id()?))?;
+    let found = router.map(|mut router| links::find(&mut router.netlink, port));
+    let is_missing = found.transpose()?.flatten().is_none();
+    Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))
+}
+
+/// The drift of a veth pair's far end; empty for other attachments.
+fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+    let Some(far) = record.far() else {
+        return Ok(Vec::new());
+    };
+    let state = target_state::of(ctx, &far)?;
+    if matches!(state, target_state::TargetState::Stopped) {
+        return Ok(vec![Drift::Stopped(far.owner.target.to_string())]);
+    }
+    Ok(match state.or_why(&far.owner.target) {
+        Ok(place) => {
+            let (inside, _) = Inside::read(&place.netns, |_| settings(&far))?;
+            drift(ctx.boot_id()?, &far, &[], &HostSide::Nothing, &inside)
+        }
+        Err(why) => vec![Drift::TargetGone(why)],
+    })
+}
+
+/// Compares a record with the kernel. `others` may hold the target's other records, so that what
+/// they displaced does not count as missing.
+pub fn drift(
+    boot_id: &str,
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    host: &HostSide,
+    inside: &Inside,
+) -> Vec<Drift> {
+    if !record.is_of(boot_id, inside.cookie) {
+        return vec![Drift::NewNamespace];
+    }
+    let dev = &record.owner.ifname;
+    let link = inside.link(dev).filter(|link| is_its(record, link));
+    let far = |drift: &Drift| Drift::Far(Box::new(drift.clone()));
+    let mut found = match host {
+        HostSide::Bridge(side) => bridge_drift(record, side),
+        HostSide::OnNic(side) => nic_drift(record, side, link),
+        HostSide::Nic(parent) => parent_drift(record, parent.as_ref(), link),
+        HostSide::Ovs(side) => {
+            let switch = ovs_side::drift(record, side);
+            let mut found: Vec<_> = switch.into_iter().map(Drift::Switch).collect();
+            found.extend(end_drift(record, side.link.as_ref()));
+            found
+        }
+        HostSide::Router(drift) => Vec::from_iter(drift.clone()),
+        HostSide::Nothing => Vec::new(),
+        HostSide::Far(drift) => drift.iter().map(far).collect(),
+    };
+    match link {
+        None => found.push(Drift::NoLink(dev.clone())),
+        Some(link) => found.extend(inside_drift(record, others, link, inside)),
+    }
+    found.retain(|one| !chain::may_be_meant(record, inside, one));
+    found
+}
+
+/// Whether a link in the target is the attachment's. One without a host end needs its own MAC or
+/// mark as proof.
+pub fn is_its(record: &AttachmentRecord, link: &Link) -> bool {
+    match record.handle() {
+        (Side::Host, ..) => true,
+        (Side::Target, _, mac) => link.is_proven(mac, Some(&record.mark())),
+    }
+}
+
+fn parent_drift(
+    record: &AttachmentRecord,
+    parent: Option<&Link>,
+    link: Option<&Link>,
+) -> Vec<Drift> {
+    match (parent, link) {
+        (None, _) => vec![Drift::NoParent(record.uplink().clone())],
+        (Some(parent), Some(link)) if link.peer != Some(parent.index) => {
+            vec![Drift::NotOn(record.uplink().clone())]
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> Vec<Drift> {
+    let Some(parent) = &side.parent else {
+        return vec![Drift::NoParent(record.uplink().clone())];
+    };
+    let mut found = parent_drift(record, Some(parent), link);
+    // The NIC's own state is up to the administrator, but its VLANs were set up for this
+    // attachment. The outer VLAN must come up before the inner one.
+    let outer = side.outer.as_ref().filter(|outer| !outer.up);
+    found.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
+    if record.uplink() != &record.link && !parent.up {
+        found.push(Drift::Down(record.uplink().clone()));
+    }
+    if let (Some(on), Some(link)) = (&record.nic, link) {
+        let wanted = Manner {
+            mode: on.mode,
+            sources: on.sources.clone(),
+        };
+        let is = link.nic_mode.map(|mode| Manner {
+            mode,
+            sources: link.sources.clone(),
+        });
+        if let Some(is) = is.filter(|is| *is != wanted) {
+            found.push(Drift::Manner(record.owner.ifname.clone(), is, wanted));
+        }
+    }
+    if let Some(site) = &side.shim {
+        if !site.is_whole() || !site.found.as_ref().is_some_and(|link| link.up) {
+            found.push(Drift::NoShim(site.shim.name.clone()));
+        }
+        found.extend(side.unreached(record).into_iter().map(Drift::NoHostRoute));
+    }
+    found
+}
+
+fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+    let mut found = Vec::new();
+    match &host.bridge {
+        None => found.push(Drift::NoBridge(record.link.clone())),
+        Some(bridge) if !bridge.up => found.push(Drift::Down(record.link.clone())),
+        Some(_) => {}
+    }
+    let outside = |link: &Link| {
+        let bridge = host.bridge.as_ref();
+        bridge.is_some_and(|bridge| link.master != Some(bridge.index))
+    };
+    if host.link.as_ref().is_some_and(outside) {
+        found.push(Drift::NotInBridge(record.link.clone()));
+    }
+    found.extend(vlan_drift(record, host));
+    found.extend(end_drift(record, host.link.as_ref()));
+    let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
+        return found;
+    };
+    for flag in &record.bridge_flags {
+        let (name, link) = match flag.is_of_port() {
+            true => (port, &host.link),
+            false => (&record.link, &host.bridge),
+        };
+        if !link.as_ref().is_some_and(|link| link.flags.contains(flag)) {
+            found.push(Drift::NoFlag(name.clone(), *flag));
+        }
+    }
+    let missing = host.missing_rules.iter().cloned();
+    found.extend(missing.map(|rule| Drift::NoRule(Box::new(rule))));
+    found
+}
+
+/// The drift from the requested VLANs. If none were requested, the bridge and its administrator
+/// decide.
+fn vlan_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
+    let mut found = Vec::new();
+    let (Some(port), Some(wanted)) = (
+        &record.host_ifname,
+        record.vlan.as_ref().map(PortVlans::from),
+    ) else {
+        return found;
+    };
+    let bridge = host.bridge.as_ref();
+    if bridge.is_some_and(|link| !link.vlan_filtering) {
+        found.push(Drift::NoFiltering(record.link.clone()));
+    }
+    if let Some(is) = host.vlans.clone().filter(|is| *is != wanted) {
+        found.push(Drift::Vlans(port.clone(), is.into(), wanted.into()));
+    }
+    found
+}
+
+/// The drift of a veth pair's host end.
+fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
+    let Some(name) = &record.host_ifname else {
+        return Vec::new();
+    };
+    let Some(link) = link else {
+        return vec![Drift::NoHostLink(name.clone())];
+    };
+    let mut found = Vec::new();
+    if !link.up {
+        found.push(Drift::Down(name.clone()));
+    }
+    if link.mtu != record.mtu {
+        found.push(Drift::Mtu(name.clone(), link.mtu, record.mtu));
+    }
+    found
+}
+
+/// The drift of the link's state, MTU and MAC.
+fn link_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
+    let mut found = Vec::new();
+    let dev = &record.owner.ifname;
+    if !link.up {
+        found.push(Drift::Down(dev.clone()));
+    }
+    if link.mtu != record.inner_mtu() {
+        found.push(Drift::Mtu(dev.clone(), link.mtu, record.inner_mtu()));
+    }
+    // A link that shares the NIC's MAC follows it. An InfiniBand NIC assigns its children's 20-byte
+    // addresses.
+    let own_mac = !record.shares_mac() && record.kind != LinkKind::Ipoib;
+    if own_mac && link.mac != Some(record.mac) {
+        found.push(Drift::Mac(dev.clone()));
+    }
+    found
+}
+
+/// The routes that the kernel made for the link's addresses, and that somebody has deleted. A later CNI
+/// plugin may have moved them to another table.
+pub fn lost_subnets(record: &AttachmentRecord, inside: &Inside) -> Vec<Route> {
+    let link = inside.link(&record.owner.ifname);
+    let link = link.filter(|link| link.has_main_routes() && !chain::is_chained(record));
+    let held = link
+        .into_iter()
+        .flat_map(|link| inside.addresses_of(link.index));
+    let own = held
+        .filter(|held| held.prefix_route)
+        .map(|held| held.ip)
+        .filter(|ip| record.addresses.contains(ip));
+    let mut lost = route::lost_connected(own, &inside.routes);
+    lost.retain(|route| {
+        record
+            .routes
+            .iter()
+            .all(|asked| asked.destination != route.destination)
+    });
+    lost
+}
+
+fn inside_drift(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    link: &Link,
+    inside: &Inside,
+) -> Vec<Drift> {
+    let mut found = link_drift(record, link);
+    let held: Vec<_> = inside
+        .addresses_of(link.index)
+        .map(|held| held.ip)
+        .collect();
+    let missing = record.addresses.iter().filter(|ip| !held.contains(ip));
+    found.extend(missing.map(|ip| Drift::NoAddress(*ip)));
+    let failed = inside.addresses_of(link.index);
+    let failed = failed.filter(|held| held.duplicate && record.addresses.contains(&held.ip));
+    found.extend(failed.map(|held| Drift::Duplicate(held.ip)));
+    found.extend(leases::drift(record, others, link, inside));
+    let lost = lost_subnets(record, inside).into_iter();
+    found
+        .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
+    let defaults = match record.is_routed_by_docker() {
+        true => Vec::new(),
+        false => default_routes::in_effect(record, others),
+    };
+    for default in defaults {
+        if !leases::has_default(record, others, (link, inside), default) {
+            let wanted = default.route(default_routes::metric(record));
+            found.extend(
+                wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
+            );
+        }
+        let first = default_routes::overtaking(record, others, default, inside);
+        found.extend(first.map(|first| Drift::Overtaken(first.to_string())));
+    }
+    let policy = policy_step::missing(record, inside).into_iter();
+    found.extend(policy.map(|step| Drift::NoPolicy(step.command(""))));
+    for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
+        let present = inside.routes.iter().any(|route| {
+            route.link == link.index
+                && route.destination == wanted.destination
+                && route.gateway == wanted.via
+        });
+        if !present {
+            found.push(Drift::NoRoute(
+                wanted.destination,
+                wanted.destination.to_string(),
+            ));
+        }
+    }
+    let shape = shape::difference(record, link, inside);
+    found.extend(shape.map(|differ| Drift::Shape(record.owner.ifname.clone(), differ)));
+    found.extend(changed_settings(record, others, inside));
+    found
+}
+
+/// The requested sysctls that have another value. If a target's attachments disagree about one, any
+/// value is accepted.
+fn changed_settings(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    inside: &Inside,
+) -> Vec<Drift> {
+    let agreed = |setting: &&Sysctl| {
+        others
+            .iter()
+            .filter(|other| other.owner != record.owner)
+            .filter_map(|other| other.needs(&setting.key))
+            .all(|needed| same_value(needed, &setting.value))
+    };
+    let changed = |setting: &Sysctl| {
+        let is = inside.sysctls.get(&setting.key)?;
+        let differs = !same_value(is, &setting.value);
+        differs.then(|| Drift::Sysctl(setting.clone(), is.clone()))
+    };
+    let asked = record.sysctls.iter();
+    asked.filter(agreed).filter_map(changed).collect()
+}
+
+/// The [`settings`] of all attachments of a target, deduplicated because each costs a read.
+pub fn settings_of(records: &[AttachmentRecord]) -> Vec<String> {
+    let all: BTreeSet<String> = records.iter().flat_map(settings).collect();
+    all.into_iter().collect()
+}
+
+/// The settings that [`drift()`] must know the values of.
+pub fn settings(record: &AttachmentRecord) -> Vec<String> {
+    let keys = record.sysctls.iter().map(|setting| setting.key.clone());
+    keys.collect()
+}
+
+/// The host's part of an attachment.
+#[derive(Debug)]
+pub enum HostSide {
+    Bridge(BridgeSide),
+    OnNic(Box<NicSide>),
+    /// The parent NIC of a link in the target, if it exists.
+    Nic(Option<Link>),
+    Ovs(OvsSide),
+    Router(Option<Drift>),
+    /// The whole attachment is in the target.
+    Nothing,
+    /// A veth pair between targets has no host side; this is the drift of its far end.
+    Far(Vec<Drift>),
+}
+
+impl HostSide {
+    /// The steps that restore the host's shim and routes to a link on a NIC.
+    pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
+        match self {
+            Self::OnNic(side) => side.ways_to(record),
+            _ => Vec::new(),
+        }
+    }
+
+    /// The host end's bridge, if it is not the recorded one.
+    pub fn elsewhere(&self) -> Option<&IfName> {
+        match self {
+            Self::Bridge(side) => side.elsewhere.as_ref(),
+            _ => None,
+        }
+    }
+}
+
+/// The host's part of an attachment to a bridge.
+#[derive(Debug, Default)]
+pub struct BridgeSide {
+    pub link: Option<Link>,
+    pub bridge: Option<Link>,
+    /// The host end's master, if it is not the recorded bridge.
+    pub elsewhere: Option<IfName>,
+    /// The host end's VLANs, if any were requested and it is in the bridge.
+    pub vlans: Option<PortVlans>,
+    pub missing_rules: Vec<BridgeRule>,
+}
+
+fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<BridgeSide> {
+    let (name, _) = record.host_end()?;
+    let found = (
+        links::find(netlink, name)?,
+        links::find(netlink, &record.link)?,
+    );
+    let bridge = found.1.as_ref().filter(|link| link.is_bridge());
+    let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
+    let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
+    let rules = missing_rules(record, called, nf_call)?;
+    BridgeSide::of(netlink, record, found, rules, |netlink, index| {
+        link::get_by_index(netlink, index)
+            .or_failed(|| format!("cannot look up what `{name}` is a port of"))
+    })
+}
+
+impl BridgeSide {
+    /// Builds it from the links named like the host end and the bridge. `by_index` looks up another
+    /// master.
+    pub fn of(
+        netlink: &mut NetlinkSocket,
+        record: &AttachmentRecord,
+        (port, bridge): (Option<Link>, Option<Link>),
+        missing_rules: Vec<BridgeRule>,
+        by_index: impl FnOnce(&mut NetlinkSocket, u32) -> Result<Option<Link>>,
+    ) -> Result<Self> {
+        let (name, mac) = record.host_end()?;
+        let mark = record.mark();
+        // A name alone does not prove that the link is this attachment's.
+        let link = port.filter(|link| link.is_proven(Some(mac), Some(&mark)));
+        let bridge = bridge.filter(Link::is_bridge);
+        let master = link.as_ref().and_then(|link| link.master);
+        let own = bridge.as_ref().map(|bridge| bridge.index);
+        let elsewhere = match master.filter(|index| Some(*index) != own) {
+            Some(index) => by_index(netlink, index)?.and_then(|master| master.name.parse().ok()),
+            None => None,
+        };
+        let vlans = match &link {
+            Some(link) if record.vlan.is_some() && master.is_some() && elsewhere.is_none() => {
+                let vlans = bridge_vlan::get(netlink, link.index);
+                Some(vlans.or_failed(|| format!("cannot read the VLANs of `{name}`"))?)
+            }
+            _ => None,
+        };
+        Ok(Self {
+            link,
+            bridge,
+            elsewhere,
+            vlans,
+            missing_rules,
+        })
+    }
+}
+
+/// The firewall rules that the record's bridge needs and lacks.
+pub fn missing_rules(
+    record: &AttachmentRecord,
+    bridge: &str,
+    nf_call: NfCall,
+) -> Result<Vec<BridgeRule>> {
+    match record.firewall {
+        true => firewall::needed(bridge, nf_call),
+        false => Ok(Vec::new()),
+    }
+}

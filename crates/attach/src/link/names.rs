@@ -1,0 +1,47 @@
+//! The names and MACs that netpipe chooses. They depend only on the owner, so a container keeps its
+//! MAC across restarts, and a crash leaves nothing unidentifiable.
+
+use md5::{Digest, Md5};
+
+use netpipe_base::Result;
+use netpipe_registry::record::{EngineNetwork, Owner};
+use netpipe_spec::{IfName, Mac};
+
+/// The host end's name: `np` and 12 hex digits. It depends on the namespace's cookie, because the
+/// kernel deletes a dead namespace's links only after a delay.
+pub fn host_ifname(owner: &Owner, cookie: u64) -> Result<IfName> {
+    named("np", 6, &format!("{owner} {cookie}"))
+}
+
+/// Whether a name has the form of netpipe's host ends.
+pub fn is_end(name: &str) -> bool {
+    let digits = name.strip_prefix("np").unwrap_or_default().as_bytes();
+    digits.len() == 12 && digits.iter().all(u8::is_ascii_hexdigit)
+}
+
+/// The name of a veth pair between two targets, and of its network: `wire` and 8 hex digits. So two
+/// pairs may use the same addresses.
+pub fn veth(near: &Owner, far: &Owner) -> Result<IfName> {
+    named("wire", 4, &format!("{near} {far}"))
+}
+
+/// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
+fn named(start: &str, bytes: usize, seed: &str) -> Result<IfName> {
+    let digest = Md5::digest(seed.as_bytes());
+    let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
+    format!("{start}{}", hex.collect::<String>()).parse()
+}
+
+pub fn mac(owner: &Owner) -> Mac {
+    Mac::derived(format!("target {owner}").as_bytes())
+}
+
+/// A MAC derived from the engine's container id, for when another container on the same bridge has
+/// had its name.
+pub fn mac_in_network(network: &EngineNetwork, ifname: &IfName) -> Mac {
+    Mac::derived(format!("container {} {ifname}", network.container).as_bytes())
+}
+
+pub fn host_mac(owner: &Owner, cookie: u64) -> Mac {
+    Mac::derived(format!("host {owner} {cookie}").as_bytes())
+}

@@ -1,0 +1,423 @@
+//! Macvlans and ipvlans on a NIC: resolving a request, and checking that the NIC allows it.
+
+use super::ovs_side;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::hints::missing;
+use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::port;
+use netpipe_registry::on_nic::{OnNic, auto_vlan};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::host::{self, AttachPoint};
+use netpipe_resolve::nic::{Nic, ShimState};
+use netpipe_spec::{
+    Attachment, IfName, LinkKind, LinkSpec, Mac, NicMode, PortVlan, VlanId, VlanProtocol,
+};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// Resolves a request's link and VLANs. `known` is the result of an earlier look-up by name.
+pub fn attach_point_of(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    request: &Attachment,
+    known: Option<Option<Link>>,
+) -> Result<AttachPoint> {
+    if request.link.kind == Some(LinkKind::Routed) {
+        let (link, router) =
+            netpipe_tenants::router::lookup::gateway(ctx, request.network.as_ref())?;
+        if link != request.link.name || request.port_vlan().is_some() {
+            return Err(Error::usage(
+                "a routed link has no other network than its own, and no VLAN",
+            )
+            .hint("leave --network, --vlan and --trunk out"));
+        }
+        return Ok(AttachPoint::Router(router));
+    }
+    let (name, vlan) = (&request.link.name, request.port_vlan());
+    let vlans = (vlan.as_ref(), request.svlan);
+    host::attach_point(netlink, &request.link, known, &ctx.ovs())
+        .and_then(|attach_point| with_vlans(netlink, attach_point, vlans, name))
+        .map_err(|error| missing::link(ctx, netlink, request, error))
+}
+
+pub fn attach_point_of_record(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<AttachPoint> {
+    if record.kind == LinkKind::Routed {
+        let (_, router) = netpipe_tenants::router::lookup::gateway(ctx, record.network.as_ref())?;
+        let now = netpipe_plan::router::names::tenant_of(&router.netns, ctx.store_id()?);
+        if now != record.tenant {
+            return Err(Error::conflict("its network belongs to another tenant now")
+                .hint("detach it, and attach it again"));
+        }
+        return Ok(AttachPoint::Router(router));
+    }
+    let spec = LinkSpec {
+        kind: Some(record.kind),
+        name: record.link.clone(),
+    };
+    let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
+    let access = ovs_side::access(ctx, record);
+    let attach_point = host::attach_point(netlink, &spec, None, &access)?;
+    let vlans = (record.vlan.as_ref(), svlan);
+    with_vlans(netlink, attach_point, vlans, &record.link)
+}
+
+fn with_vlans(
+    netlink: &mut NetlinkSocket,
+    mut attach_point: AttachPoint,
+    (vlan, svlan): (Option<&PortVlan>, Option<VlanId>),
+    name: &IfName,
+) -> Result<AttachPoint> {
+    let inner = match (&attach_point, vlan) {
+        (AttachPoint::OnNic(_), Some(PortVlan::Trunk(_))) => {
+            return Err(Error::usage(format!(
+                "--trunk is for bridge ports, and `{name}` is a network interface"
+            ))
+            .hint(
+                "a link on a network interface has one VLAN: attach once for each, with --vlan",
+            ));
+        }
+        (AttachPoint::Nothing, Some(_)) => {
+            return Err(Error::usage("a dummy has no link, so it has no VLAN"));
+        }
+        (_, Some(PortVlan::Access(id))) => Some(*id),
+        _ => None,
+    };
+    if let AttachPoint::OnNic(nic) = &mut attach_point {
+        refuse_cut_name(netlink, &nic.link)?;
+        let outer = svlan.map(|id| (id, VlanProtocol::Dot1ad));
+        let inner = inner.map(|id| (id, VlanProtocol::Dot1q));
+        let ids: Vec<_> = outer.into_iter().chain(inner).collect();
+        nic.find_vlans(netlink, &ids)?;
+    }
+    Ok(attach_point)
+}
+
+/// Refuses one of netpipe's VLAN links by its shortened name, which does not show its NIC.
+fn refuse_cut_name(netlink: &mut NetlinkSocket, link: &Link) -> Result<()> {
+    let is_auto = |alias: &str| alias.starts_with(&auto_vlan(None));
+    let (Some((id, _)), Some(below)) = (link.vlan, link.peer) else {
+        return Ok(());
+    };
+    if !link.alias.as_deref().is_some_and(is_auto) {
+        return Ok(());
+    }
+    let Some(below) = by_index(netlink, below)? else {
+        return Ok(());
+    };
+    if link.name == format!("{}.{id}", below.name) {
+        return Ok(());
+    }
+    Err(Error::usage(format!(
+        "`{}` is netpipe's own name for VLAN {id} of `{}`",
+        link.name, below.name
+    ))
+    .hint(format!(
+        "specify the network interface: {} --vlan {id}",
+        below.name
+    )))
+}
+
+fn by_index(netlink: &mut NetlinkSocket, index: u32) -> Result<Option<Link>> {
+    link::get_by_index(netlink, index).or_failed(|| format!("cannot look up link {index}"))
+}
+
+/// The record's NIC part; none for other links.
+pub fn on_nic(request: &Attachment, attach_point: &AttachPoint) -> Result<Option<OnNic>> {
+    let mode = request.mode_for(attach_point.kind())?;
+    let (Some(mode), AttachPoint::OnNic(nic)) = (mode, attach_point) else {
+        return Ok(None);
+    };
+    let mut sources = request.source_macs.clone();
+    sources.sort_unstable();
+    Ok(Some(OnNic {
+        mode,
+        sources,
+        svlan: request.svlan,
+        parent: nic.parent_name()?,
+        host_shim: request.host_shim,
+    }))
+}
+
+/// The link's MAC: the requested one, or the NIC's if the mode shares it. None means that it is to
+/// be derived.
+pub fn mac(
+    request: &Attachment,
+    attach_point: &AttachPoint,
+    on: Option<&OnNic>,
+) -> Result<Option<Mac>> {
+    let asked = request.mac.as_ref().map(|mac| mac.0);
+    let (Some(on), AttachPoint::OnNic(nic)) = (on, attach_point) else {
+        return Ok(asked);
+    };
+    if !on.mode.shares_mac() {
+        return Ok(asked);
+    }
+    let name = &nic.link.name;
+    if asked.is_some() {
+        let what = describe(nic.kind, on.mode);
+        return Err(Error::usage(format!(
+            "--mac is not for {what}: it has the MAC of `{name}`"
+        ))
+        .hint("leave --mac out, or attach as `macvlan:` in another mode"));
+    }
+    let own = nic.top().mac;
+    own.map(Some)
+        .ok_or_else(|| Error::usage(format!("`{name}` has no MAC to share")))
+}
+
+/// Checks that the NIC allows the new link, and looks up its shim.
+pub fn prepare(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    attach_point: &mut AttachPoint,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let AttachPoint::OnNic(nic) = attach_point else {
+        return Ok(());
+    };
+    check_nic(nic, record.mtu)?;
+    if let Some(parent) = nic.parent().cloned() {
+        check_parent(ctx, netlink, &parent)?;
+        check_others(ctx, netlink, &parent, record)?;
+    }
+    if let Some(shim) = record.shim()? {
+        nic.shim = Some(ShimState::find(netlink, shim)?);
+    }
+    Ok(())
+}
+
+fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
+    let (name, top) = (&nic.link.name, nic.top());
+    if nic.link.hardware != libc::ARPHRD_ETHER {
+        return Err(Error::usage(format!(
+            "`{name}` is not an Ethernet interface, and a {} needs one",
+            nic.kind
+        ))
+        .hint("see `ip link`: Ethernet interfaces have link/ether"));
+    }
+    if !nic.vlans.is_empty() && !nic.link.up {
+        // `vlan_dev_open` in net/8021q/vlan_dev.c.
+        return Err(
+            Error::failed(format!("`{name}` is down, and so its VLANs cannot be up"))
+                .hint(format!("set it up first: ip link set {name} up")),
+        );
+    }
+    if mtu > top.mtu {
+        return Err(Error::usage(format!(
+            "an MTU of {mtu} is larger than that of `{}`, which is {}",
+            top.name, top.mtu
+        ))
+        .hint(format!(
+            "pass a smaller --mtu, or raise that one first: ip link set {} mtu {mtu}",
+            top.name
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a parent that can carry no macvlan or ipvlan at all.
+fn check_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
+    let name = &parent.name;
+    if is_on_nic(parent) {
+        let kind = parent.kind.as_deref().unwrap_or_default();
+        let below = parent.peer.filter(|_| !parent.peer_elsewhere);
+        let below = below.map(|index| by_index(netlink, index)).transpose()?;
+        let refused = Error::conflict(format!(
+            "`{name}` is a link of kind {kind}, not a network interface"
+        ));
+        return Err(match below.flatten() {
+            Some(nic) => refused.hint(format!(
+                "specify the network interface itself: {}",
+                nic.name
+            )),
+            None => refused.hint("specify the network interface itself; see `ip link`"),
+        });
+    }
+    let Some(master) = parent.master else {
+        return Ok(());
+    };
+    let master = by_index(netlink, master)?;
+    // A VRF takes only the host's own packets.
+    let is_vrf = |master: &Link| master.kind.as_deref() == Some("vrf");
+    if master.as_ref().is_some_and(is_vrf) {
+        return Ok(());
+    }
+    let (what, hint) = match &master {
+        Some(Link { kind, name: of, .. }) => (
+            format!(
+                "a port of the {} `{of}`",
+                kind.as_deref().unwrap_or("device")
+            ),
+            format!("attach to {of} itself, or take `{name}` out of it"),
+        ),
+        None => ("a port of another device".into(), "see `ip link`".into()),
+    };
+    Err(Error::conflict(format!(
+        "`{name}` is {what}, and a port can have neither macvlans nor ipvlans"
+    ))
+    .hint(format!("{hint}: {}", port::way_out(ctx, name))))
+}
+
+fn is_on_nic(link: &Link) -> bool {
+    let kinds = ["macvlan", "macvtap", "ipvlan", "ipvtap"];
+    link.kind
+        .as_deref()
+        .is_some_and(|kind| kinds.contains(&kind))
+}
+
+struct Other {
+    who: String,
+    kind: LinkKind,
+    mode: NicMode,
+    hint: String,
+}
+
+impl Other {
+    fn what(&self) -> String {
+        format!("{} (`{}`)", describe(self.kind, self.mode), self.who)
+    }
+}
+
+fn describe(kind: LinkKind, mode: NicMode) -> String {
+    match (kind, mode == NicMode::Passthru) {
+        (LinkKind::Ipvlan, _) => "an ipvlan".into(),
+        (_, true) => "a macvlan in mode `passthru`".into(),
+        (_, false) => "a macvlan".into(),
+    }
+}
+
+/// Refuses a link that cannot coexist with the NIC's others. The kernel would say only "device or
+/// resource busy" or "invalid argument", or would change the others.
+fn check_others(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let Some(mode) = record.mode() else {
+        return Ok(());
+    };
+    let name = &parent.name;
+    for other in others(ctx, netlink, parent, record)? {
+        let what = other.what();
+        let why = if other.kind != record.kind {
+            format!(
+                "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"
+            )
+        } else if other.mode == NicMode::Passthru {
+            format!("`{name}` has {what}, which uses the network interface alone")
+        } else if mode == NicMode::Passthru {
+            format!("`{name}` has {what}, and mode `passthru` needs the network interface alone")
+        } else if record.kind == LinkKind::Ipvlan && other.mode != mode {
+            format!(
+                "`{name}` has {what} in mode `{}`, and all ipvlans on a network interface have the \
+                 same mode",
+                other.mode
+            )
+        } else {
+            continue;
+        };
+        return Err(Error::conflict(why).hint(other.hint));
+    }
+    Ok(())
+}
+
+/// The other links on the same NIC: the host's own, and netpipe's, which come from the records
+/// because they are in containers.
+fn others(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<Vec<Other>> {
+    let mut found = Vec::new();
+    let may_conflict = |other: &AttachmentRecord| {
+        let is_alike = |mode: NicMode| {
+            mode.kind() == record.kind && Some(mode) == record.mode() && mode != NicMode::Passthru
+        };
+        other.owner != record.owner && !other.mode().is_none_or(is_alike)
+    };
+    for other in ctx
+        .registry()?
+        .users_where(&parent.name.parse()?, may_conflict)?
+    {
+        let Some(mode) = other.mode() else {
+            continue;
+        };
+        // A compatible link is no obstacle, and neither is the record of a vanished target.
+        let target_state = target_state::of(ctx, &other);
+        if matches!(
+            target_state,
+            Ok(TargetState::Gone(_) | TargetState::Recreated(_))
+        ) {
+            continue;
+        }
+        let Owner { target, ifname, .. } = &other.owner;
+        found.push(Other {
+            who: format!("{ifname} of {target}"),
+            kind: other.kind,
+            mode,
+            hint: format!("detach that one first: netpipe detach {target} {ifname}"),
+        });
+    }
+    found.extend(others_of_host(netlink, parent, record)?);
+    Ok(found)
+}
+
+fn others_of_host(
+    netlink: &mut NetlinkSocket,
+    parent: &Link,
+    record: &AttachmentRecord,
+) -> Result<Vec<Other>> {
+    let mut found = Vec::new();
+    let links = links::list(netlink)?;
+    let shim = record.shim()?;
+    for link in links.iter().filter(|link| is_on_nic(link)) {
+        let on_it = link.peer == Some(parent.index) && !link.peer_elsewhere;
+        let Some(mode) = link.nic_mode.filter(|_| on_it) else {
+            continue;
+        };
+        if shim
+            .as_ref()
+            .is_some_and(|shim| link.name == shim.name.as_str())
+        {
+            continue;
+        }
+        found.push(Other {
+            who: format!("{} of the host", link.name),
+            kind: mode.kind(),
+            mode,
+            hint: format!("delete that one first: ip link del {}", link.name),
+        });
+    }
+    Ok(found)
+}
+
+/// Updates the parts of a record that depend on the NIC's current state: the VLAN's name and the
+/// shared MAC.
+pub fn renew(record: &mut AttachmentRecord, attach_point: &AttachPoint) -> Result<()> {
+    let (Some(on), AttachPoint::OnNic(nic)) = (&mut record.nic, attach_point) else {
+        return Ok(());
+    };
+    on.parent = nic.parent_name()?;
+    if on.mode.shares_mac() {
+        record.mac = nic.top().mac.unwrap_or(record.mac);
+    }
+    Ok(())
+}
+
+/// A warning if the NIC is down.
+pub fn warning(nic: &Nic) -> Option<String> {
+    let link = &nic.link;
+    (!link.up).then(|| {
+        format!(
+            "`{0}` is down, so nothing gets through: ip link set {0} up",
+            link.name
+        )
+    })
+}

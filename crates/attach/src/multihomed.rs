@@ -1,0 +1,164 @@
+//! A served network as one of a container's several.
+//!
+//! Published ports have to answer by their own link: a router drops what comes by another. Engines connect
+//! networks one by one, so their attachments get a routing table for that. For other attachments, later
+//! default routes stand behind that of the ports. A backend always gets such a table, because its clients may be in the
+//! subnet of a link that comes later.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use netpipe_plan::{Step, router};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group};
+
+/// The routing table for answers from published ports: `np` as a number.
+const ANSWERS: u32 = 0x6e70;
+
+/// The metric of the default routes of an internal network. They lead to the tenant's other networks, and
+/// stand behind those of a network with a way out.
+pub const INTERNAL: u32 = 2048;
+
+/// The metric that leaves a container's default routes first; none if it has none that lead outside.
+pub fn behind(inside: &Inside) -> Option<u32> {
+    let defaults = inside.routes.iter().filter(|route| route.is_default());
+    let defaults = defaults.filter(|route| route.metric < INTERNAL);
+    defaults.map(|route| route.metric + 1).max()
+}
+
+/// Has the answers from a request's published ports leave by its own link. By another they would miss
+/// the translation of their source.
+pub fn answer_by_own_link(request: &mut Attachment, network: &NetworkSpec) {
+    if request.publish.is_empty() {
+        return;
+    }
+    let defaults = request.static_addresses().map(|address| address.ip);
+    let free = network.subnets.iter().filter(|_| request.wants_auto());
+    let routes = table_of(defaults.chain(free.copied()), network, ANSWERS);
+    request.routes.extend(routes);
+}
+
+/// The routes by which a backend answers. A container may be a backend in several tenants, so the number of the
+/// table depends on the link.
+pub fn answers(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<RouteSpec> {
+    let (Some(name), Some(first)) = (&record.network, record.addresses.first()) else {
+        return Vec::new();
+    };
+    // Only the lack of a default route keeps the containers of such an engine's network inside.
+    if record.engine_network.as_ref().is_some_and(|it| it.internal) && !network.internal {
+        return Vec::new();
+    }
+    let table = (ANSWERS << 16) | (birth_group(&format!("{name} {first}")) & 0xffff);
+    table_of(record.addresses.iter().copied(), network, table)
+}
+
+/// Adds [`answers`] to a record that has no table yet.
+pub fn add_answers(record: &mut AttachmentRecord, network: &NetworkSpec) {
+    if record.routes.iter().all(|route| route.table.is_none()) {
+        record.routes.extend(answers(record, network));
+    }
+}
+
+/// The highest metric of a backend's routes to its own services. Each later link of the container gets the next lower one.
+const TO_SERVICE: u32 = 0x6e70;
+
+/// Whether [`add_service_routes`] has made this route.
+pub fn leads_to_service(route: &RouteSpec) -> bool {
+    let is_host = route.destination == IpNetwork::from(route.destination.ip());
+    is_host
+        && route
+            .metric
+            .is_some_and(|it| (TO_SERVICE - 256..=TO_SERVICE).contains(&it))
+}
+
+/// Has a backend reach these addresses of its services by its own link. By another link, a connection that the router
+/// gives to the backend itself would arrive from one of its own addresses, and the kernel would drop that.
+pub fn add_service_routes(
+    record: &mut AttachmentRecord,
+    network: &NetworkSpec,
+    addresses: &[IpAddr],
+    others: &[AttachmentRecord],
+) {
+    let earlier = others.iter().flat_map(|other| &other.routes);
+    let earlier = earlier.filter(|route| leads_to_service(route));
+    let lowest = earlier.filter_map(|route| route.metric).min();
+    let metric = Some(lowest.map_or(TO_SERVICE, |it| it - 1));
+    record.routes.retain(|route| !leads_to_service(route));
+    for address in addresses {
+        let mut own = record.addresses.iter();
+        let via = own.find(|own| own.is_ipv4() == address.is_ipv4());
+        // The route to its own subnet is enough, unless it has to win over the route of an earlier link.
+        let is_near = lowest.is_none() && via.is_some_and(|own| own.contains(*address));
+        if let Some(via) = via
+            .and_then(|own| network.gateway_for(*own))
+            .filter(|_| !is_near)
+        {
+            let route = RouteSpec::new((*address).into(), Some(via));
+            record.routes.push(RouteSpec { metric, ..route });
+        }
+    }
+}
+
+/// A table that leads all packets from these addresses to the network's gateways.
+fn table_of(
+    addresses: impl Iterator<Item = IpNetwork>,
+    network: &NetworkSpec,
+    table: u32,
+) -> Vec<RouteSpec> {
+    let defaults = addresses.filter_map(|ip| {
+        let everywhere: IpAddr = match ip {
+            IpNetwork::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpNetwork::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let everywhere = IpNetwork::new(everywhere, 0).ok()?;
+        Some(RouteSpec::new(everywhere, Some(network.gateway_for(ip)?)))
+    });
+    let mut routes: Vec<RouteSpec> = Vec::new();
+    for route in defaults {
+        if routes.iter().all(|it| it.destination != route.destination) {
+            routes.push(route);
+        }
+    }
+    if routes.iter().any(|route| route.destination.is_ipv6()) {
+        routes.extend(router::routes_inside(network));
+    }
+    let table = Some(table);
+    Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))
+}
+
+/// The metric of default routes that leave the first place to those of published ports. It is above the kernel's
+/// for IPv6, and below that of internal networks.
+pub const BEHIND: u32 = 1536;
+
+/// The interfaces of a target whose ports depend on the main table's default route.
+fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
+    let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
+    let all = records.iter();
+    all.filter(move |one| !one.publish.is_empty() && !has_table(one))
+}
+
+/// Whether the default routes that a network gives to a request have to stand behind those of `records`.
+pub fn yields(request: &Attachment, records: &[AttachmentRecord]) -> bool {
+    let is_asked = request.default_route
+        || !request.gateways.is_empty()
+        || request.static_addresses().any(|one| one.gateway.is_some());
+    !is_asked && request.publish.is_empty() && dependent(records).next().is_some()
+}
+
+/// A warning if these steps take the default route from another interface's ports.
+pub fn cut(steps: &[Step], records: &[AttachmentRecord]) -> Option<String> {
+    let loses = |ifname: &IfName| {
+        steps.iter().any(
+            |step| matches!(step, Step::DelRoute(it) if it.route.is_default() && it.dev == *ifname),
+        )
+    };
+    let mut all = dependent(records).map(|one| &one.owner.ifname);
+    all.find(|ifname| loses(ifname)).map(|ifname| {
+        format!(
+            "the published ports of `{ifname}` lose their default route, and cannot answer: attach \
+             `{ifname}` with `--route default,via=GATEWAY,table=N`, or publish all on one network"
+        )
+    })
+}

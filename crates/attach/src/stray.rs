@@ -1,0 +1,422 @@
+//! Links in live namespaces that have the mark of this host and store, and no record.
+
+use std::collections::{BTreeMap, HashSet};
+use std::os::fd::AsFd;
+
+use ipnetwork::IpNetwork;
+use serde_json::json;
+
+use crate::attach::served;
+use crate::link::names;
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_registry::ends::WAS;
+use netpipe_registry::on_nic::{OnNic, auto_vlan};
+use netpipe_registry::record::{
+    AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, mark, may_be_shortened,
+};
+use netpipe_registry::{found, keys, tunnel};
+use netpipe_resolve::Inside;
+use netpipe_resolve::router::OpenRouter;
+use netpipe_spec::{
+    IfName, LinkKind, NetworkName, NetworkSpec, PortVlan, Target, TenantName, VlanId, shown,
+};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+use netpipe_sys::{addr, bridge_vlan, elsewhere, ovsdb};
+use netpipe_tenants::router;
+
+#[derive(Debug, Clone)]
+pub struct Stray {
+    pub mark: String,
+    /// None if the mark is too long to name it.
+    pub owner: Option<Owner>,
+    /// The link that has the mark.
+    pub link: Link,
+    /// The cookie of that link's namespace; none for the host's end of a pair.
+    cookie: Option<u64>,
+}
+
+/// Whether a link of the host leads into a container. The kernel removes it with that namespace.
+pub fn is_plugged(link: &Link) -> bool {
+    link.peer_elsewhere && link.kind.as_deref() == Some("veth")
+}
+
+/// Reads something in each other namespace. One that is gone by now, or cannot be entered, is left out.
+fn in_each<T: Send>(read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync) -> Vec<T> {
+    let visit = || read(&mut NetlinkSocket::open().ok()?);
+    let all = elsewhere::namespaces().into_iter();
+    let found = all.filter_map(|path| Netns::open(&path).ok()?.run(visit).ok()?);
+    elsewhere::aside(|| found.collect())
+}
+
+/// Whether the host or one of its containers has an address of a network. Other tenants, and namespaces
+/// without a link to the host, may have the same one.
+pub fn is_in_use(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> Result<bool> {
+    let spec = ctx.registry()?.network(network)?.unwrap_or_default();
+    let side = match spec.tenant.as_ref().filter(|_| spec.bridge.is_none()) {
+        Some(tenant) => router(ctx, tenant)?.map(|router| router.netns),
+        None => Some(Netns::here()?),
+    };
+    let Some(side) = side else {
+        return Ok(false);
+    };
+    let inside = in_each(|netlink| {
+        let all = addr::list(netlink).ok()?.into_iter();
+        all.filter(|one| one.ip.ip() == ip).find(|one| {
+            let link = link::get_by_index(netlink, one.link).ok().flatten();
+            link.is_some_and(|link| {
+                let is_nic = link.kind.is_none() && !link.is_loopback();
+                is_nic || elsewhere::leads_to(netlink, &link, side.as_fd())
+            })
+        })
+    });
+    let own = links::outer_addresses(&mut ctx.host_netlink()?)?;
+    Ok(!inside.is_empty() || own.iter().any(|one| one.ip.ip() == ip))
+}
+
+/// Refuses an address that an engine has reserved for a container which has it at this moment.
+pub fn refuse_engines(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> Result<()> {
+    let registry = ctx.registry()?;
+    let is_own = |held: &AddressRecord| held.is_engines() && held.host() == Some(&ctx.host);
+    match registry.holder(network, ip)?.filter(is_own) {
+        Some(held) if is_in_use(ctx, network, ip)? => {
+            Err(registry.taken_by(held, network, ip).into())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn marked(ctx: &Context) -> Result<Vec<Stray>> {
+    let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let inside = in_each(|netlink| Some((Some(netlink.cookie()), link::list(netlink).ok()?)));
+    let mut ends = links::list(&mut ctx.host_netlink()?)?;
+    ends.retain(is_plugged);
+    let mut all = BTreeMap::new();
+    for (cookie, links) in inside.into_iter().chain([(None, ends)]) {
+        for link in links {
+            let Some(mark) = link.alias.clone().filter(|it| !tunnel::is_tunnels(it)) else {
+                continue;
+            };
+            let Some(rest) = mark.strip_prefix(&own) else {
+                continue;
+            };
+            let rest = rest.rsplit_once(WAS).map_or(rest, |(owner, _)| owner);
+            let parts = rest.rsplit_once('/').filter(|_| !may_be_shortened(&mark));
+            let owner = parts.and_then(|(target, ifname)| {
+                let target =
+                    match cookie.is_none() && netpipe_plan::router::names::is_member(&link.name) {
+                        true if link.name == ifname => Target::Host,
+                        _ => target.parse().ok()?,
+                    };
+                Some(ctx.owner(&target, &ifname.parse().ok()?))
+            });
+            let stray = Stray {
+                mark: mark.clone(),
+                owner,
+                link,
+                cookie,
+            };
+            all.insert(mark, stray);
+        }
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Those of the links that no record describes.
+fn unrecorded(ctx: &Context, mut all: Vec<Stray>) -> Result<Vec<Stray>> {
+    let found = ctx.registry()?.attachments()?;
+    let unreadable: HashSet<_> = found.broken.into_iter().filter_map(|it| it.owner).collect();
+    let (mut marks, mut names, mut macs) = (HashSet::new(), HashSet::new(), HashSet::new());
+    for record in found.records {
+        let others = [record.far(), record.replaces.as_deref().cloned()];
+        for one in others.into_iter().flatten().chain([record]) {
+            marks.insert(one.mark());
+            // The link of a container that was renamed keeps its mark.
+            let cookie = Some(one.netns_cookie);
+            names.insert((cookie, one.owner.ifname.to_string()));
+            macs.insert((cookie, Some(one.mac)));
+            names.extend(one.host_ifname.map(|name| (None, name.to_string())));
+        }
+    }
+    all.retain(|one| {
+        !marks.contains(&one.mark)
+            && !names.contains(&(one.cookie, one.link.name.clone()))
+            && !macs.contains(&(one.cookie, one.link.mac))
+            && !one.owner.as_ref().is_some_and(|it| unreadable.contains(it))
+    });
+    Ok(all)
+}
+
+/// The links without a record.
+pub fn all(ctx: &Context) -> Result<Vec<Stray>> {
+    let mut found = marked(ctx)?;
+    if !found.is_empty() {
+        found = unrecorded(ctx, found)?;
+    }
+    if !found.is_empty() {
+        // A detach may have ended between the look at the links and that at the records.
+        let still: HashSet<_> = marked(ctx)?.into_iter().map(|one| one.mark).collect();
+        found.retain(|one| still.contains(&one.mark));
+    }
+    Ok(found)
+}
+
+/// Refuses to remove routed networks in which such a link is, for it would be cut off.
+pub fn refuse_in(
+    ctx: &Context,
+    is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
+) -> Result<()> {
+    for (name, spec) in router::lookup::networks(ctx)?.networks {
+        let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
+            continue;
+        };
+        let Some(mut router) = router(ctx, tenant)? else {
+            continue;
+        };
+        let there = router.contents()?;
+        let routes = there.routes.iter();
+        let inside =
+            routes.filter(|route| spec.subnets.iter().any(|it| it.contains(route.to.ip())));
+        let ports = inside.filter_map(|route| there.links.get(&route.link?));
+        let ports: HashSet<_> = ports.map(|port| port.name.as_str()).collect();
+        if ports.is_empty() {
+            continue;
+        }
+        let is_in = |one: &Stray| {
+            one.router_port()
+                .is_some_and(|port| ports.contains(port.as_str()))
+        };
+        if let Some(found) = all(ctx)?.into_iter().find(is_in) {
+            return Err(Error::conflict(format!(
+                "{} is in network `{name}`, and has no record",
+                found.label()
+            ))
+            .hint("`netpipe check --repair` records it"));
+        }
+    }
+    Ok(())
+}
+
+fn router(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenRouter>> {
+    OpenRouter::open(&netpipe_plan::router::names::netns(tenant, ctx.store_id()?))
+}
+
+impl Stray {
+    /// The name of its other end, if that is in a router.
+    fn router_port(&self) -> Option<IfName> {
+        let cookie = self.cookie.filter(|_| is_plugged(&self.link))?;
+        names::host_ifname(self.owner.as_ref()?, cookie).ok()
+    }
+
+    /// Its name in reports.
+    pub fn label(&self) -> String {
+        match &self.owner {
+            Some(owner) => format!("{} {}", owner.target, owner.ifname),
+            None => format!("link {}", shown(&self.link.name)),
+        }
+    }
+
+    /// Writes its record: the one that the host remembers, or else one of what the kernel has. The link
+    /// is not touched. Returns the record.
+    pub fn adopt(&self, ctx: &Context) -> Result<AttachmentRecord> {
+        let boot = ctx.boot_id()?;
+        let remembered = ctx.records.journal_records().into_iter();
+        let remembered = remembered.filter(|(key, _)| keys::parse_attachment(key).is_some());
+        let mut remembered = remembered.filter_map(|(key, value)| found::read(&key, &value).ok());
+        let record = match remembered.find(|one| one.mark() == self.mark && one.boot_id == boot) {
+            Some(record) => record,
+            None => self.as_found(ctx)?,
+        };
+        let _locks = ctx.lock_ends(&record)?;
+        if all(ctx)?.iter().any(|one| one.mark == self.mark) {
+            ctx.registry()?.adopt(&record)?;
+            // A repair withdraws the ports that have no record.
+            router::converge(ctx, router::Scope::Attachments(&[&record]))?;
+        }
+        Ok(record)
+    }
+
+    fn unknown(&self, why: &str) -> Error {
+        let name = shown(&self.link.name);
+        let remedy = match self.cookie {
+            None => "`netpipe gc --force`".into(),
+            Some(_) => format!("`ip link del {name}` in its namespace"),
+        };
+        Error::failed(format!(
+            "its record cannot be made, because {why}: remove it with {remedy}, and attach it again"
+        ))
+    }
+
+    fn as_found(&self, ctx: &Context) -> Result<AttachmentRecord> {
+        let owner = self.owner.as_ref();
+        let owner = owner.ok_or_else(|| self.unknown("its mark does not name its owner"))?;
+        let place = ctx.place(&owner.target, None);
+        let place = place.map_err(|error| self.unknown(&error.to_string()))?;
+        let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+        let is_it = |link: &&Link| match self.cookie {
+            None => Some(link.index) == self.link.peer && link.peer == Some(self.link.index),
+            Some(cookie) => cookie == inside.cookie && link.index == self.link.index,
+        };
+        let link = inside.link(&owner.ifname).filter(is_it);
+        let link = link.ok_or_else(|| self.unknown("it is not where its mark says"))?;
+        let own = inside.addresses_of(link.index).filter(|one| !one.temporary);
+        let addresses: Vec<IpNetwork> = own.map(|one| one.ip).collect();
+        let routes = inside.routes.iter().filter(|it| it.link == link.index);
+        let is_static = |ip: &std::net::IpAddr| addresses.iter().any(|own| own.contains(*ip));
+        let gateways = routes
+            .filter(|it| it.is_default())
+            .filter_map(|it| it.gateway);
+        let gateways: Vec<_> = gateways.filter(is_static).collect();
+        let (plug, network) = match self.routed(ctx, &addresses)? {
+            Some(both) => both,
+            None => {
+                let plug = self.plug(ctx, owner)?;
+                let network = network(ctx, owner, &plug, &addresses)?;
+                (plug, network)
+            }
+        };
+        let vlan = plug.vlan.map(PortVlan::Access);
+        let end = self.cookie.is_none().then_some(&self.link);
+        // All other fields have their defaults, as in a record of an earlier release.
+        let fields = json!({
+            "version": VERSION, "state": State::Active, "store": ctx.store_id()?,
+            "host": owner.host, "target": owner.target, "ifname": owner.ifname,
+            "boot_id": ctx.boot_id()?, "netns_cookie": inside.cookie, "host_cookie": ctx.host_cookie,
+            "container": place.container, "engine": place.engine, "sandbox": place.sandbox,
+            "kind": plug.kind, "link": plug.link, "vlan": vlan, "card": plug.nic,
+            "host_ifname": end.map(|end| &end.name), "host_mac": end.and_then(|end| end.mac),
+            "mac": link.mac, "mtu": link.mtu, "firewall": plug.kind == LinkKind::Bridge,
+            "network": network,
+            "addresses": addresses, "gateways": gateways,
+        });
+        let mut record = decode(&keys::attachment(owner), fields.to_string().as_bytes())?;
+        let spec = ctx.registry()?.network(&network)?;
+        if let Some(spec) = spec.filter(|it| it.tenant.is_some() && served::is_member(&record, it))
+        {
+            served::join(&mut record, Some(&spec))?;
+            served::route(&mut record, Some(&spec), false)?;
+        }
+        Ok(record)
+    }
+
+    /// The router and the network of a link whose other end is in a tenant's router.
+    fn routed(&self, ctx: &Context, all: &[IpNetwork]) -> Result<Option<(Plug, NetworkName)>> {
+        let Some(port) = self.router_port() else {
+            return Ok(None);
+        };
+        for tenant in router::lookup::routers(ctx)? {
+            let found =
+                router(ctx, &tenant)?.map(|mut router| links::find(&mut router.netlink, &port));
+            if found.transpose()?.flatten().is_none() {
+                continue;
+            }
+            let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
+            let served = router::lookup::networks(ctx)?;
+            let mut networks = served.networks_of(&tenant);
+            let Some((name, _)) =
+                networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
+            else {
+                let why = format!(
+                    "no network of tenant `{tenant}` has its address, unless you add that again"
+                );
+                return Err(self.unknown(&why));
+            };
+            let plug = Plug {
+                kind: LinkKind::Routed,
+                link: router::lookup::gateway(ctx, Some(name))?.0,
+                vlan: None,
+                nic: None,
+            };
+            return Ok(Some((plug, name.clone())));
+        }
+        Ok(None)
+    }
+
+    fn plug(&self, ctx: &Context, owner: &Owner) -> Result<Plug> {
+        let mut netlink = ctx.host_netlink()?;
+        let links = links::list(&mut netlink)?;
+        let at = |index: Option<u32>| links.iter().find(|link| Some(link.index) == index);
+        let plug = |kind, name: &str, vlan, nic| -> Result<Plug> {
+            let link = name.parse()?;
+            Ok(Plug {
+                kind,
+                link,
+                vlan,
+                nic,
+            })
+        };
+        if self.cookie.is_none() {
+            if let Some(bridge) = at(self.link.master).filter(|link| link.is_bridge()) {
+                let vlans = bridge_vlan::get(&mut netlink, self.link.index).unwrap_or_default();
+                if !vlans.tagged.is_empty() {
+                    return Err(self.unknown("it is a trunk"));
+                }
+                let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
+                return plug(LinkKind::Bridge, &bridge.name, vlan, None);
+            }
+            let switches = ctx.has_switch().then(|| ovsdb::bridges(&mut ctx.switch()?));
+            for bridge in switches.transpose()?.unwrap_or_default() {
+                if let Some(port) = bridge.ports.iter().find(|it| it.name == self.link.name) {
+                    return plug(
+                        LinkKind::Ovs,
+                        &bridge.name,
+                        port.tag.and_then(VlanId::new),
+                        None,
+                    );
+                }
+            }
+            return Err(self.unknown("it is in no bridge"));
+        }
+        if self.link.kind.as_deref() == Some("dummy") {
+            return plug(LinkKind::Dummy, owner.ifname.as_str(), None, None);
+        }
+        let (Some(mode), Some(parent)) = (self.link.nic_mode, at(self.link.peer)) else {
+            return Err(self.unknown("the kernel does not tell enough of a link of its kind"));
+        };
+        let nic = OnNic {
+            mode,
+            sources: self.link.sources.clone(),
+            svlan: None,
+            parent: parent.name.parse()?,
+            host_shim: false,
+        };
+        let kind = match mode.shares_mac() {
+            true => LinkKind::Ipvlan,
+            false => LinkKind::Macvlan,
+        };
+        let is_made = parent.alias == Some(auto_vlan(Some(ctx.store_id()?)));
+        match (parent.vlan, at(parent.peer).filter(|_| is_made)) {
+            (Some((id, _)), Some(below)) => plug(kind, &below.name, Some(id), Some(nic)),
+            _ => plug(kind, &parent.name, None, Some(nic)),
+        }
+    }
+}
+
+/// What a link is plugged into.
+struct Plug {
+    kind: LinkKind,
+    link: IfName,
+    vlan: Option<VlanId>,
+    nic: Option<OnNic>,
+}
+
+/// The network that still lists the owner, or else one of the segment that has its subnet.
+fn network(ctx: &Context, owner: &Owner, plug: &Plug, all: &[IpNetwork]) -> Result<NetworkName> {
+    let (registry, mut found) = (ctx.registry()?, NetworkName::of_link(&plug.link, plug.vlan));
+    let Some(ip) = all.first().map(IpNetwork::ip) else {
+        return Ok(found);
+    };
+    for space in registry.spaces_on(&plug.link, plug.vlan)? {
+        let held = registry.holder(&space, ip)?;
+        if let Some(held) = held.filter(|held| held.owner.as_ref() == Some(owner)) {
+            return Ok(held.of.unwrap_or(space));
+        }
+        let spec = registry.network(&space)?;
+        if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
+            found = space;
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,51 @@
+//! The options and helpers that every subcommand has.
+
+pub mod layout;
+pub mod output;
+pub mod telemetry;
+
+use std::ops::{Deref, RangeInclusive};
+
+use clap::{ArgAction, Args};
+
+use crate::output::Output;
+use netpipe_base::Result;
+use netpipe_context::{Context, HostOptions};
+
+/// Options of every subcommand.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// Print JSON with stable field names
+    #[arg(long, global = true)]
+    pub json: bool,
+    /// Print each step on stderr; -vv prints more details
+    #[arg(short, long, global = true, action = ArgAction::Count)]
+    pub verbose: u8,
+    #[command(flatten)]
+    host: HostOptions,
+}
+
+impl Deref for Global {
+    type Target = HostOptions;
+
+    fn deref(&self) -> &HostOptions {
+        &self.host
+    }
+}
+
+/// Runs `work`, and prints the warnings that it has left in the context.
+pub fn finish(ctx: Context, out: &Output, work: impl FnOnce(&Context) -> Result<()>) -> Result<()> {
+    ctx.finish(&|warning| out.warn(warning), work)
+}
+
+/// Parses a time in whole seconds: `90`, `90s` or `1m30s`.
+pub fn seconds<T: From<u32>>(
+    bounds: RangeInclusive<u32>,
+) -> impl Fn(&str) -> std::result::Result<T, String> + Clone {
+    move |text| match netpipe_spec::seconds(text) {
+        Some(seconds) if bounds.contains(&seconds) => Ok(seconds.into()),
+        Some(seconds) => Err(format!("{seconds} is not in {bounds:?}")),
+        None => Err("write a number of seconds, such as 90 or 1m30s".into()),
+    }
+}

@@ -1,0 +1,91 @@
+//! netpipe's log: tracing, to stderr.
+
+use std::fmt::Debug;
+use std::io::IsTerminal as _;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde_json::{Map, Value, json};
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+
+/// Starts tracing if `-v` was given (once: the steps, twice: all details) or NETPIPE_LOG is
+/// set (`TARGET=LEVEL,…`). Else it costs nothing.
+pub fn start(verbose: u8) {
+    let filter = match (std::env::var("NETPIPE_LOG"), verbose) {
+        (Ok(filter), _) => filter,
+        (Err(_), 0) => return,
+        (Err(_), 1) => "netpipe=info,netpipe::exec=debug".into(),
+        (Err(_), _) => "netpipe=debug".into(),
+    };
+    trace(&filter);
+}
+
+/// Starts the log of a server at a level, unless [`start`] has started it. With NETPIPE_LOG_FORMAT=json
+/// it is [`collected`].
+pub fn start_server(level: &str, write: fn(&Value)) {
+    match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
+        Ok("json") => collected(level, write),
+        _ => trace(&format!("netpipe={level}")),
+    }
+}
+
+fn trace(filter: &str) {
+    let filter: Targets = filter.parse().unwrap_or_default();
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(std::io::stderr().is_terminal())
+        .with_writer(std::io::stderr)
+        .without_time();
+    let subscriber = tracing_subscriber::registry().with(filter).with(lines);
+    // Fails only if a subscriber is set already, and then that one serves.
+    let _ = tracing::subscriber::set_global_default(subscriber);
+}
+
+/// Hands warnings and errors on as objects with the fields of the agent's events, for programs that
+/// collect them. Serves only where the log has not been started for a person.
+pub fn collected(level: &str, write: fn(&Value)) {
+    let filter: Targets = format!("netpipe={level}").parse().unwrap_or_default();
+    let subscriber = tracing_subscriber::registry()
+        .with(filter)
+        .with(Collected(write));
+    let _ = tracing::subscriber::set_global_default(subscriber);
+}
+
+struct Collected(fn(&Value));
+
+impl<S: Subscriber> Layer<S> for Collected {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut parts = Parts::default();
+        event.record(&mut parts);
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let level = event.metadata().level().as_str().to_ascii_lowercase();
+        let mut line = json!({
+            "time": now.unwrap_or_default().as_secs(), "event": level, "detail": parts.message,
+        });
+        if !parts.others.is_empty() {
+            line["fields"] = parts.others.into();
+        }
+        (self.0)(&line);
+    }
+}
+
+/// The message of an event, and its other values as text.
+#[derive(Default)]
+struct Parts {
+    message: String,
+    others: Map<String, Value>,
+}
+
+impl Visit for Parts {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        let text = format!("{value:?}");
+        match field.name() {
+            "message" => self.message = text,
+            name => {
+                self.others.insert(name.to_owned(), text.into());
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! The running agent as other processes see it: its status and its events. Field names are stable.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::pause::Pause;
+use netpipe_base::{Context, Error, Result};
+use netpipe_registry::lease::now;
+use netpipe_registry::record::Owner;
+use netpipe_spec::{OutList, TenantName};
+use netpipe_sys::lock::{self, OwnLock};
+
+/// An agent of an earlier release sends fewer fields.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub pid: u32,
+    /// Seconds since 1970, as all times here.
+    pub since: u64,
+    pub version: String,
+    /// As [`crate::Settings::store`] names it.
+    pub store: String,
+    /// The sockets of the engines that it follows.
+    pub engines: Vec<PathBuf>,
+    pub connected: Vec<PathBuf>,
+    /// The number of events of each name.
+    pub events: BTreeMap<String, u64>,
+    pub dns: bool,
+    /// Whether it answers Docker's calls to the drivers `netpipe`.
+    pub docker_plugin: bool,
+    pub problems: Vec<Problem>,
+    pub paused: Vec<Pause>,
+}
+
+/// Something that the agent cannot repair.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Problem {
+    pub kind: String,
+    pub name: String,
+    pub detail: String,
+    pub since: u64,
+}
+
+/// The events that this release sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum What {
+    Connected,
+    Attached,
+    Detached,
+    Repaired,
+    Released,
+    HostJoined,
+    HostLeft,
+    HostDrained,
+    HostUndrained,
+    /// A backend of any host has a new state.
+    Backend,
+    HostUnreachable,
+    HostReachable,
+    Warning,
+    Failed,
+    Contested,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct Event {
+    pub time: u64,
+    /// A [`What`], or the event of a later release.
+    pub event: String,
+    /// Another host of the shared store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ifname: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// That of a backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+}
+
+impl Event {
+    /// An empty `detail` is left out.
+    pub fn new(what: What, detail: &str) -> Self {
+        let name = serde_json::to_value(what).unwrap_or_default();
+        Self {
+            time: now(),
+            event: name.as_str().unwrap_or_default().to_owned(),
+            detail: (!detail.is_empty()).then(|| detail.to_owned()),
+            ..Self::default()
+        }
+    }
+
+    pub fn of_attachment(what: What, owner: &Owner, detail: &str) -> Self {
+        Self {
+            target: Some(owner.target.to_string()),
+            ifname: Some(owner.ifname.to_string()),
+            ..Self::new(what, detail)
+        }
+    }
+}
+
+/// The class and the name of the agent's lock.
+const LOCK: &str = "agent";
+
+/// The name of a second lock, which an agent of version 0.2.0 or earlier does not take.
+const RECENT: &str = "recent";
+
+/// Takes the locks that the agent has while it runs; none if another one has them.
+pub fn claim(state_dir: &Path) -> Result<Option<(OwnLock, OwnLock)>> {
+    let Some(first) = lock::try_take_own(state_dir, LOCK, LOCK)? else {
+        return Ok(None);
+    };
+    Ok(Some(first).zip(lock::try_take_own(state_dir, LOCK, RECENT)?))
+}
+
+/// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
+pub fn is_outdated(state_dir: &Path) -> bool {
+    let is_held = |name| lock::holder(state_dir, LOCK, name).is_some();
+    !is_held(RECENT) && is_held(LOCK)
+}
+
+/// The process id of the running agent. The agent is not asked, so this never waits.
+pub fn process(state_dir: &Path) -> Option<u32> {
+    lock::holder(state_dir, LOCK, LOCK)?.trim().parse().ok()
+}
+
+pub fn socket(state_dir: &Path) -> PathBuf {
+    state_dir.join("agent.sock")
+}
+
+/// A request to the agent's DNS server, which first reads the records that have just been written.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DnsRequest {
+    /// For the names that containers have looked up.
+    Lookups,
+    /// To learn the earlier answers of these clients for a list that they are about to get.
+    Prepare {
+        tenant: TenantName,
+        clients: Vec<IpNetwork>,
+        list: OutList,
+    },
+    /// To follow a change of the container with this cookie.
+    Follow(u64),
+}
+
+pub fn dns_socket(state_dir: &Path) -> PathBuf {
+    state_dir.join("dns.sock")
+}
+
+/// How long a suspended DNS server is waited for.
+const DNS_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The DNS server's answer; none if no agent serves DNS.
+pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
+    let mut stream = UnixStream::connect(dns_socket(state_dir)).ok()?;
+    stream.set_read_timeout(Some(DNS_PATIENCE)).ok()?;
+    stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
+    stream.shutdown(Shutdown::Write).ok()?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).ok().map(|_| answer)
+}
+
+/// Waits until a running agent answers a container's queries by its current lists.
+pub fn await_dns(state_dir: &Path, cookie: u64) {
+    ask_dns(state_dir, &DnsRequest::Follow(cookie));
+}
+
+/// The time in which an agent that is not stopped tells its status.
+const SOON: Duration = Duration::from_secs(20);
+
+fn lines(
+    state_dir: &Path,
+    patience: Option<Duration>,
+) -> Result<impl Iterator<Item = std::io::Result<String>>> {
+    let stream = UnixStream::connect(socket(state_dir)).map_err(|error| {
+        if error.kind() == std::io::ErrorKind::PermissionDenied {
+            let refused = Error::unreachable("cannot ask the agent").because(error);
+            return refused.hint("run it as root");
+        }
+        Error::unreachable("no agent runs on this host")
+            .because(error)
+            .hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
+    })?;
+    let limited = stream.set_read_timeout(patience);
+    limited.or_failed(|| "cannot ask the agent".into())?;
+    Ok(BufReader::new(stream).lines())
+}
+
+pub fn status(state_dir: &Path) -> Result<Status> {
+    let cannot = || "the agent did not answer".to_owned();
+    let line = lines(state_dir, Some(SOON))?.next();
+    let line = line.ok_or_else(|| Error::unreachable(cannot()))?;
+    serde_json::from_str(&line.or_failed(cannot)?).or_failed(cannot)
+}
+
+/// Passes on the events until the agent ends or `each` fails.
+pub fn follow(state_dir: &Path, each: &dyn Fn(&Event) -> Result<()>) -> Result<()> {
+    for line in lines(state_dir, None)?.skip(1) {
+        let line = line.or_failed(|| "the connection to the agent broke".into())?;
+        let event = serde_json::from_str(&line);
+        each(&event.or_failed(|| "the agent sent something unknown".into())?)?;
+    }
+    Err(Error::unreachable("the agent has ended"))
+}

@@ -1,0 +1,229 @@
+//! What every operation works with: the host's settings, its records, locks, signals and warnings.
+
+pub mod agent;
+pub mod hints;
+pub mod links;
+pub mod locks;
+pub mod messages;
+mod options;
+pub mod origin;
+pub mod pause;
+pub mod probes;
+pub mod records;
+mod settings;
+pub mod settings_file;
+mod target;
+pub mod targets;
+pub mod typed;
+pub mod undo;
+pub mod uplink_range;
+
+pub use options::{EMBEDDED, HostOptions};
+pub use origin::{DriverCall, Origin};
+pub use records::Purpose;
+pub use records::remote::{PASSWORD, Remote};
+pub use settings::Settings;
+pub use typed::Typed;
+
+use std::cell::{OnceCell, RefCell};
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use locks::Held;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_plan::router::Overlay;
+use netpipe_registry::Registry;
+use netpipe_resolve::{Container, ovs};
+use netpipe_spec::{OvsdbRemote, StoreId};
+use netpipe_sys::elsewhere;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::ovsdb::Client;
+use netpipe_sys::signal::Interrupt;
+use probes::Probes;
+use records::Records;
+use records::membership::Membership;
+
+/// Shows a warning.
+pub type Warn<'a> = &'a dyn Fn(&str);
+
+/// The engines' last answers, for use under a lock, by the engine's address and the requested name or
+/// id; none if there is no such container.
+type EngineAnswers = HashMap<(String, String), Option<Container>>;
+
+/// One request's view of this host. [`Settings::context`] creates it, and nothing changes it later.
+/// A clone shares the open records, locks and warnings.
+#[derive(Clone)]
+pub struct Context {
+    pub state_dir: PathBuf,
+    pub host: String,
+    /// The cookie of netpipe's own network namespace, which counts as the host's.
+    pub host_cookie: u64,
+    pub engine: Option<String>,
+    pub ovs_db: Option<OvsdbRemote>,
+    /// The fabric that this host is in.
+    pub membership: Option<Arc<Membership>>,
+    pub origin: Origin,
+    pub records: Rc<Records>,
+    /// The signals that cancel and roll back the operation.
+    pub interrupt: Interrupt,
+    warnings: Rc<RefCell<Vec<String>>>,
+    held: Rc<Held>,
+    namespaces: Rc<OnceCell<HashMap<u64, PathBuf>>>,
+    pub probes: Rc<Probes>,
+    pub engine_answers: Rc<RefCell<EngineAnswers>>,
+}
+
+impl Context {
+    fn new(settings: &Settings, records: Records, interrupt: Interrupt) -> Self {
+        Self {
+            state_dir: settings.state_dir.clone(),
+            host: records.config().host.clone(),
+            host_cookie: records.config().host_cookie,
+            engine: settings.engine.clone(),
+            ovs_db: settings.ovs_db.clone(),
+            membership: settings.membership.clone(),
+            origin: Origin::default(),
+            records: Rc::new(records),
+            interrupt,
+            warnings: Rc::default(),
+            held: Rc::default(),
+            namespaces: Rc::default(),
+            probes: Rc::default(),
+            engine_answers: Rc::default(),
+        }
+    }
+
+    /// The context for a request from `origin`. It shares this one's records, locks and warnings.
+    #[must_use]
+    pub fn for_origin(&self, origin: Origin) -> Self {
+        Self {
+            origin,
+            ..self.clone()
+        }
+    }
+
+    /// A context with the same settings that shares nothing with this one, not even its locks. It keeps
+    /// the origin, which the rollback of a driver's call needs to find its link.
+    #[must_use]
+    pub fn with_records(&self, records: Records, interrupt: Interrupt) -> Self {
+        let settings = Settings {
+            state_dir: self.state_dir.clone(),
+            engine: self.engine.clone(),
+            ovs_db: self.ovs_db.clone(),
+            membership: self.membership.clone(),
+            ..Settings::default()
+        };
+        Self {
+            origin: self.origin.clone(),
+            ..Self::new(&settings, records, interrupt)
+        }
+    }
+
+    /// A context as from [`Context::with_records`], with a new connection to the same store.
+    #[must_use]
+    pub fn reopen(&self, interrupt: Interrupt) -> Self {
+        let records = Records::open(self.records.config().clone(), self.records.purpose());
+        self.with_records(records, interrupt)
+    }
+
+    /// A context for work that must finish, which no signal interrupts.
+    #[must_use]
+    pub fn uninterruptible(&self) -> Self {
+        self.reopen(Interrupt::default())
+    }
+
+    /// Adds a warning for the user.
+    pub fn warn(&self, text: String) {
+        self.warnings.borrow_mut().push(text);
+    }
+
+    /// Adds a warning that several parts of one command may come to.
+    pub fn warn_once(&self, text: String) {
+        if !self.warnings.borrow().contains(&text) {
+            self.warn(text);
+        }
+    }
+
+    /// Takes the warnings collected since the last call.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.records.warnings(), self.warnings.take()].concat()
+    }
+
+    /// Does the last work of the process, and passes on the warnings. Nothing is written when the store
+    /// closes, so freeing its memory would only take time.
+    pub fn finish<T>(self, warn: Warn<'_>, work: impl FnOnce(&Self) -> Result<T>) -> Result<T> {
+        let outcome = work(&self);
+        self.records.refresh_copy(&outcome);
+        self.warnings().iter().for_each(|warning| warn(warning));
+        std::mem::forget(self);
+        outcome
+    }
+
+    /// Runs `work` unless a signal has arrived.
+    pub fn unless_stopped<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.interrupt.check()?;
+        work()
+    }
+
+    /// The files of this machine's other network namespaces, by cookie. The scan is slow, so it is
+    /// cached from the first call.
+    pub fn namespaces(&self) -> &HashMap<u64, PathBuf> {
+        self.namespaces.get_or_init(elsewhere::by_cookie)
+    }
+
+    /// The records, which may be stale: see [`Records::registry`].
+    pub fn registry(&self) -> Result<Registry<'_>> {
+        self.records.registry()
+    }
+
+    pub fn boot_id(&self) -> Result<&str> {
+        self.records.boot_id()
+    }
+
+    pub fn store_id(&self) -> Result<StoreId> {
+        self.records.store_id()
+    }
+
+    /// Refuses a kernel that cannot tell a namespace from a later one, where every link would look lost.
+    pub fn require_kernel(&self) -> Result<()> {
+        if self.host_cookie == 0 {
+            return Err(
+                Error::failed("the kernel is too old: it does not have SO_NETNS_COOKIE")
+                    .hint("use Linux 5.14 or later"),
+            );
+        }
+        Ok(())
+    }
+
+    /// This host's end of its fabric.
+    pub fn overlay(&self) -> Option<Overlay> {
+        self.membership.as_deref().map(Membership::overlay)
+    }
+
+    pub fn ovs(&self) -> ovs::Access<'_> {
+        ovs::Access {
+            given: self.ovs_db.as_ref(),
+            interrupt: &self.interrupt,
+        }
+    }
+
+    /// The address of this host's Open vSwitch database, whether it exists or not.
+    pub fn ovs_db(&self) -> OvsdbRemote {
+        ovs::find(self.ovs_db.as_ref())
+    }
+
+    /// Whether this host shows any sign of Open vSwitch.
+    pub fn has_switch(&self) -> bool {
+        ovs::is_there(self.ovs_db.as_ref())
+    }
+
+    pub fn switch(&self) -> Result<Client> {
+        Client::connect(&self.ovs_db(), &self.interrupt)
+    }
+
+    pub fn host_netlink(&self) -> Result<NetlinkSocket> {
+        NetlinkSocket::open().or_failed(|| "cannot open netlink".into())
+    }
+}

@@ -1,0 +1,107 @@
+//! The links of a namespace, looked up through its netlink socket.
+
+use std::collections::BTreeSet;
+
+use crate::Context;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_plan::router::names;
+use netpipe_spec::{IfName, MARK};
+use netpipe_sys::addr::{self, Address};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route::{self, Route};
+
+pub fn find(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Option<Link>> {
+    link::find(netlink, name.as_str()).or_failed(|| format!("cannot look up the link `{name}`"))
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> Result<Vec<Link>> {
+    link::list(netlink).or_failed(|| "cannot list links".into())
+}
+
+/// The addresses of all links.
+pub fn addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
+    addr::list(netlink).or_failed(|| "cannot read the host's addresses".into())
+}
+
+/// The indices of those links with one of these addresses by which the host is a member of a tenant's network.
+pub fn of_members(netlink: &mut NetlinkSocket, held: &[Address]) -> Result<BTreeSet<u32>> {
+    // Each container's link and each uplink has one of these, and each lookup is a request.
+    let is_usual = |it: &&Address| {
+        let ip = it.ip.ip();
+        it.link_scope || ip.is_loopback() || names::uplinks(ip.is_ipv6()).contains(ip)
+    };
+    let others = held.iter().filter(|it| !is_usual(it));
+    let mut found = BTreeSet::new();
+    for index in BTreeSet::from_iter(others.map(|it| it.link)) {
+        let link = link::get_by_index(netlink, index)
+            .or_failed(|| "cannot look up the host's links".into())?;
+        found.extend(link.filter(|it| names::is_member(&it.name)).map(|_| index));
+    }
+    Ok(found)
+}
+
+/// Removes the addresses that the host has inside tenants. They mean nothing elsewhere, and other tenants may have
+/// the same ones.
+pub fn drop_members(netlink: &mut NetlinkSocket, held: &mut Vec<Address>) -> Result<()> {
+    let members = of_members(netlink, held)?;
+    held.retain(|it| !members.contains(&it.link));
+    Ok(())
+}
+
+/// [`addresses`] without those [inside tenants](drop_members).
+pub fn outer_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Address>> {
+    let mut held = addresses(netlink)?;
+    drop_members(netlink, &mut held).map(|()| held)
+}
+
+/// The addresses and the main table's routes of one family.
+pub fn of_family(netlink: &mut NetlinkSocket, ipv6: bool) -> Result<(Vec<Address>, Vec<Route>)> {
+    Ok((
+        addr::get_family(netlink, ipv6).or_failed(|| "cannot read the host's addresses".into())?,
+        route::get_family(netlink, ipv6).or_failed(|| "cannot read the host's routes".into())?,
+    ))
+}
+
+/// Whether a link has netpipe's mark, of any store.
+pub fn is_marked(link: &Link) -> bool {
+    let alias = link.alias.as_deref();
+    alias.is_some_and(|alias| alias.starts_with(MARK))
+}
+
+/// Looks up a host link that must exist.
+pub fn there(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
+    find(netlink, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no link `{name}` on this host")).hint("see `ip link`")
+    })
+}
+
+impl Context {
+    /// The name under which a host link is recorded: the kernel's, even if an alternative name is
+    /// given. An alternative name is kept if an earlier release recorded attachments under it. An
+    /// unknown name is returned unchanged.
+    pub fn link_name(&self, name: &IfName) -> Result<IfName> {
+        if self.records.link_names.is_kernels(name) {
+            return Ok(name.clone());
+        }
+        let Some(link) = find(&mut self.host_netlink()?, name)? else {
+            return Ok(name.clone());
+        };
+        self.records.link_names.learn(&link);
+        match link.name.parse() {
+            Ok(own) if own != *name && !self.registry()?.link_is_used(name)? => Ok(own),
+            _ => Ok(name.clone()),
+        }
+    }
+
+    /// Whether attachments use a link under any of its names.
+    pub fn is_link_used(&self, name: &IfName) -> Result<bool> {
+        self.link_name(name)?;
+        for name in self.records.link_names.all_of(name) {
+            if self.registry()?.link_is_used(&name)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,58 @@
+//! Helpers for messages: error context, steps as commands, and lists.
+
+use netpipe_base::Result;
+use netpipe_plan::{LanStep, Step, TunnelStep, VlanStep};
+
+/// Runs `work`, and prefixes its error with `what`.
+pub fn while_doing<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    work().map_err(|error| error.while_doing(what))
+}
+
+/// The commands equivalent to the steps. `enter` is the prefix that runs one in the target.
+pub fn commands(steps: &[Step], enter: &str) -> Vec<String> {
+    steps.iter().map(|step| step.command(enter)).collect()
+}
+
+/// The commands equivalent to a plan; its error is prefixed with `what`.
+pub fn planned(what: &str, plan: impl FnOnce() -> Result<Vec<Step>>) -> Result<Vec<String>> {
+    while_doing(what, || Ok(commands(&plan()?, "")))
+}
+
+pub fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
+    let all: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
+    all.join(", ")
+}
+
+/// The difference between kernel and record that a step would repair.
+pub fn not_so(step: &Step) -> String {
+    match step {
+        Step::AddBridge { name, .. } => format!("bridge `{name}` is missing"),
+        Step::SetMaster {
+            name,
+            master: Some(master),
+            ..
+        } => format!("`{name}` is no port of `{master}`"),
+        Step::SetMtu { mtu, before, .. } => format!("its MTU is {before}, not {mtu}"),
+        Step::SetUp { name, .. } => format!("`{name}` is down"),
+        Step::AddAddress { ip, .. } => format!("address {ip} is missing"),
+        Step::Lan(LanStep::AddRoute { route, .. }) => format!("route `{route}` is missing"),
+        Step::SetStp { name, .. } => format!("`{name}` runs no spanning tree"),
+        Step::SetAlias { name, .. } => format!("`{name}` has lost its mark"),
+        Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
+            format!("bridge `{bridge}` has VLAN filtering off")
+        }
+        Step::Vlan(VlanStep::SetPortVlans { port, wanted, .. }) => {
+            format!("port `{port}` is not in VLAN {} alone", wanted.untagged)
+        }
+        Step::Tunnel(TunnelStep::Mark { name, .. }) => format!("`{name}` has lost its mark"),
+        Step::Tunnel(TunnelStep::BridgeMtu {
+            bridge,
+            mtu,
+            before,
+            ..
+        }) => format!("the MTU of bridge `{bridge}` is {before}, the tunnel's {mtu}"),
+        Step::Tunnel(TunnelStep::AddRoute { to, .. }) => format!("the route to {to} is missing"),
+        Step::Tunnel(TunnelStep::AddPeer { host, .. }) => format!("peer {host} is missing"),
+        other => format!("`{}` was not done", other.command("")),
+    }
+}

@@ -1,0 +1,424 @@
+//! The global options that say where the state is. Configurations of CNI and netavark have them too,
+//! and the host's settings fill in those that are not given.
+
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::records::remote::{PASSWORD, Remote};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_resolve::endpoint;
+use netpipe_spec::options;
+use netpipe_spec::options::parse;
+use netpipe_spec::{OvsdbRemote, is_name};
+use netpipe_store::KvUrl;
+use netpipe_store::access::{Access, Tls, User};
+
+/// The longest password file that is read, in bytes.
+const LONGEST_PASSWORD: u64 = 4096;
+
+const STATE_DIR: &str = "/var/lib/netpipe";
+
+/// The word of `--kv` for the store in the state directory.
+pub const EMBEDDED: &str = "embedded";
+
+/// A value of `--kv`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Store {
+    Embedded,
+    Member(KvUrl),
+}
+
+fn store(text: &str) -> Result<Store> {
+    match text {
+        EMBEDDED => Ok(Store::Embedded),
+        url => KvUrl::from_str(url).map(Store::Member),
+    }
+}
+
+options! {
+    #[derive(Default)]
+    pub struct HostOptions {
+        /// The directory for netpipe's records and locks [default: /var/lib/netpipe]
+        #[arg(long, global = true, value_name = "DIR", env = "NETPIPE_STATE_DIR")]
+        state_dir: Option<PathBuf>,
+        /// The socket of Docker or Podman, unix:///PATH [default: the socket that docker uses]
+        #[arg(long, global = true, value_name = "URL", env = "NETPIPE_ENGINE")]
+        engine: Option<String>,
+        /// The database of Open vSwitch, unix:/PATH [default: the one that ovs-vsctl uses]
+        #[arg(long, global = true, value_name = "URL", env = "NETPIPE_OVSDB")]
+        ovs_db: Option<OvsdbRemote>,
+        /// The name of this host in the records [default: the kernel's host name]
+        #[arg(long, global = true, value_name = "NAME", env = "NETPIPE_HOST")]
+        host_name: Option<String> = host_name,
+        ..remote: RemoteOptions,
+    }
+}
+
+options! {
+    #[derive(Default)]
+    #[command(next_help_heading = "Shared store")]
+    pub struct RemoteOptions {
+        /// Keep records in a shared store: netpipe's own servers or any etcd v3
+        ///
+        /// Separate several members of one cluster with commas; any of them may answer. The state
+        /// directory then holds only locks and a copy of this host's records. `embedded` selects
+        /// the local store in the state directory, even on a host that has used a shared store.
+        #[arg(long, global = true, value_name = "URL", env = "NETPIPE_KV")]
+        #[arg(value_delimiter = ',')]
+        kv: Vec<Store> = store,
+        /// The CA certificates that sign the servers' certificates [default: the system's]
+        ///
+        /// A PEM file. netpipe refuses servers with other certificates.
+        #[arg(long, global = true, value_name = "FILE")]
+        #[arg(env = "NETPIPE_KV_CACERT", hide_short_help = true)]
+        kv_cacert: Option<PathBuf>,
+        /// The client certificate, for servers that require one
+        ///
+        /// A PEM file. Pass --kv-key as well.
+        #[arg(long, global = true, value_name = "FILE")]
+        #[arg(env = "NETPIPE_KV_CERT", hide_short_help = true)]
+        kv_cert: Option<PathBuf>,
+        /// The private key of the client certificate
+        ///
+        /// A PEM file, not encrypted: only root should be able to read it.
+        #[arg(long, global = true, value_name = "FILE")]
+        #[arg(env = "NETPIPE_KV_KEY", hide_short_help = true)]
+        kv_key: Option<PathBuf>,
+        /// The name in the servers' certificates, if it differs from the one in their URLs
+        ///
+        /// All servers must have this name.
+        #[arg(long, global = true, value_name = "NAME")]
+        #[arg(env = "NETPIPE_KV_SERVER_NAME", hide_short_help = true)]
+        kv_server_name: Option<String>,
+        /// The user, as NAME or NAME:PASSWORD
+        ///
+        /// Other users of this host can see a password on the command line. NETPIPE_KV_PASSWORD and
+        /// --kv-password-file keep it private.
+        #[arg(long, global = true, value_name = "NAME")]
+        #[arg(env = "NETPIPE_KV_USER", hide_env_values = true, hide_short_help = true)]
+        kv_user: Option<String>,
+        /// A file with the user's password in its first line
+        ///
+        /// Without this option and without a password in --kv-user, netpipe reads NETPIPE_KV_PASSWORD.
+        #[arg(long, global = true, value_name = "FILE")]
+        #[arg(env = "NETPIPE_KV_PASSWORD_FILE", hide_short_help = true)]
+        kv_password_file: Option<PathBuf>,
+        /// The prefix of all keys, such as /lab, if the store has other keys too
+        ///
+        /// Only hosts with the same prefix share addresses.
+        #[arg(long, global = true, value_name = "PREFIX")]
+        #[arg(env = "NETPIPE_KV_PREFIX", hide_short_help = true)]
+        kv_prefix: Option<String>,
+        /// The timeout for a response from one server [default: 5 seconds]
+        ///
+        /// After the timeout, netpipe tries another server. The total time is limited to three
+        /// times the timeout.
+        #[arg(long, global = true, value_name = "SECONDS")]
+        #[arg(env = "NETPIPE_KV_TIMEOUT", hide_short_help = true)]
+        kv_timeout: Option<u64> = timeout,
+    }
+}
+
+fn host_name(text: &str) -> Result<String> {
+    match is_name(text, 253, "._-", "._-") {
+        true => Ok(text.to_owned()),
+        false => Err(Error::usage(
+            "a host name has letters, digits, '.', '-' and '_'",
+        )),
+    }
+}
+
+fn timeout(text: &str) -> Result<u64> {
+    match parse(text)? {
+        seconds @ 1..=600 => Ok(seconds),
+        seconds => Err(Error::usage(format!("{seconds} is not in 1..=600"))),
+    }
+}
+
+impl HostOptions {
+    pub fn directory(&self) -> PathBuf {
+        self.state_dir.clone().unwrap_or_else(|| STATE_DIR.into())
+    }
+
+    /// The state directory, unless it is the default one.
+    pub fn own_directory(&self) -> Option<&Path> {
+        self.state_dir
+            .as_deref()
+            .filter(|it| *it != Path::new(STATE_DIR))
+    }
+
+    /// These options, with those of the settings where they have none.
+    pub fn over(&self, below: &Self) -> Self {
+        let engine = below.engine.clone();
+        let engine = engine.filter(|_| !endpoint::is_named_by_variable());
+        Self {
+            state_dir: or(&self.state_dir, &below.state_dir),
+            engine: or(&self.engine, &engine),
+            ovs_db: or(&self.ovs_db, &below.ovs_db),
+            host_name: or(&self.host_name, &below.host_name),
+            remote: self.remote.over(&below.remote),
+        }
+    }
+
+    /// The same options for a process in any other directory.
+    pub fn absolute(mut self) -> Result<Self> {
+        let remote = &mut self.remote;
+        let paths = [
+            &mut self.state_dir,
+            &mut remote.kv_cacert,
+            &mut remote.kv_cert,
+            &mut remote.kv_key,
+            &mut remote.kv_password_file,
+        ];
+        for path in paths.into_iter().flatten() {
+            let full = std::path::absolute(&path)
+                .ok()
+                .filter(|it| it.to_str().is_some());
+            let refused = || Error::usage(format!("`{}` is no path in UTF-8", path.display()));
+            *path = full.ok_or_else(refused)?;
+        }
+        self.state_dir = self.own_directory().map(Into::into);
+        Ok(self)
+    }
+
+    /// Each option's name and its value, if it has one; without passwords.
+    pub fn entries(&self) -> Vec<(&'static str, Option<Value>)> {
+        let remote = &self.remote;
+        let word = |store: &Store| match store {
+            Store::Embedded => EMBEDDED.to_owned(),
+            Store::Member(url) => url.to_string(),
+        };
+        let kv: Vec<_> = remote.kv.iter().map(word).collect();
+        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|it| it.to_string_lossy()));
+        let user = remote.kv_user.as_ref().and_then(|it| it.split(':').next());
+        let all = [
+            ("state-dir", path(&self.state_dir)),
+            ("engine", json!(self.engine)),
+            (
+                "ovs-db",
+                json!(self.ovs_db.as_ref().map(ToString::to_string)),
+            ),
+            ("host-name", json!(self.host_name)),
+            ("kv", json!(Some(kv).filter(|all| !all.is_empty()))),
+            ("kv-cacert", path(&remote.kv_cacert)),
+            ("kv-cert", path(&remote.kv_cert)),
+            ("kv-key", path(&remote.kv_key)),
+            ("kv-server-name", json!(remote.kv_server_name)),
+            ("kv-user", json!(user)),
+            ("kv-password-file", path(&remote.kv_password_file)),
+            (
+                "kv-prefix",
+                json!(remote.kv_prefix.as_ref().filter(|it| !it.is_empty())),
+            ),
+            ("kv-timeout", json!(remote.kv_timeout)),
+        ];
+        let entry = |(key, value): (_, Value)| (key, Some(value).filter(|it| !it.is_null()));
+        all.map(entry).into()
+    }
+}
+
+fn or<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<T> {
+    first.as_ref().or(second.as_ref()).cloned()
+}
+
+impl RemoteOptions {
+    /// Certificates, user and prefix belong to one store, and are never shown to another.
+    fn over(&self, below: &Self) -> Self {
+        if !self.kv.is_empty() && !self.is_same(below) {
+            return self.clone();
+        }
+        let has_password = std::env::var_os(PASSWORD).is_some();
+        let is_its_user = self.kv_user.is_none() || self.kv_user == below.kv_user;
+        let password_file = below.kv_password_file.clone();
+        let password_file = password_file.filter(|_| is_its_user && !has_password);
+        Self {
+            kv: if self.kv.is_empty() {
+                &below.kv
+            } else {
+                &self.kv
+            }
+            .clone(),
+            kv_cacert: or(&self.kv_cacert, &below.kv_cacert),
+            kv_cert: or(&self.kv_cert, &below.kv_cert),
+            kv_key: or(&self.kv_key, &below.kv_key),
+            kv_server_name: or(&self.kv_server_name, &below.kv_server_name),
+            kv_user: or(&self.kv_user, &below.kv_user),
+            kv_password_file: or(&self.kv_password_file, &password_file),
+            kv_prefix: or(&self.kv_prefix, &below.kv_prefix),
+            kv_timeout: self.kv_timeout.or(below.kv_timeout),
+        }
+    }
+
+    /// Whether both name the same store, as far as its members' addresses tell.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.kv == other.kv || self.kv.iter().any(|one| other.kv.contains(one))
+    }
+
+    pub fn is_embedded(&self) -> bool {
+        self.kv == [Store::Embedded]
+    }
+
+    pub(super) fn members(&self) -> Result<Vec<KvUrl>> {
+        let url = |store: &Store| match store {
+            Store::Member(url) => Ok(url.clone()),
+            Store::Embedded => Err(Error::usage("`embedded` stands alone: it is no member")),
+        };
+        match self.is_embedded() {
+            true => Ok(Vec::new()),
+            false => self.kv.iter().map(url).collect(),
+        }
+    }
+
+    /// Refuses a password that only this process has.
+    pub fn refuse_password(&self) -> Result<()> {
+        match &self.kv_user {
+            Some(user) if user.contains(':') || self.kv_password_file.is_none() => {
+                Err(Error::usage(
+                    "engines and services cannot get the store's password from this command",
+                )
+                .hint("pass --kv-user NAME with --kv-password-file, or --kv-cert and --kv-key"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn remote(&self) -> Result<Option<Remote>> {
+        let members = self.members()?;
+        if members.is_empty() {
+            return self.nothing_without();
+        }
+        let mut access = Access::new(members);
+        access.tls = Tls {
+            ca: self.kv_cacert.clone(),
+            cert: self.kv_cert.clone(),
+            key: self.kv_key.clone(),
+            server_name: self.kv_server_name.clone(),
+        };
+        access.user = self.user()?;
+        if let Some(seconds) = self.kv_timeout {
+            access.request_timeout = Duration::from_secs(seconds);
+            access.dial_timeout = access.dial_timeout.min(access.request_timeout);
+        }
+        let prefix = self.kv_prefix.clone().unwrap_or_default();
+        Ok(Some(Remote { access, prefix }))
+    }
+
+    /// Refuses options that would be silently without effect.
+    fn nothing_without(&self) -> Result<Option<Remote>> {
+        let given = [
+            ("--kv-cacert", self.kv_cacert.is_some()),
+            ("--kv-cert", self.kv_cert.is_some()),
+            ("--kv-key", self.kv_key.is_some()),
+            ("--kv-server-name", self.kv_server_name.is_some()),
+            ("--kv-user", self.kv_user.is_some()),
+            ("--kv-password-file", self.kv_password_file.is_some()),
+            ("--kv-prefix", self.kv_prefix.is_some()),
+            ("--kv-timeout", self.kv_timeout.is_some()),
+        ];
+        match given.into_iter().find(|(_, given)| *given) {
+            Some((name, _)) => Err(Error::usage(format!("{name} says how to use --kv")).hint(
+                "pass --kv URL or set NETPIPE_KV, or leave it out (see also the environment)",
+            )),
+            None => Ok(None),
+        }
+    }
+
+    fn user(&self) -> Result<Option<User>> {
+        let Some(text) = &self.kv_user else {
+            return Ok(None);
+        };
+        let (name, given) = match text.split_once(':') {
+            Some((name, password)) => (name, Some(password.to_owned())),
+            None => (text.as_str(), None),
+        };
+        let file = self.kv_password_file.as_deref();
+        let from_file = file.map(password_in).transpose()?;
+        let from_environment = || std::env::var(PASSWORD).ok();
+        let password = given.or(from_file).or_else(from_environment);
+        let password = password.ok_or_else(|| {
+            Error::usage(format!("the password of `{name}` is missing"))
+                .hint("set NETPIPE_KV_PASSWORD, or pass --kv-password-file")
+        })?;
+        let name = name.to_owned();
+        Ok(Some(User { name, password }))
+    }
+}
+
+fn password_in(path: &Path) -> Result<String> {
+    use std::io::Read;
+    let cannot = || format!("cannot read `{}`", path.display());
+    let file = std::fs::File::open(path).or_failed(cannot)?;
+    let mut text = String::new();
+    let read = file.take(LONGEST_PASSWORD).read_to_string(&mut text);
+    read.or_failed(cannot)?;
+    let text = text.trim_start_matches('\u{feff}');
+    Ok(text.lines().next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use clap::Parser;
+
+    use super::RemoteOptions;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        options: RemoteOptions,
+    }
+
+    fn words(line: &[OsString]) -> Vec<OsString> {
+        let name = std::iter::once("netpipe".into());
+        let parsed = Line::try_parse_from(name.chain(line.iter().cloned())).unwrap();
+        let remote = parsed.options.remote().unwrap().unwrap();
+        remote.words().unwrap()
+    }
+
+    #[test]
+    fn the_settings_of_a_store_count_for_no_other() {
+        let parse = |line: &str| Line::parse_from(format!("netpipe {line}").split_whitespace());
+        let file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
+        let prefix = |line: &str| parse(line).options.over(&file).kv_prefix;
+        assert_eq!(prefix("").as_deref(), Some("/lab"));
+        assert_eq!(prefix("--kv b:1").as_deref(), Some("/lab"));
+        assert_eq!(prefix("--kv-prefix /new").as_deref(), Some("/new"));
+        assert_eq!(prefix("--kv c:1"), None);
+        assert_eq!(prefix("--kv embedded"), None);
+    }
+
+    #[test]
+    fn every_option_is_a_setting() {
+        use clap::Args as _;
+        let command = super::HostOptions::augment_args(clap::Command::new("netpipe"));
+        let options: Vec<_> = command
+            .get_arguments()
+            .filter_map(|it| it.get_long())
+            .collect();
+        let entries = super::HostOptions::default().entries();
+        assert_eq!(options, Vec::from_iter(entries.iter().map(|(key, _)| *key)));
+    }
+
+    #[test]
+    fn a_password_is_a_files_first_line_without_marks() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "\u{feff}secret\r\n").unwrap();
+        assert_eq!(super::password_in(file.path()).unwrap(), "secret");
+    }
+
+    #[test]
+    fn another_process_gets_the_same_store_and_no_password() {
+        let line = "--kv https://a:1,b:2379 --kv-cacert /ca --kv-cert /cert --kv-key /key \
+                    --kv-server-name c --kv-prefix /lab --kv-timeout 7";
+        let line: Vec<OsString> = line.split_whitespace().map(Into::into).collect();
+        assert_eq!(words(&line), line);
+        let line = ["--kv", "http://a:1", "--kv-user", "root:secret"].map(OsString::from);
+        let shown = words(&line);
+        let user = shown.iter().position(|word| word == "--kv-user").unwrap();
+        assert_eq!(shown[user + 1], "root");
+    }
+}

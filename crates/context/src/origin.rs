@@ -1,0 +1,101 @@
+//! Where a request comes from, and what follows from that. An entry point states the origin, and
+//! operations ask for its consequences, never for the engine's name.
+
+use std::rc::Rc;
+
+use crate::typed;
+use netpipe_base::{Error, Result};
+use netpipe_registry::record::{AttachmentRecord, EngineNetwork};
+use netpipe_resolve::Starting;
+use netpipe_spec::{Target, TopologyName, shown};
+
+#[derive(Clone, Default)]
+pub enum Origin {
+    /// A command or the agent.
+    #[default]
+    Netpipe,
+    /// The `attach` command, whose words hints can quote and correct.
+    Typed(typed::Find),
+    /// A named topology. Everything that the request creates is recorded as belonging to it.
+    Topology(TopologyName),
+    /// An engine's hook, for a container that is starting.
+    Hook(Rc<Starting>),
+    /// An engine's call to its network driver.
+    Driver(DriverCall),
+}
+
+/// An engine's call to connect a container to one of its networks, or to disconnect it.
+#[derive(Debug, Clone)]
+pub struct DriverCall {
+    /// The container's name.
+    pub target: Target,
+    /// Its network namespace; none if the engine itself moves and configures the link.
+    pub sandbox: Option<Target>,
+    pub network: EngineNetwork,
+    /// Whether the engine has bound the published ports itself, to keep them from other programs.
+    pub binds_ports: bool,
+}
+
+impl Origin {
+    pub fn topology(&self) -> Option<&TopologyName> {
+        match self {
+            Self::Topology(name) => Some(name),
+            _ => None,
+        }
+    }
+
+    pub fn starting(&self) -> Option<&Rc<Starting>> {
+        match self {
+            Self::Hook(starting) => Some(starting),
+            _ => None,
+        }
+    }
+
+    pub fn call(&self) -> Option<&DriverCall> {
+        match self {
+            Self::Driver(call) => Some(call),
+            _ => None,
+        }
+    }
+
+    /// The engine's network that the request's link belongs to.
+    pub fn network(&self) -> Option<&EngineNetwork> {
+        self.call().map(|call| &call.network)
+    }
+
+    /// Whether an engine waits for this request. It keeps the container locked meanwhile, and may run
+    /// netpipe with other mounts than the host's.
+    pub fn is_engine(&self) -> bool {
+        matches!(self, Self::Hook(_) | Self::Driver(_))
+    }
+
+    /// Whether the engine's API cannot answer until this request has ended.
+    pub fn blocks_engine(&self) -> bool {
+        matches!(self, Self::Hook(_))
+    }
+
+    /// Whether the link is only created, and left on the host for the engine to move.
+    pub fn leaves_link_on_host(&self) -> bool {
+        self.call().is_some_and(|call| call.sandbox.is_none())
+    }
+
+    /// Refuses to change an engine's link except on that engine's call.
+    pub fn may_change(&self, record: &AttachmentRecord) -> Result<()> {
+        let Some(network) = record
+            .engine_network
+            .as_ref()
+            .filter(|_| self.call().is_none())
+        else {
+            return Ok(());
+        };
+        let (target, ifname) = (&record.owner.target, &record.owner.ifname);
+        Err(Error::conflict(format!(
+            "`{ifname}` of `{target}` is in the {}, whose engine manages it",
+            shown(&network.name.to_string())
+        ))
+        .hint(match network.engine_and_name() {
+            Some((engine, name)) => format!("{engine} network disconnect {} {target}", shown(name)),
+            None => "disconnect the container with its engine".into(),
+        }))
+    }
+}

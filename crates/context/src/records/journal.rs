@@ -1,0 +1,280 @@
+//! The journal: this host's records as it has written them since its boot.
+//!
+//! The file is in /run. So restoring a backup of the store or of the state directory does not roll it
+//! back, and a reboot removes it together with the links that it describes. It is never synced.
+//!
+//! The first line is the position: the revision of the host's last change. The second one is the
+//! [`Header`], and each further one a change.
+
+use std::fs::{DirBuilder, File};
+use std::io::{ErrorKind, Result};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use md5::{Digest as _, Md5};
+use serde::{Deserialize, Serialize};
+
+use netpipe_registry::entry::Entry;
+use netpipe_registry::own::Pairs;
+use netpipe_spec::StoreId;
+use netpipe_store::{Op, Revision};
+
+/// The revision, key and value of a record's last change.
+type Written = (Revision, Vec<u8>, Vec<u8>);
+
+const DIRECTORY: &str = "/run/netpipe/journal";
+
+/// The position while the store is known to lack changes.
+pub const LOST: Revision = Revision::MAX;
+
+const DIGITS: usize = 20;
+
+/// The maximum size of the first two lines, in bytes.
+const HEAD: usize = 4096;
+
+/// The journal is rewritten when it has doubled, and grown by this many bytes.
+const SLACK: u64 = 256 << 10;
+
+/// The store that a journal belongs to.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    pub boot: String,
+    pub id: StoreId,
+    /// The prefix of a shared store; none for the embedded one.
+    pub prefix: Option<String>,
+    /// The first members of a shared store. It may be restored at other addresses.
+    pub members: Vec<String>,
+    /// The highest position that a store has lost in this boot.
+    pub lost_at: Revision,
+    /// When the last loss was noticed, in seconds since 1970; 0 if there was none.
+    #[serde(default)]
+    pub lost_when: u64,
+    /// The time of the last restore of a fabric that the host has given its records back to; 0 if there was none.
+    #[serde(default)]
+    pub restored: u64,
+}
+
+impl Header {
+    pub fn is_same(&self, other: &Self) -> bool {
+        (&self.boot, self.id, &self.prefix) == (&other.boot, other.id, &other.prefix)
+    }
+}
+
+pub struct Head {
+    pub position: Revision,
+    pub header: Header,
+    /// The bytes of the changes when it was last rewritten.
+    base: u64,
+}
+
+impl Head {
+    /// Whether a store at this position lacks changes. A store that is ahead usually has a change that
+    /// is not in the journal yet. But while revisions are being reused, it may be another backup.
+    pub fn is_lost_by(&self, store: &Entry) -> bool {
+        let position = store.position;
+        position < self.position
+            || position > self.position && position <= self.header.lost_at
+            || store.restored_at() != self.header.restored
+    }
+
+    /// Whether the store is reusing revisions that it had reached before a restore.
+    pub fn reuses_revisions(&self) -> bool {
+        self.position < self.header.lost_at
+    }
+}
+
+/// A revision, a key and its new value.
+type Change<T> = (Revision, T, Option<T>);
+
+pub struct Journal(File);
+
+/// Keeps other writers out until it is dropped.
+pub struct Locked<'a>(&'a File);
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
+}
+
+/// Several state directories, host names and host namespaces may share one /run.
+pub fn path(state_dir: &Path, host: &str, host_cookie: u64) -> PathBuf {
+    let state_dir = std::path::absolute(state_dir).unwrap_or_default();
+    let state_dir: PathBuf = state_dir.components().collect();
+    let digest = Md5::new_with_prefix(format!("{host_cookie}/{host}/"));
+    let digest = digest.chain_update(state_dir.as_os_str().as_bytes());
+    let name = u128::from_be_bytes(digest.finalize().into());
+    Path::new(DIRECTORY).join(format!("{name:032x}"))
+}
+
+fn line(text: &mut Vec<u8>, revision: Revision, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+    let value = value.map(String::from_utf8_lossy);
+    // The line break comes first, so that a torn line spoils no other.
+    text.push(b'\n');
+    let change: Change<_> = (revision, String::from_utf8_lossy(key), value);
+    Ok(serde_json::to_writer(text, &change)?)
+}
+
+impl Journal {
+    pub fn open(path: &Path) -> Result<Self> {
+        File::open(path).map(Self)
+    }
+
+    pub fn create(path: &Path) -> Result<Self> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).mode(0o600);
+        match options.open(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                let mut directories = DirBuilder::new();
+                directories.recursive(true).mode(0o755);
+                directories.create(path.parent().unwrap_or(path))?;
+                options.open(path).map(Self)
+            }
+            opened => opened.map(Self),
+        }
+    }
+
+    pub fn lock(&self) -> Result<Locked<'_>> {
+        loop {
+            match self.0.lock() {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                locked => return locked.map(|()| Locked(&self.0)),
+            }
+        }
+    }
+
+    /// None if the journal is empty, or is being rewritten.
+    pub fn head(&self) -> Option<Head> {
+        let mut text = [0; HEAD];
+        let length = self.0.read_at(&mut text, 0).ok()?;
+        let mut lines = text[..length].split(|byte| *byte == b'\n');
+        let position = std::str::from_utf8(lines.next()?).ok()?.parse().ok()?;
+        let (header, base) = serde_json::from_slice(lines.next()?).ok()?;
+        Some(Head {
+            position,
+            header,
+            base,
+        })
+    }
+
+    pub fn set_position(&self, position: Revision) -> Result<()> {
+        let digits = format!("{position:0DIGITS$}");
+        self.0.write_all_at(digits.as_bytes(), 0)
+    }
+
+    /// The records after all changes. Two processes may have appended in another order than the store's.
+    pub fn pairs(&self) -> Result<Pairs> {
+        Ok(self
+            .latest()?
+            .into_iter()
+            .map(|(_, key, value)| (key, value))
+            .collect())
+    }
+
+    fn latest(&self) -> Result<Vec<Written>> {
+        let length = usize::try_from(self.0.metadata()?.len()).unwrap_or_default();
+        let mut text = vec![0; length];
+        self.0.read_exact_at(&mut text, 0)?;
+        let lines = text.split(|byte| *byte == b'\n').skip(2);
+        let changes = lines.filter_map(|line| serde_json::from_slice(line).ok());
+        let mut changes: Vec<Change<String>> = changes.collect();
+        changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
+        changes.dedup_by(|older, newer| older.1 == newer.1);
+        let there = |(revision, key, value): Change<String>| {
+            Some((revision, key.into_bytes(), value?.into_bytes()))
+        };
+        Ok(changes.into_iter().filter_map(there).collect())
+    }
+
+    /// Replaces all contents. The caller holds the lock.
+    pub fn write(&self, header: &Header, position: Revision, pairs: Pairs) -> Result<()> {
+        let all = pairs.into_iter().map(|(key, value)| (0, key, value));
+        self.rewrite(header, position, all.collect())
+    }
+
+    fn rewrite(&self, header: &Header, position: Revision, all: Vec<Written>) -> Result<()> {
+        let mut changes = Vec::new();
+        for (revision, key, value) in all {
+            line(&mut changes, revision, &key, Some(&value))?;
+        }
+        let header = serde_json::to_string(&(header, changes.len()))?;
+        let head = format!("{position:0DIGITS$}\n{header}");
+        self.0.set_len(0)?;
+        let written = self
+            .0
+            .write_all_at(&[head.into_bytes(), changes].concat(), 0);
+        written.inspect_err(|_| self.discard())
+    }
+
+    /// A journal that lacks a change would undo it, so the next command starts a new journal.
+    pub fn discard(&self) {
+        let _ = self.0.set_len(0);
+    }
+
+    /// Adds the changes of a transaction, which has brought the store to `position`.
+    pub fn append(
+        &self,
+        header: &Header,
+        (revision, position): (Revision, Revision),
+        ops: &[Op],
+    ) -> Result<()> {
+        let mut text = Vec::new();
+        for op in ops {
+            match op {
+                Op::Put(put) => line(&mut text, revision, &put.key, Some(&put.value))?,
+                Op::DeleteRange(delete) => line(&mut text, revision, &delete.key, None)?,
+                Op::Range(_) | Op::Txn(_) => {}
+            }
+        }
+        let _lock = self.lock()?;
+        let Some(head) = self.head().filter(|head| head.header.is_same(header)) else {
+            return Ok(());
+        };
+        let (end, position) = (self.0.metadata()?.len(), position.max(head.position));
+        self.0.write_all_at(&text, end)?;
+        if end > 2 * head.base + SLACK {
+            return self.rewrite(&head.header, position, self.latest()?);
+        }
+        self.set_position(position)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Header, Journal, Op, Pairs, SLACK};
+
+    #[test]
+    fn the_latest_change_counts_and_the_file_stays_small() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("below/journal");
+        let journal = Journal::create(&path).unwrap();
+        assert!(journal.head().is_none());
+        let header = Header {
+            boot: "b".into(),
+            id: "0123abcd".parse().unwrap(),
+            prefix: None,
+            members: Vec::new(),
+            lost_at: 0,
+            lost_when: 0,
+            restored: 0,
+        };
+        let pairs = |all: &[(&str, &str)]| -> Pairs {
+            let bytes = |text: &str| text.as_bytes().to_vec();
+            all.iter().map(|(k, v)| (bytes(k), bytes(v))).collect()
+        };
+        let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
+        journal.write(&header, 3, first).unwrap();
+        let append = |at, op| journal.append(&header, (at, at), &[op]).unwrap();
+        append(6, Op::put("passed", "on"));
+        append(5, Op::delete("passed"));
+        assert_eq!(journal.head().unwrap().position, 6);
+        for at in 7..600 {
+            append(at, Op::put("gone", "x".repeat(1000)));
+        }
+        append(600, Op::delete("gone"));
+        let left = pairs(&[("kept", "a\n\"b\""), ("passed", "on")]);
+        assert_eq!(journal.pairs().unwrap(), left);
+        assert!(path.metadata().unwrap().len() < SLACK + 10_000);
+    }
+}

@@ -1,0 +1,400 @@
+//! What a host knows of its fabric without the store: the directory `fabric` in its state directory.
+
+use std::fs;
+use std::io::{ErrorKind, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::remote::Remote;
+use netpipe_base::{Context as _, Result};
+use netpipe_plan::router::Overlay;
+use netpipe_registry::fabric::{self, FabricRecord};
+use netpipe_registry::record::{decode, encode};
+use netpipe_spec::IfName;
+use netpipe_store::Access;
+use netpipe_store::access::{Tls, User};
+use netpipe_sys::lock;
+use netpipe_sys::signal::Interrupt;
+
+/// The name in the certificates of managers. Their addresses may change.
+pub const MANAGER: &str = "manager.netpipe.internal";
+
+/// How long a healthy member may take to answer a read.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The lock that `leave` takes while it moves the host's records to the local store. Docker's calls share it.
+pub const SWITCH: (&str, &str) = ("switch", "the host's records");
+
+/// The files of the directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum File {
+    /// A host is in a fabric while this file exists.
+    Membership,
+    /// The membership of a host that has begun to leave, until the fabric has removed it.
+    Leaving,
+    Ca,
+    /// Only managers have it.
+    CaKey,
+    /// The earlier CAs, with the signatures that lead from them to this one.
+    CaHistory,
+    /// A CA that is being installed.
+    CaPending,
+    /// The hosts that were removed from the fabric.
+    Removed,
+    Key,
+    Certificate,
+    /// A manager's certificate for the same key, with all rights in the store.
+    ManagerCertificate,
+    WireguardKey,
+    /// The other hosts and their containers, as the agent last knew them.
+    Mesh,
+    /// The part of that mesh that a restored store still lacks.
+    Awaited,
+    /// The addresses that hosts without an agent may know under outdated names.
+    Stale,
+    /// The ports on every host, as the agent last knew them.
+    Ports,
+    /// The other hosts that do not answer the agent's probes.
+    Unreachable,
+    /// The data directory of its member of the store.
+    Member,
+    /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
+    RestoredMember,
+    /// A request to the controller to make this host's member the only one.
+    Recover,
+    /// The SSH destinations that `fabric add` has used.
+    Destinations,
+    Log,
+    EtcdCa,
+    EtcdCertificate,
+    EtcdKey,
+    EtcdPassword,
+}
+
+pub fn directory(state_dir: &Path) -> PathBuf {
+    state_dir.join("fabric")
+}
+
+/// The daily backups, and the data of former members. Leaving a fabric does not remove this directory.
+pub fn backups(state_dir: &Path) -> PathBuf {
+    state_dir.join("backups")
+}
+
+/// The daily backups, oldest first.
+pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(backups(state_dir)).into_iter().flatten();
+    let mut all: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    all.retain(|path| path.extension().is_some_and(|ending| ending == "backup"));
+    all.sort_unstable();
+    all
+}
+
+/// Removes a directory, in which an agent that has not noticed the end of the membership may still make a file.
+pub fn remove_all(directory: &Path) -> Result<()> {
+    use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
+    loop {
+        match std::fs::remove_dir_all(directory) {
+            Err(error) if error.kind() == DirectoryNotEmpty => {}
+            Err(error) if error.kind() == NotFound => return Ok(()),
+            done => return done.or_failed(|| format!("cannot remove `{}`", directory.display())),
+        }
+    }
+}
+
+impl File {
+    pub fn path(self, state_dir: &Path) -> PathBuf {
+        directory(state_dir).join(match self {
+            Self::Membership => "membership.json",
+            Self::Leaving => "leaving.json",
+            Self::Ca => "ca.crt",
+            Self::CaKey => "ca.key",
+            Self::CaHistory => "ca-history.json",
+            Self::CaPending => "ca-pending.json",
+            Self::Removed => "removed.json",
+            Self::Key => "host.key",
+            Self::Certificate => "host.crt",
+            Self::ManagerCertificate => "manager.crt",
+            Self::WireguardKey => "wireguard.key",
+            Self::Mesh => "mesh.json",
+            Self::Awaited => "mesh-awaited.json",
+            Self::Stale => "stale-addresses.json",
+            Self::Ports => "ports.json",
+            Self::Unreachable => "unreachable.json",
+            Self::Member => "member",
+            Self::RestoredMember => "member.restored",
+            Self::Recover => "recover",
+            Self::Destinations => "destinations.json",
+            Self::Log => "controller.log",
+            Self::EtcdCa => "etcd-ca.crt",
+            Self::EtcdCertificate => "etcd.crt",
+            Self::EtcdKey => "etcd.key",
+            Self::EtcdPassword => "etcd.password",
+        })
+    }
+
+    /// None if it is missing.
+    pub fn find(self, state_dir: &Path) -> Result<Option<String>> {
+        let path = self.path(state_dir);
+        match fs::read_to_string(&path) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                Ok(None)
+            }
+            text => text.map(Some).or_failed(|| cannot("read", &path)),
+        }
+    }
+
+    pub fn read(self, state_dir: &Path) -> Result<String> {
+        let path = self.path(state_dir);
+        fs::read_to_string(&path).or_failed(|| cannot("read", &path))
+    }
+
+    /// Replaces the file atomically and durably. Only its owner can read it.
+    pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+        let (path, above) = (self.path(state_dir), directory(state_dir));
+        let new = path.with_added_extension("new");
+        let write = || {
+            // No parents: a state directory that was removed stays away.
+            match fs::DirBuilder::new().mode(0o700).create(&above) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                made => made?,
+            }
+            let mut options = fs::File::options();
+            let options = options.write(true).create(true).truncate(true).mode(0o600);
+            let mut file = options.open(&new)?;
+            file.write_all(bytes.as_ref())?;
+            file.sync_data()?;
+            fs::rename(&new, &path)?;
+            fs::File::open(&above)?.sync_all()
+        };
+        write().or_failed(|| cannot("write", &path))
+    }
+
+    pub fn remove(self, state_dir: &Path) -> Result<()> {
+        let path = self.path(state_dir);
+        let removed = match self {
+            Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
+            _ => fs::remove_file(&path),
+        };
+        match removed {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.or_failed(|| cannot("remove", &path)),
+        }
+    }
+}
+
+fn cannot(verb: &str, path: &Path) -> String {
+    format!("cannot {verb} `{}`", path.display())
+}
+
+/// The etcd that a fabric lives in, without its files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Etcd {
+    pub urls: String,
+    pub prefix: String,
+    pub server_name: Option<String>,
+    pub user: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    pub version: u32,
+    pub fabric: FabricRecord,
+    /// None if the fabric has members of its own.
+    pub etcd: Option<Etcd>,
+    pub name: String,
+    pub number: u16,
+    /// The address that its packets leave with, and that which the others see.
+    pub local: IpAddr,
+    pub address: IpAddr,
+    pub behind_nat: bool,
+    pub mtu: u32,
+    /// `local` and `mtu` as they were given or found at first. The host returns to them whenever it can.
+    pub chosen: (IpAddr, u32),
+    /// Whether its own member votes, and so answers.
+    pub votes: bool,
+    /// Whether the member's data, if there is any, belongs to the store of an earlier epoch.
+    #[serde(default)]
+    pub is_member_superseded: bool,
+    #[serde(default)]
+    pub fixed: Fixed,
+}
+
+/// What a host keeps to when its network changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fixed {
+    /// Whether `--advertise` has named one of its own addresses. It then waits for that one, and takes no other.
+    pub is_given: bool,
+    /// The interface that alone may carry its unencrypted packets, because that may be a VPN's.
+    pub link: Option<IfName>,
+    /// Its WireGuard port, unless that is the fabric's.
+    pub port: Option<u16>,
+}
+
+impl Membership {
+    pub fn read(state_dir: &Path) -> Result<Option<Self>> {
+        let path = File::Membership.path(state_dir);
+        // Other users have no store here either, and are told so.
+        if !path.exists() {
+            return Ok(None);
+        }
+        let text = File::Membership.find(state_dir)?;
+        let read = |text: String| decode(path.as_os_str().as_encoded_bytes(), text.as_bytes());
+        text.map(read).transpose()
+    }
+
+    pub fn write(&self, state_dir: &Path) -> Result<()> {
+        File::Membership.write(state_dir, encode(self)?)
+    }
+
+    /// Changes the file, if the host is in a fabric. Returns it as it is afterwards.
+    pub fn change(state_dir: &Path, change: impl FnOnce(&mut Self)) -> Result<Option<Self>> {
+        let _lock = Self::lock(state_dir)?;
+        let Some(before) = Self::read(state_dir)? else {
+            return Ok(None);
+        };
+        let mut after = before.clone();
+        change(&mut after);
+        if after != before {
+            after.write(state_dir)?;
+        }
+        Ok(Some(after))
+    }
+
+    /// Removes the file, so that no change brings it back.
+    pub fn remove(state_dir: &Path) -> Result<()> {
+        let _lock = Self::lock(state_dir)?;
+        File::Membership.remove(state_dir)
+    }
+
+    fn lock(state_dir: &Path) -> Result<lock::Lock> {
+        lock::take(state_dir, "membership", "", &Interrupt::default())
+    }
+
+    /// Adopts the fabric's record from the store or a manager, unless that record is older. A later epoch ends
+    /// this host's member, which could otherwise form a second store with the other former voters.
+    pub fn follow(&mut self, fabric: FabricRecord) {
+        if fabric.id == self.fabric.id && fabric.generation > self.fabric.generation {
+            if self.etcd.is_none() && fabric.epoch() > self.fabric.epoch() {
+                (self.votes, self.is_member_superseded) = (false, true);
+            }
+            self.fabric = fabric;
+        }
+    }
+
+    pub fn overlay(&self) -> Overlay {
+        Overlay {
+            transport: self.fabric.transport,
+            port: self.fixed.port.or(self.fabric.port),
+            fabric_port: self.fabric.port,
+            number: self.number,
+            local: self.local,
+            behind_nat: self.behind_nat,
+            mtu: self.mtu,
+        }
+    }
+
+    pub fn loopback(&self) -> IpAddr {
+        match self.local {
+            IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        }
+    }
+
+    /// The managers, as this host reaches them. A voter's own comes first, and works at any address.
+    pub fn managers(&self) -> Vec<IpAddr> {
+        let others = self.fabric.managers.iter().copied();
+        let others = others.filter(|ip| !self.votes || *ip != self.address);
+        let own = self.votes.then(|| self.loopback());
+        own.into_iter().chain(others).collect()
+    }
+
+    /// The addresses of the managers other than this host.
+    pub fn other_managers(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.fabric.managers.iter().copied();
+        all.filter(|ip| *ip != self.address)
+    }
+
+    /// Whether the member at this address has the fabric's latest data. A member that lags, or has no majority, cannot
+    /// answer such a read.
+    pub fn member_answers(&self, state_dir: &Path, certificate: File, ip: IpAddr) -> bool {
+        let mut single = self.clone();
+        (single.votes, single.fabric.managers) = (false, vec![ip]);
+        let read = |mut remote: Remote| {
+            remote.access.request_timeout = ANSWER_TIMEOUT / 2;
+            fabric::record(&*remote.open(&self.name, Some(ANSWER_TIMEOUT))?)
+        };
+        let stored = single.remote(state_dir, certificate).and_then(read);
+        stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.id == self.fabric.id))
+    }
+
+    /// Asks the members at these addresses at once.
+    pub fn members_answer(&self, state_dir: &Path, certificate: File, all: &[IpAddr]) -> Vec<bool> {
+        std::thread::scope(|scope| {
+            let ask = |&ip| scope.spawn(move || self.member_answers(state_dir, certificate, ip));
+            let asked: Vec<_> = all.iter().map(ask).collect();
+            Vec::from_iter(
+                asked
+                    .into_iter()
+                    .map(|thread| thread.join().unwrap_or(false)),
+            )
+        })
+    }
+
+    /// The store's endpoints, with one of the host's certificates.
+    pub fn remote(&self, state_dir: &Path, certificate: File) -> Result<Remote> {
+        let state_dir = &std::path::absolute(state_dir).or_failed(|| cannot("find", state_dir))?;
+        let there = |file: File| Some(file.path(state_dir)).filter(|path| path.exists());
+        let Some(etcd) = &self.etcd else {
+            let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
+            let urls: Vec<_> = self.managers().into_iter().map(url).collect();
+            let mut access = Access::parse(&urls.join(","))?;
+            access.tls = Tls {
+                ca: Some(File::Ca.path(state_dir)),
+                cert: Some(certificate.path(state_dir)),
+                key: Some(File::Key.path(state_dir)),
+                server_name: Some(MANAGER.into()),
+            };
+            let prefix = String::new();
+            return Ok(Remote { access, prefix });
+        };
+        let mut access = Access::parse(&etcd.urls)?;
+        access.tls = Tls {
+            ca: there(File::EtcdCa),
+            cert: there(File::EtcdCertificate),
+            key: there(File::EtcdKey),
+            server_name: etcd.server_name.clone(),
+        };
+        if let Some(name) = etcd.user.clone() {
+            let password = File::EtcdPassword.read(state_dir)?;
+            access.user = Some(User { name, password });
+        }
+        let prefix = etcd.prefix.clone();
+        Ok(Remote { access, prefix })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_directory_goes_while_files_are_made_in_it() {
+        let above = tempfile::tempdir().unwrap();
+        let directory = above.path().join("copy");
+        for _ in 0..50 {
+            std::fs::create_dir(&directory).unwrap();
+            let write = |nth: u8| std::fs::write(directory.join(nth.to_string()), "");
+            std::thread::scope(|scope| {
+                write(0).unwrap();
+                scope.spawn(|| (1..50).try_for_each(write));
+                super::remove_all(&directory).unwrap();
+            });
+            assert!(!directory.exists());
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! This host's records. [`Records::open`] takes a [`Purpose`], which decides whether the store, the
+//! process's cache or the local copy answers, and what happens while a shared store is unreachable.
+//!
+//! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`Current`].
+
+mod copy;
+mod dry_run;
+mod embedded;
+mod give_back;
+mod journal;
+mod loss;
+pub mod membership;
+mod offline;
+pub mod question;
+pub mod remote;
+pub mod removed;
+mod shared;
+mod store;
+
+use std::cell::OnceCell;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_exec::pretend;
+use netpipe_registry::Registry;
+use netpipe_registry::cache::{Addresses, RecordCache};
+use netpipe_registry::segment::Names;
+use netpipe_spec::{Hex32, StoreId};
+use netpipe_store::Kv;
+use netpipe_store::local::make_directory;
+use netpipe_sys::{boot, store_id};
+use remote::Remote;
+
+pub use embedded::host_name;
+pub use loss::{BEHIND, RECOVERY_PERIOD};
+pub use shared::with_way_back;
+
+/// How long work that can use the local copy waits for a shared store: enough to elect a leader.
+pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The same for work that holds up a boot, when the network may not be up yet.
+pub const BOOT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// What the records are opened for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Only reads, and creates no store. In a process with a cache, reads may lag behind the store.
+    Read,
+    /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
+    Report,
+    /// Restores or removes what this host has recorded. During an outage it works on the local copy,
+    /// which refuses new claims. Without a timeout, it waits less if the agent knows of the outage.
+    /// With a timeout of zero it goes to the copy at once.
+    Restore { timeout: Option<Duration> },
+    /// Claims addresses or names. Every read is current, and an outage is an error.
+    Claim,
+}
+
+impl Purpose {
+    pub const RESTORE: Self = Self::Restore { timeout: None };
+
+    pub const fn restore_within(timeout: Duration) -> Self {
+        let timeout = Some(timeout);
+        Self::Restore { timeout }
+    }
+
+    /// The purpose of a command that either only shows something, or changes it.
+    pub fn read_if(only_shows: bool) -> Self {
+        if only_shows { Self::Read } else { Self::Claim }
+    }
+
+    pub fn is_read_only(self) -> bool {
+        matches!(self, Self::Read | Self::Report)
+    }
+
+    fn allows_copy(self) -> bool {
+        matches!(self, Self::Report | Self::Restore { .. })
+    }
+
+    /// Whether the local copy is used without trying the store first.
+    pub fn skips_store(self) -> bool {
+        self == Self::restore_within(Duration::ZERO)
+    }
+}
+
+/// Where a host's records are.
+#[derive(Debug, Clone)]
+pub struct StoreConfig {
+    pub state_dir: PathBuf,
+    pub host: String,
+    pub host_cookie: u64,
+    /// The shared store, if one is configured. It replaces the embedded one.
+    pub remote: Option<Remote>,
+    /// The id of the fabric whose store that is.
+    pub fabric: Option<Hex32>,
+    /// Whether the embedded store was asked for by name.
+    pub is_embedded: bool,
+    /// Whether the host name was not given explicitly, and is saved with the embedded store.
+    pub saves_host_name: bool,
+    pub cache: Option<RecordCache>,
+}
+
+/// A registry whose reads come from the store itself, and so include what other hosts have written.
+pub struct Current<'a>(Registry<'a>);
+
+impl<'a> Deref for Current<'a> {
+    type Target = Registry<'a>;
+
+    fn deref(&self) -> &Registry<'a> {
+        &self.0
+    }
+}
+
+/// The records as one request uses them.
+pub struct Records {
+    config: StoreConfig,
+    purpose: Purpose,
+    kv: OnceCell<Box<dyn Kv>>,
+    /// The shared store's members, if the store was found unreachable.
+    unreachable: OnceCell<String>,
+    touched: store::Touched,
+    findings: Arc<loss::Findings>,
+    boot_id: OnceCell<String>,
+    store_id: OnceCell<StoreId>,
+    /// A cache of the links' alternative names, under which records may be stored.
+    pub link_names: Names,
+}
+
+impl Records {
+    /// Does no I/O: the first read connects to the store.
+    pub fn open(config: StoreConfig, purpose: Purpose) -> Self {
+        Self {
+            config,
+            purpose,
+            kv: OnceCell::new(),
+            unreachable: OnceCell::new(),
+            touched: store::Touched::default(),
+            findings: Arc::default(),
+            boot_id: OnceCell::new(),
+            store_id: OnceCell::new(),
+            link_names: Names::default(),
+        }
+    }
+
+    pub fn config(&self) -> &StoreConfig {
+        &self.config
+    }
+
+    pub fn purpose(&self) -> Purpose {
+        self.purpose
+    }
+
+    /// The shared store, if one is configured.
+    pub fn remote(&self) -> Option<&Remote> {
+        self.config.remote.as_ref()
+    }
+
+    pub fn is_shared(&self) -> bool {
+        self.config.remote.is_some()
+    }
+
+    /// The newest records that the purpose allows. They may be stale: see [`Purpose`].
+    pub fn registry(&self) -> Result<Registry<'_>> {
+        let registry = Registry::new(self.kv()?, &self.config.host).knowing(&self.link_names);
+        if self.is_shared() && self.config.cache.is_none() && !self.is_offline() {
+            return Ok(registry.with_copy(self));
+        }
+        Ok(registry)
+    }
+
+    /// The records as the store has them now; none if only the cache or the local copy can be read.
+    pub fn current(&self) -> Result<Option<Current<'_>>> {
+        let registry = self.registry()?;
+        let is_stale = self.is_offline() || self.lagging_cache().is_some();
+        Ok((!is_stale).then_some(Current(registry)))
+    }
+
+    /// The keys and values below [`Records::registry`], and as stale as that.
+    pub fn kv(&self) -> Result<&dyn Kv> {
+        if let Some(kv) = self.kv.get() {
+            return Ok(&**kv);
+        }
+        let mut kv = match (self.lagging_cache(), self.remote()) {
+            (Some(cache), _) => self.open_cached(cache)?,
+            (None, Some(remote)) => self.open_shared(remote)?,
+            (None, None) => self.open_embedded()?,
+        };
+        if pretend::is_on() {
+            kv = Box::new(dry_run::DryRunStore(kv));
+        }
+        Ok(&**self.kv.get_or_init(|| kv))
+    }
+
+    /// Reads the taken addresses of all address spaces, from the cache's index if possible.
+    pub fn addresses<T>(&self, read: impl Fn(&Addresses) -> T) -> Result<T> {
+        let (kv, may_lag) = (self.kv()?, self.purpose.is_read_only());
+        let is_usable = |cache: &&RecordCache| may_lag || cache.is_current() && !self.is_offline();
+        if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
+            if !may_lag {
+                cache.sync_with(kv)?;
+            }
+            if let Some(found) = cache.addresses(&self.config.host, &read) {
+                return Ok(found);
+            }
+        }
+        Ok(read(&self.registry()?.addresses()?))
+    }
+
+    /// The error for new claims, if an earlier read has found the shared store unreachable.
+    pub fn outage(&self) -> Option<Error> {
+        let members = self.unreachable.get();
+        members.map(|members| match self.is_removed() {
+            true => Error::unreachable(removed::REMOVED).hint(removed::REJOIN),
+            false => offline::outage_error(members),
+        })
+    }
+
+    /// Whether an earlier read has found the shared store unreachable.
+    pub fn is_offline(&self) -> bool {
+        self.unreachable.get().is_some()
+    }
+
+    /// The cache, if it answers without catching up with the store first.
+    fn lagging_cache(&self) -> Option<&RecordCache> {
+        let cache = self.config.cache.as_ref();
+        cache.filter(|_| self.purpose.is_read_only())
+    }
+
+    /// Takes the warnings collected since the last call.
+    pub fn warnings(&self) -> Vec<String> {
+        self.findings.take_warnings()
+    }
+
+    pub fn boot_id(&self) -> Result<&str> {
+        if let Some(known) = self.boot_id.get() {
+            return Ok(known);
+        }
+        let id = boot::id()?;
+        Ok(self.boot_id.get_or_init(|| id))
+    }
+
+    /// The store's id, which its links' marks contain. A read-only command creates none, and uses a
+    /// random one if it is missing.
+    pub fn store_id(&self) -> Result<StoreId> {
+        if let Some(known) = self.store_id.get() {
+            return Ok(*known);
+        }
+        let (dir, is_read_only) = (&self.config.state_dir, self.purpose.is_read_only());
+        let found = match store_id::read(dir) {
+            Ok(None) if is_read_only => Ok(self.journal_store_id()),
+            Ok(None) => {
+                make_directory(dir)?;
+                let id = self.journal_store_id().unwrap_or_else(StoreId::random);
+                store_id::make(dir, id).map(Some)
+            }
+            found => found,
+        };
+        let id = match found {
+            Err(_) if is_read_only => StoreId::random(),
+            found => found
+                .or_failed(|| format!("cannot read `{}`", dir.join(store_id::NAME).display()))
+                .map_err(|error| error.hint("remove it if it is not netpipe's symbolic link"))?
+                .unwrap_or_else(StoreId::random),
+        };
+        Ok(*self.store_id.get_or_init(|| id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use netpipe_store::local::FILE_NAME;
+
+    #[test]
+    fn reading_creates_no_store_and_is_current_without_a_cache() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = StoreConfig {
+            state_dir: directory.path().into(),
+            host: "h".into(),
+            host_cookie: 0,
+            remote: None,
+            fabric: None,
+            is_embedded: false,
+            saves_host_name: true,
+            cache: None,
+        };
+        for purpose in [Purpose::Read, Purpose::Report] {
+            let records = Records::open(config.clone(), purpose);
+            let current = records.current().unwrap().unwrap();
+            assert!(current.networks().unwrap().is_empty());
+            records.store_id().unwrap();
+            assert!(!directory.path().join(FILE_NAME).exists());
+            assert!(store_id::read(directory.path()).unwrap().is_none());
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! The local copy in place of an unreachable shared store. This host's existing records can be
+//! changed, but nothing new can be claimed.
+
+use std::path::{Path, PathBuf};
+
+use netpipe_base::Error;
+use netpipe_registry::keys;
+use netpipe_registry::own::Pairs;
+use netpipe_store::{
+    Kv, KvError, LeaseGrant, LeaseId, LeaseTtl, LocalKv, Op, RangeRequest, RangeResponse, Revision,
+    Txn, TxnResponse,
+};
+use netpipe_sys::lock::{self, Lock};
+use netpipe_sys::signal::Interrupt;
+
+type Result<T> = std::result::Result<T, KvError>;
+
+/// The key prefix of the saved previous values.
+pub const PREVIOUS: &[u8] = b"before";
+
+/// The error for work that needs the shared store at `members`.
+pub fn outage_error(members: &str) -> Error {
+    Error::unreachable(format!(
+        "the shared store at {members} does not answer; nothing new can be recorded until it does"
+    ))
+    .hint("start it, or restore the way to it; recorded links work without it")
+}
+
+pub struct OfflineStore {
+    pub copy: LocalKv,
+    pub state_dir: PathBuf,
+    pub members: String,
+}
+
+impl OfflineStore {
+    fn refused(&self) -> KvError {
+        KvError::storage(outage_error(&self.members))
+    }
+
+    /// The operations that save each key's previous value, once per key. None if the transaction
+    /// needs the shared store.
+    fn save_previous(&self, txn: &Txn) -> Result<Option<Vec<Op>>> {
+        let mut notes = Vec::new();
+        for op in &txn.success {
+            let (key, is_put) = match op {
+                Op::Put(put) => (&put.key, true),
+                Op::DeleteRange(delete) if delete.range_end.is_empty() => (&delete.key, false),
+                Op::Range(_) => continue,
+                _ => return Ok(None),
+            };
+            let before = self.copy.get(key)?.map(|pair| pair.value);
+            let (place, text) = previous_entry(key, before.as_deref());
+            let noted = self.copy.get(&place)?;
+            let in_store = noted.as_ref().map_or(&text, |noted| &noted.value);
+            if !may_change(key, is_put && in_store.is_empty()) {
+                return Ok(None);
+            }
+            if noted.is_none() {
+                notes.push(Op::put(place, text));
+            }
+        }
+        Ok(Some(notes))
+    }
+}
+
+/// Whether a key may be changed without the store; `is_new` if the store does not have it as this
+/// host's. Only the store knows whether an address is free, and whether other hosts use a network. New
+/// attachments are allowed, because engines recreate them at each start with recorded addresses. New
+/// addresses of the host are allowed too, because a port may get another one by DHCP after a reboot.
+fn may_change(key: &[u8], is_new: bool) -> bool {
+    if is_new {
+        keys::is_index(key) || keys::parse_attachment(key).is_some() || keys::is_host_address(key)
+    } else {
+        !key.starts_with(&keys::networks())
+    }
+}
+
+/// The values that the changed keys with a prefix have in the shared store.
+pub fn previous_values(copy: &dyn Kv, prefix: &[u8]) -> Result<Pairs> {
+    let notes = copy.prefix(&[PREVIOUS, prefix].concat())?.into_iter();
+    let pairs = notes.filter_map(|note| {
+        let value = note.value.strip_prefix(b"=")?.to_vec();
+        Some((note.key[PREVIOUS.len()..].to_vec(), value))
+    });
+    Ok(pairs.collect())
+}
+
+impl Kv for OfflineStore {
+    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        self.copy.range(request)
+    }
+
+    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+        // Other containers may start concurrently and save their changes too.
+        let _lock = lock_copy(&self.state_dir).map_err(KvError::storage)?;
+        let Some(notes) = self.save_previous(txn)? else {
+            // If the comparisons fail locally, the caller can name the holder on this host.
+            let tried = Txn::when(txn.compares.clone());
+            let answer = self.copy.txn(&tried)?;
+            return match answer.succeeded {
+                true => Err(self.refused()),
+                false => Ok(answer),
+            };
+        };
+        let mut noted = txn.clone();
+        noted.success.extend(notes);
+        // No sync: a power failure also removes the links, and the shared store has their earlier
+        // records.
+        let mut answer = self.copy.txn_later(&noted)?;
+        if answer.succeeded {
+            answer.responses.truncate(txn.success.len());
+        }
+        Ok(answer)
+    }
+
+    fn compact(&self, _revision: Revision) -> Result<Revision> {
+        Err(self.refused())
+    }
+
+    fn lease_grant(&self, _ttl: i64, _id: LeaseId) -> Result<LeaseGrant> {
+        Err(self.refused())
+    }
+
+    fn lease_revoke(&self, _id: LeaseId) -> Result<Revision> {
+        Err(self.refused())
+    }
+
+    fn lease_keepalive(&self, _id: LeaseId) -> Result<i64> {
+        Err(self.refused())
+    }
+
+    fn lease_time_to_live(&self, _id: LeaseId, _keys: bool) -> Result<LeaseTtl> {
+        Err(self.refused())
+    }
+
+    fn leases(&self) -> Result<Vec<LeaseId>> {
+        Err(self.refused())
+    }
+}
+
+/// Locks the copy against other processes.
+pub fn lock_copy(state_dir: &Path) -> netpipe_base::Result<Lock> {
+    lock::take(
+        state_dir,
+        "copy",
+        "the copy of the store",
+        &Interrupt::default(),
+    )
+}
+
+/// The key and value that save a record's previous value.
+pub fn previous_entry(key: &[u8], before: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
+    let text = before.map_or_else(Vec::new, |value| [b"=", value].concat());
+    ([PREVIOUS, key].concat(), text)
+}

@@ -1,0 +1,101 @@
+//! The settings of a shared store.
+
+use std::ffi::OsString;
+use std::path::{Path, absolute};
+use std::time::Duration;
+
+use netpipe_base::{Context as _, Result};
+use netpipe_registry::keys;
+use netpipe_store::local::taken::was_taken;
+use netpipe_store::{Access, Kv, own_member};
+
+/// The connect timeout of callers that wait for a limited time.
+const SOON_DIALLED: Duration = Duration::from_secs(1);
+
+/// The environment variable with the store user's password.
+pub const PASSWORD: &str = "NETPIPE_KV_PASSWORD";
+
+/// The shared store's endpoints, credentials and key prefix.
+#[derive(Debug, Clone)]
+pub struct Remote {
+    pub access: Access,
+    /// The prefix of all keys; empty if the store is netpipe's alone.
+    pub prefix: String,
+}
+
+impl Remote {
+    /// The member on this host that has taken over a state directory's store, if any, and behind it
+    /// the other members that it knows.
+    pub fn of_host(state_dir: &Path) -> Option<Self> {
+        let socket = was_taken(state_dir).then(|| own_member::socket(state_dir))?;
+        let (access, prefix) = (own_member::access(&socket)?, String::new());
+        Some(Self { access, prefix })
+    }
+
+    /// Whether both are the same keys, as far as the members' addresses tell.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let mut own = self.access.endpoints.iter();
+        self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
+    }
+
+    /// The members' URLs, for a message.
+    pub fn members(&self) -> String {
+        let urls: Vec<_> = self
+            .access
+            .endpoints
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        urls.join(", ")
+    }
+
+    /// Opens the store; with a limit, only if a majority of its members answers within it.
+    pub fn open(&self, host: &str, limit: Option<Duration>) -> Result<Box<dyn Kv>> {
+        let mut access = self.access.clone();
+        if limit.is_some() {
+            access.dial_timeout = access.dial_timeout.min(SOON_DIALLED);
+            access.answer_within = limit;
+        }
+        access.open(&self.prefix, keys::mark(host))
+    }
+
+    /// The command line options for this store, with absolute paths and without the password.
+    pub fn words(&self) -> Result<Vec<OsString>> {
+        let Access {
+            endpoints,
+            tls,
+            user,
+            request_timeout,
+            ..
+        } = &self.access;
+        let urls: Vec<_> = endpoints.iter().map(ToString::to_string).collect();
+        let mut words: Vec<OsString> = vec!["--kv".into(), urls.join(",").into()];
+        let full =
+            |path: &Path| absolute(path).or_failed(|| format!("cannot find `{}`", path.display()));
+        for (name, path) in [
+            ("--kv-cacert", &tls.ca),
+            ("--kv-cert", &tls.cert),
+            ("--kv-key", &tls.key),
+        ] {
+            if let Some(path) = path {
+                words.extend([name.into(), full(path)?.into()]);
+            }
+        }
+        if let Some(name) = &tls.server_name {
+            words.extend(["--kv-server-name".into(), name.into()]);
+        }
+        if let Some(user) = user {
+            words.extend(["--kv-user".into(), user.name.clone().into()]);
+        }
+        if !self.prefix.is_empty() {
+            words.extend(["--kv-prefix".into(), self.prefix.clone().into()]);
+        }
+        let seconds = request_timeout.as_secs().max(1).to_string();
+        words.extend(["--kv-timeout".into(), seconds.into()]);
+        Ok(words)
+    }
+
+    pub fn password(&self) -> Option<&str> {
+        self.access.user.as_ref().map(|user| user.password.as_str())
+    }
+}

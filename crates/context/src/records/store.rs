@@ -1,0 +1,122 @@
+//! An open store. Reads of ranges come from the process's cache, if it has one.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::Records;
+use super::loss::LossDetector;
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::keys;
+use netpipe_store::{
+    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
+    TxnResponse,
+};
+
+/// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
+/// store cannot find these changes by their revisions.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Touched(Arc<Mutex<BTreeSet<Vec<u8>>>>);
+
+impl Touched {
+    fn note(&self, txn: &Txn) {
+        let addresses = keys::all_addresses();
+        let keys = txn.success.iter().filter_map(|op| match op {
+            Op::Put(put) if put.key.starts_with(&addresses) => Some(put.key.clone()),
+            Op::DeleteRange(delete) => Some(delete.key.clone()),
+            _ => None,
+        });
+        self.add(keys);
+    }
+
+    pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.extend(keys);
+    }
+
+    pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
+        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Every read is as current as the store's own answer: the work may have waited for
+/// the lock of a command that has just changed the records.
+struct Store {
+    kv: Box<dyn Kv>,
+    cache: Option<RecordCache>,
+    touched: Touched,
+    detector: Option<LossDetector>,
+}
+
+impl Store {
+    fn change(&self, txn: &Txn, run: impl FnOnce() -> Result<TxnResponse>) -> Result<TxnResponse> {
+        self.touched.note(txn);
+        match &self.detector {
+            Some(detector) => detector.watch(&*self.kv, txn, run),
+            None => run(),
+        }
+    }
+}
+
+impl Kv for Store {
+    fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        // One key costs no more than the question whether the cache has caught up.
+        if let Some(cache) = self.cache.as_ref().filter(|cache| cache.is_current())
+            && !request.range_end.is_empty()
+            && cache.covers(request)
+        {
+            cache.sync_with(&*self.kv)?;
+            if let Some(found) = cache.cached(request) {
+                return Ok(found);
+            }
+        }
+        self.kv.range(request)
+    }
+
+    fn txn(&self, txn: &Txn) -> Result<TxnResponse> {
+        self.change(txn, || self.kv.txn(txn))
+    }
+
+    fn txn_later(&self, txn: &Txn) -> Result<TxnResponse> {
+        self.change(txn, || self.kv.txn_later(txn))
+    }
+
+    fn compact(&self, revision: Revision) -> Result<Revision> {
+        self.kv.compact(revision)
+    }
+
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
+        self.kv.lease_grant(ttl, id)
+    }
+
+    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
+        self.kv.lease_revoke(id)
+    }
+
+    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
+        self.kv.lease_keepalive(id)
+    }
+
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
+        self.kv.lease_time_to_live(id, keys)
+    }
+
+    fn leases(&self) -> Result<Vec<LeaseId>> {
+        self.kv.leases()
+    }
+}
+
+impl Records {
+    /// Wraps a store that was just opened, after checking that it has all changes of this host.
+    pub(super) fn verified(
+        &self,
+        kv: Box<dyn Kv>,
+        writes: bool,
+    ) -> netpipe_base::Result<Box<dyn Kv>> {
+        Ok(Box::new(Store {
+            detector: self.check_store(&*kv, writes)?,
+            kv,
+            cache: self.config.cache.clone(),
+            touched: self.touched.clone(),
+        }))
+    }
+}

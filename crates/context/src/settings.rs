@@ -1,0 +1,165 @@
+//! The settings from which contexts are made.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::records::membership::{File, Membership};
+use crate::records::remote::Remote;
+use crate::records::{self, Purpose, Records, StoreConfig};
+use crate::settings_file::{self, SettingsFile};
+use crate::{Context, HostOptions};
+use netpipe_base::Result;
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::keys;
+use netpipe_spec::OvsdbRemote;
+use netpipe_store::Location;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{boot, netns};
+
+/// The global options, checked. Servers keep them, and make a context for each piece of work.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    pub state_dir: PathBuf,
+    pub engine: Option<String>,
+    pub ovs_db: Option<OvsdbRemote>,
+    pub host_name: Option<String>,
+    /// The shared store, if one was given.
+    pub remote: Option<Remote>,
+    /// The fabric that the host is in.
+    pub membership: Option<Arc<Membership>>,
+    /// Whether the embedded store was asked for by name.
+    pub is_embedded: bool,
+    pub cache: Option<RecordCache>,
+}
+
+impl HostOptions {
+    /// The host's file of settings. It is about one state directory: another one is another registry,
+    /// with the same host name but other links, and gets no settings.
+    pub fn file(&self) -> Result<SettingsFile> {
+        let file = SettingsFile::below(&settings_file::root(self.own_directory()))?;
+        let real = |path: &Path| {
+            path.canonicalize()
+                .or_else(|_| std::path::absolute(path))
+                .ok()
+        };
+        let its = file.options.directory();
+        Ok(match &self.state_dir {
+            Some(given) if *given != its && real(given) != real(&its) => SettingsFile {
+                path: file.path,
+                ..SettingsFile::default()
+            },
+            _ => file,
+        })
+    }
+
+    /// These options, and the host's settings for those that are not given.
+    pub fn completed(&self) -> Result<Self> {
+        Ok(self.over(&self.file()?.options))
+    }
+
+    pub fn settings(&self) -> Result<Settings> {
+        self.completed()?.checked()
+    }
+
+    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
+        self.settings()?.context(purpose, interrupt)
+    }
+
+    /// The settings of these options alone, and of the fabric that their state directory is in.
+    pub fn checked(&self) -> Result<Settings> {
+        let mut settings = self.without_fabric()?;
+        let Some(membership) = Membership::read(&settings.state_dir)? else {
+            return Ok(settings);
+        };
+        let its = membership.remote(&settings.state_dir, File::Certificate)?;
+        match &settings.remote {
+            // The settings may have newer credentials for the fabric's etcd.
+            Some(given) if given.is_same(&its) => {}
+            Some(given) => {
+                return Err(netpipe_base::Error::conflict(format!(
+                    "this host is in a fabric, whose store is not the one at {}",
+                    given.members()
+                ))
+                .hint("leave --kv and NETPIPE_KV out, or name the fabric's own URLs too"));
+            }
+            None => settings.remote = Some(its),
+        }
+        settings.host_name = Some(membership.name.clone());
+        settings.membership = Some(Arc::new(membership));
+        Ok(settings)
+    }
+
+    /// The settings as they are before a host joins a fabric, and after it has left.
+    pub fn without_fabric(&self) -> Result<Settings> {
+        Ok(Settings {
+            state_dir: self.directory(),
+            engine: self.engine.clone(),
+            ovs_db: self.ovs_db.clone(),
+            host_name: self.host_name.clone(),
+            remote: self.remote.remote()?,
+            membership: None,
+            is_embedded: self.remote.is_embedded(),
+            cache: None,
+        })
+    }
+}
+
+impl Settings {
+    /// The store in words: `embedded`, or its members and its prefix.
+    pub fn store(&self) -> String {
+        let Some(Remote { access, prefix }) = &self.remote else {
+            return crate::EMBEDDED.into();
+        };
+        let members: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
+        format!("{} {prefix}", members.join(","))
+            .trim_end()
+            .to_owned()
+    }
+
+    /// The cache of the host's records, started by the first call; it follows a member that takes the
+    /// store over. Contexts made from now on, by these settings or their later clones, read through it.
+    pub fn start_cache(&mut self) -> Result<RecordCache> {
+        if let Some(cache) = &self.cache {
+            return Ok(cache.clone());
+        }
+        let ctx = self.context(Purpose::Read, Interrupt::default())?;
+        ctx.records.refuse_second_registry()?;
+        let host = ctx.host;
+        let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
+        let location = match self.remote.clone() {
+            Some(Remote { access, prefix }) => Location::Shared {
+                access: Box::new(access),
+                prefix,
+                mark,
+            },
+            None => Location::Host { state_dir, mark },
+        };
+        let cache = RecordCache::start(location, &host)?;
+        Ok(self.cache.insert(cache).clone())
+    }
+
+    /// The context for one request. It connects to the store on first use.
+    pub fn context(&self, purpose: Purpose, interrupt: Interrupt) -> Result<Context> {
+        let (host, saves_host_name) = match (&self.host_name, &self.remote) {
+            (Some(given), _) => (given.clone(), false),
+            // In a shared store, a host always uses its current name.
+            (None, Some(_)) => (boot::host()?, false),
+            (None, None) => records::host_name(&self.state_dir)?,
+        };
+        let own_member = || Remote::of_host(&self.state_dir);
+        let config = StoreConfig {
+            state_dir: self.state_dir.clone(),
+            host,
+            host_cookie: interrupt
+                .stream()
+                .map_or_else(netns::cookie_here, netns::cookie_of),
+            remote: self.remote.clone().or_else(own_member),
+            fabric: self.membership.as_ref().map(|own| own.fabric.id),
+            is_embedded: self.is_embedded,
+            saves_host_name,
+            cache: self.cache.clone(),
+        };
+        let records = Records::open(config, purpose);
+        Ok(Context::new(self, records, interrupt))
+    }
+}

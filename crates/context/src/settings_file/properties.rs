@@ -1,0 +1,32 @@
+//! A file of settings is read, or refused with one of its lines.
+
+use super::SettingsFile;
+use netpipe_fuzz::assert_told;
+
+#[test]
+fn settings() {
+    let samples = [
+        "host-name = \"h1\" # a\nstate-dir = 'state'\nengine = \"unix:///run/a.sock\"\n",
+        "kv = [\"http://127.0.0.1:2379\", \"[::1]:2379\"]\nkv-user = \"a\"\novs-db = \"/run/a\"\n",
+    ];
+    let parse = |text: &str| SettingsFile::parse("/a/b.toml".into(), text.into());
+    assert!(samples.iter().all(|sample| parse(sample).is_ok()));
+    let member = "[member]\nname = \"a\"\nsnapshot-count = 500\nclient-cert-auth = true\n";
+    netpipe_fuzz::texts(200, &[samples[0], samples[1], member], &|text| {
+        let is_line = |place: &str| {
+            let number: usize = place.split(':').next().unwrap().parse().unwrap();
+            (1..=text.split('\n').count()).contains(&number)
+        };
+        match parse(text) {
+            Ok(file) => {
+                let mut places = file.places.values();
+                assert!(places.all(|place| is_line(place.strip_prefix("/a/b.toml:").unwrap())));
+            }
+            Err(error) => {
+                assert_told(&error);
+                let told = error.to_string();
+                assert!(is_line(told.strip_prefix("`/a/b.toml`, line ").unwrap()));
+            }
+        }
+    });
+}

@@ -1,0 +1,455 @@
+//! Whether a record's target still exists. A container is identified by its id, because it may have
+//! been renamed, and its name reused.
+
+use crate::locks::TargetLock;
+use crate::{Context, links};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::{Container, Engine, Place, Wait, starting};
+use netpipe_spec::{LinkKind, Target};
+use netpipe_sys::netns::Netns;
+
+/// The current state of a record's target.
+#[derive(Debug)]
+pub enum TargetState {
+    Here(Box<Place>),
+    /// The target's name or path now refers to another namespace.
+    Renewed(Box<Place>),
+    /// The container is gone and a new one runs under its name, perhaps of another image. A repair
+    /// attaches it.
+    Recreated(Box<Place>),
+    /// The container is not running. Its attachments wait for it.
+    Stopped,
+    /// The target is gone for good, for this reason.
+    Gone(String),
+}
+
+impl TargetState {
+    pub fn place(self) -> Option<Box<Place>> {
+        match self {
+            Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Some(place),
+            Self::Stopped | Self::Gone(_) => None,
+        }
+    }
+
+    /// The place, or why there is none.
+    pub fn or_why(self, target: &Target) -> std::result::Result<Box<Place>, String> {
+        match self {
+            Self::Here(place) | Self::Renewed(place) | Self::Recreated(place) => Ok(place),
+            Self::Stopped => Err(format!("container `{target}` is not running")),
+            Self::Gone(why) => Err(why),
+        }
+    }
+
+    /// The place, or an error with a hint.
+    pub fn or_refuse(self, target: &Target) -> Result<Box<Place>> {
+        let hint = match self {
+            Self::Gone(_) => "`netpipe gc` removes what was recorded",
+            _ => "start it",
+        };
+        let is_gone = matches!(self, Self::Gone(_));
+        self.or_why(target).map_err(|why| match is_gone {
+            true => Error::not_found(why).hint(hint),
+            false => Error::failed(why).hint(hint),
+        })
+    }
+}
+
+/// Whether a target exists, as far as is known.
+#[derive(Debug, Clone, Copy)]
+pub enum Presence<'a> {
+    /// It exists, with this namespace.
+    Here(&'a Place),
+    /// It is gone or not running.
+    Gone,
+    /// Its engine is unreachable.
+    Unknown,
+}
+
+/// The current state of a record's target.
+///
+/// # Errors
+/// The state is unknown, so the record must be left alone.
+pub fn of(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    refuse_elsewhere(ctx, record)?;
+    if record.awaits_engine() {
+        return Ok(match record.boot_id == ctx.boot_id()? {
+            true => TargetState::Stopped,
+            false => TargetState::Gone("its engine did not come to connect it".into()),
+        });
+    }
+    if let Some(sandbox) = &record.sandbox {
+        return in_sandbox(ctx, record, sandbox);
+    }
+    match &record.owner.target {
+        Target::Container(name) => container(ctx, record, name),
+        // The host outlasts its boots.
+        Target::Host => Ok(TargetState::Here(Box::new(ctx.place(&Target::Host, None)?))),
+        _ => namespace(ctx, record),
+    }
+}
+
+/// A record under the locks of its ends, with its target's state.
+pub struct Locked {
+    pub record: AttachmentRecord,
+    pub target_state: TargetState,
+    pub locks: Vec<TargetLock>,
+}
+
+/// Like [`of`], for a record whose ends are about to be locked. While an engine starts a container,
+/// it answers only after the hook has ended, and the hook waits for the same lock. So both ends are
+/// queried first, and the answers are cached for use under the locks.
+pub fn ahead(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    if let Some(far) = record.far() {
+        of(ctx, &far)?;
+    }
+    of(ctx, record)
+}
+
+/// Finds the target's state and locks the record's ends; none if the record is gone by then.
+pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> {
+    let mut seen = seen.clone();
+    loop {
+        let target_state = ahead(ctx, &seen)?;
+        let locks = ctx.lock_ends(&seen)?;
+        let Some(record) = ctx.registry()?.attachment(&seen.owner)? else {
+            return Ok(None);
+        };
+        let made = |one: &AttachmentRecord| {
+            let of = (one.container.clone(), one.boot_id.clone());
+            (
+                of,
+                one.netns_cookie,
+                one.peer.as_ref().map(|peer| peer.target.clone()),
+            )
+        };
+        let is_current = match &target_state {
+            TargetState::Here(place)
+            | TargetState::Renewed(place)
+            | TargetState::Recreated(place) => place.is_current(),
+            TargetState::Stopped | TargetState::Gone(_) => true,
+        };
+        if is_current && made(&record) == made(&seen) {
+            return Ok(Some(Locked {
+                record,
+                target_state,
+                locks,
+            }));
+        }
+        ctx.interrupt.check()?;
+        seen = record;
+    }
+}
+
+/// Refuses a record from another host network namespace, whose target may look gone from here.
+pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if !record.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
+        return Ok(());
+    }
+    let Owner { target, ifname, .. } = &record.owner;
+    Err(Error::failed(format!(
+        "`{ifname}` of `{target}` was attached from another host network namespace"
+    ))
+    .hint("run netpipe there, or pass another --state-dir here"))
+}
+
+/// The state of a container whose engine supplied the namespace. After a restart it has another
+/// one.
+fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Result<TargetState> {
+    let wait = Wait::default();
+    match Place::in_sandbox(&record.owner.target, sandbox, &wait) {
+        Ok(place) if record.is_of(ctx.boot_id()?, place.netns.cookie()?) => {
+            Ok(TargetState::Here(Box::new(place)))
+        }
+        Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+            let is_there = record.boot_id == ctx.boot_id()?
+                && ctx.namespaces().contains_key(&record.netns_cookie);
+            match is_there {
+                // A netpipe in a container may not see later mounts.
+                true => Err(Error::failed(format!(
+                    "its network namespace is there, but not at `{sandbox}`"
+                ))),
+                false => Ok(TargetState::Gone(error.to_string())),
+            }
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Asks an engine about a target's container. Under the target's lock, a cached answer is used.
+fn ask_engine(
+    ctx: &Context,
+    target: &Target,
+    engine: &mut Engine,
+    asked: &str,
+) -> Result<Option<Container>> {
+    let question = (engine.address(), asked.to_owned());
+    if ctx.holds_target(target)
+        && let Some(known) = ctx.engine_answers.borrow().get(&question)
+    {
+        return Ok(known.clone());
+    }
+    let found = match engine.container(asked, &ctx.interrupt) {
+        Err(error) if error.kind() == Kind::NotFound => None,
+        found => Some(found?),
+    };
+    ctx.engine_answers
+        .borrow_mut()
+        .insert(question, found.clone());
+    Ok(found)
+}
+
+fn container(ctx: &Context, record: &AttachmentRecord, name: &str) -> Result<TargetState> {
+    let target = &record.owner.target;
+    let asked = record.container.as_deref().unwrap_or(name);
+    let mut engine = ctx.engine_of(record)?;
+    // A netpipe that runs in a container may not see the directory.
+    let directory = record.described_in.as_ref().filter(|path| path.is_dir());
+    let found = match (ask_engine(ctx, target, &mut engine, asked)?, directory) {
+        (None, Some(directory)) => starting::described(directory, asked)?,
+        (found, _) => found,
+    };
+    if let Some(found) = found {
+        return existing(ctx, record, &mut engine, found);
+    }
+    let heir = match directory {
+        // Another engine may have a container of the same name.
+        Some(directory) => starting::described(directory, name),
+        None => {
+            may_know(ctx, record, &engine)?;
+            ask_engine(ctx, target, &mut engine, name)
+        }
+    };
+    match heir? {
+        Some(heir) => recreated(ctx, record, &mut engine, heir),
+        None => {
+            doubt_engine(ctx, record, &mut engine)?;
+            Ok(TargetState::Gone(format!("there is no container `{name}`")))
+        }
+    }
+}
+
+/// Refuses an engine's word that a container is gone if the engine may have lost its data, as when it has
+/// started before their disk was mounted.
+fn doubt_engine(ctx: &Context, record: &AttachmentRecord, engine: &mut Engine) -> Result<()> {
+    let why = if has_process(ctx, record)? {
+        "its processes still run"
+    } else if !ctx.origin.blocks_engine()
+        && engine
+            .abilities(&ctx.interrupt)
+            .is_ok_and(|it| it.is_blank())
+    {
+        "it has no images and no containers at all, as with an empty data directory"
+    } else {
+        return Ok(());
+    };
+    let (address, target) = (engine.address(), &record.owner.target);
+    Err(Error::failed(format!(
+        "the engine at {address} has no container `{target}`, but {why}"
+    ))
+    .hint(format!(
+        "start it with its data; if the container no longer exists: netpipe detach {target} --all"
+    )))
+}
+
+/// Whether the link is there, beside a process in a control group that is named after the container.
+fn has_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(id) = record.container.as_deref() else {
+        return Ok(false);
+    };
+    let has_no_link = record.host_end().is_ok() && !has_link(ctx, record)?;
+    if has_no_link || record.boot_id != ctx.boot_id()? {
+        return Ok(false);
+    }
+    let file = ctx.namespaces().get(&record.netns_cookie);
+    let process = file.and_then(|file| file.ancestors().nth(2));
+    let groups = process.and_then(|it| std::fs::read_to_string(it.join("cgroup")).ok());
+    Ok(groups.is_some_and(|groups| groups.contains(id)))
+}
+
+fn existing(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut Engine,
+    found: Container,
+) -> Result<TargetState> {
+    let recorded = record.container.as_ref();
+    if let Some(id) = recorded.filter(|id| **id != found.id) {
+        return Err(Error::unreachable(format!(
+            "the engine at {} answered with another container than `{id}`",
+            engine.address()
+        )));
+    }
+    if found.pid.is_none() {
+        return Ok(TargetState::Stopped);
+    }
+    match Place::of_found(engine, found, &ctx.interrupt) {
+        Ok(mut place) => {
+            // Records and locks keep their name, even if the container was renamed.
+            place.target.clone_from(&record.owner.target);
+            Ok(TargetState::Here(Box::new(place)))
+        }
+        // The container has just stopped.
+        Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
+            Ok(TargetState::Stopped)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The state of a record whose container is gone, given the container that has its name now.
+fn recreated(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    engine: &mut Engine,
+    heir: Container,
+) -> Result<TargetState> {
+    // A container that was found by its id or id prefix has another name.
+    let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
+    let place = match same_name {
+        true => Place::of_found(engine, heir, &ctx.interrupt),
+        false => Err(Error::not_found("it is not running")),
+    };
+    match place {
+        // Had it asked for the link, its hook would have made the record its own.
+        Ok(_) if record.at_start.is_some() && ctx.origin.starting().is_none() => {
+            Ok(TargetState::Gone(
+                "another container has its name now, and has not asked for it".into(),
+            ))
+        }
+        Ok(mut place) => {
+            place.described_in.clone_from(&record.described_in);
+            Ok(TargetState::Recreated(Box::new(place)))
+        }
+        Err(error) if matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
+            Err(error)
+        }
+        Err(_) => Ok(TargetState::Gone(
+            "another container has its name now, and is not running: start it".into(),
+        )),
+    }
+}
+
+/// Accepts "no such container" only from the container's own engine. If the record names no engine,
+/// the kernel must confirm it: the link disappears with the container's namespace, and at a reboot.
+fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result<()> {
+    let asked = engine.address();
+    match &record.engine {
+        Some(made) if *made != asked => Err(Error::failed(format!(
+            "its container belongs to the engine at {made}, but only the one at {asked} answers"
+        ))
+        .hint("start it, or pass --engine if it has another socket now")),
+        None if has_link(ctx, record)? => Err(Error::failed(format!(
+            "the engine at {asked} has no such container, but its link for `{}` still exists, and \
+             the record does not name the engine",
+            record.owner.ifname
+        ))
+        .hint(format!(
+            "pass the --engine on which it runs; if the container no longer exists: netpipe detach \
+             {} --all",
+            record.owner.target
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Whether the host end still exists, and therefore the namespace of its peer.
+fn has_link(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    if record.boot_id != ctx.boot_id()? {
+        return Ok(false);
+    }
+    let Ok((name, mac)) = record.host_end() else {
+        return Ok(false);
+    };
+    let found = links::find(&mut ctx.host_netlink()?, name)?;
+    Ok(found.is_some_and(|link| link.is_proven(Some(mac), Some(&record.mark()))))
+}
+
+/// Whether others may take a record's addresses and ports. A namespace that is not found by its name may
+/// live on: a process holds it, or an engine calls netpipe among other mounts. Then only the loss of the
+/// link's end on the host proves the opposite.
+pub fn is_abandoned(ctx: &Context, record: &AttachmentRecord, state: &TargetState) -> Result<bool> {
+    is_abandoned_to(ctx, record, state, ctx.origin.is_engine())
+}
+
+fn is_abandoned_to(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    state: &TargetState,
+    is_engines_call: bool,
+) -> Result<bool> {
+    let TargetState::Gone(_) = state else {
+        return Ok(false);
+    };
+    if record.boot_id != ctx.boot_id()? {
+        return Ok(true);
+    }
+    Ok(match &record.owner.target {
+        // The sandbox of another engine is found by its path too.
+        Target::Container(_) if record.sandbox.is_some() && ctx.origin.blocks_engine() => {
+            !has_link(ctx, record)?
+        }
+        Target::Container(_) => true,
+        target if is_engines_call && !target.is_of_process() => {
+            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !has_link(ctx, record)?
+        }
+        _ => !ctx.namespaces().contains_key(&record.netns_cookie),
+    })
+}
+
+/// Whether an engine's call could take a record's addresses now.
+pub fn is_abandoned_to_engines(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    is_abandoned_to(ctx, record, &of(ctx, record)?, true)
+}
+
+fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
+    match ctx.place(&record.owner.target, None) {
+        Ok(place) => {
+            let cookie = place.netns.cookie()?;
+            Ok(if record.is_of(ctx.boot_id()?, cookie) {
+                TargetState::Here(Box::new(place))
+            } else if record.owner.target.is_of_process() {
+                TargetState::Gone("another process has its id now, or it left its namespace".into())
+            } else {
+                TargetState::Renewed(Box::new(place))
+            })
+        }
+        Err(error) if error.kind() == Kind::Usage && is_own(record)? => {
+            // A reused process id may belong to a host process. For any other target, this means
+            // that netpipe is not running where the record was created.
+            let sure = record.owner.target.is_of_process() && record.host_cookie != 0;
+            match sure {
+                true => Ok(TargetState::Gone(error.to_string())),
+                false => Err(error),
+            }
+        }
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+            Ok(TargetState::Gone(error.to_string()))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the record's target refers to netpipe's own namespace.
+fn is_own(record: &AttachmentRecord) -> Result<bool> {
+    let there = record.owner.target.path().map(|path| Netns::open(&path));
+    match there {
+        Some(Ok(there)) => there.is_here(),
+        _ => Ok(false),
+    }
+}
+
+/// Refuses to drop a record while its container still exists.
+pub fn refuse_alive(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if let TargetState::Gone(_) | TargetState::Recreated(_) = of(ctx, record)? {
+        return Ok(());
+    }
+    let target = &record.owner.target;
+    let id = record.container.iter().flat_map(|id| id.chars());
+    let id: String = id.take(12).collect();
+    Err(Error::conflict(format!(
+        "`{target}` is recorded for container {id}, which still exists under another name"
+    ))
+    .hint(format!("detach that one first: netpipe detach {id} --all")))
+}

@@ -1,0 +1,46 @@
+//! The note of the range in which the host sees its tenants.
+//!
+//! It outlasts a reboot, because the firewall and the routes that decided it may come up after netpipe, and because
+//! the administrator's rules may name the range.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+
+use crate::Context;
+use netpipe_base::{Context as _, Result};
+use netpipe_exec::pretend;
+use netpipe_plan::router::uplinks::UplinkRange;
+
+/// A symbolic link whose text is the range.
+pub fn file(ctx: &Context) -> PathBuf {
+    ctx.state_dir.join("uplinks")
+}
+
+pub fn stored(ctx: &Context) -> Option<UplinkRange> {
+    std::fs::read_link(file(ctx)).ok()?.to_str()?.parse().ok()
+}
+
+/// The range in use: the link-local one until another is chosen.
+pub fn current(ctx: &Context) -> UplinkRange {
+    stored(ctx).unwrap_or_default()
+}
+
+pub fn store(ctx: &Context, range: UplinkRange) -> Result<()> {
+    forget(ctx)?;
+    if pretend::is_on() {
+        return Ok(());
+    }
+    let (path, text) = (file(ctx), range.subnet(false).to_string());
+    symlink(text, &path).or_failed(|| format!("cannot write `{}`", path.display()))
+}
+
+pub fn forget(ctx: &Context) -> Result<()> {
+    let path = file(ctx);
+    match (!pretend::is_on()).then(|| std::fs::remove_file(&path)) {
+        Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
+            Err(error).or_failed(|| format!("cannot remove `{}`", path.display()))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,253 @@
+//! This host's containers as DNS clients. A container is its network namespace, identified by the cookie, so
+//! it has the links of all its tenants and engines, and includes the containers that share the namespace.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use ipnetwork::IpNetwork;
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+
+use crate::index::{Edit, Index};
+use crate::sandbox::{Sandbox, Started};
+use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_spec::{IfName, NetworkName, OutList, TenantName};
+use netpipe_sys::lock::locked;
+
+/// What DNS needs to know of an attachment of this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Link {
+    pub(super) tenant: Option<TenantName>,
+    pub(super) network: Option<NetworkName>,
+    /// The engine's name for the network.
+    pub(super) engines_name: Option<String>,
+    pub(super) bridge: IfName,
+    pub(super) addresses: Vec<IpNetwork>,
+    /// Whether the engine keeps the network from the outside.
+    pub(super) is_internal: bool,
+    /// Its `gw_priority` in Docker.
+    pub(super) priority: i64,
+    /// Whether it is on one of Docker's networks, so that Docker's server knows the neighbours on this host.
+    pub(super) is_dockers: bool,
+    /// Its own list `out`.
+    pub(super) outbound: Option<OutList>,
+    foreign: Foreign,
+    forward: Option<Forward>,
+    /// The container's own servers (`--dns`).
+    servers: Vec<IpAddr>,
+    /// Whether the agent takes the place of Docker's server.
+    replaces_docker: bool,
+}
+
+/// How long a list of [foreign subnets](Container::foreign_subnets) is used. Reading it takes longer than an answer.
+const RECENT: Duration = Duration::from_secs(1);
+
+/// The last such list of the link's container, and when it was read. It is no part of the link's identity.
+#[derive(Debug, Clone, Default)]
+struct Foreign(Arc<Mutex<Option<Reading>>>);
+
+type Reading = (Instant, Vec<IpNetwork>);
+
+impl PartialEq for Foreign {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Foreign {}
+
+/// Where the container's other names go.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Forward {
+    To(Sandbox),
+    Listed(Started),
+}
+
+impl Link {
+    pub(super) fn of(record: &AttachmentRecord) -> Self {
+        let (engines, dns) = (record.engine_network.as_ref(), record.dns.as_ref());
+        let name = engines.and_then(|it| it.engine_and_name());
+        let listed = || Started::of(record).map(Forward::Listed);
+        let forward = Sandbox::of(record).map(Forward::To).or_else(listed);
+        Self {
+            tenant: record.tenant.clone(),
+            network: record.network.clone(),
+            engines_name: name.map(|(_, name)| name.to_owned()),
+            bridge: record.link.clone(),
+            addresses: record.own_addresses(),
+            is_internal: engines.is_some_and(|it| it.internal),
+            priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
+            is_dockers: record.is_dockers(),
+            foreign: Foreign::default(),
+            outbound: record.outbound.clone(),
+            servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
+            replaces_docker: match &forward {
+                Some(Forward::To(_)) => dns.is_some_and(|dns| !dns.refused),
+                other => other.is_some(),
+            },
+            forward,
+        }
+    }
+
+    /// A link that Docker has just moved into a sandbox, and whose record does not name the container yet.
+    /// `dns` is none if the container's settings are not known.
+    pub(super) fn joining(
+        record: &AttachmentRecord,
+        sandbox: Sandbox,
+        dns: Option<&ContainerDns>,
+    ) -> Self {
+        Self {
+            forward: Some(Forward::To(sandbox)),
+            servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
+            replaces_docker: dns.is_some_and(|dns| !dns.refused),
+            ..Self::of(record)
+        }
+    }
+
+    fn sandbox(&self) -> Option<Sandbox> {
+        match self.forward.as_ref()? {
+            Forward::To(sandbox) => Some(sandbox.clone()),
+            Forward::Listed(started) => started.sandbox(),
+        }
+    }
+}
+
+/// The recorded links of this boot, by the cookie of their namespace.
+#[derive(Debug, Default)]
+pub struct Containers(Index<u64, Arc<Link>>);
+
+impl Containers {
+    pub fn edit(&mut self, edit: Edit, record: &AttachmentRecord) {
+        self.edit_link(edit, record.netns_cookie, Arc::new(Link::of(record)));
+    }
+
+    pub(super) fn edit_link(&mut self, edit: Edit, cookie: u64, link: Arc<Link>) {
+        self.0.edit(edit, &cookie, link);
+    }
+
+    pub fn cookies(&self) -> impl Iterator<Item = u64> {
+        self.0.0.keys().copied()
+    }
+
+    pub fn get(&self, cookie: u64) -> Container {
+        let links = self.0.0.get(&cookie).cloned().unwrap_or_default();
+        Container {
+            links,
+            hides_engine: false,
+        }
+    }
+}
+
+/// A container's links. The recorded ones come first, because they know its settings best.
+#[derive(Debug, Default)]
+pub struct Container {
+    pub(super) links: Vec<Arc<Link>>,
+    /// Whether its engine's server knows names that the client must not get.
+    hides_engine: bool,
+}
+
+impl Container {
+    /// Adds the links that Docker has joined, unless they are recorded by now.
+    pub(super) fn add(&mut self, joined: Self) {
+        for link in joined.links {
+            let is_same = |it: &Arc<Link>| {
+                it.bridge == link.bridge
+                    && it.addresses == link.addresses
+                    && it.tenant == link.tenant
+            };
+            if !self.links.iter().any(is_same) {
+                self.links.push(link);
+            }
+        }
+    }
+
+    /// Leaves only its links in one tenant, or those without a tenant.
+    #[must_use]
+    pub fn within(mut self, tenant: Option<&TenantName>) -> Self {
+        let mut others = self.links.iter().filter(|it| it.tenant.as_ref() != tenant);
+        self.hides_engine = others.any(|it| it.tenant.is_some() && it.engines_name.is_some());
+        self.links.retain(|it| it.tenant.as_ref() == tenant);
+        self
+    }
+
+    /// Whether it has an address in a tenant, or without one.
+    pub fn has(&self, tenant: Option<&TenantName>, address: IpAddr) -> bool {
+        let links = self.links.iter().filter(|it| it.tenant.as_ref() == tenant);
+        let mut addresses = links.flat_map(|link| &link.addresses);
+        addresses.any(|own| own.ip() == address)
+    }
+
+    /// Where its own servers, or its engine's, are asked.
+    pub fn sandbox(&self) -> Option<Sandbox> {
+        let sandbox = self.links.iter().find_map(|link| link.sandbox());
+        sandbox.filter(|it| !self.hides_engine || self.has_own_servers() && !it.is_dockers())
+    }
+
+    /// The subnets of its networks that are not netpipe's, and whose names Docker's server may know. Docker tells a
+    /// driver nothing about other networks, so this looks for interfaces with only unknown IPv4 addresses.
+    pub(super) fn foreign_subnets(&self) -> Vec<IpNetwork> {
+        let sandbox = self.sandbox().filter(Sandbox::is_dockers);
+        let held = |it: InterfaceAddress| {
+            let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
+            let own = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
+            Some((own, it.interface_name))
+        };
+        let read = || Vec::from_iter(getifaddrs().into_iter().flatten().filter_map(held));
+        let all = sandbox.and_then(|it| it.run(read)).unwrap_or_default();
+        let is_known = |ip: IpAddr| {
+            let mut own = self.links.iter().flat_map(|link| &link.addresses);
+            ip.is_loopback() || own.any(|own| own.ip() == ip)
+        };
+        let known = all.iter().filter(|(own, _)| is_known(own.ip()));
+        let known = BTreeSet::from_iter(known.map(|(_, name)| name));
+        let foreign = all.iter().filter(|(_, name)| !known.contains(name));
+        foreign.map(|(subnet, _)| *subnet).collect()
+    }
+
+    /// The same, as it was at most a second ago.
+    pub fn recent_foreign_subnets(&self) -> Vec<IpNetwork> {
+        let Some(link) = self.links.first() else {
+            return Vec::new();
+        };
+        let mut last = locked(&link.foreign.0);
+        last.take_if(|(time, _)| time.elapsed() > RECENT);
+        let (_, subnets) = last.get_or_insert_with(|| (Instant::now(), self.foreign_subnets()));
+        subnets.clone()
+    }
+
+    /// Whether it was given servers (`--dns`), so that the host's are not for it.
+    pub fn has_own_servers(&self) -> bool {
+        self.own_servers().is_some()
+    }
+
+    /// Those servers, to be asked from its namespace without Docker's server in between.
+    pub fn own_servers(&self) -> Option<Sandbox> {
+        let (sandbox, servers) = self.links.iter().find_map(|link| match &link.forward {
+            Some(Forward::To(sandbox)) => Some((sandbox, &link.servers)),
+            _ => None,
+        })?;
+        (!servers.is_empty()).then(|| Sandbox {
+            servers: servers.clone(),
+            ..sandbox.clone()
+        })
+    }
+
+    /// Its sandbox, if the agent is to answer there in the place of Docker's server. With `is_needed`, which a
+    /// list `out` causes, `netpipe.dns=false` does not count.
+    pub fn replaced(&self, is_needed: bool) -> Option<Sandbox> {
+        let wanted = self
+            .links
+            .iter()
+            .filter(|link| link.replaces_docker || is_needed);
+        wanted
+            .filter_map(|link| link.sandbox())
+            .find(Sandbox::is_dockers)
+    }
+
+    /// Whether [`Self::replaced`] depends on its resolv.conf, which is written after the record.
+    pub fn depends_on_file(&self) -> bool {
+        let mut links = self.links.iter();
+        links.any(|link| matches!(link.forward, Some(Forward::Listed(_))))
+    }
+}

@@ -1,0 +1,152 @@
+//! The agent's bounded memory of the names that one link has looked up.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use netpipe_spec::{Alias, OutList};
+
+/// The most refused names and resolved addresses of a link. docs/access.md states these numbers.
+const REFUSED: usize = 256;
+const RESOLVED: usize = 1024;
+
+/// The names of the last queries that are kept, and for how long, to recognise a resolver's search list.
+const RECENT: usize = 16;
+const SEARCH: Duration = Duration::from_secs(2);
+
+/// A map that drops the entries which were written longest ago.
+#[derive(Debug)]
+pub struct Newest<K, V> {
+    entries: BTreeMap<K, (u64, V)>,
+    by_age: BTreeMap<u64, K>,
+}
+
+impl<K, V> Default for Newest<K, V> {
+    fn default() -> Self {
+        Self {
+            entries: BTreeMap::new(),
+            by_age: BTreeMap::new(),
+        }
+    }
+}
+
+impl<K: Ord + Clone, V> Newest<K, V> {
+    /// Writes an entry, and returns the key that had to go to keep `most` entries.
+    pub fn insert(&mut self, key: K, value: V, most: usize) -> Option<K> {
+        self.remove(&key);
+        let turn = self.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.by_age.insert(turn, key.clone());
+        self.entries.insert(key, (turn, value));
+        let oldest = self.by_age.first_key_value();
+        let oldest = oldest.filter(|_| self.entries.len() > most)?.1.clone();
+        self.remove(&oldest);
+        Some(oldest)
+    }
+
+    fn remove(&mut self, key: &K) -> Option<V> {
+        let (turn, value) = self.entries.remove(key)?;
+        self.by_age.remove(&turn);
+        Some(value)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.entries.iter().map(|(key, (_, value))| (key, value))
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct History {
+    /// Each name with the number of its queries.
+    pub refused: Newest<Alias, u64>,
+    pub resolved: Newest<(IpAddr, Alias), ()>,
+    recent: VecDeque<(Instant, String)>,
+}
+
+/// The name, if it can stand in a list `out`. The client chooses it, so it may be anything.
+fn entry(name: &str) -> Option<Alias> {
+    let alias: Alias = name.parse().ok()?;
+    let list: OutList = name.parse().ok()?;
+    let is_name = list.domains().any(|domain| domain.name == alias);
+    (is_name && !name.ends_with(".arpa")).then_some(alias)
+}
+
+/// Whether `long` is `short` with a domain of a search list. The container's own list is not known. A short name
+/// without a dot, such as `api`, may be the start of an unrelated name, so only the host's domains count for it.
+fn is_searched(long: &str, short: &str, hosts_domains: &dyn Fn() -> Vec<String>) -> bool {
+    let domain = long.strip_prefix(short).and_then(|it| it.strip_prefix('.'));
+    domain
+        .is_some_and(|domain| short.contains('.') || hosts_domains().iter().any(|it| it == domain))
+}
+
+impl History {
+    /// Notes a query for a name in lower case. Resolvers try a search list before or after the name itself, and
+    /// nobody wants those names in a list.
+    pub fn note(&mut self, name: &str, is_refused: bool, hosts_domains: &dyn Fn() -> Vec<String>) {
+        self.recent.retain(|(time, _)| time.elapsed() < SEARCH);
+        // A refused `nas` says nothing, whereas `nas.example.com` is the entry to add.
+        if is_refused && !name.contains('.') {
+            return;
+        }
+        let mut is_original = true;
+        for (_, earlier) in &self.recent {
+            is_original &= !is_searched(name, earlier, hosts_domains);
+            if is_searched(earlier, name, hosts_domains)
+                && let Ok(earlier) = earlier.parse()
+            {
+                self.refused.remove(&earlier);
+            }
+        }
+        if is_refused
+            && is_original
+            && let Some(name) = entry(name)
+        {
+            let count = self.refused.remove(&name).unwrap_or_default();
+            self.refused.insert(name, count + 1, REFUSED);
+        }
+        self.recent.truncate(RECENT - 1);
+        self.recent.push_front((Instant::now(), name.to_owned()));
+    }
+
+    pub fn note_addresses(&mut self, name: &str, addresses: &[IpAddr]) {
+        let Some(name) = entry(name) else { return };
+        for address in addresses {
+            self.resolved.insert((*address, name.clone()), (), RESOLVED);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_entry_that_was_written_longest_ago_goes() {
+        let mut all = Newest::default();
+        let gone = ["a", "b", "a", "c", "d"].map(|key| all.insert(key, (), 2));
+        assert_eq!(gone, [None, None, None, Some("b"), Some("a")]);
+    }
+
+    #[test]
+    fn only_names_that_a_list_could_have_are_kept() {
+        // Queries, of which those with `+` are answered, and the names that are kept.
+        for (queries, wanted) in [
+            ("a.test a.test.corp.lan a.test", "a.test"),
+            ("a.test.svc.local a.test.corp.lan +a.test", ""),
+            ("db.corp.lan +db", ""),
+            ("nas.corp.lan nas", "nas.corp.lan"),
+            ("+api api.stripe.com", "api.stripe.com"),
+            (
+                "7.2.0.192.in-addr.arpa 192.0.2.7 a.test,any *.test \u{1b}.test",
+                "",
+            ),
+        ] {
+            let mut history = History::default();
+            for name in queries.split(' ') {
+                let hosts = || vec!["corp.lan".to_owned()];
+                history.note(name.trim_start_matches('+'), !name.starts_with('+'), &hosts);
+            }
+            let kept = Vec::from_iter(history.refused.iter().map(|(name, _)| name.as_str()));
+            assert_eq!(kept.join(" "), wanted, "{queries}");
+        }
+    }
+}

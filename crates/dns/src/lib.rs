@@ -1,0 +1,80 @@
+//! The names of attached containers and of services, which the agent serves by DNS (RFC 1035).
+//!
+//! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
+//! Each tenant has names of its own, and all networks without a tenant have theirs together.
+
+mod container;
+mod directory;
+mod history;
+mod hosts;
+mod index;
+mod joined;
+mod liveness;
+pub mod lookups;
+mod message;
+mod named;
+mod names;
+mod policy;
+pub mod quota;
+mod rationed;
+pub mod sandbox;
+pub mod server;
+mod services;
+mod view;
+mod wire;
+
+pub use container::{Container, Containers};
+pub use directory::Directory;
+pub use history::{History, Newest};
+pub use hosts::Hosts;
+pub use index::Edit;
+pub use joined::{Notice, Sandboxes};
+pub use liveness::Liveness;
+pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
+pub use named::Named;
+pub use names::{Account, Names};
+pub use policy::{Policy, Resolves, to_learn};
+pub use view::View;
+pub use wire::{
+    Asker, Reply, Subject, addresses, answer, failure, for_ipv4, from_hosts, is_probe, name,
+    refusal, subject,
+};
+
+pub use netpipe_host::name_server::{
+    ANSWERS, LABEL, asks_itself, is_served, needs_agent, server_for, servers,
+};
+pub use netpipe_host::upstream::Upstream;
+
+use std::net::IpAddr;
+
+use netpipe_sys::procfile;
+use rationed::Rationed;
+
+/// Whether a socket of this host has port 53 at one of the agent's addresses, or at all addresses.
+pub fn is_shared(server: IpAddr) -> bool {
+    // proc_net(5) has an address as words in the machine's order.
+    let words = match server {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let words = words.as_chunks().0.iter();
+    let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    let own = own.collect::<Vec<_>>().concat();
+    let is_it = |local: &String| *local == own || local.bytes().all(|digit| digit == b'0');
+    AT_PORT_53.get(at_port_53).iter().any(is_it)
+}
+
+/// The list of sockets grows with the open questions, and is read for each that finds nothing.
+static AT_PORT_53: Rationed<Vec<String>> = Rationed::new();
+
+/// The addresses of this host's UDP sockets with port 53.
+fn at_port_53() -> Vec<String> {
+    let read = |file| procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+    let all = ["udp", "udp6"].map(read).concat();
+    let lines = all.lines();
+    let locals = lines.filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0035"));
+    locals.map(ToOwned::to_owned).collect()
+}
+
+#[cfg(test)]
+mod properties;

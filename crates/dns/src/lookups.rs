@@ -1,0 +1,29 @@
+//! The names that containers with a list `out` have looked up, as the agent reports them to `netpipe denied`.
+//! Field names are stable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use netpipe_context::agent::{self, DnsRequest};
+use netpipe_spec::{Alias, TenantName};
+
+/// The lookups of one link of a container. Each name is in lower case, and is valid in a list `out`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lookups {
+    pub tenant: TenantName,
+    /// The link's own addresses.
+    pub clients: Vec<IpAddr>,
+    /// The names that were refused and that the list still does not allow, each with the number of queries.
+    pub refused: BTreeMap<Alias, u64>,
+    /// For each outside address, the names whose answers had it.
+    pub resolved: BTreeMap<IpAddr, BTreeSet<Alias>>,
+}
+
+/// Asks this host's agent. The list is empty if no agent serves DNS.
+pub fn read(state_dir: &Path) -> Vec<Lookups> {
+    let answer = agent::ask_dns(state_dir, &DnsRequest::Lookups).unwrap_or_default();
+    serde_json::from_slice(&answer).unwrap_or_default()
+}

@@ -1,0 +1,64 @@
+//! One name with one address.
+
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use netpipe_registry::service::ServiceId;
+use netpipe_spec::{NetworkName, TenantName};
+
+/// The address of a container or a service, with its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Named {
+    pub name: String,
+    pub network: Option<String>,
+    pub address: IpAddr,
+    /// Empty for a service, which every host has.
+    pub host: String,
+    pub tenant: Option<TenantName>,
+    /// The target of which it is a further name.
+    pub alias_of: Option<String>,
+    #[serde(rename = "service", skip_serializing_if = "std::ops::Not::not")]
+    pub is_service: bool,
+    #[serde(skip)]
+    pub(super) interface: Interface,
+    /// The target's own name as it is written, if that has capital letters.
+    #[serde(skip)]
+    pub(super) written: Option<Box<str>>,
+}
+
+impl Named {
+    pub(super) fn of_service(
+        (tenant, name): &ServiceId,
+        network: &NetworkName,
+        address: IpAddr,
+    ) -> Self {
+        Self {
+            name: name.to_string(),
+            network: Some(network.as_str().to_ascii_lowercase()),
+            address,
+            host: String::new(),
+            tenant: Some(tenant.clone()),
+            alias_of: None,
+            is_service: true,
+            interface: Interface::default(),
+            written: None,
+        }
+    }
+
+    /// The name in a PTR record, which keeps its case as in Docker.
+    pub(super) fn as_written(&self) -> &str {
+        self.written.as_deref().unwrap_or(&self.name)
+    }
+}
+
+/// The interface that has an address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Interface {
+    /// The hash of its host and target.
+    pub container: u64,
+    /// The hash of its name.
+    pub name: u64,
+    /// That of its default routes; none if it has none.
+    pub metric: Option<u32>,
+}

@@ -1,0 +1,417 @@
+//! The names and addresses of attached containers, indexed both ways.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+
+use crate::container::Link;
+use crate::index::{Edit, Index};
+use crate::joined::Sandboxes;
+use crate::named::{Interface, Named};
+use crate::services::Services;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
+
+/// The names by which Docker and Podman let containers find their host.
+const HOST: &str = "host.docker.internal";
+const PODMANS_HOST: &str = "host.containers.internal";
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
+
+/// The names of one tenant, or of all networks without one, on all hosts that share a store. Records are
+/// added and removed one by one.
+#[derive(Debug, Default)]
+pub struct Names {
+    tenant: Option<TenantName>,
+    /// The tenant's networks.
+    pub(super) networks: BTreeMap<NetworkName, NetworkSpec>,
+    pub(super) services: Services,
+    /// The addresses of each container of the tenant.
+    by_container: Index<u64, Arc<Named>>,
+    /// The interfaces of each, whose default route a later attachment has taken.
+    displaced: Index<u64, u64>,
+    by_name: Index<String, Arc<Named>>,
+    by_address: Index<IpAddr, Arc<Named>>,
+    /// netpipe's networks by the names that this host's engines have for them. Another host may mean
+    /// other networks by these names.
+    of_engines: Index<String, String>,
+    /// The attachments of this host.
+    clients: Index<IpAddr, Client>,
+    /// The addresses at which the agent answers, each with its bridge.
+    pub servers: Vec<(IfName, IpNetwork)>,
+}
+
+/// The one that a question or a connection counts against. More addresses give nobody more of these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Account {
+    Host,
+    /// A container on one of this host's bridges or routers, by the hash of its tenant and target.
+    Container(u64),
+    /// All others in a tenant's subnets together, such as the machines of a VLAN, by the tenant's hash.
+    Tenant(u64),
+    /// All other containers together.
+    Elsewhere,
+    /// All addresses that no attachment has.
+    Stranger,
+}
+
+/// An attachment of this host, as one who asks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Client {
+    link: IfName,
+    account: Account,
+    is_internal: bool,
+    /// That of its namespace; none until Docker has reported it.
+    cookie: Option<u64>,
+    /// Docker's id of the link.
+    endpoint: Option<String>,
+    /// Only in a tenant, where it may have a list.
+    own: Option<Arc<Link>>,
+}
+
+/// The engine's name for the network of an attachment, and netpipe's.
+fn names_of_network(record: &AttachmentRecord) -> Option<(String, String)> {
+    let (_, engines) = record.engine_network.as_ref()?.engine_and_name()?;
+    let own = record.network.as_ref()?.as_str();
+    Some((engines.to_ascii_lowercase(), own.to_ascii_lowercase()))
+}
+
+fn is_in(network: &NetworkSpec, address: IpAddr) -> bool {
+    network
+        .subnets
+        .iter()
+        .any(|subnet| subnet.contains(address))
+}
+
+impl Names {
+    pub(super) fn of_tenant(tenant: TenantName) -> Self {
+        Self {
+            tenant: Some(tenant),
+            ..Self::default()
+        }
+    }
+
+    pub fn tenant(&self) -> Option<&TenantName> {
+        self.tenant.as_ref()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.networks.is_empty()
+            && self.by_name.0.is_empty()
+            && self.clients.0.is_empty()
+            && self.services.is_empty()
+    }
+
+    /// The tenant's network that has an address.
+    pub fn network_at(&self, address: IpAddr) -> Option<&NetworkSpec> {
+        self.networks
+            .values()
+            .find(|network| is_in(network, address))
+    }
+
+    /// Adds or removes the names of an attachment; `host` is this host.
+    pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
+        if let Some(mut far) = record.far() {
+            far.aliases.clear();
+            (far.service, far.dns) = (None, None);
+            self.edit_end(edit, &far, host);
+        }
+        self.edit_end(edit, record, host);
+        self.services.edit_backend(edit, record);
+        if record.owner.host != host {
+            return;
+        }
+        if let Some((engines, own)) = names_of_network(record) {
+            self.of_engines.edit(edit, &engines, own);
+        }
+        let of_engine = record.engine_network.as_ref();
+        let client = Client {
+            link: record.link.clone(),
+            account: Account::Container(hash((&self.tenant, &record.owner.target))),
+            is_internal: of_engine.is_some_and(|it| it.internal),
+            cookie: (!record.awaits_engine()).then_some(record.netns_cookie),
+            endpoint: of_engine.map(|it| it.container.clone()),
+            own: self.tenant.is_some().then(|| Arc::new(Link::of(record))),
+        };
+        for address in record.own_addresses() {
+            self.clients.edit(edit, &address.ip(), client.clone());
+        }
+    }
+
+    fn edit_end(&mut self, edit: Edit, end: &AttachmentRecord, host: &str) {
+        let (mut written, mut names) = (end.own_name(), end.dns_names());
+        if end.is_host() && end.owner.host == host {
+            written = Some(HOST);
+            names.extend([HOST, PODMANS_HOST].map(String::from));
+        }
+        let own = written.map(str::to_ascii_lowercase);
+        let has_default = end.default_route || !end.gateways.is_empty();
+        let interface = Interface {
+            container: hash((&end.owner.host, &end.owner.target)),
+            name: hash(&end.owner.ifname),
+            metric: has_default.then(|| end.metric.unwrap_or_default()),
+        };
+        let network = end.network.as_ref();
+        for address in end.own_addresses() {
+            for name in &names {
+                let is_alias = Some(name) != own.as_ref();
+                let named = Named {
+                    name: name.clone(),
+                    network: network.map(|network| network.as_str().to_ascii_lowercase()),
+                    address: address.ip(),
+                    host: end.owner.host.clone(),
+                    tenant: self.tenant.clone(),
+                    alias_of: is_alias.then(|| end.owner.target.to_string()),
+                    is_service: false,
+                    interface,
+                    written: written.filter(|it| !is_alias && it != name).map(Into::into),
+                };
+                self.edit_one(edit, named);
+            }
+        }
+        if self.tenant.is_some() {
+            for taken in &end.saved.routes {
+                self.displaced
+                    .edit(edit, &interface.container, hash(&taken.dev));
+            }
+        }
+    }
+
+    pub(super) fn edit_one(&mut self, edit: Edit, named: Named) {
+        let named = Arc::new(named);
+        if self.tenant.is_some() {
+            let container = &named.interface.container;
+            self.by_container.edit(edit, container, Arc::clone(&named));
+        }
+        self.by_name.edit(edit, &named.name, Arc::clone(&named));
+        self.by_address
+            .edit(edit, &named.address, Arc::clone(&named));
+    }
+
+    /// All names that are answered: those of services, and those of containers that no service hides.
+    pub fn all(&self) -> impl Iterator<Item = &Named> {
+        let services = self.services.names().filter_map(|name| self.service(name));
+        let containers = self.by_name.0.values().flatten().map(Arc::as_ref);
+        let containers = containers.filter(|one| self.service(&one.name).is_none());
+        services.flatten().chain(containers)
+    }
+
+    /// The addresses of the service that answers to a name in lower case, without a network.
+    pub(super) fn service(&self, name: &str) -> Option<Vec<&Named>> {
+        Some(self.services.find(name, self.has(name))?.iter().collect())
+    }
+
+    /// Separate segments may have the same address: the first by host and name has it then.
+    pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
+        let Some(all) = self.by_address.0.get(&address) else {
+            return self.services.of_address(address);
+        };
+        let all = all.iter().map(Arc::as_ref);
+        all.min_by_key(|named| (named.alias_of.is_some(), &named.host, &named.name))
+    }
+
+    /// Only a container that reaches a server on its own bridge counts: on a bridge without an
+    /// address, another container may have the same one.
+    fn client_at(&self, address: IpAddr) -> Option<&Client> {
+        let all = self.clients.0.get(&address)?.iter().filter(|client| {
+            let mut servers = self.servers.iter();
+            self.tenant.is_some()
+                || servers
+                    .any(|(bridge, server)| *bridge == client.link && server.contains(address))
+        });
+        all.max_by_key(|client| client.endpoint.is_some())
+    }
+
+    pub fn account(&self, address: IpAddr) -> Account {
+        match self.client_at(address) {
+            _ if self.servers.iter().any(|(_, own)| own.ip() == address) => Account::Host,
+            Some(client) => client.account,
+            None if self.tenant.is_some() => Account::Tenant(hash(&self.tenant)),
+            None if self.by_address.0.contains_key(&address) => Account::Elsewhere,
+            None => Account::Stranger,
+        }
+    }
+
+    /// Whether this host's attachment with an address is in an engine's internal network.
+    pub fn is_internal(&self, address: IpAddr) -> bool {
+        self.client_at(address).is_some_and(|it| it.is_internal)
+    }
+
+    /// This host's link of the tenant that has an address.
+    pub(super) fn link_at(&self, address: IpAddr) -> Option<&Link> {
+        self.client_at(address)?.own.as_deref()
+    }
+
+    /// The cookie of the container of this host that has an address.
+    pub fn cookie_at(&self, address: IpAddr, joined: &Sandboxes) -> Option<u64> {
+        let client = self.client_at(address)?;
+        client
+            .cookie
+            .or_else(|| joined.cookie(client.endpoint.as_ref()?))
+    }
+
+    /// The addresses of this host's containers that reach the agent on their bridge.
+    pub fn clients(&self) -> impl Iterator<Item = IpAddr> {
+        let all = self.clients.0.keys().copied();
+        all.filter(|address| self.client_at(*address).is_some())
+    }
+
+    /// Whether a container has this name or alias, in lower case and without a network.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.by_name.0.contains_key(name)
+    }
+
+    /// The addresses that a name in lower case has in the network of a client's subnet, of both families.
+    pub(super) fn find_near(&self, name: &str, near: IpNetwork) -> Vec<&Named> {
+        let all = self.by_name.0.get(name).into_iter().flatten();
+        let all = all.map(Arc::as_ref);
+        if let Some(own) = self.network_at(near.ip()) {
+            return all.filter(|one| is_in(own, one.address)).collect();
+        }
+        let is_near = all.clone().filter(|one| near.contains(one.address));
+        let networks: BTreeSet<_> = is_near.map(|one| &one.network).collect();
+        all.filter(|one| networks.contains(&one.network)).collect()
+    }
+
+    /// The addresses of a name; `None` if it is unknown. If the name has an address in the client's
+    /// subnet, returns only that network's: another network may be unreachable, or another project's.
+    pub fn find(&self, name: &str, near: Option<IpNetwork>) -> Option<Vec<&Named>> {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        if let Some(service) = self.service(&name) {
+            return Some(service);
+        }
+        let Some(all) = self.by_name.0.get(&name) else {
+            // Names of containers and of networks may both have dots.
+            let mut dots = name.match_indices('.');
+            return dots.find_map(|(at, _)| self.in_network(&name[..at], &name[at + 1..]));
+        };
+        let own = near.map(|near| self.find_near(&name, near));
+        if let Some(own) = own.filter(|own| !own.is_empty()) {
+            return Some(own);
+        }
+        let Some(near) = near.filter(|_| self.tenant.is_some()) else {
+            return Some(all.iter().map(Arc::as_ref).collect());
+        };
+        let containers: BTreeSet<_> = all.iter().map(|one| one.interface.container).collect();
+        let (own, each) = (self.network_at(near.ip()), containers.into_iter());
+        Some(each.flat_map(|one| self.answering(one, own)).collect())
+    }
+
+    /// The addresses at which a tenant's container answers clients of a network: its own there, or else those
+    /// of the interface with its default route. The router drops a reply that leaves by another interface.
+    fn answering(&self, container: u64, clients: Option<&NetworkSpec>) -> Vec<&Named> {
+        let all = self.by_container.0.get(&container).into_iter().flatten();
+        let mut all: Vec<_> = all.map(Arc::as_ref).collect();
+        let displaced = self.displaced.0.get(&container);
+        let best = all.iter().min_by_key(|one| {
+            let is_near = clients.is_some_and(|network| is_in(network, one.address));
+            let Interface { name, metric, .. } = one.interface;
+            let metric = metric.filter(|_| !displaced.is_some_and(|all| all.contains(&name)));
+            // Docker gives the default route to the first network by name.
+            (!is_near, metric.is_none(), metric, one.network.as_deref())
+        });
+        let best = best.map(|one| one.interface);
+        all.retain(|one| Some(one.interface) == best);
+        all.sort_by_key(|one| one.address);
+        all.dedup_by_key(|one| one.address);
+        all
+    }
+
+    fn in_network(&self, name: &str, network: &str) -> Option<Vec<&Named>> {
+        let all = self.by_name.0.get(name).into_iter().flatten();
+        let all = all.map(Arc::as_ref);
+        let within = |is_meant: &dyn Fn(&String) -> bool| {
+            let service = self.service(name);
+            if service.is_some() && self.services.is_in(name, is_meant) {
+                return service;
+            }
+            let is_in = |one: &&Named| one.network.as_ref().is_some_and(is_meant);
+            Some(all.clone().filter(is_in).collect::<Vec<_>>()).filter(|found| !found.is_empty())
+        };
+        let of_engine = self.of_engines.0.get(network);
+        let is_engines = |own: &String| of_engine.is_some_and(|all| all.contains(own));
+        within(&is_engines).or_else(|| within(&|own| own == network))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Edit, Named, Names};
+
+    impl Named {
+        pub fn sample(name: &str, network: &str, address: std::net::IpAddr) -> Self {
+            Self {
+                name: name.into(),
+                network: Some(network.into()),
+                address,
+                host: "h1".into(),
+                tenant: None,
+                alias_of: None,
+                is_service: false,
+                interface: super::Interface::default(),
+                written: None,
+            }
+        }
+    }
+
+    fn named(name: &str, network: &str, address: &str) -> Named {
+        Named::sample(name, network, address.parse().unwrap())
+    }
+
+    fn names() -> Names {
+        let mut names = Names::default();
+        names.edit_one(Edit::Add, named("web", "lab", "10.0.0.5"));
+        names.edit_one(Edit::Add, named("web", "br0.10", "10.1.0.5"));
+        names.edit_one(Edit::Add, named("db", "lab", "fd00::6"));
+        names.edit_one(Edit::Add, named("my.app", "br0.10", "10.1.0.7"));
+        let (engines, own) = ("lan".into(), "br0.10".into());
+        names.of_engines.edit(Edit::Add, &engines, own);
+        names
+    }
+
+    #[test]
+    fn an_address_that_two_have_stays_with_the_one_that_is_left() {
+        let mut names = names();
+        let address = "10.0.0.5".parse().unwrap();
+        names.edit_one(Edit::Add, named("app", "blue", "10.0.0.5"));
+        assert_eq!(names.of_address(address).unwrap().name, "app");
+        names.edit_one(Edit::Remove, named("app", "blue", "10.0.0.5"));
+        assert_eq!(names.of_address(address).unwrap().name, "web");
+        assert_eq!(names.find("app", None), None);
+        names.edit_one(Edit::Remove, named("web", "lab", "10.0.0.5"));
+        assert_eq!(names.of_address(address), None);
+    }
+
+    #[test]
+    fn a_name_is_found_with_its_network_or_without() {
+        let names = names();
+        let found = |name: &str, near: Option<&str>| {
+            let near = near.map(|near| near.parse().unwrap());
+            let all = names.find(name, near)?;
+            Some(
+                all.iter()
+                    .map(|one| one.address.to_string())
+                    .collect::<Vec<_>>()
+                    .join(" "),
+            )
+        };
+        assert_eq!(found("Web.", None).unwrap(), "10.0.0.5 10.1.0.5");
+        assert_eq!(found("web", Some("10.1.0.1/24")).unwrap(), "10.1.0.5");
+        assert_eq!(
+            found("web", Some("10.2.0.1/24")).unwrap(),
+            "10.0.0.5 10.1.0.5"
+        );
+        assert_eq!(found("web.br0.10", None).unwrap(), "10.1.0.5");
+        assert_eq!(found("web.lan", None).unwrap(), "10.1.0.5");
+        assert_eq!(found("my.app.br0.10", None).unwrap(), "10.1.0.7");
+        assert_eq!(found("db.lab", None).unwrap(), "fd00::6");
+        for unknown in ["nosuch", "web.nosuch", "db.lan", "example.com", ""] {
+            assert_eq!(found(unknown, None), None, "{unknown}");
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! The lookups of the containers with a list `out`, and the socket at which commands talk to the DNS server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+use super::Server;
+use super::names::Known;
+use crate::lookups::Lookups;
+use crate::{History, Policy, Resolves, to_learn};
+use netpipe_context::agent::DnsRequest;
+use netpipe_exec::resolver;
+use netpipe_plan::router::access::Learnt;
+use netpipe_spec::{OutList, TenantName};
+use netpipe_sys::lock::locked;
+
+/// The time for a request and its answer.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The pause after a connection could not be accepted, which is for lack of descriptors.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The most bytes of a request.
+const LONGEST: u64 = 16 << 10;
+
+/// A link by its tenant and its addresses.
+type Key = (TenantName, Vec<IpAddr>);
+
+/// Each history with the cookie of its container, so that it does not pass to the next holder of the addresses.
+#[derive(Default)]
+pub(super) struct Histories(Mutex<BTreeMap<Key, (Option<u64>, History)>>);
+
+fn hosts_domains() -> Vec<String> {
+    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let all = resolver::domains(&text).into_iter();
+    all.map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
+        .collect()
+}
+
+fn cookie_of(known: &Known, (tenant, clients): &Key) -> Option<u64> {
+    let names = known.of(Some(tenant))?;
+    names.cookie_at(*clients.first()?, &known.joined)
+}
+
+/// Whether a link still exists, in the same container.
+fn is_current(known: &Known, key: &Key, cookie: Option<u64>) -> bool {
+    match cookie {
+        Some(_) => cookie == cookie_of(known, key),
+        None => key
+            .1
+            .iter()
+            .any(|client| !known.lacks(Some(&key.0), *client)),
+    }
+}
+
+impl Histories {
+    pub(super) fn note(&self, known: &Known, policy: &Policy, name: &str, is_refused: bool) {
+        self.edit(known, policy, |it| {
+            it.note(name, is_refused, &hosts_domains);
+        });
+    }
+
+    pub(super) fn note_addresses(
+        &self,
+        known: &Known,
+        policy: &Policy,
+        name: &str,
+        addresses: &[IpAddr],
+    ) {
+        self.edit(known, policy, |it| it.note_addresses(name, addresses));
+    }
+
+    fn edit(&self, known: &Known, policy: &Policy, edit: impl Fn(&mut History)) {
+        let mut all = locked(&self.0);
+        for exit in &policy.exits {
+            let key = (exit.tenant.clone(), exit.clients.clone());
+            let cookie = cookie_of(known, &key);
+            if all
+                .get(&key)
+                .is_none_or(|(own, _)| own.is_some() && *own != cookie)
+            {
+                all.retain(|key, (own, _)| is_current(known, key, *own));
+            }
+            let (own, history) = all.entry(key).or_default();
+            *own = cookie;
+            edit(history);
+        }
+    }
+
+    /// The elements with which a list would allow the addresses that the links in these subnets have resolved.
+    fn to_learn(
+        &self,
+        tenant: &TenantName,
+        subnets: &[IpNetwork],
+        list: &OutList,
+    ) -> Vec<Vec<Learnt>> {
+        let is_meant = |client: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*client));
+        let all = locked(&self.0);
+        let meant = all
+            .iter()
+            .filter(|((own, clients), _)| own == tenant && clients.iter().any(is_meant));
+        let each = meant.map(|((_, clients), (_, history))| {
+            let resolved = history.resolved.iter();
+            resolved
+                .flat_map(|((to, name), ())| to_learn(list, clients, name.as_str(), &[*to]))
+                .collect()
+        });
+        each.collect()
+    }
+
+    fn report(&self, known: &Known) -> Vec<Lookups> {
+        let all = locked(&self.0);
+        let each = all.iter().filter_map(|(key, (cookie, history))| {
+            let policy = Policy::at(known, Some(&key.0), *key.1.first()?);
+            if policy.exits.is_empty() || !is_current(known, key, *cookie) {
+                return None;
+            }
+            let refused = history.refused.iter();
+            let refused =
+                refused.filter(|(name, _)| policy.resolves(name.as_str()) != Resolves::Yes);
+            let mut resolved = BTreeMap::<_, BTreeSet<_>>::new();
+            for ((address, name), ()) in history.resolved.iter() {
+                resolved.entry(*address).or_default().insert(name.clone());
+            }
+            Some(Lookups {
+                tenant: key.0.clone(),
+                clients: key.1.clone(),
+                refused: refused
+                    .map(|(name, count)| (name.clone(), *count))
+                    .collect(),
+                resolved,
+            })
+        });
+        each.collect()
+    }
+}
+
+/// Creates the socket, which only root can use.
+pub(super) fn bind(path: &Path) -> io::Result<UnixListener> {
+    // An agent that was killed leaves its socket behind.
+    let _ = fs::remove_file(path);
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
+}
+
+pub(super) async fn serve(server: &Arc<Server>, listener: UnixListener) {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => drop(tokio::spawn(timeout(
+                PATIENCE,
+                answer(Arc::clone(server), stream),
+            ))),
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
+    let mut request = Vec::new();
+    (&mut stream)
+        .take(LONGEST)
+        .read_to_end(&mut request)
+        .await?;
+    server.names.catch_up().await;
+    match serde_json::from_slice(&request)? {
+        DnsRequest::Lookups => {
+            let all = server.histories.report(&server.names.read());
+            stream.write_all(&serde_json::to_vec(&all)?).await
+        }
+        DnsRequest::Prepare {
+            tenant,
+            clients,
+            list,
+        } => {
+            for learnt in server.histories.to_learn(&tenant, &clients, &list) {
+                server.learner.learn(&tenant, learnt).await;
+            }
+            Ok(())
+        }
+        DnsRequest::Follow(cookie) => {
+            let sandbox = server.names.read().replaced(cookie);
+            if sandbox.is_some() {
+                let joined = server.names.read().joined.clone();
+                tokio::task::spawn_blocking(move || joined.is_answered_in(cookie)).await?;
+            }
+            Ok(())
+        }
+    }
+}

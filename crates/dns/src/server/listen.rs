@@ -1,0 +1,133 @@
+//! The sockets of the DNS server on the host. It listens at a port of its own, to which the kernel brings the
+//! questions for port 53; where that cannot be had, at port 53 itself.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+use tokio::net::{TcpListener, UdpSocket};
+use tokio::task::JoinHandle;
+
+use super::Server;
+use super::serve::{At, Place};
+use super::sockets::Sockets;
+use netpipe_exec::dns_port::{DNS, OWN, Redirect, Wanted};
+
+#[derive(Default)]
+pub(super) struct Listeners {
+    served: HashMap<IpNetwork, (u16, JoinHandle<()>)>,
+    /// The addresses at which the last attempt to listen has failed.
+    refused: Vec<IpNetwork>,
+    /// None while no address is served, and on a kernel without such tables.
+    redirect: Option<Redirect>,
+    /// Whether the table lacks a change.
+    is_behind: bool,
+}
+
+impl Listeners {
+    /// Whether something has failed that may work later: another server may end.
+    pub(super) fn is_incomplete(&self) -> bool {
+        !self.refused.is_empty() || self.is_behind
+    }
+
+    /// Listens at these addresses, and at no others.
+    pub(super) async fn set(&mut self, server: &Arc<Server>, wanted: &[IpNetwork]) {
+        let has_ended = |address: &IpNetwork, (_, task): &mut (u16, JoinHandle<()>)| {
+            !wanted.contains(address) || task.is_finished()
+        };
+        for (_, (_, task)) in self.served.extract_if(has_ended).collect::<Vec<_>>() {
+            // The address may come back at once, with another prefix.
+            task.abort();
+            let _ = task.await;
+        }
+        if self.served.is_empty() && (wanted.is_empty() || self.refused.is_empty()) {
+            self.renew_table(!wanted.is_empty());
+        }
+        let (before, mut new) = (std::mem::take(&mut self.refused), Vec::new());
+        for &address in wanted {
+            if self.served.contains_key(&address) {
+                continue;
+            }
+            match self.listen(server, address) {
+                Ok(served) => {
+                    self.served.insert(address, served);
+                    new.push(address);
+                }
+                Err(error) => {
+                    if !before.contains(&address) {
+                        tracing::warn!(%error, at = %at(address), "DNS is not answered here");
+                    }
+                    self.refused.push(address);
+                }
+            }
+        }
+        self.follow_containers(server);
+        for address in new {
+            tracing::info!(at = %at(address), "DNS is answered");
+        }
+    }
+
+    fn renew_table(&mut self, is_needed: bool) {
+        if !is_needed {
+            self.redirect = None;
+        } else if self.redirect.is_none() {
+            let made = Redirect::create(&crate::asks_itself());
+            if let Err(error) = &made {
+                tracing::warn!(%error, "the agent needs port 53 for itself");
+            }
+            self.redirect = made.ok();
+        }
+    }
+
+    fn listen(
+        &self,
+        server: &Arc<Server>,
+        address: IpNetwork,
+    ) -> io::Result<(u16, JoinHandle<()>)> {
+        let own = match self.redirect {
+            Some(_) => bind(address.ip(), OWN).ok(),
+            None => None,
+        };
+        let (port, (datagrams, streams)) = match own {
+            Some(both) => (OWN, both),
+            None => (DNS, bind(address.ip(), DNS)?),
+        };
+        let place = Place::Host;
+        let task =
+            tokio::spawn(Arc::clone(server).serve(datagrams, streams, At { place, address }));
+        Ok((port, task))
+    }
+
+    /// Tells the kernel the agent's addresses, and those of the containers that ask there.
+    pub(super) fn follow_containers(&mut self, server: &Server) {
+        let Some(redirect) = &mut self.redirect else {
+            return;
+        };
+        let mut wanted = Wanted::default();
+        for (address, _) in self.served.iter().filter(|(_, (port, _))| *port == OWN) {
+            let names = server.names.read();
+            let near = names
+                .plain
+                .clients()
+                .filter(|client| address.contains(*client));
+            wanted
+                .askers
+                .extend(near.map(|client| (client, address.ip())));
+            wanted.servers.insert(address.ip());
+        }
+        let done = redirect.set(wanted);
+        self.is_behind = done
+            .inspect_err(|error| tracing::warn!(%error, "DNS"))
+            .is_err();
+    }
+}
+
+fn at(address: IpNetwork) -> SocketAddr {
+    SocketAddr::new(address.ip(), DNS)
+}
+
+fn bind(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
+    Sockets::bind(SocketAddr::new(address, port))?.register()
+}

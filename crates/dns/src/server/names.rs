@@ -1,0 +1,357 @@
+//! The names that the DNS server resolves, kept up to date from the agent's cache of the records. While a shared
+//! store is unreachable, this host's names come from the local copy, where its containers are recorded meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::{Duration, Instant};
+
+use ipnetwork::IpNetwork;
+use tokio::sync::{Mutex, Notify, mpsc};
+
+use crate::sandbox::Sandbox;
+use crate::{Account, Container, Containers, Directory, Edit, Liveness, Names, Policy, Sandboxes};
+use netpipe_context::{Purpose, Settings};
+use netpipe_plan::router::names::UPLINKS;
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::record::{NetworkRecord, decode};
+use netpipe_registry::{found, keys};
+use netpipe_spec::{IfName, TenantName};
+use netpipe_store::{Change, Contents, Kv as _};
+use netpipe_sys::signal::Interrupt;
+
+/// How long a query waits for the store before it is answered from the cache.
+const SOON: Duration = Duration::from_millis(300);
+
+/// How long Docker's driver waits for the store, to learn whether the agent answers in a container.
+const CATCHES_UP: Duration = Duration::from_secs(2);
+
+/// The minimum interval of store reads for unknown clients and refused names.
+const STRANGERS: Duration = Duration::from_millis(50);
+
+/// The minimum interval of reads of the local copy for known clients.
+const COPY: Duration = Duration::from_millis(200);
+
+pub struct CurrentNames {
+    names: Arc<RwLock<Known>>,
+    cache: RecordCache,
+    settings: Settings,
+    /// When the last wait for the cache began. Locked during a wait.
+    synced: Arc<Mutex<Option<Instant>>>,
+    /// When the local copy was last read; `None` while all names come from the cache.
+    copied: Mutex<Option<Instant>>,
+}
+
+/// The names, and this host's records, which come from the cache or from the local copy.
+#[derive(Default)]
+pub struct Known {
+    names: Directory,
+    pub liveness: Liveness,
+    containers: Containers,
+    pub joined: Sandboxes,
+    host: String,
+    /// Records of an earlier boot may have the cookie of another container.
+    boot: String,
+    own: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Whether the networks and services have been loaded, from the store or from the local copy.
+    has_networks: bool,
+    /// Notified when the bridges in use may have changed.
+    pub own_changed: Arc<Notify>,
+    /// The tenants whose networks have changed since [`CurrentNames::changed_tenants`].
+    tenants: BTreeSet<TenantName>,
+    /// Notified when `tenants` gets an entry.
+    pub tenants_changed: Arc<Notify>,
+}
+
+impl Deref for Known {
+    type Target = Directory;
+
+    fn deref(&self) -> &Directory {
+        &self.names
+    }
+}
+
+impl Known {
+    pub fn new(host: String, boot: String, joined: Sandboxes) -> Self {
+        Self {
+            liveness: Liveness::new(&host),
+            joined,
+            host,
+            boot,
+            ..Self::default()
+        }
+    }
+
+    pub fn container(&self, cookie: u64) -> Container {
+        self.joined.container(&self.containers, cookie)
+    }
+
+    /// A container's sandbox, if the agent is to answer there in the place of Docker's server.
+    pub fn replaced(&self, cookie: u64) -> Option<Sandbox> {
+        let container = self.container(cookie);
+        container.replaced(Policy::of(self, &container).needs_agent())
+    }
+
+    /// Applies a change of an attachment.
+    fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
+            (true, Some(now)) => self.own.insert(key.to_vec(), now.to_vec()),
+            (true, None) => self.own.remove(key),
+            (false, _) => before.map(<[u8]>::to_vec),
+        };
+        if before.as_deref() == now {
+            return;
+        }
+        if key.starts_with(&keys::attachments(&self.host)) {
+            self.own_changed.notify_one();
+        }
+        for (edit, value) in [(Edit::Remove, before.as_deref()), (Edit::Add, now)] {
+            if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
+                self.names.edit(edit, &record, &self.host);
+                let is_here = record.owner.host == self.host && record.boot_id == self.boot;
+                if is_here && !record.awaits_engine() {
+                    self.containers.edit(edit, &record);
+                    self.joined.notify(record.netns_cookie);
+                }
+            }
+        }
+    }
+
+    /// Applies a change of a network.
+    fn set_network(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let Some(name) = keys::parse_network(key) else {
+            return;
+        };
+        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
+            if let Some(Ok(NetworkRecord { spec, .. })) = value.map(|value| decode(key, value))
+                && let Some(tenant) = &spec.tenant
+            {
+                self.tenants.insert(tenant.clone());
+                self.tenants_changed.notify_one();
+                if spec.outbound.is_some() || spec.exit.is_some() {
+                    // Both decide whether the agent answers in spite of `netpipe.dns=false`.
+                    self.containers
+                        .cookies()
+                        .for_each(|it| self.joined.notify(it));
+                }
+                self.names.edit_network(edit, name.clone(), spec);
+            }
+        }
+    }
+
+    /// Applies a change of a service.
+    fn set_service(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
+        let Some(id) = keys::parse_service(key) else {
+            return;
+        };
+        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
+            if let Some(Ok(record)) = value.map(|value| decode(key, value)) {
+                self.names.edit_service(edit, &id, &record);
+            }
+        }
+    }
+
+    /// Replaces the attachments of this host.
+    fn set_own(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
+        let gone = self.own.keys().filter(|key| !all.contains_key(*key));
+        for key in gone.cloned().collect::<Vec<_>>() {
+            self.set(&key, None, None);
+        }
+        for (key, value) in all {
+            self.set(key, None, Some(value));
+        }
+    }
+
+    /// Replaces all records. They are read before the lock is taken, so that queries do not wait.
+    fn set_all(shared: &RwLock<Self>, contents: &Contents) {
+        let mut listed = {
+            let known = read(shared);
+            Self::new(known.host.clone(), known.boot.clone(), Sandboxes::default())
+        };
+        listed.has_networks = true;
+        for (key, value) in contents.prefix(&keys::networks()) {
+            listed.set_network(key, None, Some(&value));
+        }
+        for (key, value) in contents.prefix(&keys::of_services()) {
+            listed.set_service(key, None, Some(&value));
+        }
+        for (key, value) in contents.prefix(&keys::all_attachments()) {
+            listed.set(key, None, Some(&value));
+        }
+        let prefix = keys::agents();
+        let agents = contents.prefix(&prefix);
+        let agents = agents.filter_map(|(key, _)| keys::parse_agent(key));
+        let mut known = write(shared);
+        listed.liveness = known.liveness.clone();
+        listed.liveness.set_all(&agents.collect(), Instant::now());
+        listed.names.plain.servers = std::mem::take(&mut known.names.plain.servers);
+        listed.tenants.append(&mut known.tenants);
+        let tenants = known.all().filter_map(Names::tenant);
+        listed.tenants.extend(tenants.cloned());
+        listed.tenants_changed = Arc::clone(&known.tenants_changed);
+        listed.tenants_changed.notify_one();
+        listed.own_changed = Arc::clone(&known.own_changed);
+        listed.joined = known.joined.clone();
+        for cookie in (known.containers.cookies()).chain(listed.containers.cookies()) {
+            listed.joined.notify(cookie);
+        }
+        *known = listed;
+    }
+}
+
+impl CurrentNames {
+    /// Follows the cache. `bridges_changed` is notified when the bridges in use may have changed.
+    pub fn follow(
+        cache: RecordCache,
+        settings: Settings,
+        known: Known,
+        bridges_changed: mpsc::Sender<()>,
+    ) -> Self {
+        let host = known.host.clone();
+        let names = Arc::new(RwLock::new(known));
+        let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
+        let (networks, users) = (keys::networks(), keys::users_of_host(&host));
+        let of_routers = [&users, UPLINKS.trim_end_matches('*').as_bytes()].concat();
+        let services = keys::of_services();
+        cache.subscribe(move |change, contents| {
+            match change {
+                Change::Key { key, before, now } if key.starts_with(&attachments) => {
+                    return write(&shared).set(key, before, now);
+                }
+                Change::Key { key, before, now } if key.starts_with(&services) => {
+                    return write(&shared).set_service(key, before, now);
+                }
+                Change::Key { key, before, now } if key.starts_with(&networks) => {
+                    write(&shared).set_network(key, before, now);
+                }
+                Change::Key { key, .. }
+                    if key.starts_with(&users) && !key.starts_with(&of_routers) => {}
+                Change::Key { key, now, .. } if let Some(host) = keys::parse_agent(key) => {
+                    return (write(&shared).liveness).set(&host, now.is_some(), Instant::now());
+                }
+                Change::Listed => Known::set_all(&shared, contents),
+                _ => return,
+            }
+            // A pending notification covers this change too.
+            let _ = bridges_changed.try_send(());
+        });
+        Self {
+            names,
+            cache,
+            settings,
+            synced: Arc::default(),
+            copied: Mutex::default(),
+        }
+    }
+
+    pub fn read(&self) -> RwLockReadGuard<'_, Known> {
+        read(&self.names)
+    }
+
+    pub fn set_servers(&self, servers: Vec<(IfName, IpNetwork)>) {
+        write(&self.names).names.plain.servers = servers;
+    }
+
+    /// The tenants whose networks have changed since the last call.
+    pub fn changed_tenants(&self) -> BTreeSet<TenantName> {
+        std::mem::take(&mut write(&self.names).tenants)
+    }
+
+    /// Reads this host's names from the local copy while the store is unreachable, and from the cache otherwise.
+    pub async fn follow_copy(&self) {
+        self.read_copy(COPY).await;
+    }
+
+    /// Waits for the records that have just been written.
+    pub async fn catch_up(&self) {
+        self.read_copy(Duration::ZERO).await;
+        if !self.cache.is_silent() {
+            self.sync(Duration::ZERO, CATCHES_UP).await;
+        }
+    }
+
+    async fn read_copy(&self, age: Duration) {
+        let asked = Instant::now();
+        let mut copied = self.copied.lock().await;
+        if self.cache.is_current() && !self.cache.is_silent() {
+            if copied.take().is_some() {
+                self.cache.read(|contents| {
+                    let mut known = write(&self.names);
+                    let prefix = keys::attachments(&known.host);
+                    let own = contents.prefix(&prefix);
+                    known.set_own(
+                        &own.map(|(key, value)| (key.to_vec(), value.to_vec()))
+                            .collect(),
+                    );
+                });
+            }
+        } else if copied.is_none_or(|last| last + age < asked) {
+            *copied = Some(Instant::now());
+            let settings = self.settings.clone();
+            let read = tokio::task::spawn_blocking(move || {
+                let ctx = settings
+                    .context(Purpose::Claim, Interrupt::default())
+                    .ok()?;
+                let copy = ctx.records.copy()?;
+                let own = copy.prefix(&keys::attachments(&ctx.host)).ok();
+                let mut shared = copy.prefix(&keys::networks()).ok()?;
+                shared.extend(copy.prefix(&keys::of_services()).ok()?);
+                own.zip(Some(shared))
+            });
+            if let Ok(Some((own, shared))) = read.await {
+                let mut known = write(&self.names);
+                if !std::mem::replace(&mut known.has_networks, true) {
+                    for pair in shared {
+                        known.set_service(&pair.key, None, Some(&pair.value));
+                        known.set_network(&pair.key, None, Some(&pair.value));
+                    }
+                }
+                let own = own.into_iter().map(|pair| (pair.key, pair.value));
+                known.set_own(&own.collect());
+            }
+        }
+    }
+
+    /// Whether the host, an attachment or the tenant has this address. A record may be newer than the cache.
+    pub async fn knows(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
+        let account = || self.read().of(tenant).map(|names| names.account(client));
+        if matches!(account(), Some(Account::Stranger | Account::Tenant(_))) {
+            self.refresh().await;
+        }
+        if tenant.is_some() && self.read().lacks(tenant, client) {
+            self.catch_up().await;
+        }
+        account().is_some_and(|account| account != Account::Stranger)
+    }
+
+    /// Reads the newest records, unless that has just been done.
+    pub async fn refresh(&self) {
+        self.sync(STRANGERS, SOON).await;
+    }
+
+    /// Waits until the names are no older than `age`, if the store answers within `patience`.
+    async fn sync(&self, age: Duration, patience: Duration) {
+        if self.cache.is_away() {
+            return self.read_copy(age).await;
+        }
+        let (asked, cache) = (Instant::now(), self.cache.clone());
+        let synced = async {
+            // One store request serves all waiting queries, and continues after they have timed out.
+            let mut last = Arc::clone(&self.synced).lock_owned().await;
+            if last.is_none_or(|last| last + age < asked) {
+                *last = Some(Instant::now());
+                let _ = tokio::task::spawn_blocking(move || (cache.sync(), last).0).await;
+            }
+        };
+        let _ = tokio::time::timeout(patience, synced).await;
+    }
+}
+
+fn read(names: &RwLock<Known>) -> RwLockReadGuard<'_, Known> {
+    names.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn write(names: &RwLock<Known>) -> RwLockWriteGuard<'_, Known> {
+    names.write().unwrap_or_else(PoisonError::into_inner)
+}

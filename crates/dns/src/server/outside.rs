@@ -1,0 +1,116 @@
+//! Answers a query for an outside name from a container that has a list `out`.
+
+use std::net::IpAddr;
+
+use super::Server;
+use super::forward::Client;
+use crate::sandbox::Sandbox;
+use crate::{Asker, Container, Message, Policy, Resolves, Subject, Verdict};
+use netpipe_tenants::router::access::lan;
+
+/// A query that the agent has no own answer for.
+pub(super) struct Outside {
+    policy: Policy,
+    /// In lower case; empty if no list could have it.
+    name: String,
+    pub(super) resolves: Resolves,
+    /// The routes to try, in turn.
+    routes: Vec<Client>,
+}
+
+impl Outside {
+    pub(super) fn new(
+        policy: Policy,
+        name: String,
+        client: Client,
+        container: Option<&Container>,
+    ) -> Self {
+        // Docker's server asks the host's servers from the container's address, where the list would stop or note
+        // each query. It comes first only for names that may be its own.
+        let is_dockers = client.sandbox.as_ref().is_some_and(Sandbox::is_dockers);
+        let is_outside = || {
+            name.contains('.') && container.is_some_and(|it| it.recent_foreign_subnets().is_empty())
+        };
+        let direct = Client {
+            sandbox: container.and_then(Container::own_servers),
+            ..client.clone()
+        };
+        let routes = if policy.closes_docker() {
+            vec![direct]
+        } else if is_dockers && policy.judges_queries() && is_outside() {
+            let asks_host = false;
+            vec![
+                direct,
+                Client {
+                    asks_host,
+                    ..client
+                },
+            ]
+        } else {
+            vec![client]
+        };
+        Self {
+            resolves: policy.resolves(&name),
+            policy,
+            name,
+            routes,
+        }
+    }
+}
+
+/// Whether there are addresses, and all are in `lan`.
+fn is_lan(addresses: &[IpAddr]) -> bool {
+    !addresses.is_empty() && lan().is_ok_and(|lan| addresses.iter().all(|ip| lan.contains(*ip)))
+}
+
+fn is_settled(answer: &[u8]) -> bool {
+    Message::parse(answer).is_some_and(|answer| answer.verdict() > Verdict::Failed)
+}
+
+impl Server {
+    /// The answer's addresses are in the router before the client has them.
+    pub(super) async fn answer_outside(
+        &self,
+        outside: &Outside,
+        query: &Message<'_>,
+        asker: Asker,
+    ) -> Option<Vec<u8>> {
+        let Outside { policy, name, .. } = outside;
+        let refuse = |may_exist: bool| {
+            self.histories
+                .note(&self.names.read(), policy, name, !may_exist);
+            Some(crate::refusal(query, may_exist))
+        };
+        let subject = crate::subject(query);
+        // A name in `lan` has other records too. musl would take "no such name" for its IPv4 address as well.
+        let may_exist = !matches!(subject, Subject::Ipv4 | Subject::Reverse(_));
+        match (outside.resolves, subject) {
+            (Resolves::Yes, _) | (Resolves::InLan, Subject::Ipv4 | Subject::Ipv6) => {}
+            (Resolves::InLan, Subject::Reverse(address)) if is_lan(&[address]) => {}
+            (Resolves::InLan, _) => return refuse(may_exist),
+            (Resolves::No, _) => return refuse(false),
+        }
+        let mut answer: Option<Vec<u8>> = None;
+        for client in &outside.routes {
+            answer = self.ask_others(query, asker, client, None).await.or(answer);
+            if answer.as_deref().is_some_and(is_settled) {
+                break;
+            }
+        }
+        let answer = answer?;
+        let addresses = crate::addresses(&answer);
+        // An empty answer stays as it is, because the name may have a LAN address of the other family.
+        if outside.resolves == Resolves::InLan && !addresses.is_empty() && !is_lan(&addresses) {
+            return refuse(may_exist);
+        }
+        for exit in &policy.exits {
+            let learnt = crate::to_learn(&exit.list, &exit.clients, name, &addresses);
+            self.learner.learn(&exit.tenant, learnt).await?;
+        }
+        let known = self.names.read();
+        self.histories.note(&known, policy, name, false);
+        self.histories
+            .note_addresses(&known, policy, name, &addresses);
+        Some(answer)
+    }
+}

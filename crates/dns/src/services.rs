@@ -1,0 +1,61 @@
+//! The names of one tenant's services. They come before the names of its containers.
+
+use std::net::IpAddr;
+
+use crate::index::{Edit, Index};
+use crate::named::Named;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::service::{ServiceId, ServiceRecord};
+
+#[derive(Debug, Default)]
+pub(super) struct Services {
+    by_name: Index<String, Named>,
+    by_address: Index<IpAddr, Named>,
+    /// The network of each backend, by the name of its service. Health does not count: the address stays.
+    backends: Index<String, String>,
+}
+
+impl Services {
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_name.0.is_empty() && self.backends.0.is_empty()
+    }
+
+    pub(super) fn edit(&mut self, edit: Edit, id: &ServiceId, record: &ServiceRecord) {
+        for address in &record.addresses {
+            let named = Named::of_service(id, &record.network, *address);
+            self.by_address.edit(edit, address, named.clone());
+            self.by_name.edit(edit, &id.1.to_string(), named);
+        }
+    }
+
+    pub(super) fn edit_backend(&mut self, edit: Edit, record: &AttachmentRecord) {
+        for (service, network) in record.services().zip(record.network.iter().cycle()) {
+            let network = network.as_str().to_ascii_lowercase();
+            self.backends.edit(edit, &service.name.to_string(), network);
+        }
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.by_name.0.keys().map(String::as_str)
+    }
+
+    pub(super) fn of_address(&self, address: IpAddr) -> Option<&Named> {
+        self.by_address.0.get(&address)?.first()
+    }
+
+    /// The addresses of a service. One without backends yields if a container has its name, because it may be left
+    /// over from a label that the container no longer has.
+    pub(super) fn find(&self, name: &str, is_containers: bool) -> Option<&[Named]> {
+        let all = self.by_name.0.get(name)?;
+        (!is_containers || self.backends.0.contains_key(name)).then_some(all.as_slice())
+    }
+
+    /// Whether a service has its address or a backend in a network.
+    pub(super) fn is_in(&self, name: &str, is_meant: &dyn Fn(&String) -> bool) -> bool {
+        let own = self.by_name.0.get(name).into_iter().flatten();
+        let of_backends = self.backends.0.get(name).into_iter().flatten();
+        own.flat_map(|one| &one.network)
+            .chain(of_backends)
+            .any(is_meant)
+    }
+}

@@ -1,0 +1,253 @@
+//! The names that one client sees.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use ipnetwork::IpNetwork;
+
+use crate::container::{Container, Link};
+use crate::{Directory, Liveness, Named, Names};
+
+pub struct View<'v> {
+    /// In the order in which they are searched.
+    scopes: Vec<Scope<'v>>,
+    container: Option<&'v Container>,
+    liveness: Option<&'v Liveness>,
+}
+
+/// The names that a client has through one of its networks.
+struct Scope<'v> {
+    names: &'v Names,
+    /// The client's subnet, or in a tenant its address.
+    near: IpNetwork,
+    link: Option<&'v Link>,
+    /// Whether it has the names of the other networks too: all of its tenant's, or all without a tenant if the
+    /// host is in its subnet and may route.
+    is_wide: bool,
+    is_internal: bool,
+}
+
+/// The addresses of a name.
+pub(super) struct Found<'v> {
+    pub(super) all: Vec<&'v Named>,
+    /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
+    pub(super) is_far: bool,
+    /// Whether it is a name on one of the client's networks of Docker's, where Docker's order of networks decides.
+    is_dockers: bool,
+}
+
+impl<'v> Scope<'v> {
+    fn at(names: &'v Names, near: IpNetwork) -> Self {
+        Self {
+            names,
+            near,
+            link: None,
+            is_wide: true,
+            is_internal: names.network_at(near.ip()).is_some_and(|it| it.internal),
+        }
+    }
+
+    fn of(directory: &'v Directory, link: &'v Link) -> Option<Self> {
+        let names = directory.of(link.tenant.as_ref())?;
+        let is_own = |server: &IpNetwork| link.addresses.iter().any(|it| server.contains(it.ip()));
+        let mut servers = names.servers.iter();
+        let server = servers.find(|(bridge, server)| *bridge == link.bridge && is_own(server));
+        let near = server.map(|(_, server)| server).or(link.addresses.first());
+        let scope = Self::at(names, *near?);
+        Some(Self {
+            link: Some(link),
+            is_wide: link.tenant.is_some() || server.is_some(),
+            is_internal: scope.is_internal || link.is_internal,
+            ..scope
+        })
+    }
+
+    fn is_own_network(&self, one: &Named) -> bool {
+        let own = self.link.and_then(|link| link.network.as_ref());
+        let both = own.zip(one.network.as_ref());
+        both.is_some_and(|(own, its)| own.as_str().eq_ignore_ascii_case(its))
+    }
+
+    fn visible(&self, mut all: Vec<&'v Named>) -> Option<Vec<&'v Named>> {
+        all.retain(|one| self.is_wide || self.is_own_network(one));
+        (!all.is_empty()).then_some(all)
+    }
+}
+
+impl<'v> View<'v> {
+    /// The view of a client that is no container of this host, such as a machine of a tenant's VLAN.
+    pub fn of_address(names: &'v Names, client: IpAddr, server: IpNetwork) -> Self {
+        let near = names.tenant().map_or(server, |_| client.into());
+        Self {
+            scopes: vec![Scope::at(names, near)],
+            container: None,
+            liveness: None,
+        }
+    }
+
+    pub fn of_container(directory: &'v Directory, container: &'v Container) -> Self {
+        let links = container.links.iter();
+        let mut scopes: Vec<_> = links
+            .filter_map(|link| Scope::of(directory, link))
+            .collect();
+        // Docker's order (`Endpoint.Less` in libnetwork/sandbox.go).
+        scopes.sort_by_key(|scope| {
+            let priority = scope.link.map(|link| link.priority);
+            let network = scope.link.and_then(|link| link.network.as_ref());
+            let has_both = scope.link.is_some_and(|link| {
+                let has = |ipv6| link.addresses.iter().any(|it| it.is_ipv6() == ipv6);
+                link.is_dockers && has(false) && has(true)
+            });
+            (Reverse(priority), scope.is_internal, !has_both, network)
+        });
+        Self {
+            scopes,
+            container: Some(container),
+            liveness: None,
+        }
+    }
+
+    /// Leaves the replicas of dead hosts out.
+    #[must_use]
+    pub fn without_dead(self, liveness: &'v Liveness) -> Self {
+        let liveness = Some(liveness);
+        Self { liveness, ..self }
+    }
+
+    /// Whether all of the client's networks are internal.
+    pub fn is_internal(&self) -> bool {
+        !self.scopes.is_empty() && self.scopes.iter().all(|scope| scope.is_internal)
+    }
+
+    /// Whether one of the client's networks leads outside through this host. On any other network, a firewall
+    /// may keep the client from DNS, and the host's servers would be a way around it.
+    pub fn may_ask_host(&self) -> bool {
+        self.scopes
+            .iter()
+            .any(|scope| scope.is_wide && !scope.is_internal)
+    }
+
+    pub fn has_tenant(&self) -> bool {
+        let mut scopes = self.scopes.iter();
+        scopes.any(|scope| scope.names.tenant().is_some())
+    }
+
+    /// The agent's address on a bridge of the client's.
+    pub fn bridge_server(&self) -> Option<IpAddr> {
+        let mut scopes = self.scopes.iter();
+        let plain = scopes.find(|scope| scope.is_wide && scope.names.tenant().is_none());
+        plain.map(|scope| scope.near.ip())
+    }
+
+    /// Whether the client's engine has a server, or the client has servers of its own.
+    pub(super) fn has_other_server(&self) -> bool {
+        self.container.is_some_and(|it| it.sandbox().is_some())
+    }
+
+    /// Whether a container's name or alias has a dot, so that it may be a public domain too.
+    pub(super) fn is_domain(&self, name: &str) -> bool {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        name.contains('.') && self.scopes.iter().any(|scope| scope.names.has(&name))
+    }
+
+    /// As in Docker, the first of the client's networks that has the name answers alone.
+    pub(super) fn find(&self, name: &str) -> Option<Found<'v>> {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        let near = self.scopes.iter().filter_map(|scope| {
+            // A service is in all networks of its tenant, and comes before any answer of Docker's.
+            let service = scope.names.service(&name);
+            let is_dockers = service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
+            let all =
+                service.or_else(|| scope.visible(scope.names.find_near(&name, scope.near)))?;
+            Some(Found {
+                all,
+                is_far: false,
+                is_dockers,
+            })
+        });
+        let others = self.scopes.iter().filter_map(|scope| {
+            let all = scope.visible(scope.names.find(&name, Some(scope.near))?)?;
+            // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
+            let is_far = scope.names.has(&name)
+                && (scope.names.tenant().is_none()
+                    || self
+                        .container
+                        .is_some_and(|it| !it.foreign_subnets().is_empty()));
+            Some(Found {
+                all,
+                is_far,
+                is_dockers: false,
+            })
+        });
+        self.best(near).or_else(|| self.best(others))
+    }
+
+    /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
+    pub(super) fn rivals(&self, found: &Found<'_>) -> Vec<IpNetwork> {
+        let container = self.container.filter(|_| found.is_dockers);
+        container
+            .map(Container::recent_foreign_subnets)
+            .unwrap_or_default()
+    }
+
+    /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later
+    /// network is another service.
+    fn best(&self, candidates: impl Iterator<Item = Found<'v>>) -> Option<Found<'v>> {
+        let now = Instant::now();
+        let is_live = |one: &&Named| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
+        let may_be_unreachable =
+            |found: &Found<'_>| found.is_far && found.all.iter().all(|one| one.tenant.is_none());
+        let mut best = candidates.min_by_key(may_be_unreachable)?;
+        if best.all.iter().any(is_live) {
+            best.all.retain(is_live);
+        }
+        Some(best)
+    }
+
+    /// The container with an address, and its network as the client calls it.
+    pub(super) fn holder(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
+        let all = self.scopes.iter().filter_map(|scope| {
+            let one = scope.names.of_address(address)?;
+            let link = scope.link.filter(|_| scope.is_own_network(one));
+            (scope.is_wide || link.is_some()).then_some((one, link))
+        });
+        let (one, link) = all.min_by_key(|(_, link)| link.is_none())?;
+        let engines = link.and_then(|link| link.engines_name.as_deref());
+        Some((one.as_written(), engines.or(one.network.as_deref())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Edit;
+
+    #[test]
+    fn a_name_stays_in_its_network_when_its_host_seems_dead() {
+        let mut names = Names::default();
+        for (network, third, host) in [("a", 1, "h2"), ("b", 2, "h1")] {
+            let mut named = Named::sample("db", network, [10, 0, third, 5].into());
+            named.host = host.into();
+            names.edit_one(Edit::Add, named);
+        }
+        let (mut liveness, now) = (Liveness::new("h1"), Instant::now());
+        let earlier = now.checked_sub(std::time::Duration::from_secs(5));
+        liveness.set("h1", true, earlier.unwrap());
+        assert!(liveness.is_dead("h2", now));
+        let scopes =
+            ["10.0.1.1/24", "10.0.2.1/24"].map(|it| Scope::at(&names, it.parse().unwrap()));
+        let view = View {
+            scopes: scopes.into(),
+            container: None,
+            liveness: Some(&liveness),
+        };
+        assert_eq!(view.find("db").unwrap().all[0].host, "h2");
+    }
+
+    #[test]
+    fn a_container_without_links_does_not_ask_the_host() {
+        let (directory, container) = (Directory::default(), Container::default());
+        assert!(!View::of_container(&directory, &container).may_ask_host());
+    }
+}

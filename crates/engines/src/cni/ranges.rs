@@ -1,0 +1,229 @@
+//! The keys of `host-local` below `ipam`, where netpipe has taken its place.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::config::{Config, Section, take, typed};
+use super::result::{Answer, Route};
+use netpipe_attach::engine_host;
+use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, shown};
+
+/// Where `host-local` keeps a directory for each network, unless `dataDir` says otherwise.
+const USUAL_DIRECTORY: &str = "/var/lib/cni/networks";
+
+/// The most bytes that are read of `resolvConf`.
+const LONGEST_FILE: u64 = 64 << 10;
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Range {
+    subnet: IpNetwork,
+    range_start: Option<IpAddr>,
+    range_end: Option<IpAddr>,
+    gateway: Option<IpAddr>,
+    /// nerdctl's note of its `--ip-range`, beside the start and the end.
+    #[serde(rename = "ipRange")]
+    _note: Option<String>,
+}
+
+/// The first host of a subnet, which is its gateway unless another is named.
+pub(crate) fn first_host(subnet: IpNetwork) -> IpAddr {
+    match subnet.network() {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() | 1).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() | 1).into(),
+    }
+}
+
+impl Range {
+    fn addresses(&self) -> AddressRange {
+        AddressRange {
+            first: self.range_start.unwrap_or(self.subnet.network()),
+            last: self.range_end.unwrap_or(self.subnet.broadcast()),
+        }
+    }
+
+    fn gateway(&self) -> IpAddr {
+        self.gateway.unwrap_or(first_host(self.subnet))
+    }
+
+    fn check(&self) -> Result<()> {
+        let (subnet, range) = (self.subnet, self.addresses());
+        let is_inside = subnet.contains(range.first) && subnet.contains(range.last);
+        if !is_inside || range.first > range.last {
+            let why = format!("`rangeStart` to `rangeEnd`, {range}, is no part of {subnet}");
+            return Err(Error::usage(why));
+        }
+        match self.gateway().is_ipv4() == subnet.is_ipv4() {
+            true => Ok(()),
+            false => Err(Error::usage(format!(
+                "`gateway` is not of the family of {subnet}"
+            ))),
+        }
+    }
+}
+
+/// Adds the ranges of a set that are in one subnet to a pool.
+fn add(pool: &mut NetworkSpec, set: &[Range], subnet: IpNetwork) {
+    pool.subnets.push(subnet);
+    for range in set.iter().filter(|range| range.subnet == subnet) {
+        pool.ranges.push(range.addresses());
+        pool.gateways.push(range.gateway());
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Ranges {
+    /// A container gets one address of each set, from the first range that has a free one.
+    sets: Vec<Vec<Range>>,
+    pub routes: Vec<Route>,
+    resolv_conf: Option<PathBuf>,
+    /// The directory in which `host-local` has a file for each address that it gave out.
+    earlier: PathBuf,
+}
+
+impl Ranges {
+    /// Takes `host-local`'s keys out of `ipam`. A `subnet` that is a list stays, as netpipe's option.
+    pub fn take(ipam: &mut Section, config: &Config) -> Result<Self> {
+        let of_runtime = config.runtime_config.ip_ranges.clone();
+        let of_runtime = of_runtime.map(|sets| typed("ipRanges", sets)).transpose()?;
+        let mut sets: Vec<Vec<Range>> = of_runtime.unwrap_or_default();
+        let subnet = ipam.get("subnet").and_then(Value::as_str);
+        if let Some(subnet) = subnet.filter(|subnet| !subnet.contains(',')) {
+            let subnet = netpipe_spec::subnet(subnet)?;
+            ipam.remove("subnet");
+            sets.push(vec![Range {
+                subnet,
+                range_start: take(ipam, "rangeStart")?,
+                range_end: take(ipam, "rangeEnd")?,
+                gateway: take(ipam, "gateway")?,
+                _note: None,
+            }]);
+        }
+        sets.extend(take::<Vec<Vec<Range>>>(ipam, "ranges")?.unwrap_or_default());
+        sets.retain(|set| !set.is_empty());
+        sets.iter().flatten().try_for_each(Range::check)?;
+        let directory: Option<PathBuf> = take(ipam, "dataDir")?;
+        let name = Path::new(&config.name).file_name().unwrap_or_default();
+        Ok(Self {
+            sets,
+            routes: take(ipam, "routes")?.unwrap_or_default(),
+            resolv_conf: take(ipam, "resolvConf")?,
+            earlier: directory
+                .unwrap_or_else(|| USUAL_DIRECTORY.into())
+                .join(name),
+        })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.sets.is_empty()
+    }
+
+    /// The gateway of the range that has an address, or else of the first in its subnet.
+    pub fn gateway_for(&self, ip: IpAddr) -> Option<IpAddr> {
+        let all = || self.sets.iter().flatten();
+        let own = all().find(|range| range.addresses().contains(ip));
+        let near = own.or_else(|| all().find(|range| range.subnet.contains(ip)));
+        near.map(Range::gateway)
+    }
+
+    /// The addresses of containers that `host-local` served before, which may be running still.
+    fn given_earlier(&self) -> Vec<AddressRange> {
+        let files = fs::read_dir(&self.earlier).into_iter().flatten().flatten();
+        let ips = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
+        ips.map(|ip| AddressRange {
+            first: ip,
+            last: ip,
+        })
+        .collect()
+    }
+
+    /// One subnet of each set, with its ranges: that of a wanted address, or else the first with room.
+    pub fn pool(
+        &self,
+        ctx: &Context,
+        (name, network): (&NetworkName, &NetworkSpec),
+        wanted: &[IpAddr],
+    ) -> Result<NetworkSpec> {
+        let empty = NetworkSpec {
+            exclude: self.given_earlier(),
+            ..NetworkSpec::default()
+        };
+        let mut pool = empty.clone();
+        for set in &self.sets {
+            let is_wanted = |range: &&Range| wanted.iter().any(|ip| range.subnet.contains(*ip));
+            let mut subnets: Vec<_> = match set.iter().find(is_wanted) {
+                Some(range) => vec![range.subnet],
+                None => set.iter().map(|range| range.subnet).collect(),
+            };
+            subnets.dedup();
+            while let [subnet, _, ..] = subnets[..] {
+                let mut one = empty.clone();
+                add(&mut one, set, subnet);
+                match engine_host::find_room(ctx, name, &network.clone().with_pool(&one)) {
+                    Err(error) if error.kind() == Kind::Conflict => subnets.remove(0),
+                    room => {
+                        room?;
+                        break;
+                    }
+                };
+            }
+            add(&mut pool, set, subnets[0]);
+        }
+        let subnets = NetworkSpec {
+            subnets: pool.subnets.clone(),
+            ..NetworkSpec::default()
+        };
+        subnets.validated()?;
+        match wanted.iter().find(|ip| pool.gateways.contains(ip)) {
+            Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
+            None => Ok(pool),
+        }
+    }
+
+    /// The routes and the DNS settings, as an answer without addresses.
+    pub fn answer(&self) -> Result<Answer> {
+        let mut answer = Answer::default();
+        answer.routes.clone_from(&self.routes);
+        if let Some(path) = &self.resolv_conf {
+            let mut text = Vec::new();
+            File::open(path)
+                .and_then(|file| file.take(LONGEST_FILE).read_to_end(&mut text))
+                .or_failed(|| {
+                    format!(
+                        "`resolvConf`: cannot read `{}`",
+                        shown(&path.to_string_lossy())
+                    )
+                })?;
+            answer.dns = Some(dns(&String::from_utf8_lossy(&text)));
+        }
+        Ok(answer)
+    }
+}
+
+/// The `dns` of a result, from the text of a resolv.conf.
+fn dns(text: &str) -> Value {
+    let lines = |key: &'static str| {
+        text.lines().filter_map(move |line| {
+            let mut words = line.split_whitespace();
+            (words.next() == Some(key)).then_some(words)
+        })
+    };
+    let firsts = |key| lines(key).filter_map(|mut words| words.next());
+    let mut dns = json!({
+        "nameservers": firsts("nameserver").collect::<Vec<_>>(),
+        "search": lines("search").flatten().collect::<Vec<_>>(),
+        "options": lines("options").flatten().collect::<Vec<_>>(),
+    });
+    if let Some(domain) = firsts("domain").next_back() {
+        dns["domain"] = domain.into();
+    }
+    dns
+}

@@ -1,0 +1,167 @@
+//! What a configuration has to do with served networks: `ipMasq`, and the capabilities `portMappings`
+//! and `aliases`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+
+use super::call::{Call, Refused};
+use super::config::{Config, typed};
+use super::keys::Keys;
+use super::result::Answer;
+use crate::options::add_aliases;
+use netpipe_attach::{engine_nat, publish};
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_plan::kind::bridge::is_ours;
+use netpipe_spec::{Attachment, IfName, LinkConfig, LinkKind, NetworkName, NetworkSpec, Publish};
+use netpipe_sys::lock::{self, Lock};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PortMapping {
+    #[serde(default)]
+    host_port: u16,
+    container_port: u16,
+    protocol: Option<String>,
+    #[serde(rename = "hostIP")]
+    address: Option<IpAddr>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Aliases {
+    /// As CNI's conventions have them.
+    All(Vec<String>),
+    /// As Podman and nerdctl have them.
+    ByNetwork(BTreeMap<String, Vec<String>>),
+}
+
+/// The ports that the runtime wants published for the container.
+fn ports(config: &Config) -> Result<Vec<Publish>> {
+    let Some(all) = config.runtime_config.port_mappings.clone() else {
+        return Ok(Vec::new());
+    };
+    let mut ports = Vec::new();
+    // Kubernetes lists the container's other ports too, without one of the host.
+    let all = typed::<Vec<PortMapping>>("portMappings", all)?;
+    for one in all.into_iter().filter(|one| one.host_port != 0) {
+        let protocol = one.protocol.as_deref().unwrap_or("tcp");
+        ports.push(Publish {
+            fabric: false,
+            address: one.address,
+            host: one.host_port,
+            port: one.container_port,
+            count: 1,
+            protocol: protocol.to_ascii_lowercase().parse()?,
+        });
+    }
+    Ok(Publish::leave_ipv6_to_named(Publish::joined(ports)))
+}
+
+/// Adds the runtime's ports and names for the container to the options. The lock keeps its other networks,
+/// which a runtime may connect at the same time, from taking the same ports.
+pub(super) fn add_wishes(
+    ctx: &Context,
+    (call, config): (&Call, &Config),
+    (name, network): (&NetworkName, &NetworkSpec),
+    options: &mut LinkConfig,
+) -> Result<Option<Lock>, Refused> {
+    let mut lock = None;
+    if ports(config).is_ok_and(|all| all.is_empty()) {
+        // There is nothing to publish.
+    } else if network.has_way_out() {
+        lock = Some(lock::take(
+            &ctx.state_dir,
+            "ports",
+            &call.container,
+            &ctx.interrupt,
+        )?);
+        let own = (&call.target()?, &call.interface()?);
+        let ports = publish::left_for(ctx, own, network, ports(config)?)?;
+        options.publish.extend(ports);
+    } else if network.internal {
+        // Not an error, for another network of the container may publish them.
+        ctx.warn(format!(
+            "`portMappings`: network `{name}` is internal, so it publishes no ports"
+        ));
+    } else {
+        // Not an error, for `portmap` may follow.
+        ctx.warn(format!(
+            "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
+             `ipMasq`, or let the plugin `portmap` follow"
+        ));
+    }
+    if let Some(aliases) = config.runtime_config.aliases.clone() {
+        let names = match typed("aliases", aliases)? {
+            Aliases::All(names) => names,
+            Aliases::ByNetwork(mut all) => all.remove(&config.name).unwrap_or_default(),
+        };
+        add_aliases(ctx, &mut options.aliases, &names);
+    }
+    Ok(lock)
+}
+
+fn no_masquerading(hint: &str) -> Refused {
+    Refused::unsupported("ipMasq", true, hint)
+}
+
+/// Refuses `ipMasq` on a link where the host cannot be the gateway.
+pub(super) fn check_link(
+    request: &Attachment,
+    network: &NetworkSpec,
+    delegates_dhcp: bool,
+) -> Result<(), Refused> {
+    let kind = request.link.kind;
+    let hint = if delegates_dhcp || request.wants_lease() {
+        "the network's own server names the router: write false"
+    } else if network.has_way_out() {
+        return Ok(());
+    } else if network.internal {
+        "the network is internal: write false"
+    } else if !matches!(kind, None | Some(LinkKind::Bridge | LinkKind::Ovs)) {
+        "NAT needs a bridge: write false"
+    } else if request.port_vlan().is_some() {
+        "a VLAN has NAT as a tenant's network: register it with --tenant, and name it in `network`"
+    } else if request.no_register {
+        "NAT needs the addresses in the registry: leave `no-register` out"
+    } else {
+        return Ok(());
+    };
+    Err(no_masquerading(hint))
+}
+
+/// Makes the request's network one with NAT for the given addresses.
+pub(super) fn masquerade(
+    ctx: &Context,
+    keys: &Keys,
+    (name, bridge): (&NetworkName, &IfName),
+    given: &Answer,
+) -> Result<(), Refused> {
+    let gateways = given.gateways();
+    if gateways.is_empty() {
+        let hint = "NAT needs a subnet, of which the host is the gateway: specify one in `ipam`";
+        return Err(no_masquerading(hint));
+    }
+    if keys.gateway.is_none() && !may_take(ctx, bridge, &gateways)? {
+        let hint = "NAT needs the host as the gateway, and the bridge does not have that address: \
+                    set `isGateway`";
+        return Err(no_masquerading(hint));
+    }
+    let done = engine_nat::ensure(ctx, name, bridge, &gateways);
+    Ok(done.map_err(|error| error.while_doing("`ipMasq`"))?)
+}
+
+/// Whether the host may have the gateways' addresses unasked. On someone else's bridge they may be
+/// those of a router.
+fn may_take(ctx: &Context, bridge: &IfName, gateways: &[IpNetwork]) -> Result<bool> {
+    let mut host = ctx.host_netlink()?;
+    if links::find(&mut host, bridge)?.is_none_or(|link| is_ours(&link)) {
+        return Ok(true);
+    }
+    let held = links::addresses(&mut host)?;
+    let is_held = |ip: &IpNetwork| held.iter().any(|held| held.ip.ip() == ip.ip());
+    Ok(gateways.iter().all(is_held))
+}

@@ -1,0 +1,107 @@
+//! netpipe as a provider of Docker Compose (docs/extension.md of Compose): options in, messages out.
+
+pub mod metadata;
+pub mod options;
+
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_spec::{ComposeName, Segment, variable_of};
+use netpipe_tenants::compose;
+
+/// One line for Compose.
+pub enum Message {
+    Info(String),
+    Error(String),
+    /// `NAME=VALUE`, for the services that depend on this one.
+    SetEnv(String),
+}
+
+impl Message {
+    /// An error with its hints on one line: Compose shows no more.
+    pub fn error(message: &str, hints: &[String]) -> Self {
+        Self::Error(match hints.is_empty() {
+            true => message.to_owned(),
+            false => format!("{message} ({})", hints.join("; ")),
+        })
+    }
+
+    /// The fields `type` and `message`.
+    pub fn fields(&self) -> (&str, &str) {
+        match self {
+            Self::Info(text) => ("info", text),
+            Self::Error(text) => ("error", text),
+            Self::SetEnv(text) => ("setenv", text),
+        }
+    }
+}
+
+/// Creates what is missing. The variables are set on every call: dependents need them each time.
+pub fn up(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+    wanted: &Segment,
+) -> Result<Vec<Message>> {
+    let up = compose::up(ctx, project, service, wanted)?;
+    let mut all: Vec<_> = infos("made", &up.made).collect();
+    let mut set = |name: &str, value: String| all.push(Message::SetEnv(format!("{name}={value}")));
+    let bridge = wanted.bridge_name();
+    bridge
+        .iter()
+        .for_each(|bridge| set("BRIDGE", bridge.to_string()));
+    if let Some((name, spec)) = &wanted.network {
+        set("NETWORK", name.to_string());
+        set("SUBNET", listed(wanted.subnets()));
+        if !spec.gateways.is_empty() {
+            set("GATEWAY", listed(&spec.gateways));
+        }
+    }
+    match (&wanted.network, bridge) {
+        (Some((name, _)), Some(_)) => set("LINK", format!("net:{name}")),
+        (None, Some(bridge)) => set("LINK", bridge.to_string()),
+        (_, None) => {}
+    }
+    let tunnel = wanted.tunnel.iter().map(|tunnel| &tunnel.name);
+    wanted
+        .vlan
+        .iter()
+        .for_each(|vlan| set("VLAN", vlan.to_string()));
+    tunnel.for_each(|name| set("TUNNEL", name.to_string()));
+    up.mtu.iter().for_each(|mtu| set("MTU", mtu.to_string()));
+    for (nth, (label, ip)) in (1..).zip(&up.addresses) {
+        set(&format!("ADDRESS_{nth}"), ip.to_string());
+        if let Some(label) = label {
+            set(&format!("ADDRESS_{}", variable_of(label)), ip.to_string());
+        }
+    }
+    Ok(all)
+}
+
+pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {
+    let done = compose::down(ctx, project, service)?;
+    let all = infos("removed", &done.removed).chain(infos("left", &done.left));
+    Ok(all.chain(infos("goes later:", &done.stays)).collect())
+}
+
+pub fn stop(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {
+    let text = match compose::find(ctx, project, service)? {
+        Some(_) => "stays until it is taken down",
+        None => "not up",
+    };
+    Ok(vec![Message::Info(text.into())])
+}
+
+fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
+    let texts: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
+    if texts.is_empty() {
+        "-".into()
+    } else {
+        texts.join(",")
+    }
+}
+
+fn infos(verb: &str, things: &[String]) -> impl Iterator<Item = Message> {
+    things
+        .iter()
+        .map(move |thing| Message::Info(format!("{verb} {thing}")))
+}

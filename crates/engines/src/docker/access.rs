@@ -1,0 +1,161 @@
+//! A container's access lists and names, which must be in force before its first instruction.
+//!
+//! Docker tells a driver no container. From Docker 28 on, the container's process exists at `Join`, and leads to
+//! Docker's files. With an older Docker, the labels are known only when it reports the start.
+
+use std::sync::atomic::Ordering;
+
+use super::{Driver, records};
+use crate::one_line;
+use netpipe_attach::access;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use netpipe_resolve::connected::Endpoints;
+use netpipe_resolve::{Starting, created};
+use netpipe_spec::access::List;
+use netpipe_spec::{Alias, Lists, NetworkSpec, shown};
+use netpipe_sys::netns::Netns;
+
+const CLOSED: Lists = Lists {
+    inbound: Some(List::NONE),
+    outbound: Some(List::NONE),
+};
+
+/// The network of an attachment, if access lists can hold there.
+fn guarded_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
+    let network = records::served_by(ctx, record)?;
+    Ok(network.filter(|spec| spec.is_routed() && !spec.layer2))
+}
+
+/// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
+/// Returns the container and the cookie of its namespace, if it has labels for `offer`. An error fails the start.
+pub(super) fn join(
+    driver: &Driver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    (network, sandbox): (&str, &str),
+) -> Result<Option<(Starting, u64)>> {
+    let netns = Netns::open(sandbox.as_ref()).ok();
+    let can_hold = guarded_network(ctx, record)?.is_some();
+    let responds = driver.api_responds.load(Ordering::Relaxed);
+    let found = match netns.as_ref().map(Starting::identify) {
+        Some(Ok(Some(found))) => found,
+        _ if !can_hold => return Ok(None),
+        // Before Docker 28, no process waits for its networks.
+        None if created::ids().is_empty() => return Ok(None),
+        Some(Err(why)) => return close(ctx, record, responds, &why).map(|()| None),
+        // Only Docker's API could open the link again, and an agent may never reach it.
+        _ if !responds => return Ok(None),
+        _ => {
+            let why = format!("no process was found in `{}`", shown(sandbox));
+            return close(ctx, record, responds, &Error::not_found(why)).map(|()| None);
+        }
+    };
+    let lists = Lists::of_labels(&found.labels)?;
+    // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
+    let has_offer = found.container.link_labels.has_offer();
+    if lists.is_empty() && !has_offer && !can_hold && responds {
+        return Ok(None);
+    }
+    // The report of the start replaces these, so a container that is renamed later does not keep them.
+    let dns = ContainerDns {
+        names: names(ctx, &found, (record, network), responds),
+        ..ContainerDns::default()
+    };
+    let has_lists = !lists.is_empty();
+    match access::set(ctx, record, lists, |after| after.dns = Some(Box::new(dns))) {
+        Err(error) if has_lists => return Err(error),
+        Err(error) => ctx.warn(format!("cannot record a container's DNS names: {error}")),
+        Ok(_) => {}
+    }
+    let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());
+    Ok(cookie.transpose()?.map(|cookie| (found, cookie)))
+}
+
+/// Closes the link of an unknown container until Docker reports it, unless no container has lists.
+fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) -> Result<()> {
+    let may_have_lists = || -> Result<bool> {
+        let mut engine = ctx.engine()?;
+        let labelled = engine.labelled(None, &ctx.interrupt)?;
+        Ok(labelled.iter().any(|it| it.labels.has_lists())
+            && engine.creates_before_connecting(&ctx.interrupt)?)
+    };
+    if responds && matches!(may_have_lists(), Ok(false)) {
+        return Ok(());
+    }
+    ctx.warn(format!(
+        "cannot read the labels of a starting container, so its traffic is blocked until Docker \
+         reports the start: {why}"
+    ));
+    access::set(ctx, record, CLOSED, |_| {}).map(drop)
+}
+
+/// The names that a container has in the network that it joins. The first is its short id.
+fn names(
+    ctx: &Context,
+    found: &Starting,
+    (record, network): (&AttachmentRecord, &str),
+    responds: bool,
+) -> Vec<Alias> {
+    let usual = record.network.as_ref().map(ToString::to_string);
+    let asked = || {
+        let mut engine = ctx.engine().ok().filter(|_| responds)?;
+        let all = engine.docker_networks(None, &ctx.interrupt).ok()??;
+        Some(all.into_iter().find(|one| one.id == network)?.name)
+    };
+    let aliases = found.naming.aliases(network, usual.as_deref(), asked);
+    let container = &found.container;
+    let own = [
+        container.id.get(..created::SHORT),
+        Some(container.name.as_str()),
+        found.naming.hostname.as_deref(),
+    ];
+    let all = own.into_iter().flatten();
+    let mut names = Vec::new();
+    for text in all.chain(aliases.iter().map(String::as_str)) {
+        let name = text.parse::<Alias>().ok();
+        let name = name.filter(|name| !names.contains(name));
+        names.extend(name);
+    }
+    names
+}
+
+/// Applies the labels of a running container that `Join` has not identified. It is too late to fail the start,
+/// so a mistake closes the link.
+pub(super) fn follow(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    found: &Endpoints,
+) -> Result<AttachmentRecord> {
+    let is_known = !record.awaits_engine() || record.dns.is_some();
+    if is_known || !found.link_labels.has_lists() && record.lists().is_empty() {
+        return Ok(record.clone());
+    }
+    // Elsewhere, the agent reports the labels as having no effect.
+    let Some(network) = guarded_network(ctx, record)? else {
+        return Ok(record.clone());
+    };
+    let name = shown(&found.name);
+    let labels = found
+        .link_labels
+        .without_images(|| ctx.engine(), &ctx.interrupt);
+    let lists = Lists::of_labels(&labels?).unwrap_or_else(|error| {
+        let why = one_line(&error);
+        ctx.warn(format!(
+            "all connections to and from container `{name}` are blocked: {why}"
+        ));
+        CLOSED
+    });
+    let before = record.lists().or(network.lists());
+    let was_open = lists.inbound.is_some() && before.inbound != CLOSED.inbound
+        || lists.outbound.is_some() && before.outbound != CLOSED.outbound;
+    let after = access::set(ctx, record, lists, |_| {})?;
+    if let Some(network) = record.network.as_ref().filter(|_| was_open) {
+        ctx.warn(format!(
+            "the access lists of `{name}` took effect only after its start, as always before Docker 28; \
+             to close that gap, run `netpipe network add {network} --in none --out none`"
+        ));
+    }
+    Ok(after)
+}

@@ -1,0 +1,452 @@
+//! The calls about a container's address, whichever driver creates its link.
+//!
+//! Docker does not say for which container it requests an address. netpipe recognises a starting
+//! container by runc's process in it, and gives it its previous address, or that of the previous
+//! container of that name. An address is kept until its container is removed.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::holder::{self, Held};
+use super::pool::{Pool, TRIES};
+use super::tenant::pending;
+use super::{Cleanup, Driver, parse_ip};
+use crate::builtin::first_of;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::keys;
+use netpipe_registry::note::{Holder, Note};
+use netpipe_registry::record::{AddressRecord, decode};
+use netpipe_resolve::connected::{Endpoints, Listed};
+use netpipe_resolve::created;
+use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
+use netpipe_sys::lock::locked;
+use netpipe_tenants::ipam::{self, container, in_subnet, network};
+
+/// Docker's options of a request for an address.
+const TYPE: &str = "RequestAddressType";
+const GATEWAY: &str = "com.docker.network.gateway";
+/// Only requests for containers have it; Docker sends it because of `RequiresMACAddress`.
+const MAC: &str = "com.docker.network.endpoint.macaddress";
+/// The name of the container, from Docker 29.
+const NAME: &str = "com.docker.network.endpoint.name";
+
+/// In a subnet with more addresses than this, one is kept free for a router.
+const LEAST: usize = 7;
+
+/// A call about an address or its pool.
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Request {
+    #[serde(rename = "PoolID")]
+    pub pool: String,
+    address: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+/// What Docker says about the container in an address request.
+struct Asker<'a> {
+    /// The fixed address (`--ip`).
+    ip: Option<IpAddr>,
+    name: Option<&'a str>,
+    mac: Option<Mac>,
+}
+
+/// `RequestAddress`: for a gateway, an auxiliary address or a container.
+pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value> {
+    let pool: Pool = wanted.pool.parse()?;
+    let ip = parse_ip(&wanted.address)?;
+    let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
+    let is_gateway = option(TYPE).is_some_and(|kind| kind == GATEWAY);
+    let spared = || driver.spared.gateway(pool.subnet, Instant::now());
+    let is_unnamed = pool.is_unnamed();
+    let address = match ip {
+        _ if is_unnamed && is_gateway => driver.pending.gateway(&pool, ip)?,
+        // `CreateNetwork` has the auxiliary addresses too.
+        Some(ip) if is_unnamed && option(MAC).is_none() => {
+            IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into())
+        }
+        None if is_gateway && let Some(spared) = spared() => spared,
+        _ if is_gateway => pool.gateway(ctx, ip)?,
+        Some(ip) if option(MAC).is_none() => {
+            // `--aux-address`
+            pool.exclude(ctx, ip, false)?;
+            in_subnet(&ipam::network(ctx, &pool.network)?, &pool.network, ip)?
+        }
+        _ => {
+            let name = option(NAME).map(String::as_str);
+            let mac = option(MAC).and_then(|mac| mac.parse().ok());
+            driver.boot.keep_addresses(ctx)?;
+            let pool = pending::named(ctx, &pool, true)?;
+            let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac })?;
+            locked(&driver.allocated).push((pool.network, address.ip()));
+            address
+        }
+    };
+    Ok(json!({ "Address": address, "Data": {} }))
+}
+
+/// A container's address: its previous one, the requested one, or a free one.
+fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
+    let spec = ipam::network(ctx, &pool.network)?;
+    for _ in 0..TRIES {
+        let held = holder::in_pool(ctx, pool)?;
+        let ids = candidates(&held, asker);
+        let (id, name) = identify(driver, ctx, &ids, &held, asker);
+        let starting = Holder {
+            uses: true,
+            fixed: asker.ip.is_some(),
+            id,
+            name,
+            token: pool.token.clone(),
+            mac: asker.mac,
+        };
+        let ip = match (kept(&held, &starting, asker), asker.ip) {
+            (Some((own, holder)), _) if own.transfer(ctx, &holder)? => {
+                match check_kept(ctx, &spec, own, holder)? {
+                    true => own.ip,
+                    false => continue,
+                }
+            }
+            // A concurrently starting container was mistaken for the same one and won. The next
+            // round tells them apart.
+            (Some(_), _) => continue,
+            _ if ctx.overlay().is_some()
+                && spec.tenant.is_some()
+                && let Some(ip) = take_from_other_host(ctx, pool, asker.ip, &starting)? =>
+            {
+                ip
+            }
+            (None, None) => return choose(driver, ctx, pool, spec, &held, &starting),
+            (None, Some(ip)) => {
+                let (note, link) = (starting.note(&ctx.host), link_towards(ctx, &spec, ip)?);
+                let network = (&pool.network, &spec);
+                container::Request::on(ctx, network, &note, link.as_ref())?.take(&[ip])?;
+                ip
+            }
+        };
+        return in_subnet(&spec, &pool.network, ip);
+    }
+    Err(Error::failed("the addresses of the network change all the time").hint("try again"))
+}
+
+/// Probes a kept address that has just gone to `holder`, and returns whether it is still free. One that another
+/// machine has taken is given up, unless the container asks for that very address.
+fn check_kept(ctx: &Context, spec: &NetworkSpec, before: &Held, holder: Holder) -> Result<bool> {
+    // A routed network has no machines without a record.
+    if spec.is_routed() {
+        return Ok(true);
+    }
+    let (network, ip) = (before.network.clone(), before.ip);
+    let (note, link) = (holder.note(&ctx.host), link_towards(ctx, spec, ip)?);
+    let request = container::Request::on(ctx, (&network, spec), &note, link.as_ref());
+    let Err(error) = request.and_then(|request| request.check_kept(ip)) else {
+        return Ok(true);
+    };
+    let now = Held {
+        network,
+        ip,
+        holder,
+    };
+    if error.kind() != Kind::Conflict || now.holder.fixed {
+        now.transfer(ctx, &before.holder)?;
+        return Err(error);
+    }
+    ctx.warn(format!("a container gets a new address: {error}"));
+    now.free(ctx).map(|()| false)
+}
+
+/// The short ids of the starting containers that may have made this request.
+fn candidates(held: &[Held], asker: &Asker<'_>) -> Vec<String> {
+    // A container with a fixed address would have requested it.
+    let is_other =
+        |holder: &Holder| holder.uses || holder.fixed && asker.ip.is_none() && asker.name.is_none();
+    let mut ids = created::ids();
+    let holders = || held.iter().map(|held| &held.holder);
+    ids.retain(|id| !holders().any(|holder| holder.id == *id && is_other(holder)));
+    ids
+}
+
+/// The short id and name of the container that Docker is starting; recent versions name it. Otherwise
+/// it is certain only if just one is starting. Of several, one that was in this network before is
+/// preferred.
+fn identify(
+    driver: &Driver,
+    ctx: &Context,
+    ids: &[String],
+    held: &[Held],
+    asker: &Asker<'_>,
+) -> (String, String) {
+    let holders = held.iter().map(|held| &held.holder);
+    let named = holders.filter(|holder| asker.name.is_none_or(|name| holder.name == name));
+    let previous = |id: &String| named.clone().find(|holder| holder.id == *id);
+    if let Some(holder) = ids.iter().find_map(previous) {
+        return (holder.id.clone(), holder.name.clone());
+    }
+    let responds = || driver.api_responds.load(Ordering::Relaxed);
+    let list = |key, values: &[String]| {
+        let is_asked = !values.is_empty() && responds();
+        let found = is_asked.then(|| holder::containers(ctx, Some((key, values)), responds))?;
+        found
+            .inspect_err(|_| driver.api_responds.store(false, Ordering::Relaxed))
+            .ok()
+    };
+    let Some(name) = asker.name.map(str::to_owned) else {
+        return likeliest(list("id", ids), ids, held, asker).unwrap_or_default();
+    };
+    let listed = list("name", std::slice::from_ref(&name)).unwrap_or_default();
+    let found = listed.iter().find(|container| container.name == name);
+    let id = found.and_then(|container| container.id.get(..created::SHORT));
+    (id.unwrap_or_default().into(), name)
+}
+
+/// The short id and name of the only Docker container among these ids, or else of the first that
+/// replaces one of its name with a kept address. Podman, Kubernetes and other daemons use runc too.
+/// Docker answers this query even while it starts a container.
+fn likeliest(
+    known: Option<Vec<Listed>>,
+    ids: &[String],
+    held: &[Held],
+    asker: &Asker<'_>,
+) -> Option<(String, String)> {
+    let Some(known) = known else {
+        return (ids.len() == 1).then(|| (ids[0].clone(), String::new()));
+    };
+    let find = |id: &String| known.iter().find(|container| container.id.starts_with(id));
+    let named = |id: &String| Some((id.clone(), find(id)?.name.clone()));
+    let own: Vec<_> = ids.iter().filter_map(named).collect();
+    let kept = held.iter().filter(|held| {
+        !held.holder.uses && asker.ip.map_or(!held.holder.fixed, |ip| ip == held.ip)
+    });
+    let replaces = |name: &str| kept.clone().any(|held| held.holder.name == name);
+    let is_alone = own.len() == 1;
+    own.into_iter().find(|(_, name)| is_alone || replaces(name))
+}
+
+/// The address that a container has kept, with its old and new holder.
+fn kept<'h>(held: &'h [Held], starting: &Holder, asker: &Asker<'_>) -> Option<(&'h Held, Holder)> {
+    let (wanted, named) = (asker.ip, asker.name);
+    let is_again =
+        |holder: &Holder| named.is_some() && !holder.id.is_empty() && holder.id == starting.id;
+    let is_own = |Held { ip, holder, .. }: &&Held| match wanted {
+        // A request for a kept address comes from its holder, unless Docker names another
+        // container.
+        Some(wanted) => !holder.uses && wanted == *ip && (named.is_none() || holder.is(starting)),
+        // A named container may ask again if it missed the first answer.
+        None => holder.is(starting) && (!holder.uses || is_again(holder)),
+    };
+    let own = held.iter().find(is_own)?;
+    let mut holder = starting.clone();
+    if wanted.is_some() && named.is_none() {
+        (holder.id, holder.name) = (own.holder.id.clone(), own.holder.name.clone());
+    }
+    Some((own, holder))
+}
+
+/// Takes the address that a stopped container of another host has kept: the one that is asked for, or else
+/// that of the same name.
+fn take_from_other_host(
+    ctx: &Context,
+    pool: &Pool,
+    asked: Option<IpAddr>,
+    starting: &Holder,
+) -> Result<Option<IpAddr>> {
+    let (kv, network, name) = (ctx.records.kv()?, &pool.network, starting.name.as_str());
+    let all = match asked {
+        Some(ip) => Vec::from_iter(kv.get(&keys::address(network, ip))?),
+        None if name.is_empty() => return Ok(None),
+        None => kv.prefix(&keys::addresses(network))?,
+    };
+    let may_be = |value: &[u8]| asked.is_some() || String::from_utf8_lossy(value).contains(name);
+    for pair in all.iter().filter(|pair| may_be(&pair.value)) {
+        let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
+        let both = keys::parse_address(&pair.key).zip(held.and_then(|record| record.note));
+        if let Some(((_, ip), before)) = both
+            && let Note::Docker(host, holder) = Note::from(before.as_str())
+            && host != ctx.host
+            && !holder.uses
+            && pool.subnet.contains(ip)
+            && (asked.is_some() || holder.name == name)
+            && ctx
+                .registry()?
+                .change_note(network, ip, (&before, &starting.note(&ctx.host)))?
+        {
+            return Ok(Some(ip));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a request without a known holder may be an existing container's, whose own address has gone to another
+/// one that started at the same time. A starting Docker starts only existing containers.
+fn may_be_mistaken(driver: &Driver, held: &[Held]) -> bool {
+    let ids = created::ids();
+    let is_starting = |held: &Held| held.holder.uses && ids.contains(&held.holder.id);
+    !driver.api_responds.load(Ordering::Relaxed) || held.iter().any(is_starting)
+}
+
+fn choose(
+    driver: &Driver,
+    ctx: &Context,
+    pool: &Pool,
+    mut spec: NetworkSpec,
+    held: &[Held],
+    starting: &Holder,
+) -> Result<IpNetwork> {
+    let note = starting.note(&ctx.host);
+    spec.subnets = vec![pool.subnet];
+    if let Some(range) = pool.range {
+        let (first, last) = (range.network(), range.broadcast());
+        spec.ranges = vec![AddressRange { first, last }];
+    }
+    let mut used = Vec::new();
+    // Attachments to links without a registered network may be in the subnet too.
+    let mut beside = Vec::new();
+    if spec.tenant.is_none() {
+        let networks = ctx.registry()?.networks()?;
+        beside = ctx
+            .records
+            .addresses(|all| all.spaces_in(pool.subnet).cloned().collect())?;
+        beside.retain(|space| !networks.iter().any(|(name, _)| name == space));
+    }
+    if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
+        // Skip the first address, where most networks have their router.
+        used.extend(first_of(pool.subnet).filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
+    }
+    let link = link_towards(ctx, &spec, pool.subnet.network())?;
+    let request = container::Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?;
+    let full = match request.choose(&used, &beside) {
+        Err(full) if full.kind() == Kind::Conflict => full,
+        // No new address can be had without the store, and Docker does not try a failed start again.
+        Err(error) if ctx.records.is_offline() && may_be_mistaken(driver, held) => error,
+        chosen => {
+            let none = || Error::failed(format!("no address of {} was chosen", pool.subnet));
+            return chosen?.first().copied().ok_or_else(none);
+        }
+    };
+    // Take a stopped container's address. That container gets another at its next start.
+    for held in held {
+        if !held.holder.uses
+            && !held.holder.fixed
+            && held.transfer(ctx, starting)?
+            && check_kept(ctx, &spec, held, starting.clone())?
+        {
+            return in_subnet(&spec, &pool.network, held.ip);
+        }
+    }
+    Err(full)
+}
+
+/// The host's link to the machines with which a Docker network shares an address's subnet.
+fn link_towards(ctx: &Context, spec: &NetworkSpec, ip: IpAddr) -> Result<Option<IfName>> {
+    if spec.is_served() {
+        // It names its own bridge, and another tenant may have the same subnet.
+        return Ok(None);
+    }
+    let is_near = |network: &DockerNetwork| {
+        network.subnets.iter().any(|subnet| subnet.contains(ip))
+            && network
+                .options()
+                .is_ok_and(|all| all.vlan.is_none() && !all.vlan_filtering)
+    };
+    let near = ctx.registry()?.docker_networks()?.into_iter().find(is_near);
+    Ok(match near.map(|network| network.link()).transpose()? {
+        Some(LinkArg::Network(name)) => network::find(ctx, &name)?
+            .filter(|spec| spec.vlan.is_none())
+            .and_then(|spec| spec.bridge),
+        Some(LinkArg::Link(link)) if matches!(link.kind, None | Some(LinkKind::Bridge)) => {
+            Some(link.name)
+        }
+        _ => None,
+    })
+}
+
+/// `ReleaseAddress`: a stopped container keeps the address for its next start.
+pub fn release(driver: &Driver, call: &Request) -> Result<()> {
+    let ip = parse_ip(&call.address)?.ok_or_else(|| Error::usage("no address is named"))?;
+    let pool: Pool = call.pool.parse()?;
+    let released = driver.on_records(|ctx| {
+        let pool = match pending::named(ctx, &pool, false) {
+            // Its network has gone, or has never had a container.
+            Err(error) if error.kind() == Kind::NotFound => return Ok(()),
+            named => named?,
+        };
+        let held = holder::in_pool(ctx, &pool)?;
+        let held = held.iter().find(|held| held.ip == ip);
+        held.map_or(Ok(()), |held| held.release(ctx))
+    });
+    released.inspect_err(|_| (driver.queue)(Cleanup::Addresses))
+}
+
+impl Driver {
+    /// Whether any address may still lack the name of its container.
+    pub fn has_unnamed_addresses(&self) -> bool {
+        !locked(&self.allocated).is_empty()
+    }
+
+    /// Adds a container's name to its addresses that were allocated without one. If netpipe creates no
+    /// link for them, nothing else shows their owner.
+    pub fn name_addresses(&self, ctx: &Context, container: &str) -> Result<()> {
+        let lately = locked(&self.allocated).clone();
+        let mut found = None;
+        for (network, ip) in lately {
+            // An id without a name is a guess from when Docker's API did not respond.
+            if holder::newcomer(ctx, &network, ip)?.is_some_and(|holder| holder.name.is_empty()) {
+                // Docker sends the connect event before its list has the address; an inspect call waits
+                // for it.
+                let found: &Endpoints = match &found {
+                    Some(found) => found,
+                    None => found.insert(ctx.engine()?.endpoints(container, &ctx.interrupt)?),
+                };
+                if !found.addresses.contains(&ip) {
+                    continue;
+                }
+                holder::identify(ctx, &network, ip, found)?;
+            }
+            // Remove only one entry, since the address may have been allocated again meanwhile.
+            let (mut left, done) = (locked(&self.allocated), (network, ip));
+            if let Some(at) = left.iter().position(|entry| *entry == done) {
+                left.remove(at);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kept_address_goes_back_only_to_its_container() {
+        let parse = |state| Holder::of("h", &format!("netpipe:h/docker{state}/7f")).unwrap();
+        let ip = IpAddr::from([10, 0, 0, 5]);
+        for (before, starting, is_returned) in [
+            ("-stopped/web/4f", "//4f", true),
+            ("-stopped/web/4f", "/web/9a", true),
+            ("-stopped/web/4f", "/db/9a", false),
+            ("-stopped/web/4f", "-ip//", true),
+            ("-stopped/web/4f", "-ip/db/9a", false),
+            ("/web/4f", "/web/4f", true),
+            ("/web/4f", "/web/9a", false),
+        ] {
+            let (network, holder, new) = ("lan".parse().unwrap(), parse(before), parse(starting));
+            let held = [Held {
+                network,
+                ip,
+                holder,
+            }];
+            let name = Some(new.name.as_str()).filter(|name| !name.is_empty());
+            let (ip, mac) = (new.fixed.then_some(ip), None);
+            let found = kept(&held, &new, &Asker { ip, name, mac });
+            assert_eq!(found.is_some(), is_returned, "{before} {starting}");
+        }
+    }
+}

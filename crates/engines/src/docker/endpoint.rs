@@ -1,0 +1,458 @@
+//! The calls about an endpoint, which is one link of a container, in the order in which Docker makes them.
+//!
+//! Docker takes a new link from the host, moves it into the container, and renames it. Before
+//! version 28, the container's namespace does not exist yet when Docker requests the link. So
+//! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
+//! events where it went (`sync`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::options::EndpointOptions;
+use super::pool::TRIES;
+use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
+use netpipe_attach::attach;
+use netpipe_attach::detach::{self, Which};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::targets::site::Site;
+use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_context::undo::done;
+use netpipe_context::{Context, DriverCall, Origin, links};
+use netpipe_exec::Executor;
+use netpipe_host::address::neighbours;
+use netpipe_plan::{DevRoute, Side, Step, default_routes};
+use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::Place;
+use netpipe_spec::{
+    AddressSpec, AttachArgs, IfName, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
+    StaticAddress,
+};
+use netpipe_sys::lock::locked;
+use netpipe_tenants::ipam::network;
+
+/// A call about a network or one of its endpoints.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Request {
+    #[serde(rename = "NetworkID")]
+    pub network: String,
+    #[serde(rename = "EndpointID", default)]
+    pub endpoint: String,
+    interface: Option<Interface>,
+    /// The file of the container's network namespace.
+    #[serde(default)]
+    sandbox_key: String,
+    pub options: Option<BTreeMap<String, Value>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct Interface {
+    address: String,
+    #[serde(rename = "AddressIPv6")]
+    address_v6: String,
+    mac_address: String,
+}
+
+/// `CreateEndpoint`: creates the link, and leaves it on the host.
+pub fn create(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
+    let mut network = records::network(ctx, &call.network)?;
+    let none = Interface::default();
+    let own = call.interface.as_ref().unwrap_or(&none);
+    let all = call.options.clone().unwrap_or_default();
+    match EndpointOptions::refuse_unknown(&all) {
+        Err(error) if !network.strict => ctx.warn(error.to_string()),
+        known => known?,
+    }
+    let asked = EndpointOptions::parse(&all)?;
+    let mut offered = own.addresses()?;
+    let is_unaddressed = offered.is_empty();
+    let joined = tenant::join(ctx, &mut network)?.filter(|_| !network.gives_addresses);
+    if let Some((_, spec)) = joined.as_ref().filter(|_| is_unaddressed) {
+        // `--ipam-driver null` leaves the choice to the driver.
+        offered = tenant::addresses::any(spec);
+    }
+    offered.retain(|ip| ip.is_ipv4() || !asked.lacks_ipv6);
+    let mac = (!own.mac_address.is_empty()).then(|| own.mac_address.parse());
+    let link = NewLink {
+        network: &network,
+        endpoint: &call.endpoint,
+        mac: mac.transpose()?,
+    };
+    if let Some(name) = &asked.ifname {
+        ifname::keep(ctx, &call.endpoint, "", name)?;
+    }
+    let attached = match &joined {
+        Some((name, spec)) => link.attach_to_tenant(driver, ctx, (name, spec), &offered),
+        None => link
+            .attach(ctx, &offered, None)
+            .map_err(|error| match error.kind() {
+                // Docker's own allocator offers the same address again and again.
+                Kind::Conflict if !network.gives_addresses => error
+                    .hint("with `--ipam-driver netpipe`, Docker gets only addresses that are free"),
+                _ => error,
+            }),
+    };
+    let record = attached.inspect_err(|_| ifname::forget(ctx, &call.endpoint))?;
+    // Docker refuses an answer with a field that it has set itself.
+    let mut answer = json!({});
+    if link.mac.is_none() && !record.shares_mac() {
+        answer["Interface"]["MacAddress"] = json!(record.mac);
+    }
+    for ip in record.addresses.iter().filter(|_| is_unaddressed) {
+        let family = if ip.is_ipv4() { "" } else { "IPv6" };
+        answer["Interface"][format!("Address{family}")] = json!(ip);
+    }
+    Ok(answer)
+}
+
+impl Interface {
+    fn addresses(&self) -> Result<Vec<IpNetwork>> {
+        let texts = [&self.address, &self.address_v6].into_iter();
+        let texts = texts.filter(|text| !text.is_empty());
+        texts
+            .map(|text| Ok(text.parse::<StaticAddress>()?.ip))
+            .collect()
+    }
+}
+
+/// The link that Docker asks for.
+struct NewLink<'a> {
+    network: &'a DockerNetwork,
+    endpoint: &'a str,
+    mac: Option<Mac>,
+}
+
+impl NewLink<'_> {
+    /// Attaches with addresses that are free on all hosts, in place of those that Docker has `offered`.
+    fn attach_to_tenant(
+        &self,
+        driver: &Driver,
+        ctx: &Context,
+        (name, spec): (&NetworkName, &NetworkSpec),
+        offered: &[IpNetwork],
+    ) -> Result<AttachmentRecord> {
+        let local = tenant::addresses::local(ctx, spec, offered)?;
+        // Such a network gives a starting Docker no earlier reason to load the driver.
+        if !driver.api_responds.load(Ordering::Relaxed) {
+            delete_ended(driver, ctx)?;
+        }
+        let mut lost = 0;
+        loop {
+            let choose = || tenant::addresses::choose(driver, ctx, (name, spec), offered, lost);
+            let chosen = past_ended(driver, ctx, choose)?;
+            match self.attach(ctx, &chosen, local) {
+                // Another container has just taken one of them.
+                Err(error) if error.kind() == Kind::Conflict && lost < TRIES => lost += 1,
+                attached => return attached,
+            }
+        }
+    }
+
+    fn attach(
+        &self,
+        ctx: &Context,
+        addresses: &[IpNetwork],
+        local_address: Option<IpNetwork>,
+    ) -> Result<AttachmentRecord> {
+        let Self {
+            network,
+            endpoint,
+            mac,
+        } = *self;
+        let (link, mut options) = (network.link()?, network.options()?);
+        options.ifname = Some(records::link_name(endpoint)?);
+        options.mac = mac.map(MacSpec).or(options.mac);
+        if network.gives_addresses {
+            // The IPAM driver has reserved and probed them.
+            (options.reserved, options.no_probe) = (true, true);
+            if let Some(first) = addresses.first().map(IpNetwork::ip) {
+                match records::served_network(ctx, &link)? {
+                    Some((name, _)) if !ctx.registry()?.is_taken(&name, first)? => {
+                        let why = format!("{first} is not from network `{name}`");
+                        let hint =
+                            format!("create Docker's network with --ipam-opt network={name}");
+                        return Err(Error::usage(why).hint(hint));
+                    }
+                    None if options.network.is_none() => {
+                        options.network = address_space_of(ctx, first, mac)?;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        let mut called = records::called(endpoint)?;
+        called.network.internal = network.internal;
+        called.network.local_address = local_address;
+        let addresses = addresses.iter().map(|ip| ip.to_string().parse());
+        let mut addresses: Vec<_> = addresses.collect::<Result<_>>()?;
+        if addresses.is_empty() {
+            addresses.push(AddressSpec::None);
+        }
+        let args = AttachArgs {
+            link,
+            addresses,
+            options,
+        };
+        let request = attach::request(ctx, called.target.clone(), args)?;
+        let ctx = &ctx.for_origin(Origin::Driver(called));
+        Ok(attach::attach(ctx, &request, None)?.record)
+    }
+}
+
+/// The address space in which netpipe reserved an address for a Docker link. Several may have the
+/// same subnet, in different VLANs.
+fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Option<NetworkName>> {
+    let mut found = None;
+    for (name, spec) in network::list(ctx)? {
+        if !spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+            continue;
+        }
+        match holder::newcomer(ctx, &name, ip)? {
+            Some(holder) if holder.mac.is_some() && holder.mac == mac => return Ok(Some(name)),
+            // Notes of earlier releases have no MAC.
+            Some(holder) if holder.mac.is_none() => found = found.or(Some(name)),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// `Join`: tells Docker which link to move into the container, and the routes there.
+pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
+    driver.sandboxes.join(&call.endpoint, &call.sandbox_key);
+    let mut network = records::network(ctx, &call.network)?;
+    let record = records::attachment(ctx, &call.endpoint)?
+        .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
+    let labelled = access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
+    if let Some((found, cookie)) = &labelled {
+        offer::join(driver, ctx, &record, (found, *cookie), || {
+            delete_ended(driver, ctx)
+        })?;
+        offer::make_way(driver, ctx, &record, &ifname::place(&call.sandbox_key)?)?;
+    }
+    let served = records::served_by(ctx, &record)?;
+    let routers = match &served {
+        Some(spec) if spec.internal => {
+            // Docker would prefer a gateway of both families to an outbound gateway of one family: see `finish_join`.
+            network.internal = true;
+            Vec::new()
+        }
+        Some(spec) if !network.internal => records::gateways(spec, &record),
+        _ => {
+            gateway::settle(ctx, &mut network, record.uplink())?;
+            routers(ctx, &network, &record)?
+        }
+    };
+    dns::guard(ctx, &record, served.as_ref(), &call.sandbox_key)?;
+    let prefix = ifname::prefix(ctx, &call.endpoint, &call.sandbox_key)?;
+    let prefix = prefix.as_deref().or(network.prefix.as_deref());
+    let prefix = prefix.unwrap_or("eth");
+    let mut routes = routes(&record);
+    if network.declaration.is_some() && !network.gives_addresses {
+        // Docker adds the default routes while the link has Docker's addresses, which may be of other subnets.
+        let to = |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
+        let mut direct: Vec<_> = routers.iter().map(to).collect();
+        direct.retain(|route| !routes.contains(route));
+        routes.extend(direct);
+    }
+    if network.on_link && !network.internal {
+        routes.extend(record.addresses.iter().map(|own| {
+            let everywhere = if own.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+            json!({ "Destination": everywhere, "RouteType": 1 })
+        }));
+    }
+    let mut answer = json!({
+        "InterfaceName": { "SrcName": records::link_name(&call.endpoint)?, "DstPrefix": prefix },
+        "StaticRoutes": routes,
+        "DisableGatewayService": network.internal || network.on_link,
+    });
+    for router in routers {
+        let family = if router.is_ipv4() { "" } else { "IPv6" };
+        answer[format!("Gateway{family}")] = json!(router);
+    }
+    Ok(answer)
+}
+
+/// The gateways that a network's containers reach over it. There are none if the gateway is the
+/// host or unreachable; Docker then connects the container to its own gateway network, which also
+/// publishes ports.
+fn routers(
+    ctx: &Context,
+    network: &DockerNetwork,
+    record: &AttachmentRecord,
+) -> Result<Vec<IpAddr>> {
+    if network.internal || network.gateways.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut host = ctx.host_netlink()?;
+    let held = links::addresses(&mut host)?;
+    let is_gateway = |ip: IpNetwork| network.gateways.contains(&ip.ip());
+    let is_here = held.iter().any(|held| is_gateway(held.ip));
+    let leads_out = match record.kind {
+        LinkKind::Bridge => {
+            let bridge = links::there(&mut host, &record.link)?;
+            neighbours::leads_out(ctx, &mut host, &bridge)?
+        }
+        _ => true,
+    };
+    if !leads_out || is_here {
+        return Ok(Vec::new());
+    }
+    let is_near = |router: &&IpAddr| record.addresses.iter().any(|own| own.contains(**router));
+    Ok(network.gateways.iter().filter(is_near).copied().collect())
+}
+
+/// The routes that Docker can add before the container's first instruction.
+fn routes(record: &AttachmentRecord) -> Vec<Value> {
+    let static_route = |route: &RouteSpec| match route.via {
+        Some(via) => json!({ "Destination": route.destination, "RouteType": 0, "NextHop": via }),
+        None => json!({ "Destination": route.destination, "RouteType": 1 }),
+    };
+    let plain = record.routes.iter().filter(|route| route.is_plain());
+    plain.map(static_route).collect()
+}
+
+/// `EndpointOperInfo`. Ports in the answer would not reach `docker port`: Docker takes only its own
+/// Go types for them (`getEndpointPortMapInfo` in moby's daemon/network.go).
+pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
+    let network = records::network(ctx, &call.network);
+    let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
+    // Docker would not show the error.
+    if let Err(error) = finish_join(driver, ctx, &call.endpoint, is_declared) {
+        ctx.warn(error.to_string());
+    }
+    json!({ "Value": {} })
+}
+
+/// Does what Docker cannot, after it has moved a link and before the container's first instruction.
+fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool) -> Result<()> {
+    let renamed = ifname::rename(ctx, endpoint);
+    // Without it, as before Docker 28, the repair after the start does the rest.
+    let Some(sandbox) = driver.sandboxes.take_new(endpoint) else {
+        return renamed;
+    };
+    let Some(record) = records::attachment(ctx, endpoint)? else {
+        return renamed;
+    };
+    let served = records::served_by(ctx, &record)?;
+    if is_declared && served.is_some() {
+        tenant::addresses::replace(ctx, &record, &sandbox)?;
+    }
+    if served.is_some_and(|spec| spec.internal) {
+        route_inside(ctx, &record, &ifname::place(&sandbox.to_string_lossy())?)?;
+    }
+    let answers = offer::put_back(driver, ctx, &record, &sandbox);
+    renamed
+        .and(answers)
+        .and(dns::has_joined(driver, ctx, &record, &sandbox))
+}
+
+/// Gives the link of an internal network its default routes, if Docker has moved it to this place. They
+/// stand behind any others by their metric, which Docker cannot set.
+fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
+    let mut site = Site::open(ctx, place, |_| Vec::new())?;
+    let mut links = site.inside.links.iter();
+    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+        return Ok(());
+    };
+    let mut steps = Vec::new();
+    for default in default_routes::recorded(record) {
+        let route = default.route(default_routes::metric(record))?;
+        let key = (route.destination, route.metric);
+        let mut routes = site.inside.routes.iter();
+        if !routes.any(|other| (other.destination, other.metric) == key) {
+            let dev = link.name.parse()?;
+            steps.push(Step::AddRoute(DevRoute { dev, route }));
+        }
+    }
+    done(site.executor(ctx).run_all(&steps))
+}
+
+/// `DeleteEndpoint`: removes the link, and succeeds if there is none.
+pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
+    ifname::forget(ctx, endpoint);
+    driver.sandboxes.remove(endpoint);
+    let mut has_run = false;
+    // The agent may rename its record meanwhile.
+    while let Some(record) = records::attachment(ctx, endpoint)? {
+        has_run |= !record.awaits_engine();
+        if record.host_ifname.is_none() {
+            remove_returned(ctx, &record, &records::link_name(endpoint)?)?;
+        }
+        let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
+        let sandbox = match &record.sandbox {
+            // The process id may have been reused, so name one that cannot exist.
+            Some(_) if !is_here => Some("/proc/0/ns/net".parse()?),
+            sandbox => sandbox.clone(),
+        };
+        let Owner { target, ifname, .. } = record.owner;
+        let ctx = &ctx.for_origin(Origin::Driver(DriverCall {
+            target: target.clone(),
+            sandbox,
+            ..records::called(endpoint)?
+        }));
+        detach::detach(ctx, &target, &Which::Named(ifname))?;
+    }
+    offer::leave(driver, ctx, endpoint, has_run);
+    Ok(())
+}
+
+/// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
+/// that it has not loaded yet (`Endpoint.deleteEndpoint` in libnetwork).
+fn delete_ended(driver: &Driver, ctx: &Context) -> Result<()> {
+    let _turn = locked(&driver.deletes_ended);
+    for record in records::attachments(ctx)? {
+        let state = || target_state::of(ctx, &record);
+        if !record.awaits_engine()
+            && state().is_ok_and(|it| !matches!(it, TargetState::Here(_)))
+            && let Err(error) = delete(driver, ctx, records::endpoint_id(&record))
+        {
+            ctx.warn(format!("cannot remove {}: {error}", record.owner));
+        }
+    }
+    Ok(())
+}
+
+/// Tries again after a conflict, which may be with a container that has ended.
+pub fn past_ended<T>(driver: &Driver, ctx: &Context, work: impl Fn() -> Result<T>) -> Result<T> {
+    match work() {
+        Err(error) if error.kind() == Kind::Conflict => {
+            delete_ended(driver, ctx).and_then(|()| work())
+        }
+        done => done,
+    }
+}
+
+/// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the
+/// deletion is not taken for a lost link.
+fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> Result<()> {
+    let mut host = ctx.host_netlink()?;
+    let mark = record.mark();
+    let own_mac = (!record.shares_mac()).then_some(record.mac);
+    let found = links::find(&mut host, name)?;
+    let Some(found) = found.filter(|link| link.is_proven(own_mac, Some(&mark))) else {
+        return Ok(());
+    };
+    let unmark = found.alias.filter(|_| own_mac.is_some());
+    let unmark = unmark.map(|before| Step::SetAlias {
+        side: Side::Host,
+        name: name.clone(),
+        alias: String::new(),
+        before,
+    });
+    let delete = Step::DelLink {
+        side: Side::Host,
+        name: name.clone(),
+        mac: own_mac,
+        mark: Some(mark),
+    };
+    let steps: Vec<Step> = unmark.into_iter().chain([delete]).collect();
+    done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
+}

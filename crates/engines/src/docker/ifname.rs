@@ -1,0 +1,161 @@
+//! The name that a container asks for its interface (`interface_name`, from Docker 28).
+//!
+//! Docker ignores the name that a plugin gives, and adds the lowest free number to its prefix (moby,
+//! libnetwork/drivers/remote/driver.go). If that cannot give the name, netpipe renames the link. It does
+//! so in `EndpointOperInfo`, which Docker calls after it has moved the link and before the container's
+//! first instruction (`connectToNetwork` in daemon/container_operations.go).
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::records;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::targets::site::Site;
+use netpipe_context::undo::done;
+use netpipe_context::{Context, links};
+use netpipe_plan::Step;
+use netpipe_resolve::{Place, Wait};
+use netpipe_spec::{IfName, Target};
+use netpipe_sys::boot::kernel_release;
+use netpipe_sys::link::Link;
+
+/// The start of Docker's name for a link that netpipe renames.
+const RENAMED: &str = "npr";
+
+/// A symbolic link in the state directory, since another run of the agent may get Docker's next call.
+/// Its text is the name, behind the container's namespace once that is known.
+fn note(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
+    let link = records::link_name(endpoint)?;
+    Ok(ctx.state_dir.join(format!("docker-{link}")))
+}
+
+pub(super) fn keep(ctx: &Context, endpoint: &str, sandbox: &str, name: &IfName) -> Result<()> {
+    let file = note(ctx, endpoint)?;
+    forget(ctx, endpoint);
+    symlink(Path::new(sandbox).join(name.as_str()), &file)
+        .or_failed(|| format!("cannot write `{}`", file.display()))
+}
+
+fn kept(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
+    let text = fs::read_link(note(ctx, endpoint).ok()?).ok()?;
+    let name = text.file_name()?.to_str()?.parse().ok()?;
+    Some((text.parent()?.to_str()?.to_owned(), name))
+}
+
+pub(super) fn forget(ctx: &Context, endpoint: &str) {
+    let _ = note(ctx, endpoint).map(fs::remove_file);
+}
+
+pub(super) fn place(sandbox: &str) -> Result<Place> {
+    let sandbox: Target = sandbox.parse()?;
+    Place::in_sandbox(&sandbox, &sandbox, &Wait::default())
+}
+
+/// The prefix of a link that is to be renamed. Docker's name is unique, for the link returns to the host.
+fn interim(endpoint: &str) -> String {
+    format!("{RENAMED}{}", endpoint.get(..11).unwrap_or_default())
+}
+
+/// The prefix that Docker is to be told; none if the container asks for no name. A failed renaming cannot
+/// fail the start, so what would prevent it is refused now.
+pub(super) fn prefix(ctx: &Context, endpoint: &str, sandbox: &str) -> Result<Option<String>> {
+    let Some((_, name)) = kept(ctx, endpoint) else {
+        return Ok(None);
+    };
+    forget(ctx, endpoint);
+    let there = place(sandbox).and_then(|place| links::list(&mut place.netlink()?));
+    let seen = there.as_deref().unwrap_or_default();
+    let cannot = format!("cannot name the interface `{name}` (interface_name)");
+    if seen.iter().any(|link| link.name == name.as_str()) {
+        let why = format!("{cannot}: the container has one of that name already");
+        return Err(Error::conflict(why).hint("specify a name that does not start with `eth`"));
+    }
+    if let Some(prefix) = counted(name.as_str(), seen) {
+        return Ok(Some(prefix.into()));
+    }
+    let hint = "specify a name that ends in 0, such as `lan0`";
+    there.map_err(|error| error.while_doing(&cannot).hint_instead(hint))?;
+    if !renames_links_that_are_up(&kernel_release()) {
+        return Err(Error::usage(format!("{cannot}: that needs Linux 6.2")).hint(hint));
+    }
+    keep(ctx, endpoint, sandbox, &name)?;
+    Ok(Some(interim(endpoint)))
+}
+
+/// The prefix from which Docker itself makes this name, beside these links.
+fn counted<'n>(name: &'n str, there: &[Link]) -> Option<&'n str> {
+    let (prefix, last) = name.split_at_checked(name.len().checked_sub(1)?)?;
+    let is_renamed = |link: &Link| {
+        link.other_names
+            .iter()
+            .any(|other| other.starts_with(RENAMED))
+    };
+    let is_dockers = |nth: u8| {
+        let name = format!("{prefix}{nth}");
+        there
+            .iter()
+            .any(|link| link.name == name && !is_renamed(link))
+    };
+    (0..last.parse::<u8>().ok()?)
+        .all(is_dockers)
+        .then_some(prefix)
+}
+
+/// Before 6.2 `dev_change_name` in net/core/dev.c refuses that, and a link loses its routes when it is down.
+fn renames_links_that_are_up(release: &str) -> bool {
+    let mut parts = release
+        .split(['.', '-'])
+        .map(|part| part.parse::<u32>().ok());
+    (parts.next().flatten(), parts.next().flatten()) >= (Some(6), Some(2))
+}
+
+/// Renames the link if that is due. Docker still finds it by its own name, as an alternative one.
+pub(super) fn rename(ctx: &Context, endpoint: &str) -> Result<()> {
+    let Some((sandbox, name)) = kept(ctx, endpoint).filter(|(at, _)| !at.is_empty()) else {
+        return Ok(());
+    };
+    let before: IfName = format!("{}0", interim(endpoint)).parse()?;
+    let place = place(&sandbox)?;
+    let mut site = Site::open(ctx, &place, |_| Vec::new())?;
+    if site.inside.link(&before).is_none() {
+        return Ok(());
+    }
+    forget(ctx, endpoint);
+    done(site.executor(ctx).run_all(&[Step::Rename { name, before }]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Link, counted, renames_links_that_are_up};
+
+    #[test]
+    fn docker_counts_only_the_links_that_it_has_named() {
+        let link = |name: &str, other: &[&str]| Link {
+            name: name.into(),
+            other_names: other.iter().map(|name| (*name).to_owned()).collect(),
+            ..Link::default()
+        };
+        let there = [link("eth0", &[]), link("eth1", &["npr1f1f1f1f1f10"])];
+        assert_eq!(counted("lan0", &there), Some("lan"));
+        assert_eq!(counted("eth10", &there), Some("eth1"));
+        assert_eq!(counted("eth1", &there[..1]), Some("eth"));
+        for name in ["eth2", "lan1", "wan"] {
+            assert_eq!(counted(name, &there), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn old_kernels_rename_no_link_that_is_up() {
+        let all = [
+            "",
+            "5.15.0-91",
+            "6.1.0-18-amd64",
+            "6.2-rc1",
+            "6.12.9",
+            "7.0",
+        ];
+        let renames = [false, false, false, true, true, true];
+        assert_eq!(all.map(renames_links_that_are_up), renames);
+    }
+}

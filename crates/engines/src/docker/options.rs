@@ -1,0 +1,431 @@
+//! The options of a Docker network and of its endpoints: netpipe's, and those of Docker's own drivers
+//! (moby, libnetwork/netlabel and libnetwork/drivers).
+
+use serde_json::Value;
+
+use super::read;
+use crate::builtin::{self, BRIDGE_NAME, Map, only, take, take_switch, undone};
+use crate::options::{names_link, take_attach, take_link};
+use netpipe_base::{Error, Result};
+use netpipe_context::HostOptions;
+use netpipe_resolve::networks::TENANT;
+use netpipe_spec::options::Given;
+use netpipe_spec::{Exit, IfName, LinkConfig, Lists, NicMode, TenantName, TunnelOptions, shown};
+
+const INTERNAL: &str = "com.docker.network.internal";
+const GIVEN: &str = "com.docker.network.generic";
+const PREFIX: &str = "com.docker.network.container_iface_prefix";
+const MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
+const INHIBIT_IPV4: &str = "com.docker.network.bridge.inhibit_ipv4";
+const GATEWAY_MODES: [&str; 2] = [
+    "com.docker.network.bridge.gateway_mode_ipv4",
+    "com.docker.network.bridge.gateway_mode_ipv6",
+];
+const IFNAME: &str = "com.docker.network.endpoint.ifname";
+const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
+
+/// Options that Docker carries out itself, for any driver.
+const DONE_BY_DOCKER: [&str; 4] = [
+    "com.docker.network.advertise_addr_ms",
+    "com.docker.network.advertise_addr_nmsgs",
+    "com.docker.network.enable_ipv4",
+    "com.docker.network.enable_ipv6",
+];
+
+const BY_GWBRIDGE: &str = "leave it out: containers go out by Docker's `docker_gwbridge`, with NAT";
+
+const BY_EXIT: &str =
+    "leave it out; a tenant can have its own source address: -o tenant=NAME -o exit=ADDRESS";
+
+/// Options of Docker's bridge driver, each with the one value that netpipe does, and the hint for others.
+const ONLY: [(&str, &str, &str); 6] = [
+    (
+        "com.docker.network.bridge.default_bridge",
+        "false",
+        "the default network is Docker's own",
+    ),
+    (
+        "com.docker.network.bridge.enable_icc",
+        "true",
+        "containers on one bridge reach each other; on a `parent`, `macvlan_mode=private` parts them",
+    ),
+    (
+        "com.docker.network.bridge.host_binding_ipv4",
+        "0.0.0.0",
+        "name the address with each port: -p 127.0.0.1:8080:80",
+    ),
+    (
+        "com.docker.network.bridge.trusted_host_interfaces",
+        "",
+        "leave it out, and allow these interfaces in the host's firewall",
+    ),
+    ("com.docker.network.host_ipv4", "", BY_EXIT),
+    ("com.docker.network.host_ipv6", "", BY_EXIT),
+];
+
+/// Docker asks for an address before the link exists, and never for another.
+pub(super) const FOR_DHCP: &str = "for an address by DHCP, use no network of Docker's, but `docker run \
+    --network none --device netpipe/net=label --label netpipe.attach='macvlan:eth0 dhcp'`";
+
+/// Options of `netpipe attach` that Docker has for each network or container itself.
+const DOCKERS: [(&str, &str); 10] = [
+    ("address", "docker run --ip"),
+    ("alias", "docker run --network-alias"),
+    ("default-route", "docker network create --gateway"),
+    ("gateway", "docker network create --gateway"),
+    ("host-ifname", ""),
+    ("ifname", "`interface_name` of a service's network"),
+    ("mac", "docker run --mac-address"),
+    ("metric", "`gw_priority` of a service's network"),
+    ("publish", "docker run -p"),
+    ("subnet", "docker network create --subnet"),
+];
+
+/// What the options of a new network ask for.
+#[derive(Debug)]
+pub(super) struct NetworkOptions {
+    /// The LINK; none for a bridge that is named after the network or its tunnel.
+    pub link: Option<String>,
+    /// The `options` as records store them.
+    pub words: Vec<String>,
+    pub options: LinkConfig,
+    pub ends: Option<TunnelOptions>,
+    pub internal: bool,
+    pub prefix: Option<String>,
+    /// For a network like those of Docker's bridge driver: whether the host has the gateway's address,
+    /// of IPv4 and of IPv6.
+    pub on_host: Option<[bool; 2]>,
+    /// Whether the default route has no gateway, as with Docker's ipvlan in the modes l3 and l3s.
+    pub on_link: bool,
+    /// The tenant in which the network of the same name is created or joined.
+    pub tenant: Option<TenantName>,
+    /// The default access lists of that network.
+    pub lists: Lists,
+    /// The exit of that tenant.
+    pub exit: Option<Exit>,
+}
+
+/// The user's options (`-o`) among those of a call.
+pub(super) fn of_user(options: &Map) -> Result<Map> {
+    match options.get(GIVEN) {
+        None | Some(Value::Null) => Ok(Map::new()),
+        Some(options) => read(options.clone()),
+    }
+}
+
+pub(super) fn is_internal(options: &Map) -> bool {
+    options.get(INTERNAL) == Some(&Value::Bool(true))
+}
+
+impl NetworkOptions {
+    pub fn parse(mut all: Map, mut internal: bool) -> Result<Self> {
+        refuse_dhcp(&all)?;
+        let bridge = builtin::translate(&mut all)?;
+        let has_tunnel = TUNNELS.iter().any(|key| all.contains_key(*key));
+        let mut is_plain = !names_link(&all) && !has_tunnel;
+        let mode = builtin::mode(&all);
+        let tenant = take_tenant(&mut all, !is_plain || bridge.is_some() || mode.is_some())?;
+        let lists = take_lists(&mut all, tenant.is_some())?;
+        let exit = take_exit(&mut all, tenant.is_some())?;
+        is_plain &= tenant.is_none();
+        if let Some(mode) = mode.filter(|_| is_plain && bridge.is_none()) {
+            without_parent(&mut all, mode)?;
+            (is_plain, internal) = (false, true);
+        }
+        let has_parent = all.contains_key("parent");
+        let on_host = take_bridges(&mut all, internal, has_parent)?;
+        let prefix = take(&mut all, PREFIX).filter(|prefix| !prefix.is_empty());
+        if let Some(Err(error)) = prefix
+            .as_ref()
+            .map(|prefix| format!("{prefix}0").parse::<IfName>())
+        {
+            return Err(error.while_doing(&format!("option `{PREFIX}`")));
+        }
+        if let Some(name) = bridge {
+            let other = all.insert("bridge".into(), name.as_str().into());
+            if has_parent || other.is_some_and(|other| other != name.as_str()) {
+                let why = format!("`{BRIDGE_NAME}` names a second link");
+                return Err(Error::usage(why).hint("leave one of the two out"));
+            }
+        }
+        let mut given = Given::new(all);
+        refuse_others(&given)?;
+        let link = take_link(&mut given)?;
+        let words = given.words::<LinkConfig>()?;
+        let options = take_attach(&mut given)?;
+        let has_tunnel = given.any_of::<TunnelOptions>().is_some();
+        let ends = Some(given.take::<TunnelOptions>()?).filter(|_| has_tunnel);
+        given.finish()?;
+        let has_vlans = options.vlan.is_some() || options.trunk.is_some();
+        Ok(Self {
+            link,
+            words,
+            options,
+            ends,
+            internal,
+            prefix,
+            on_host: (is_plain && !has_vlans).then_some(on_host),
+            tenant,
+            lists,
+            exit,
+            on_link: has_parent && mode.is_some_and(NicMode::is_routed),
+        })
+    }
+}
+
+fn take_tenant(all: &mut Map, names_link: bool) -> Result<Option<TenantName>> {
+    let Some(tenant) = take(all, TENANT) else {
+        return Ok(None);
+    };
+    let tenant = tenant
+        .parse()
+        .map_err(|error: Error| error.while_doing("option `tenant`"))?;
+    if names_link || ["vlan", "trunk"].iter().any(|key| all.contains_key(*key)) {
+        let why = "the option `tenant` cannot be combined with a link, a mode, a VLAN or a tunnel";
+        return Err(Error::usage(why).hint("leave one of the two out"));
+    }
+    Ok(Some(tenant))
+}
+
+/// Takes `in` and `out`, which are defaults of the tenant's network and not options of each link.
+fn take_lists(all: &mut Map, has_tenant: bool) -> Result<Lists> {
+    let given = ["in", "out"].map(|key| all.remove_entry(key));
+    let given: Map = given.into_iter().flatten().collect();
+    if let Some(key) = given.keys().next().filter(|_| !has_tenant) {
+        let why = format!("the option `{key}` needs the option `tenant`");
+        return Err(Error::usage(why).hint(format!(
+            "access lists work only in tenants; for an existing tenant's network: netpipe network \
+             add NAME --{key} LIST"
+        )));
+    }
+    Ok(Given::new(given).take::<LinkConfig>()?.lists())
+}
+
+fn take_exit(all: &mut Map, has_tenant: bool) -> Result<Option<Exit>> {
+    let Some(text) = take(all, "exit") else {
+        return Ok(None);
+    };
+    if !has_tenant {
+        return Err(Error::usage("the option `exit` needs the option `tenant`")
+            .hint("for an existing tenant: netpipe tenant set TENANT --exit EXIT"));
+    }
+    let exit = text
+        .parse()
+        .map_err(|error: Error| error.while_doing("option `exit`"));
+    exit.map(Some)
+}
+
+fn refuse_dhcp(all: &Map) -> Result<()> {
+    let asks = |(key, value): &(&String, &Value)| {
+        key.starts_with("dhcp") || ["address", "ipam"].contains(&key.as_str()) && *value == "dhcp"
+    };
+    let found = all.iter().find(asks);
+    found.map_or(Ok(()), |(key, _)| Err(no_dhcp(key)))
+}
+
+pub(super) fn no_dhcp(key: &str) -> Error {
+    let why = format!("`{}`: a network of Docker's has no DHCP", shown(key));
+    Error::usage(why).hint(FOR_DHCP)
+}
+
+/// The options of which a tunnel has at least one.
+const TUNNELS: [&str; 4] = ["group", "key", "remote", "vni"];
+
+/// Docker puts a macvlan or ipvlan without a parent on a dummy link, where containers reach only each
+/// other. A bridge does the same.
+fn without_parent(all: &mut Map, mode: NicMode) -> Result<()> {
+    all.remove("mode");
+    match mode {
+        NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => Ok(()),
+        _ => Err(
+            Error::usage(format!("the mode `{mode}` needs a network interface"))
+                .hint("name one: -o parent=eth0"),
+        ),
+    }
+}
+
+/// Takes the options of Docker's bridge driver, and those that Docker carries out itself. Returns
+/// whether the host may have the gateway's address, of IPv4 and of IPv6.
+fn take_bridges(all: &mut Map, internal: bool, has_parent: bool) -> Result<[bool; 2]> {
+    all.retain(|key, _| !DONE_BY_DOCKER.contains(&key.as_str()));
+    for (key, done, hint) in ONLY {
+        only(all, key, done, hint)?;
+    }
+    if take_switch(all, MASQUERADE)? == Some(false) && !internal && !has_parent {
+        return Err(undone(MASQUERADE, "false", BY_GWBRIDGE).hint("or pass --internal"));
+    }
+    let mut on_host = [take_switch(all, INHIBIT_IPV4)? != Some(true), true];
+    for (key, on_host) in GATEWAY_MODES.into_iter().zip(&mut on_host) {
+        match take(all, key).as_deref() {
+            None | Some("nat") => {}
+            Some("isolated") if internal => *on_host = false,
+            Some("isolated") => return Err(undone(key, "isolated", "pass --internal as well")),
+            Some(mode) => return Err(undone(key, mode, BY_GWBRIDGE)),
+        }
+    }
+    Ok(on_host)
+}
+
+/// Refuses the options that are the agent's, or that Docker has in another place.
+fn refuse_others(given: &Given) -> Result<()> {
+    let refused =
+        |key: &str| Error::usage(format!("`{key}` is no option of a network of Docker's"));
+    let of_output = ["json", "verbose"].into_iter().find(|key| given.has(key));
+    let of_host = given.any_of::<HostOptions>();
+    if let Some(key) = of_host.as_deref().or(of_output) {
+        return Err(refused(key).hint("it is one of the agent, which serves all networks"));
+    }
+    match DOCKERS.into_iter().find(|(key, _)| given.has(key)) {
+        None => Ok(()),
+        Some((key, "")) => Err(refused(key).hint("leave it out: it is for one container")),
+        Some((key, instead)) => Err(refused(key).hint(format!("Docker has its own: {instead}"))),
+    }
+}
+
+/// What the options of a container's endpoint ask of the driver. Docker carries out the rest of its own.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct EndpointOptions {
+    pub ifname: Option<IfName>,
+    /// Whether Docker is about to turn IPv6 off on the interface, and to take its address back.
+    pub lacks_ipv6: bool,
+}
+
+impl EndpointOptions {
+    pub fn refuse_unknown(all: &Map) -> Result<()> {
+        if let Some(key) = all.keys().find(|key| !key.starts_with("com.docker.")) {
+            let why = format!("`{}` is no option of a container's connection", shown(key));
+            return Err(Error::usage(why).hint("netpipe's options are those of the network"));
+        }
+        Ok(())
+    }
+
+    pub fn parse(all: &Map) -> Result<Self> {
+        let text = |key: &str| all.get(key).and_then(Value::as_str).unwrap_or_default();
+        let is_off =
+            |sysctl: &str| sysctl.eq_ignore_ascii_case("net.ipv6.conf.IFNAME.disable_ipv6=1");
+        let name = Some(text(IFNAME)).filter(|name| !name.is_empty());
+        let ifname = name.map(str::parse::<IfName>).transpose();
+        Ok(Self {
+            ifname: ifname.map_err(|error| error.while_doing("option `interface_name`"))?,
+            lacks_ipv6: text(SYSCTLS).split(',').any(is_off),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{EndpointOptions, Map, NetworkOptions};
+    use crate::one_line;
+
+    /// Options as `KEY=VALUE` words, in which `~` stands for Docker's prefix.
+    fn map(line: &str) -> Map {
+        let line = line.replace('~', "com.docker.network.");
+        let pairs = line
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='));
+        pairs.map(|(key, text)| (key.into(), text.into())).collect()
+    }
+
+    fn wanted(line: &str) -> Result<NetworkOptions, String> {
+        NetworkOptions::parse(map(line), line.contains("--internal"))
+            .map_err(|error| one_line(&error))
+    }
+
+    #[test]
+    fn the_options_of_dockers_drivers_become_netpipes() {
+        let defaults = "~bridge.enable_icc=1 ~bridge.enable_ip_masquerade=true ~enable_ipv6=false \
+            ~bridge.host_binding_ipv4=0.0.0.0 ~bridge.default_bridge=F ~bridge.gateway_mode_ipv4=nat \
+            ~driver.mtu=0 ~advertise_addr_nmsgs=0 ~bridge.trusted_host_interfaces= parent=";
+        for (line, link, words) in [
+            (defaults, "", ""),
+            (
+                "~bridge.name=lan ~driver.mtu=1400",
+                "bridge:lan",
+                "--mtu=1400",
+            ),
+            ("parent=eth0 macvlan_mode=", "eth0", ""),
+            ("parent=br0 macvlan_mode=vepa", "macvlan:br0", "--mode=vepa"),
+            ("parent=eth0 ipvlan_mode=l3", "ipvlan:eth0", "--mode=l3"),
+            ("parent=eth0 ipvlan_flag=bridge", "ipvlan:eth0", "--mode=l2"),
+            (
+                "parent=eth0 mode=l2 ipvlan_mode=l2",
+                "ipvlan:eth0",
+                "--mode=l2",
+            ),
+            ("parent=eth0 ~bridge.enable_ip_masquerade=false", "eth0", ""),
+            ("macvlan_mode=bridge", "", ""),
+        ] {
+            let found = wanted(line).unwrap();
+            let found = (found.link.unwrap_or_default(), found.words.join(" "));
+            assert_eq!(found, (link.into(), words.into()), "{line}");
+        }
+        assert!(wanted("ipvlan_mode=l2").unwrap().internal);
+        assert!(wanted("parent=eth0 ipvlan_mode=l3s").unwrap().on_link);
+    }
+
+    #[test]
+    fn the_host_is_the_gateway_where_dockers_bridge_would_be() {
+        for (line, on_host) in [
+            ("", Some([true, true])),
+            ("~bridge.name=lan mtu=1400", Some([true, true])),
+            ("~bridge.inhibit_ipv4=true", Some([false, true])),
+            (
+                "--internal ~bridge.gateway_mode_ipv6=isolated",
+                Some([true, false]),
+            ),
+            ("bridge=br0", None),
+            ("macvlan_mode=bridge", None),
+            ("~bridge.name=lan vni=7 remote=192.0.2.2", None),
+        ] {
+            assert_eq!(wanted(line).unwrap().on_host, on_host, "{line}");
+        }
+    }
+
+    #[test]
+    fn what_netpipe_cannot_do_is_refused_by_its_name() {
+        for option in [
+            "~bridge.enable_icc=false",
+            "~bridge.enable_ip_masquerade=false",
+            "~bridge.enable_ip_masquerade=maybe",
+            "~bridge.host_binding_ipv4=127.0.0.1",
+            "~bridge.gateway_mode_ipv4=routed",
+            "~bridge.gateway_mode_ipv6=isolated",
+            "~bridge.trusted_host_interfaces=eth0",
+            "~bridge.name=a-name-that-is-too-long",
+            "~bridge.name=lan parent=eth0",
+            "~host_ipv4=192.0.2.1",
+            "~container_iface_prefix=a/b",
+            "~driver.overlay.vxlanid_list=7",
+            "ipvlan_flag=vepa",
+            "ipvlan_mode=l2 mode=bridge",
+            "macvlan_mode=l2",
+            "macvlan_mode=brigde",
+            "tenant=a/b",
+            "tenant=acme bridge=br0",
+            "in=proxy",
+            "out=none network=shop",
+            "out=db tenant=acme",
+            "in= tenant=acme",
+        ] {
+            let why = wanted(option).unwrap_err();
+            let key = option
+                .split(['=', '~'])
+                .find(|word| !word.is_empty())
+                .unwrap();
+            assert!(why.contains(key), "{option}: {why}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_has_dockers_options_alone() {
+        let of = |line: &str| EndpointOptions::parse(&map(line)).map_err(|error| one_line(&error));
+        let off = "~endpoint.sysctls=net.ipv6.conf.IFNAME.disable_ipv6=1";
+        let found = of(&format!("~endpoint.ifname=wan {off}")).unwrap();
+        assert_eq!((found.ifname, found.lacks_ipv6), ("wan".parse().ok(), true));
+        assert!(
+            of("~endpoint.ifname=a/b")
+                .unwrap_err()
+                .contains("interface_name")
+        );
+    }
+}

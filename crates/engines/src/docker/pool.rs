@@ -1,0 +1,368 @@
+//! The calls about a pool, which is one subnet of a Docker network (`--ipam-driver netpipe`).
+//!
+//! A registered network holds the addresses. One that was added for pools is removed with the last.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnetwork::IpNetwork;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::options::{FOR_DHCP, no_dhcp};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_host::setup;
+use netpipe_registry::docker::UNNAMED;
+use netpipe_registry::record::{KeptOff, NetworkRecord};
+use netpipe_spec::{
+    AddressRange, IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown,
+};
+use netpipe_tenants::ipam::{self, in_subnet, network};
+
+/// The number of attempts against concurrent changes.
+pub const TRIES: u32 = 64;
+
+/// The placeholder user of a network that was just added.
+const NEW: &str = "new";
+
+/// The placeholder user of a network whose pools are gone while it still has addresses in use.
+const LEFT: &str = "left";
+
+/// A Docker network's address space and subnet, which Docker passes back as the pool id.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Pool {
+    pub network: NetworkName,
+    pub subnet: IpNetwork,
+    /// The part of the subnet from which addresses are chosen.
+    pub range: Option<IpNetwork>,
+    /// Distinguishes Docker networks that share a subnet.
+    pub token: String,
+}
+
+/// The id holds the whole pool, so that Docker stores it and netpipe need not.
+impl fmt::Display for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let range = self.range.map_or("-".into(), |range| range.to_string());
+        write!(f, "{} {} {range} {}", self.network, self.subnet, self.token)
+    }
+}
+
+impl FromStr for Pool {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let words: Vec<&str> = text.split(' ').collect();
+        let unknown = || Error::usage(format!("`{}` is no pool of netpipe's", shown(text)));
+        let subnet = |text: &str| text.parse::<IpNetwork>().map_err(|_| unknown());
+        let [network, own, range, token] = words[..] else {
+            return Err(unknown());
+        };
+        Ok(Self {
+            network: network.parse()?,
+            subnet: subnet(own)?,
+            range: (range != "-").then(|| subnet(range)).transpose()?,
+            token: token.to_owned(),
+        })
+    }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NewPool {
+    pool: String,
+    sub_pool: String,
+    v6: bool,
+    options: Option<BTreeMap<String, String>>,
+}
+
+/// `RequestPool`: uses the named network, or the one that has the subnet, or else a new one. While
+/// Docker creates a network `for_tenant`, the pool gets its network later.
+pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Value> {
+    let subnet = |text: &str| {
+        let subnet = (!text.is_empty()).then(|| text.parse::<IpNetwork>());
+        let why = || format!("`{}` is no subnet", shown(text));
+        subnet.transpose().or_failed(why)
+    };
+    let mut named = None;
+    for (key, value) in wanted.options.iter().flatten() {
+        match key.as_str() {
+            "network" => named = Some(value.parse::<NetworkName>()?),
+            dhcp if dhcp.starts_with("dhcp") => return Err(no_dhcp(dhcp)),
+            _ => {
+                return Err(Error::usage(format!("there is no option `{}`", shown(key)))
+                    .hint("the one that there is: --ipam-opt network=NAME"));
+            }
+        }
+    }
+    let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
+    let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
+    if for_tenant && named.is_none() {
+        let any = subnet(if wanted.v6 { "::/0" } else { "0.0.0.0/0" })?;
+        if let Some(subnet) = own.filter(|own| !own.ip().is_unspecified()).or(any) {
+            let network = UNNAMED.parse()?;
+            return Ok(Pool {
+                network,
+                subnet,
+                range,
+                token,
+            }
+            .answer());
+        }
+    }
+    if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
+        // From Docker 29 on, this asks for any subnet of that size.
+        let why = format!("netpipe does not choose a subnet for {any}");
+        return Err(Error::usage(why).hint("name one, such as --subnet 10.0.0.0/24 or fd00::/64"));
+    }
+    if own.is_none() && !wanted.v6 {
+        return Err(Error::usage("no subnet is given for IPv4")
+            .hint("pass --subnet 10.0.0.0/24")
+            .hint(FOR_DHCP));
+    }
+    // Docker before 27 retries for ever if it dislikes a subnet that it did not name.
+    let subnet = own.ok_or_else(|| Error::usage("no subnet is given").hint("pass --subnet"))?;
+    for _ in 0..TRIES {
+        let network = match &named {
+            None => find_or_add(ctx, subnet)?,
+            Some(name) if ipam::network(ctx, name)?.subnets.contains(&subnet) => name.clone(),
+            Some(name) => {
+                let why = format!("network `{name}` has no subnet {subnet}");
+                return Err(Error::usage(why).hint(format!("see `netpipe network show {name}`")));
+            }
+        };
+        // Only a network that was registered for Docker has users.
+        change(ctx, &network, |NetworkRecord { users, .. }| {
+            if !users.is_empty() {
+                users.retain(|user| user != NEW && user != LEFT);
+                users.push(token.clone());
+            }
+        })?;
+        // Another host may just have removed the network with its last pool.
+        if ctx.registry()?.network(&network)?.is_some() {
+            let pool = Pool {
+                network,
+                subnet,
+                range,
+                token,
+            };
+            return Ok(pool.answer());
+        }
+    }
+    Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
+}
+
+/// Finds or registers the network for a subnet.
+fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
+    let all = network::list(ctx)?.into_iter();
+    let (known, of_tenants): (Vec<_>, Vec<_>) = all.partition(|(_, spec)| spec.tenant.is_none());
+    let has_subnet = |spec: &NetworkSpec| spec.subnets.contains(&subnet);
+    let mut same = known.iter().filter(|(_, spec)| has_subnet(spec));
+    match (same.next(), same.next()) {
+        (Some((name, _)), None) => return Ok(name.clone()),
+        (Some((first, _)), Some((second, _))) => {
+            let why = format!("{subnet} is in the networks `{first}` and `{second}`");
+            return Err(Error::usage(why).hint(format!("name one: --ipam-opt network={first}")));
+        }
+        _ => {}
+    }
+    // Docker does not say which link the addresses are for, and a tenant's are for no other than its own.
+    if let Some((name, _)) = of_tenants.iter().find(|(_, spec)| has_subnet(spec)) {
+        let why = format!("{subnet} is in the network `{name}` of a tenant");
+        return Err(Error::usage(why).hint(format!(
+            "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
+             network add NAME --subnet {subnet}"
+        )));
+    }
+    for (name, spec) in &known {
+        if let Some(other) = spec.subnets.iter().find(|other| overlap(**other, subnet)) {
+            let why = format!("{subnet} overlaps {other} of the network `{name}`");
+            let hint = format!("for a part of it, pass --subnet {other} --ip-range {subnet}");
+            return Err(Error::conflict(why).hint(hint));
+        }
+    }
+    let name = name_for(ctx, subnet)?;
+    let spec = NetworkSpec {
+        subnets: vec![subnet],
+        ..NetworkSpec::default()
+    };
+    network::add_for(ctx, &name, spec, &[NEW])?;
+    // Another host may have registered the subnet concurrently, under the name of its own link.
+    match ctx.registry()?.first_with(subnet)? {
+        Some(first) if first != name => {
+            network::del(ctx, &name)?;
+            Ok(first)
+        }
+        _ => Ok(name),
+    }
+}
+
+impl Pool {
+    /// Whether it is for a Docker network with the option `tenant`, whose name Docker had not told yet.
+    pub fn is_unnamed(&self) -> bool {
+        self.network.as_str() == UNNAMED
+    }
+
+    fn answer(&self) -> Value {
+        json!({ "PoolID": self.to_string(), "Pool": self.subnet, "Data": {} })
+    }
+
+    /// A network's gateway. Every host requests it and gets the same one.
+    pub fn gateway(&self, ctx: &Context, wanted: Option<IpAddr>) -> Result<IpNetwork> {
+        let spec = ipam::network(ctx, &self.network)?;
+        let mut gateways = spec.gateways.iter().copied();
+        let known = gateways.find(|ip| self.subnet.contains(*ip));
+        let ip = match wanted.or(known) {
+            Some(ip) => ip,
+            None => self.first_free(ctx, &spec)?,
+        };
+        if !(spec.is_served() && known == Some(ip)) {
+            self.exclude(ctx, ip, known.is_none())?;
+        }
+        in_subnet(&spec, &self.network, ip)
+    }
+
+    fn first_free(&self, ctx: &Context, spec: &NetworkSpec) -> Result<IpAddr> {
+        let taken = ctx
+            .records
+            .addresses(|all| all.taken(&self.network).collect::<HashSet<_>>())?;
+        let is_free = |ip: &IpAddr| {
+            let address = IpNetwork::new(*ip, self.subnet.prefix());
+            address.is_ok_and(|address| check_host_address(address).is_ok())
+                && !taken.contains(ip)
+                && !is_excluded(spec, *ip)
+        };
+        let found = self.subnet.iter().find(is_free);
+        found.ok_or_else(|| Error::conflict(format!("{} has no free address", self.subnet)))
+    }
+
+    /// Excludes an address from allocation for as long as the pool exists, unless it is in use.
+    pub fn exclude(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
+        let Some(before) = ctx.registry()?.network_record(&self.network)? else {
+            return Ok(());
+        };
+        if !is_excluded(&before.spec, ip) {
+            network::admit_gateways(ctx, &self.network, &before.spec, &[ip])?;
+        }
+        let user = self.token.clone();
+        let kept = KeptOff { ip, user };
+        change(ctx, &self.network, |record| {
+            let NetworkRecord { spec, kept_off, .. } = record;
+            if is_excluded(spec, ip) {
+                // An exclusion in the network's own definition must outlast the pool.
+                if kept_off.contains(&kept) || !kept_off.iter().any(|other| other.ip == ip) {
+                    return;
+                }
+            } else if is_gateway {
+                spec.gateways.push(ip);
+            } else {
+                spec.exclude.push(AddressRange {
+                    first: ip,
+                    last: ip,
+                });
+            }
+            kept_off.push(kept.clone());
+        })
+    }
+
+    /// Lifts the exclusions that only this pool needed, and removes the network with its last user.
+    pub fn unregister(&self, ctx: &Context) -> Result<()> {
+        change(ctx, &self.network, |record| {
+            let (spec, users) = (&mut record.spec, &mut record.users);
+            let is_own = |kept: &mut KeptOff| kept.user == self.token;
+            for KeptOff { ip, .. } in Vec::from_iter(record.kept_off.extract_if(.., is_own)) {
+                if !record.kept_off.iter().any(|other| other.ip == ip) {
+                    spec.gateways.retain(|gateway| *gateway != ip);
+                    spec.exclude
+                        .retain(|range| (range.first, range.last) != (ip, ip));
+                }
+            }
+            let had_users = !users.is_empty();
+            users.retain(|user| *user != self.token);
+            if had_users && users.is_empty() {
+                users.push(LEFT.into());
+            }
+        })?;
+        remove_unused(ctx)
+    }
+}
+
+/// Whether an address is a gateway or in an excluded range.
+fn is_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
+    spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
+}
+
+/// Sets the bridge of a network that was registered for Docker, so that other attachments to that
+/// bridge allocate from it too.
+pub fn set_bridge(
+    ctx: &Context,
+    subnet: IpNetwork,
+    bridge: &IfName,
+    vlan: Option<VlanId>,
+) -> Result<()> {
+    for (name, record) in ctx.registry()?.network_records()? {
+        let is_free = !record.users.is_empty() && record.spec.bridge.is_none();
+        if is_free && !record.spec.is_served() && record.spec.subnets.contains(&subnet) {
+            change(ctx, &name, |record| {
+                record.spec.bridge = Some(bridge.clone());
+                record.spec.vlan = vlan;
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the networks that were registered for Docker and have no users or addresses left.
+pub fn remove_unused(ctx: &Context) -> Result<()> {
+    // The copy does not show the addresses of other hosts.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(());
+    };
+    for (name, record) in registry.network_records()? {
+        if record.users == [LEFT] && registry.drop_network(&name, &record)? {
+            setup::refresh(ctx);
+        }
+    }
+    Ok(())
+}
+
+/// Changes a network's record, retrying if another host changes it concurrently.
+fn change(ctx: &Context, name: &NetworkName, work: impl Fn(&mut NetworkRecord)) -> Result<()> {
+    let registry = ctx.registry()?;
+    let read = || registry.network_record(name);
+    let mut now = read()?;
+    for left in (0..TRIES).rev() {
+        let Some(before) = now else { return Ok(()) };
+        let mut after = before.clone();
+        work(&mut after);
+        if after == before {
+            return Ok(());
+        }
+        let changed = registry.change_network(name, &before, &after);
+        now = read()?;
+        if changed.is_ok() || left == 0 || now.as_ref() == Some(&before) {
+            return changed;
+        }
+    }
+    Ok(())
+}
+
+fn name_for(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
+    let mut host = ctx.host_netlink()?;
+    let addresses = links::outer_addresses(&mut host)?;
+    let near = addresses.iter().find(|held| subnet.contains(held.ip.ip()));
+    if let Some(near) = near {
+        let links = links::list(&mut host)?;
+        let link = links.iter().find(|link| link.index == near.link);
+        if let Some(Ok(name)) = link.map(|link| link.name.parse())
+            && ctx.registry()?.network(&name)?.is_none()
+        {
+            return Ok(name);
+        }
+    }
+    let text = subnet.to_string().replace([':', '/'], "-");
+    format!("docker-{text}").parse()
+}

@@ -1,0 +1,29 @@
+//! The options of a network of Docker's are refused in plain words, or kept as words that mean the same.
+
+use super::options::NetworkOptions;
+use netpipe_fuzz::assert_told;
+use netpipe_spec::LinkConfig;
+use netpipe_spec::options::Given;
+
+#[test]
+fn options() {
+    let samples = [
+        "parent=eth0.10|macvlan_mode=vepa|mtu=1400|no-probe=true",
+        "com.docker.network.bridge.name=br0|com.docker.network.driver.mtu=1400|trunk=10,20-29",
+        "vni=7|remote=192.0.2.2|route=10.1.0.0/16,metric=5|sysctl=net.ipv4.ip_forward=1",
+        "ipvlan_mode=l3|ipvlan_flag=bridge|com.docker.network.container_iface_prefix=lan",
+    ];
+    let read = |text: &str| {
+        let all = text.split('|').filter_map(|option| option.split_once('='));
+        let all = all.map(|(key, value)| (key.into(), value.into()));
+        NetworkOptions::parse(all.collect(), false)
+    };
+    assert!(samples.iter().all(|sample| read(sample).is_ok()));
+    let samples = [&samples[..], &["bridge=\x1b[2J|parent=eth0"][..]].concat();
+    netpipe_fuzz::texts(150, &samples, &|text| {
+        if let Ok(wanted) = read(text).inspect_err(assert_told) {
+            let again: LinkConfig = Given::of_words(&wanted.words).take().unwrap();
+            assert_eq!(format!("{again:?}"), format!("{:?}", wanted.options));
+        }
+    });
+}

@@ -1,0 +1,73 @@
+//! Docker's addresses after a reboot. If Docker could not release them, as in a power cut, they are
+//! still noted as used, and their containers would get others.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::{holder, records};
+use netpipe_attach::change::recover;
+use netpipe_base::{Context as _, Result};
+use netpipe_context::Context;
+use netpipe_sys::lock::locked;
+
+/// A symbolic link in the state directory. Its text is the last boot in which Docker was served.
+const LAST_BOOT: &str = "docker-boot";
+
+#[derive(Default)]
+pub struct Boot {
+    /// Whether this process is the first to serve Docker after a reboot.
+    pub is_new: AtomicBool,
+    /// Locked while the addresses are being kept, so that requests wait for that.
+    is_done: Mutex<bool>,
+}
+
+impl Boot {
+    /// Keeps the addresses of an earlier boot for their containers. It works once in a boot, and must have
+    /// succeeded before Docker gets an address: a note does not say of which boot it is.
+    pub fn keep_addresses(&self, ctx: &Context) -> Result<()> {
+        let mut is_done = locked(&self.is_done);
+        if *is_done {
+            return Ok(());
+        }
+        let (file, now) = (ctx.state_dir.join(LAST_BOOT), ctx.boot_id()?);
+        // Without the file, an earlier release has served Docker, perhaps in this boot.
+        let last = fs::read_link(&file).ok();
+        if last.as_deref() != Some(Path::new(now)) {
+            if last.is_some() {
+                self.is_new.store(true, Ordering::Relaxed);
+                release_all(ctx, now)?;
+            }
+            note(&file, now)?;
+        }
+        *is_done = true;
+        Ok(())
+    }
+}
+
+/// Does what Docker's calls would have done at the shutdown.
+fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
+    let records = records::attachments(ctx)?;
+    for record in records.iter().filter(|record| record.boot_id != boot_id) {
+        // One record must not keep all containers from starting.
+        if let Err(error) = recover::release_gone(ctx, record) {
+            tracing::warn!(%error, owner = %record.owner, "its container gets another address");
+        }
+    }
+    let mut used = holder::all(ctx)?
+        .into_iter()
+        .filter(|held| held.holder.uses);
+    used.try_for_each(|held| held.release(ctx))
+}
+
+fn note(file: &Path, boot_id: &str) -> Result<()> {
+    let new = file.with_extension("new");
+    let _ = fs::remove_file(&new);
+    let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
+    directory
+        .and_then(|()| symlink(boot_id, &new))
+        .and_then(|()| fs::rename(&new, file))
+        .or_failed(|| format!("cannot write `{}`", file.display()))
+}

@@ -1,0 +1,254 @@
+//! The HTTP server on which the agent answers Docker's calls to its plugin.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
+
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+
+use super::{Cleanup, Driver, refused};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::{HostOptions, Settings};
+use netpipe_sys::{inherited, watch};
+
+/// Docker lists each port of a range, in about 130 bytes. This is room for all ports of TCP and UDP.
+const MAX_BODY: usize = 32 << 20;
+
+/// The most connections at once. Others wait in the socket's backlog, where they take no file.
+const CONNECTIONS: usize = 128;
+
+/// The time in which the head of a request must have come, and then its body.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// How long running calls may take at shutdown. Docker repeats a call that was cut off without its
+/// body, which fails the start of a container.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Serves Docker's calls until it is dropped.
+pub struct Server {
+    pub driver: Arc<Driver>,
+    /// The agent's own socket. Docker would try for 15 seconds to reach one that nobody serves.
+    path: Option<PathBuf>,
+    /// Stops the server, and signals that it has stopped.
+    end: Option<(oneshot::Sender<()>, Receiver<()>)>,
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(path) = &self.path {
+            let _ = fs::remove_file(path);
+        }
+        if let Some((end, ended)) = self.end.take()
+            && end.send(()).is_ok()
+        {
+            let _ = ended.recv_timeout(SHUTDOWN_TIMEOUT);
+        }
+    }
+}
+
+/// The socket at which Docker looks for the drivers.
+const DEFAULT_SOCKET: &str = "/run/docker/plugins/netpipe.sock";
+
+/// Whether this process is in one of Docker's containers, where Docker would wait for it at its own start. The
+/// mark of a container is also on machines that were made from an image, but then the daemon sees it too.
+fn is_in_container() -> bool {
+    let is_marked = |root: &Path| root.join(".dockerenv").exists();
+    let daemon = fs::read_to_string("/run/docker.pid").ok();
+    let daemon = daemon.and_then(|pid| pid.trim().parse::<u32>().ok());
+    let root = daemon.map(|pid| PathBuf::from(format!("/proc/{pid}/root")));
+    is_marked(Path::new("/")) && root.is_some_and(|root| root.exists() && !is_marked(&root))
+}
+
+/// Listens at the default socket, if this agent is the host's own and systemd does not keep that socket.
+fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> {
+    let path = Path::new(DEFAULT_SOCKET);
+    let is_own = settings.state_dir == HostOptions::default().directory() && !is_in_container();
+    let is_of_systemd = path.exists() && Path::new("/run/systemd/system").exists();
+    let listener = (is_own && !is_of_systemd).then(|| listen(path))?;
+    let listener = listener.inspect_err(|error| tracing::info!(%error, "Docker is not served"));
+    Some((listener.ok()?, path))
+}
+
+/// Serves Docker beside the agent's other work, if there is a socket for it.
+pub fn start(
+    (options, settings): (&HostOptions, &Settings),
+    path: Option<&Path>,
+    queue: impl Fn(Cleanup) + Send + Sync + 'static,
+    warn: impl Fn(&str) + Send + Sync + 'static,
+) -> Result<Server> {
+    let found = match path {
+        Some(path) => Some((listen(path)?, Some(path))),
+        None => match inherited::listener() {
+            Some(listener) => Some((listener, None)),
+            None => listen_default(settings).map(|(listener, path)| (listener, Some(path))),
+        },
+    };
+    let driver = Arc::new(Driver {
+        settings: settings.clone(),
+        alone: Settings {
+            host_name: settings.host_name.clone(),
+            ..options.completed()?.without_fabric()?
+        },
+        queue: Box::new(queue),
+        warn: Box::new(warn),
+        is_serving: found.is_some(),
+        sandboxes: Default::default(),
+        api_responds: false.into(),
+        lifted: Default::default(),
+        new_services: Default::default(),
+        deletes_ended: ().into(),
+        allocated: Default::default(),
+        unclaimed: Default::default(),
+        spared: Default::default(),
+        pending: Default::default(),
+        boot: Default::default(),
+    });
+    let Some((listener, path)) = found else {
+        let (path, end) = (None, None);
+        return Ok(Server { driver, path, end });
+    };
+    let path = path.map(Into::into);
+    let cannot = || "cannot serve Docker".to_owned();
+    listener.set_nonblocking(true).or_failed(cannot)?;
+    let runtime = watch::runtime()?;
+    let serving = Arc::clone(&driver);
+    let (end, is_over) = oneshot::channel();
+    let (tell, ended) = mpsc::channel();
+    std::thread::spawn(move || {
+        serving.recover();
+        if let Err(error) = runtime.block_on(serve(listener, serving, is_over)) {
+            tracing::error!(%error, "Docker is not served any more");
+        }
+        let _ = tell.send(());
+    });
+    let end = Some((end, ended));
+    Ok(Server { driver, path, end })
+}
+
+/// Tells the calls that wait in systemd's socket why the agent does not start. Unanswered, each would
+/// hold Docker's own start for 15 seconds.
+pub fn refuse(error: &Error) {
+    let listener = inherited::listener().filter(|socket| socket.set_nonblocking(true).is_ok());
+    let body = refused(&error.to_string()).to_string();
+    let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
+    for mut call in listener
+        .iter()
+        .flat_map(|socket| socket.incoming().map_while(io::Result::ok))
+    {
+        let _ = call.set_read_timeout(Some(PAUSE));
+        // Go's client takes an answer before its request for a broken connection.
+        let _ = call.read(&mut [0; 4096]);
+        let _ = write!(call, "{head}: {}\r\n\r\n{body}", body.len());
+        let _ = io::copy(&mut call.take(MAX_BODY as u64), &mut io::sink());
+    }
+}
+
+fn listen(path: &Path) -> Result<UnixListener> {
+    let cannot = || format!("cannot listen at `{}`", path.display());
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory).or_failed(cannot)?;
+    }
+    if UnixStream::connect(path).is_ok() {
+        let busy = format!("another program listens at `{}`", path.display());
+        return Err(Error::conflict(busy).hint("netpipe agent status"));
+    }
+    // An agent that was killed leaves its socket behind.
+    let _ = fs::remove_file(path);
+    let listener = UnixListener::bind(path).or_failed(cannot)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).or_failed(cannot)?;
+    Ok(listener)
+}
+
+async fn serve(
+    listener: UnixListener,
+    driver: Arc<Driver>,
+    mut is_over: oneshot::Receiver<()>,
+) -> std::io::Result<()> {
+    let listener = tokio::net::UnixListener::from_std(listener)?;
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS => accepted,
+            _ = &mut is_over => break,
+            Some(_) = connections.join_next() => continue,
+        };
+        match accepted {
+            Ok((stream, _)) => drop(connections.spawn(call(stream, Arc::clone(&driver)))),
+            // Out of descriptors: trying again at once would spin.
+            Err(error) => {
+                tracing::warn!(%error, "Docker has to wait");
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+    // The backlog may have connections of which the runtime has not heard yet.
+    for stream in listener.into_std()?.incoming().map_while(io::Result::ok) {
+        stream.set_nonblocking(true)?;
+        let stream = tokio::net::UnixStream::from_std(stream)?;
+        connections.spawn(call(stream, Arc::clone(&driver)));
+    }
+    while connections.join_next().await.is_some() {}
+    Ok(())
+}
+
+/// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
+/// writes to it.
+async fn call(stream: tokio::net::UnixStream, driver: Arc<Driver>) {
+    let service = service_fn(move |request| answer(request, Arc::clone(&driver)));
+    let mut http = http1::Builder::new();
+    let connection = http
+        .keep_alive(false)
+        .timer(TokioTimer::new())
+        .header_read_timeout(READ_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service);
+    if let Err(error) = connection.await {
+        tracing::debug!(%error, "a connection of Docker's");
+    }
+}
+
+async fn answer(
+    request: Request<Incoming>,
+    driver: Arc<Driver>,
+) -> hyper::Result<Response<Full<Bytes>>> {
+    let method = request.uri().path().trim_start_matches('/').to_owned();
+    let body = Limited::new(request.into_body(), MAX_BODY).collect();
+    let (status, answer) = match tokio::time::timeout(READ_TIMEOUT, body).await {
+        Ok(Err(error)) if error.is::<LengthLimitError>() => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            refused("netpipe: the request is longer than 32 MiB: the container has too many ports"),
+        ),
+        Err(_) | Ok(Err(_)) => (
+            StatusCode::PAYLOAD_TOO_LARGE,
+            refused("the request cannot be read"),
+        ),
+        Ok(Ok(body)) => {
+            let body = body.to_bytes();
+            // The work blocks on locks and on the network.
+            let work = tokio::task::spawn_blocking(move || {
+                let begin = Instant::now();
+                let answer = driver.answer(&method, &body);
+                tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
+                answer
+            });
+            work.await
+                .unwrap_or_else(|_| (StatusCode::INTERNAL_SERVER_ERROR, refused("netpipe failed")))
+        }
+    };
+    let mut response = Response::new(Full::new(answer.to_string().into()));
+    *response.status_mut() = status;
+    Ok(response)
+}

@@ -1,0 +1,320 @@
+//! Updates the records from Docker's API, which alone tells where a link went and who has an address.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::holder::{self, Held};
+use super::records::{self, endpoint_id};
+use super::{Driver, access, dns, endpoint, offer, ports};
+use netpipe_attach::change::{remove, repair};
+use netpipe_attach::engine_network::{self, another_has, marked, rename_running};
+use netpipe_attach::inspect;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::targets::site::Site;
+use netpipe_context::targets::target_state::{self, Presence, TargetState};
+use netpipe_plan::Step;
+use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
+use netpipe_resolve::connected::{Endpoint, Endpoints, Listed};
+use netpipe_resolve::{Place, Wait};
+use netpipe_spec::Target;
+use netpipe_sys::link::Link;
+use netpipe_sys::lock::locked;
+use netpipe_tenants::router;
+
+/// The time in which Docker takes a link or address that it asked for, unless it was killed.
+const CLAIM_TIME: Duration = Duration::from_secs(20);
+
+/// The differences between the records and Docker's list of containers.
+#[derive(Default)]
+pub struct Differences {
+    /// The containers that need [`Driver::sync`].
+    pub containers: BTreeSet<String>,
+    /// The endpoints that have a link but are unknown to Docker.
+    pub unclaimed: Vec<String>,
+}
+
+/// The links and addresses that no container had at one time.
+#[derive(Default)]
+pub(super) struct Unclaimed {
+    endpoints: Vec<String>,
+    addresses: Vec<Held>,
+}
+
+/// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
+pub fn compare(ctx: &Context) -> Result<Differences> {
+    if !ctx.registry()?.is_named(EngineNetwork::DOCKER)? {
+        return Ok(Differences::default());
+    }
+    let listed = holder::containers(ctx, None, || true)?;
+    Ok(differences(&records::attachments(ctx)?, &listed))
+}
+
+/// Whether a record has what only Docker's API tells. Those of earlier releases lack the DNS settings.
+fn is_complete(record: &AttachmentRecord) -> bool {
+    !record.awaits_engine() && record.dns.is_some()
+}
+
+fn differences(records: &[AttachmentRecord], listed: &[Listed]) -> Differences {
+    let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
+    for container in listed {
+        by_name.insert(container.name.as_str(), container);
+        by_endpoint.extend(container.endpoints.iter().map(|id| (&**id, container)));
+    }
+    let mut found = Differences::default();
+    for record in records {
+        let (name, endpoint) = (record.owner.target.to_string(), endpoint_id(record));
+        let stale = match by_endpoint.get(endpoint) {
+            Some(container) if is_complete(record) && container.name == name => None,
+            Some(container) => Some(container),
+            None => {
+                let unclaimed = record.awaits_engine().then(|| endpoint.to_owned());
+                found.unclaimed.extend(unclaimed);
+                by_name.get(name.as_str())
+            }
+        };
+        found.containers.extend(stale.map(|stale| stale.id.clone()));
+    }
+    found
+}
+
+impl Driver {
+    /// Frees the links and addresses that the engine at `socket` has not claimed in two comparisons,
+    /// 20 seconds apart. Returns the time until the next one, if anything still waits.
+    pub fn free_unclaimed(
+        &self,
+        ctx: &Context,
+        socket: &Path,
+        mut endpoints: Vec<String>,
+        keeps_addresses: impl FnOnce() -> bool,
+    ) -> Result<Option<Duration>> {
+        let before = locked(&self.unclaimed).remove(socket);
+        let (mut overdue, waiting) = match before {
+            Some((since, before)) if since.elapsed() >= CLAIM_TIME => (before, None),
+            waiting => (Unclaimed::default(), waiting),
+        };
+        for id in endpoints.extract_if(.., |id| overdue.endpoints.contains(id)) {
+            self.delete_missed(ctx, &id)?;
+        }
+        if !overdue.addresses.is_empty() && keeps_addresses() {
+            overdue.addresses.clear();
+        }
+        let addresses = holder::collect(ctx, &overdue.addresses, false)?;
+        if endpoints.is_empty() && addresses.is_empty() {
+            return Ok(None);
+        }
+        let unclaimed = Unclaimed {
+            endpoints,
+            addresses,
+        };
+        let waiting = waiting.unwrap_or((Instant::now(), unclaimed));
+        let left = CLAIM_TIME.saturating_sub(waiting.0.elapsed());
+        locked(&self.unclaimed).insert(socket.into(), waiting);
+        Ok(Some(left))
+    }
+
+    /// Deletes an endpoint whose `DeleteEndpoint` never arrived.
+    fn delete_missed(&self, ctx: &Context, id: &str) -> Result<()> {
+        let own = ctx.reopen(ctx.interrupt.clone());
+        let deleted = endpoint::delete(self, &own, id);
+        own.records.refresh_copy(&deleted);
+        own.warnings().into_iter().for_each(|text| ctx.warn(text));
+        deleted
+    }
+
+    /// Updates a container's records from Docker: where it moved the links that netpipe left on the
+    /// host, the container's current name, and disconnects that were missed. Returns the result for
+    /// each changed record.
+    pub fn sync(&self, ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
+        if !ctx.registry()?.is_named(EngineNetwork::DOCKER)? {
+            return Ok(Vec::new());
+        }
+        let found = ctx.engine()?.endpoints(container, &ctx.interrupt)?;
+        if found.pid == 0 {
+            return Ok(Vec::new());
+        }
+        let sandbox = sandbox_of(found.pid)?;
+        let place = sandbox.to_string();
+        let ids = found.endpoints.iter().map(|endpoint| endpoint.id.as_str());
+        let words: Vec<_> = ids.chain([place.as_str()]).collect();
+        let mut records = ctx.registry()?.attachments_naming(&words)?;
+        records.retain(AttachmentRecord::is_dockers);
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
+        let synced = records.into_iter().filter_map(|record| {
+            let is_recorded = |endpoint: &&Endpoint| endpoint.id == endpoint_id(&record);
+            match found.endpoints.iter().find(is_recorded) {
+                Some(endpoint) => sync_endpoint(ctx, &record, &found, endpoint).transpose(),
+                None if record.sandbox.as_ref() == Some(&sandbox) => {
+                    self.delete_missed(ctx, endpoint_id(&record)).err().map(Err)
+                }
+                None => None,
+            }
+        });
+        let mut synced: Vec<_> = synced.collect();
+        synced.extend(offer::follow(ctx, &found).err().map(Err));
+        synced.extend(ports::follow(ctx, &found, &sandbox).err().map(Err));
+        Ok(synced)
+    }
+}
+
+fn sandbox_of(pid: u32) -> Result<Target> {
+    format!("/proc/{pid}/ns/net").parse()
+}
+
+fn sync_endpoint(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    found: &Endpoints,
+    endpoint: &Endpoint,
+) -> Result<Option<AttachmentRecord>> {
+    let target = &Target::Container(found.name.clone());
+    if is_complete(record) && record.owner.target == *target {
+        return Ok(None);
+    }
+    let locks = ctx.lock_targets([&record.owner.target, target])?;
+    let registry = ctx.registry()?;
+    if registry.attachment(&record.owner)?.as_ref() != Some(record) {
+        // The container that takes its former name may have set it aside.
+        drop(locks);
+        let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
+        return now.map_or(Ok(None), |now| sync_endpoint(ctx, &now, found, endpoint));
+    }
+    let record = &access::follow(ctx, record, found)?;
+    let dns = Some(Box::new(dns::settings(found, endpoint)));
+    if !record.awaits_engine() && record.owner.target == *target {
+        let after = AttachmentRecord {
+            dns,
+            ..record.clone()
+        };
+        registry.update(record, &after)?;
+        return router::access::renamed(ctx, record, &after).map(|()| None);
+    }
+    let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
+    let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
+    let Some(after) = moved(ctx, record, &site, endpoint)? else {
+        return Ok(None);
+    };
+    let after = AttachmentRecord { dns, ..after };
+    drop_former(ctx, &after.owner)?;
+    registry.rename(record, &after)?;
+    router::access::renamed(ctx, record, &after)?;
+    site.executor(ctx).run(&[marked(record, &after)])?;
+    if let Some(space) = &after.network {
+        for ip in &after.reserved {
+            holder::identify(ctx, space, *ip, found)?;
+        }
+    }
+    let all = registry.of_target(target)?;
+    let after = repair::record(ctx, &mut site, &after, &all)?.unwrap_or(after);
+    if after.announces() {
+        // Neighbours may still map the addresses to the previous start's MAC.
+        site.executor(ctx).run(&[Step::Announce {
+            dev: after.owner.ifname.clone(),
+            port: after.host_ifname.clone(),
+            mac: after.mac,
+            addresses: after.addresses.iter().map(|ip| ip.ip()).collect(),
+        }])?;
+    }
+    Ok(Some(after))
+}
+
+/// The updated record of a link that Docker has moved into this target; none if it is not there.
+fn moved(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    site: &Site<'_>,
+    endpoint: &Endpoint,
+) -> Result<Option<AttachmentRecord>> {
+    let (inside, mark) = (&site.inside, record.mark());
+    let is_recorded = |link: &&Link| {
+        if record.shares_mac() {
+            link.alias.as_ref() == Some(&mark)
+        } else {
+            link.mac == Some(record.mac)
+        }
+    };
+    let Some(link) = inside.links.iter().find(is_recorded) else {
+        return Ok(None);
+    };
+    let mut after = record.clone();
+    after.owner.target = site.place.target.clone();
+    after.owner.ifname = link.name.parse()?;
+    after.sandbox.clone_from(&site.place.sandbox);
+    after.netns_cookie = inside.cookie;
+    after.boot_id = ctx.boot_id()?.to_owned();
+    if record.is_routed_by_docker() {
+        let routes = inside.routes.iter();
+        let defaults = routes.filter(|route| route.link == link.index && route.is_default());
+        after.gateways = defaults.filter_map(|route| route.gateway).collect();
+        after.default_route &= !after.gateways.is_empty();
+    }
+    if let Some(own) = &mut after.engine_network {
+        own.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));
+    }
+    let aliases = endpoint.aliases.iter().filter_map(|text| text.parse().ok());
+    let aliases = aliases.filter(|alias| !record.aliases.contains(alias));
+    after.aliases.extend(aliases);
+    Ok(Some(after))
+}
+
+/// Frees a name that another container's record has. That container may run under a new name, which
+/// Docker will report, or may have ended without an event.
+fn drop_former(ctx: &Context, owner: &Owner) -> Result<()> {
+    let registry = ctx.registry()?;
+    let Some(former) = registry.attachment(owner)? else {
+        return Ok(());
+    };
+    let place = match target_state::of(ctx, &former)? {
+        TargetState::Here(place) if former.is_dockers() => place,
+        TargetState::Here(place) if former.engine_network.is_some() => {
+            return engine_network::set_aside(ctx, &former, &place);
+        }
+        TargetState::Here(_) | TargetState::Stopped if !former.is_dockers() => {
+            return Err(another_has(owner));
+        }
+        _ => return remove::record(ctx, Presence::Gone, &former),
+    };
+    let aside = records::called(endpoint_id(&former))?.target;
+    rename_running(ctx, &former, &place, aside)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn records_are_compared_with_dockers_list() {
+        let record = |(target, endpoint, is_moved): (&str, &str, bool)| {
+            let record = json!({
+                "version": 1, "host": "h", "target": target, "ifname": "eth0", "boot_id": "b", "kind": "bridge",
+                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "engine_network": { "name": "Docker network", "container": endpoint },
+                "sandbox": is_moved.then_some("/proc/7/ns/net"), "dns": {},
+            });
+            serde_json::from_value(record).unwrap()
+        };
+        let listed = [Listed {
+            id: "4f".into(),
+            name: "web".into(),
+            addresses: Vec::new(),
+            endpoints: vec!["e1".into()],
+        }];
+        for (case, recorded, is_stale, is_unclaimed) in [
+            ("current", ("web", "e1", true), false, false),
+            ("just moved", ("docker-e1", "e1", false), true, false),
+            ("renamed", ("old", "e1", true), true, false),
+            ("disconnected", ("web", "e2", true), true, false),
+            ("never taken", ("docker-e2", "e2", false), false, true),
+            ("removed", ("db", "e2", true), false, false),
+        ] {
+            let found = differences(&[record(recorded)], &listed);
+            assert_eq!(found.containers.contains("4f"), is_stale, "{case}");
+            assert_eq!(found.unclaimed == ["e2"], is_unclaimed, "{case}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! The OCI hook for the stage `createRuntime`: connects a container before its first instruction.
+
+pub mod dns;
+mod labels;
+
+use std::io::{IsTerminal, Read};
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::hook::dns::Listing;
+use labels::{Labels, OPTIONAL};
+use netpipe_attach::at_start;
+use netpipe_attach::attach::Outcome;
+use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_context::{Context, HostOptions, Origin, Purpose, Warn};
+use netpipe_host::setup::runtime::{HOOK_TIMEOUT, UNASKED};
+use netpipe_resolve::Starting;
+use netpipe_resolve::starting::{CALLED_BY_ENGINES, LONGEST};
+use netpipe_spec::{NetworkName, Target, shown};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::syslog;
+
+/// The hook's own deadline. It is shorter than the engine's, which would lose the error message.
+const LIMIT: u32 = HOOK_TIMEOUT - 10;
+
+/// How long the runtime may take to write the state.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Connects the container whose state is on standard input. `network` is that of the device which
+/// brought the hook. An error fails the start.
+pub fn run(
+    host: &HostOptions,
+    network: Option<&NetworkName>,
+    warn: Warn<'_>,
+) -> Result<Vec<Outcome>> {
+    let interrupt = Interrupt::install()?;
+    interrupt.end_after(LIMIT)?;
+    let starting = Rc::new(Starting::read(&state(&interrupt)?)?);
+    // Engines show a hook's output only if it fails.
+    let warn = |text: &str| {
+        warn(text);
+        syslog::warn(&format!("container {}: {text}", starting.container.name));
+    };
+    let labels = Labels::of(&starting.labels);
+    let has_lists = starting.container.link_labels.has_lists();
+    // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
+    let asks = network.is_some()
+        || has_lists
+        || !starting.devices.is_empty()
+        || labels.as_ref().ok().is_none_or(Labels::ask_for_links);
+    let done = labels.and_then(|labels| {
+        let mut settings = host.settings()?;
+        settings.engine = Some(starting.engine(settings.engine.take()));
+        let ctx = settings.context(Purpose::RESTORE, interrupt)?;
+        let ctx = ctx.for_origin(Origin::Hook(Rc::clone(&starting)));
+        ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
+    });
+    let Err(error) = done else { return done };
+    // Without its links, a container may still have other networks, or get recorded links from the agent.
+    if has_lists && error.kind() == Kind::Usage {
+        return Err(error);
+    }
+    if !asks || label(&starting, OPTIONAL) == "true" {
+        warn(&error.to_string());
+        return Ok(Vec::new());
+    }
+    let error = match error.kind() {
+        Kind::Interrupted(libc::SIGALRM) => {
+            Error::failed(format!("its links were not created within {LIMIT} s"))
+        }
+        _ => error,
+    };
+    Err(error.hint(format!(
+        "the label {OPTIONAL}=true starts the container without its links"
+    )))
+}
+
+/// The process that the hook leaves behind for a container's resolv.conf. Nobody reads its output.
+pub fn list_agent(json: &str) -> Result<()> {
+    let cannot = || "cannot set the agent as a container's DNS server".to_owned();
+    let listing: Listing = serde_json::from_str(json).or_failed(cannot)?;
+    let done = listing.wait().or_failed(cannot);
+    done.inspect_err(|error| syslog::warn(&format!("{error}: {json}")))
+}
+
+/// Whether this process is the hook of a container that asks for nothing, which has to start whatever
+/// has failed here. The failure goes to the system's log then.
+pub fn is_excused(error: &str) -> bool {
+    let container = std::env::var(UNASKED);
+    let log = |id: String| syslog::warn(&format!("container {}: {error}", shown(&id)));
+    container.map(log).is_ok()
+}
+
+fn label<'a>(starting: &'a Starting, name: &str) -> &'a str {
+    starting.labels.get(name).map_or("", |text| text.trim())
+}
+
+fn connect(
+    ctx: &Context,
+    starting: &Starting,
+    labels: &Labels<'_>,
+    network: Option<&NetworkName>,
+) -> Result<Vec<Outcome>> {
+    let mut networks = starting.devices.clone();
+    networks.extend(network.map(ToString::to_string));
+    networks.sort();
+    networks.dedup();
+    let target: Target = starting.container.name.parse()?;
+    let mut requests = labels.attachments(ctx, &target)?;
+    requests.extend(labels.in_networks(ctx, &target, &networks)?);
+    labels.serve(ctx, starting, &mut requests)?;
+    let asks = !requests.is_empty() || !labels.lists.is_empty();
+    if !asks && starting.is_new && !ctx.registry()?.knows(&target)? {
+        return Ok(Vec::new());
+    }
+    let outcomes = at_start::attach_all(ctx, &target, requests)?;
+    let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
+    crate::hook::dns::prefer(ctx, starting, &records);
+    Ok(outcomes)
+}
+
+/// Reads what the runtime writes. Fails at once on a terminal.
+fn state(interrupt: &Interrupt) -> Result<Vec<u8>> {
+    let mut input = std::io::stdin().lock();
+    let no_state = || Error::usage("there is no state of a container on standard input");
+    if input.is_terminal() {
+        return Err(no_state().hint(CALLED_BY_ENGINES));
+    }
+    let mut state = Vec::new();
+    let mut part = [0; 16 << 10];
+    loop {
+        if !interrupt.wait_for(&input, PATIENCE)? {
+            return Err(no_state().hint(CALLED_BY_ENGINES));
+        }
+        let length = input
+            .read(&mut part)
+            .or_failed(|| "cannot read the state".into())?;
+        state.extend_from_slice(&part[..length]);
+        if length == 0 {
+            return Ok(state);
+        }
+        if state.len() as u64 > LONGEST {
+            return Err(Error::usage("the state is longer than 16 MiB").hint(CALLED_BY_ENGINES));
+        }
+    }
+}

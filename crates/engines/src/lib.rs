@@ -1,0 +1,35 @@
+//! The protocols of container engines: each turns a call into a typed request, and returns the answer.
+
+mod bridge;
+mod builtin;
+mod cni;
+pub mod compose;
+pub mod docker;
+pub mod hook;
+mod netavark;
+mod options;
+
+use std::ffi::OsString;
+
+use netpipe_base::Error;
+use netpipe_context::Warn;
+
+/// A plugin's answer for standard output.
+pub struct Reply {
+    pub text: Option<String>,
+    pub is_error: bool,
+}
+
+/// Answers an engine that runs the program as its plugin; none if the call is not an engine's.
+pub fn answer(words: &[OsString], warn: Warn<'_>) -> Option<Reply> {
+    if cni::is_called(words) {
+        return Some(cni::run(warn));
+    }
+    netavark::is_called(words).then(|| netavark::run(words, warn))
+}
+
+/// An error with its hints, for engines that show one line.
+fn one_line(error: &Error) -> String {
+    let hints = error.hints().iter().map(|hint| format!("; {hint}"));
+    format!("{error}{}", hints.collect::<String>())
+}

@@ -1,0 +1,217 @@
+//! The options of an engine's network: a link, and the options of `netpipe attach` by their names.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, HostOptions};
+use netpipe_spec::options::Given;
+use netpipe_spec::{
+    AddressSpec, Alias, AttachArgs, LinkArg, LinkConfig, NicMode, TunnelOptions, shown,
+};
+
+/// The keys that name the link, each with the prefix that it stands for in a LINK.
+const LINKS: [(&str, &str); 4] = [
+    ("bridge", "bridge:"),
+    ("link", ""),
+    ("ovs", "ovs:"),
+    ("parent", ""),
+];
+
+/// The options of `netpipe attach` that only a command can have.
+pub(super) const OF_COMMANDS: [&str; 3] = ["dry-run", "wait", "hold"];
+
+/// A network of CNI or netavark. No agent serves it, so it has the global options too.
+#[derive(Debug)]
+pub(super) struct NetworkOptions {
+    pub link: Option<LinkArg>,
+    pub attach: LinkConfig,
+    pub host: HostOptions,
+}
+
+impl NetworkOptions {
+    pub fn of(all: BTreeMap<String, Value>) -> Result<Self> {
+        let mut given = Given::new(all);
+        let link = take_link(&mut given)?;
+        let options = Self {
+            link: link.as_deref().map(str::parse).transpose()?,
+            attach: take_attach(&mut given)?,
+            host: given.take()?,
+        };
+        // These change what a command prints, and mean nothing here.
+        given.take_switch("json")?;
+        given.take_switch("verbose")?;
+        if let Some(key) = given.any_of::<TunnelOptions>() {
+            let why = format!("`{key}` is for a tunnel, which this engine's networks do not have");
+            let hint = "create it first, with the network's bridge: netpipe tunnel add";
+            return Err(Error::usage(why).hint(hint));
+        }
+        given.finish().map(|()| options)
+    }
+
+    /// The request for a container with these addresses; `hint` says how to name a missing link.
+    pub fn args(&self, addresses: Vec<AddressSpec>, hint: &str) -> Result<AttachArgs> {
+        let link = self.link.clone();
+        Ok(AttachArgs {
+            link: link.ok_or_else(|| Error::usage("the network names no link").hint(hint))?,
+            addresses,
+            options: self.attach.clone(),
+        })
+    }
+}
+
+pub(super) fn names_link(all: &BTreeMap<String, Value>) -> bool {
+    LINKS.iter().any(|(key, _)| all.contains_key(*key)) || all.contains_key("network")
+}
+
+/// Takes the link, as a LINK argument. `network` is the link only if no other key names one. The mode
+/// tells whether a `parent` carries a macvlan or an ipvlan.
+pub(super) fn take_link(given: &mut Given) -> Result<Option<String>> {
+    let mode = given
+        .text("mode")
+        .and_then(|mode| mode.parse::<NicMode>().ok());
+    let mut link = None;
+    for (key, prefix) in LINKS {
+        let Some(name) = given.take_text(key)? else {
+            continue;
+        };
+        let named = match mode {
+            Some(mode) if key == "parent" && !name.contains(':') => {
+                format!("{}:{name}", mode.kind())
+            }
+            _ => format!("{prefix}{name}"),
+        };
+        if let Some(other) = link.replace(named) {
+            let why = format!("`{key}` names a second link beside `{}`", shown(&other));
+            return Err(Error::usage(why).hint("leave one of the two out"));
+        }
+    }
+    match link {
+        None => Ok(given
+            .take_text("network")?
+            .map(|name| format!("net:{name}"))),
+        link => Ok(link),
+    }
+}
+
+pub(super) fn take_attach(given: &mut Given) -> Result<LinkConfig> {
+    // `dry-run=false` is harmless.
+    if given.take_switch("dry-run")? {
+        return Err(only_for_commands("dry-run"));
+    }
+    match OF_COMMANDS.into_iter().find(|key| given.has(key)) {
+        Some(key) => Err(only_for_commands(key)),
+        None => given.take(),
+    }
+}
+
+pub(super) fn only_for_commands(key: &str) -> Error {
+    Error::usage(format!("--{key} is not for a container that starts"))
+}
+
+/// Sets an option to the engine's value for one container, unless the network has set it for all.
+pub(super) fn set_once<T>(key: &str, option: &mut Option<T>, value: T) -> Result<()> {
+    match option.replace(value) {
+        None => Ok(()),
+        Some(_) => Err(
+            Error::usage(format!("the engine gives the container its `{key}`"))
+                .hint(format!("leave the option `{key}` out of the network")),
+        ),
+    }
+}
+
+/// Adds an engine's further names for a container. Engines take names that DNS cannot have, so these
+/// must not stop its start.
+pub(super) fn add_aliases(ctx: &Context, aliases: &mut Vec<Alias>, names: &[String]) {
+    for name in names {
+        match name.parse() {
+            Ok(alias) if aliases.contains(&alias) => {}
+            Ok(alias) => aliases.push(alias),
+            Err(_) => ctx.warn(format!("the alias `{}` is no DNS name", shown(name))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::NetworkOptions;
+
+    fn options(json: serde_json::Value) -> Result<NetworkOptions, String> {
+        let all = serde_json::from_value(json).unwrap();
+        NetworkOptions::of(all).map_err(|error| format!("{error}; {}", error.hints().join("; ")))
+    }
+
+    #[test]
+    fn they_are_those_of_attach_and_the_global_ones() {
+        let all = json!({
+            "bridge": "br0", "vlan": 10, "default-route": true, "no-probe": "false",
+            "route": ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"], "mtu": [], "dry-run": false,
+            "state-dir": "/x", "host-name": "h1", "verbose": true, "kv": "http://a:1,b:2",
+            "kv-prefix": "/lab",
+        });
+        let NetworkOptions { link, attach, host } = options(all).unwrap();
+        assert_eq!(link, "bridge:br0".parse().ok());
+        assert_eq!((attach.vlan, attach.mtu), ("10".parse().ok(), None));
+        assert!(attach.default_route && !attach.no_probe);
+        let routes = ["10.9.0.0/16,via=10.0.0.9", "10.8.0.0/16"];
+        assert_eq!(attach.routes, routes.map(|route| route.parse().unwrap()));
+        let settings = host.settings().unwrap();
+        assert_eq!(settings.state_dir.to_str(), Some("/x"));
+        assert_eq!(settings.host_name.as_deref(), Some("h1"));
+        assert_eq!(settings.remote.unwrap().prefix, "/lab");
+    }
+
+    #[test]
+    fn a_network_is_the_link_or_has_the_addresses() {
+        let found = options(json!({ "network": "lan" })).unwrap();
+        assert_eq!(found.link, "net:lan".parse().ok());
+        let found = options(json!({ "network": "lan", "parent": "eth0" })).unwrap();
+        assert_eq!(found.link, "eth0".parse().ok());
+        assert_eq!(found.attach.network, "lan".parse().ok());
+    }
+
+    #[test]
+    fn every_other_one_is_refused() {
+        for (json, why) in [
+            (
+                json!({ "vlann": 1 }),
+                "there is no option `vlann`; did you mean `vlan`?",
+            ),
+            (
+                json!({ "vlan": {} }),
+                "the option `vlan` needs a text or a number; ",
+            ),
+            (
+                json!({ "default-route": 7 }),
+                "the option `default-route` is true or false; ",
+            ),
+            (
+                json!({ "bridge": "a", "parent": "b" }),
+                "`parent` names a second link beside `bridge:a`; leave one of the two out",
+            ),
+            (
+                json!({ "vlan": [1, 2] }),
+                "the option `vlan` takes one value; ",
+            ),
+            (
+                json!({ "vlan": 1, "trunk": 2 }),
+                "the option `vlan` cannot be used with `trunk`; leave one of the two out",
+            ),
+            (
+                json!({ "mtu": 1 }),
+                "option `mtu`: `1` is not an MTU; it is a number of bytes from 68 to 65535, usually 1500",
+            ),
+            (
+                json!({ "wait": 5 }),
+                "--wait is not for a container that starts; ",
+            ),
+        ] {
+            assert_eq!(options(json).unwrap_err(), why);
+        }
+        let why = options(json!({ "vni": 5 })).unwrap_err();
+        assert!(why.starts_with("`vni` is for a tunnel"), "{why}");
+    }
+}

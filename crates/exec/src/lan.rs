@@ -1,0 +1,198 @@
+//! Runs the steps of [`LanStep`] in the kernel.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crate::Executor;
+use crate::apply::add_rules;
+use crate::refusal::{absent_is_done, refused};
+use netpipe_base::{Context, Error, Result};
+use netpipe_plan::{LanStep, Side};
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::neighbour::{self, Question};
+use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::verbatim::VerbatimAddress;
+use netpipe_sys::{announce, firewall, link, verbatim};
+
+impl Executor<'_> {
+    pub(super) fn lan(&mut self, step: &LanStep) -> Result<bool> {
+        match step {
+            LanStep::AddAddress { .. }
+            | LanStep::DelAddress { .. }
+            | LanStep::AddRoute { .. }
+            | LanStep::DelRoute { .. } => self.moved(step),
+            LanStep::RenewAddress { dev, address } => self
+                .index(Side::Host, dev)?
+                .and_then(|index| verbatim::replace_address(self.host, index, address))
+                .map(|()| true)
+                .map_err(|error| explain(step, error)),
+            LanStep::SetMac { name, mac, .. } => link::set_mac(self.host, name, *mac)
+                .map(|()| true)
+                .map_err(|error| explain(step, error)),
+            LanStep::SetAdmin { name, up } => {
+                let done = match up {
+                    true => link::set_up(self.host, name),
+                    false => link::set_down(self.host, name),
+                };
+                done.map(|()| true).map_err(|error| explain(step, error))
+            }
+            LanStep::LimitMtu { bridge, mtu, .. } => {
+                self.change_mtu(step, bridge, |now| now > *mtu, *mtu)
+            }
+            LanStep::RestoreMtu {
+                bridge,
+                limited,
+                before,
+            } => self.change_mtu(step, bridge, |now| now == *limited, *before),
+            LanStep::Confirm {
+                dev,
+                mac,
+                questions,
+                seconds,
+            } => self.confirm((dev, *mac), questions, *seconds),
+            LanStep::Announce {
+                dev,
+                mac,
+                addresses,
+            } => self.announce_on_host(dev, *mac, addresses).map(|()| true),
+            LanStep::AddRules(rules) => add_rules(rules).map(|()| true),
+            LanStep::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
+        }
+    }
+
+    fn announce_on_host(&mut self, dev: &IfName, mac: Mac, addresses: &[IpAddr]) -> Result<()> {
+        let cannot = || format!("cannot announce the addresses of `{dev}`");
+        let index = self.index(Side::Host, dev)?.or_failed(cannot)?;
+        let socket = announce::send(index, mac, addresses).or_failed(cannot)?;
+        self.spent.push(socket);
+        Ok(())
+    }
+
+    /// Adds or deletes an address or route. If it existed already, this step did not add it, and if
+    /// it was missing, this step did not delete it: undo leaves it.
+    fn moved(&mut self, step: &LanStep) -> Result<bool> {
+        let (LanStep::AddAddress { dev, .. }
+        | LanStep::DelAddress { dev, .. }
+        | LanStep::AddRoute { dev, .. }
+        | LanStep::DelRoute { dev, .. }) = step
+        else {
+            return Ok(false);
+        };
+        let index = self.index(Side::Host, dev)?;
+        let added = |done: KernelResult<()>| match done {
+            Err(error) if error.is_exists() => Ok(false),
+            done => done.map(|()| true),
+        };
+        let host = &mut *self.host;
+        let outcome = match step {
+            LanStep::AddAddress { address, .. } => {
+                index.and_then(|index| added(verbatim::add_address(host, index, address)))
+            }
+            LanStep::DelAddress { address, .. } => {
+                absent_is_done(index.and_then(|index| delete_address(host, index, address)))
+            }
+            LanStep::AddRoute { route, .. } => {
+                index.and_then(|index| added(verbatim::add_route_first(host, index, route)))
+            }
+            LanStep::DelRoute { route, .. } => {
+                absent_is_done(index.and_then(|index| verbatim::delete_route(host, index, route)))
+            }
+            _ => Ok(false),
+        };
+        outcome.map_err(|error| explain(step, error))
+    }
+
+    /// Sets the MTU of a bridge if `needed` says so of what it has now: the kernel adapts the MTU
+    /// of a bridge to its ports unless the MTU was set (`br_mtu_auto_adjust` in
+    /// net/bridge/br_if.c), and does not tell which those are.
+    fn change_mtu(
+        &mut self,
+        step: &LanStep,
+        bridge: &IfName,
+        needed: impl Fn(u32) -> bool,
+        mtu: u32,
+    ) -> Result<bool> {
+        let found = link::find(self.host, bridge.as_str());
+        let now = found.map_err(|error| explain(step, error))?;
+        if !now.is_some_and(|link| needed(link.mtu)) {
+            return Ok(false);
+        }
+        link::set_mtu(self.host, bridge, mtu)
+            .map(|()| true)
+            .map_err(|error| explain(step, error))
+    }
+
+    fn confirm(
+        &mut self,
+        (dev, mac): (&IfName, Mac),
+        questions: &[Question],
+        seconds: u32,
+    ) -> Result<bool> {
+        let index = self
+            .index(Side::Host, dev)?
+            .or_failed(|| format!("cannot ask neighbours on `{dev}`"))?;
+        let end = Instant::now() + Duration::from_secs(seconds.into());
+        let answers = neighbour::ask((index, mac), questions, end, self.interrupt)?;
+        self.spent.extend(answers.spent);
+        let silent: Vec<_> = questions
+            .iter()
+            .map(|question| question.neighbour)
+            .filter(|neighbour| !answers.from.contains(neighbour))
+            .map(|neighbour| format!("`{neighbour}`"))
+            .collect();
+        if silent.is_empty() {
+            return Ok(false);
+        }
+        Err(Error::failed(format!(
+            "gateway {} does not answer through `{dev}` within {seconds} seconds",
+            silent.join(" and ")
+        ))
+        .hint(
+            "the network may allow only one MAC a port, or a switch or a firewall of the bridge \
+             drops the frames; netpipe has restored everything",
+        ))
+    }
+}
+
+/// Deletes an address, and the route to its subnet where the kernel leaves that behind and no
+/// other address needs it.
+fn delete_address(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    address: &VerbatimAddress,
+) -> KernelResult<bool> {
+    let deleted = verbatim::delete_address(netlink, link, address)?;
+    if let Some(route) = address.orphaned_route().filter(|_| deleted) {
+        let held = verbatim::addresses(netlink)?;
+        let mut held = held.iter().filter(|(of, _)| *of == link);
+        if !held.any(|(_, other)| other.makes_route(route.destination)) {
+            verbatim::delete_route(netlink, link, &route)?;
+        }
+    }
+    Ok(deleted)
+}
+
+fn explain(step: &LanStep, error: KernelError) -> Error {
+    let what = match step {
+        LanStep::AddAddress { dev, address } => {
+            format!("cannot give `{dev}` the address {}", address.ip)
+        }
+        LanStep::DelAddress { dev, address } => {
+            format!("cannot take the address {} from `{dev}`", address.ip)
+        }
+        LanStep::AddRoute { dev, route } => format!("cannot add the route `{route} dev {dev}`"),
+        LanStep::DelRoute { dev, route } => format!("cannot delete the route `{route} dev {dev}`"),
+        LanStep::SetMac { name, mac, .. } => format!("cannot set the MAC of `{name}` to {mac}"),
+        LanStep::SetAdmin { name, up: true } => format!("cannot set `{name}` up"),
+        LanStep::SetAdmin { name, up: false } => format!("cannot set `{name}` down"),
+        other => format!("cannot run `{}`", other.command()),
+    };
+    let errno = error.errno;
+    let failed = refused(what, error);
+    match (errno, step) {
+        (libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL, LanStep::AddRoute { .. }) => {
+            failed.hint("its next hop must be in a subnet of this interface")
+        }
+        _ => failed,
+    }
+}

@@ -1,0 +1,295 @@
+//! Runs the steps in a tenant's router, and those of the host's NAT.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::os::fd::AsFd;
+
+use ipnetwork::IpNetwork;
+
+use crate::apply::add_rules;
+use crate::refusal::{absent_is_done, refused};
+use crate::{Executor, access, exit, overlay, services};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_plan::router::{Forward, Item, ROUTER_TABLE, names};
+use netpipe_plan::{RouterStep, Side, Within};
+use netpipe_resolve::router::OpenRouter;
+use netpipe_spec::{IfName, birth_group};
+use netpipe_sys::conntrack::{self, Flow};
+use netpipe_sys::firewall::{self, Element, LastingTable, Layer, Transport, lasting, patch};
+use netpipe_sys::link::{self, NewVeth};
+use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::netns::Netns;
+use netpipe_sys::{addr, ethtool, fdb, marked_route, neigh, static_route, sysctl};
+
+impl Executor<'_> {
+    pub(super) fn router(&mut self, within: &Within, step: &RouterStep) -> Result<bool> {
+        let here;
+        let peer = match step {
+            RouterStep::AddPort {
+                side: Side::Target, ..
+            } => Some(self.netns()?),
+            RouterStep::AddPort { .. } => {
+                here = Netns::here()?;
+                Some(&here)
+            }
+            _ => None,
+        };
+        if matches!(step, RouterStep::AddPort { .. } | RouterStep::DelPort(_)) {
+            self.indices.clear();
+        }
+        let Within::Router(name) = within else {
+            return run(self.host, step, peer);
+        };
+        if self.router.as_ref().is_none_or(|(open, _)| open != name) {
+            self.router = OpenRouter::open(name)?.map(|router| (name.clone(), router));
+        }
+        let Some((_, OpenRouter { netns, netlink })) = &mut self.router else {
+            return Err(
+                Error::failed(format!("the router `{name}` no longer exists"))
+                    .hint("create it again: netpipe check --repair"),
+            );
+        };
+        let done = match step {
+            RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
+            _ => netns.run(|| run(netlink, step, peer))?,
+        };
+        done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
+    }
+}
+
+/// Runs a step in the namespace of this thread, which `netlink` belongs to.
+fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> Result<bool> {
+    match step {
+        RouterStep::AddPort {
+            port,
+            port_mac,
+            name,
+            mac,
+            mtu,
+            ..
+        } => {
+            let peer = peer.ok_or_else(|| Error::failed("the other end has no namespace"))?;
+            let veth = NewVeth {
+                name: port,
+                index: Some(index_of(port)),
+                master: None,
+                up: true,
+                mac: *port_mac,
+                mtu: *mtu,
+                peer_name: name,
+                peer_mac: *mac,
+                peer_netns: peer.as_fd(),
+            };
+            add_port(netlink, &veth)?;
+        }
+        RouterStep::DelPort(port) => {
+            return link::delete(netlink, port)
+                .or_failed(|| format!("cannot delete link `{port}`"));
+        }
+        RouterStep::AddTunnel(_) => return Err(Error::failed("the tunnel has no namespace")),
+        RouterStep::SetWireguard {
+            key_file,
+            port,
+            gone,
+            new,
+        } => overlay::set_wireguard(key_file, *port, gone, new)?,
+        RouterStep::Add(item) => {
+            return add(netlink, item)
+                .map_err(|error| refused(format!("cannot set {item}"), error));
+        }
+        RouterStep::Del(item) => {
+            return absent_is_done(delete(netlink, item))
+                .or_failed(|| format!("cannot delete {item}"));
+        }
+        RouterStep::WholeChecksums(port) => ethtool::set_tx_checksum(port, false)
+            .or_failed(|| format!("cannot turn off the checksum offload of `{port}`"))?,
+        RouterStep::WriteTable {
+            table,
+            before,
+            translated,
+        } => {
+            if !write_table(table)? {
+                return Ok(false);
+            }
+            let gone = before.difference(&table.elements);
+            forget(netlink, gone, &table.elements, translated)?;
+        }
+        RouterStep::DelTable(name, before) => {
+            lasting::delete(name).map_err(|error| no_table(name, error))?;
+            forget(netlink, before, [], &[])?;
+        }
+        RouterStep::EditTable(name, edit) => {
+            // A firewall event in a router has all its access lists compared.
+            let done = match *name == ROUTER_TABLE {
+                true => lasting::edit_quietly(name, edit),
+                false => lasting::edit(name, edit),
+            };
+            done.map_err(|error| no_table(name, error))?;
+            forget(netlink, &edit.gone, &edit.new, &[])?;
+        }
+        RouterStep::PatchTable(patch) if patch.table() == netpipe_plan::router::services::TABLE => {
+            patch::apply(patch).map_err(|error| no_table(patch.table(), error))?;
+            services::forget_flows(patch)?;
+        }
+        RouterStep::PatchTable(patch) => access::patch(patch)?,
+        RouterStep::Exit(step) => return exit::run(netlink, step),
+        RouterStep::AddRules(rules) => add_rules(rules)?,
+        RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
+    }
+    Ok(true)
+}
+
+/// Returns false if the kernel lacks the table's family.
+fn write_table(table: &LastingTable) -> Result<bool> {
+    match lasting::write(table) {
+        Ok(()) => Ok(true),
+        Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => Ok(false),
+        Err(error) => Err(no_table(table.name, error)),
+    }
+}
+
+/// Replaces a port of the same name that an earlier attempt has left.
+fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
+    let (port, name) = (veth.name, veth.peer_name);
+    let made = match link::add_veth(netlink, veth) {
+        Err(error) if error.is_exists() => {
+            link::delete(netlink, port).and_then(|_| link::add_veth(netlink, veth))
+        }
+        made => made,
+    };
+    let failed = |error| {
+        refused(
+            format!("cannot create `{port}` and its peer `{name}`"),
+            error,
+        )
+    };
+    made.map(drop).map_err(failed)
+}
+
+fn no_table(name: &str, error: KernelError) -> Error {
+    let errno = error.errno;
+    let failed = refused(format!("cannot write the nftables table `{name}`"), error);
+    match errno {
+        libc::EOPNOTSUPP
+        | libc::ENOENT
+        | libc::EINVAL
+        | libc::EPROTONOSUPPORT
+        | libc::EAFNOSUPPORT => failed.hint(
+            "the kernel needs nftables with NAT, connection tracking and fib: see `netpipe doctor`",
+        ),
+        _ => failed,
+    }
+}
+
+/// An index that the other end will not have. With equal ones the kernel takes up to a second to notice the
+/// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
+fn index_of(port: &IfName) -> u32 {
+    birth_group(port.as_str()) >> 1
+}
+
+/// Whether it changed anything.
+fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
+    let done = match item {
+        Item::Setting { key, value, .. } => match sysctl::set(key, value) {
+            Err(error) if error.kind() == ErrorKind::NotFound && Item::is_optional(key) => {
+                return Ok(false);
+            }
+            done => done.map_err(KernelError::from),
+        },
+        Item::Bridge(name) => {
+            let bridge = link::NewBridge {
+                name,
+                mac: names::PORT_MAC,
+                mtu: None,
+                stp: false,
+                birth: None,
+            };
+            link::add_bridge(netlink, &bridge)
+        }
+        Item::Master(name, bridge) => link::index(netlink, bridge.as_str())
+            .and_then(|index| link::set_master(netlink, name, index)),
+        Item::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
+        Item::Up(name) => link::set_up(netlink, name),
+        Item::Fdb(name, mac, to) => link::index(netlink, name.as_str())
+            .and_then(|index| fdb::set(netlink, index, *mac, *to)),
+        Item::Neighbour(name, ip, mac) => link::index(netlink, name.as_str())
+            .and_then(|index| neigh::set(netlink, index, *ip, *mac)),
+        Item::Address(name, ip) => {
+            link::index(netlink, name.as_str()).and_then(|index| addr::add(netlink, index, *ip))
+        }
+        Item::Route(route) | Item::MarkedRoute(_, route) => {
+            let link = route
+                .link
+                .as_ref()
+                .map(|name| link::index(netlink, name.as_str()));
+            let route = route.on(link.transpose()?);
+            match item {
+                Item::MarkedRoute(mark, _) => marked_route::replace(netlink, *mark, &route),
+                _ => static_route::replace(netlink, &route),
+            }
+        }
+    };
+    match done {
+        Err(error) if error.is_exists() => Ok(false),
+        done => done.map(|()| true),
+    }
+}
+
+fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
+    let link = item.link().map(|name| link::index(netlink, name.as_str()));
+    match (item, link.transpose()?) {
+        (Item::Address(_, ip), Some(index)) => addr::delete(netlink, index, *ip),
+        (Item::Master(name, _), _) => link::set_master(netlink, name, 0).map(|()| true),
+        (Item::Fdb(_, mac, to), Some(index)) => fdb::unset(netlink, index, *mac, *to),
+        (Item::Neighbour(_, ip, _), Some(index)) => neigh::delete(netlink, index, *ip),
+        (Item::Route(route), index) => static_route::delete(netlink, &route.on(index)),
+        (Item::MarkedRoute(mark, route), index) => {
+            marked_route::delete(netlink, *mark, &route.on(index))
+        }
+        _ => Ok(false),
+    }
+}
+
+/// Deletes the connections that the kernel would go on treating by the earlier rules: those through a port
+/// that is gone, and of UDP, which has no end, those that a new port or `translated` should have had.
+fn forget<'f>(
+    netlink: &mut NetlinkSocket,
+    gone: impl IntoIterator<Item = &'f Element>,
+    new: impl IntoIterator<Item = &'f Element>,
+    translated: &[IpNetwork],
+) -> Result<()> {
+    let mut new = Vec::from_iter(new.into_iter().filter_map(Forward::from_element));
+    // A port whose tenant has only got a private address keeps its connections to the link-local one.
+    let kept = BTreeSet::from_iter(new.iter().filter_map(|port| port.link_local()));
+    let gone = gone.into_iter().filter_map(Forward::from_element);
+    let gone = gone.filter(|port| !kept.contains(port));
+    let gone = gone.flat_map(|port| port.link_local().into_iter().chain([port]));
+    let gone = BTreeSet::from_iter(gone.map(|port| (port.transport, port.port, port.to)));
+    new.retain(|port| port.transport == Transport::Udp);
+    if gone.is_empty() && new.is_empty() && translated.is_empty() {
+        return Ok(());
+    }
+    let cannot = || "cannot delete stale entries of connection tracking".to_owned();
+    let own = addr::list(netlink).or_failed(cannot)?;
+    let is_own = |ip: IpAddr| ip.is_loopback() || own.iter().any(|held| held.ip.ip() == ip);
+    let is_inside = |ip: IpAddr| translated.iter().any(|subnet| subnet.contains(ip));
+    let is_stale = |flow: &Flow| {
+        let to = flow.destination;
+        let should_lead = |forward: &Forward| {
+            forward.port == to.port()
+                && forward.to.is_ipv6() == to.is_ipv6()
+                && forward
+                    .address
+                    .map_or_else(|| is_own(to.ip()), |own| own == to.ip())
+                && flow.answerer != forward.to
+                && forward.link_local().is_none_or(|it| it.to != flow.answerer)
+        };
+        let leaves =
+            || is_inside(flow.source.ip()) && !is_inside(flow.answerer.ip()) && !is_own(to.ip());
+        gone.contains(&(flow.transport, to.port(), flow.answerer))
+            || flow.transport == Transport::Udp
+                && (new.iter().any(should_lead) || !flow.is_source_translated && leaves())
+    };
+    conntrack::forget(is_stale).map(drop).or_failed(cannot)
+}

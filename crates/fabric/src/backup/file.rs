@@ -1,0 +1,221 @@
+//! The file of a backup: the line `netpipe fabric backup FORMAT SHA256`, and then JSON with that digest.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ca::Ca;
+use crate::credentials::Credentials;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_registry::fabric::{FabricRecord, Hosts};
+use netpipe_registry::record::encode;
+use netpipe_registry::trust::Removed;
+use netpipe_registry::{keys, restored};
+use netpipe_spec::Hex32;
+use netpipe_store::Revision;
+
+const MAGIC: &str = "netpipe fabric backup ";
+const FORMAT: &str = "1";
+
+/// The size limit of a backup. The records of 10,000 containers take about 20 MiB.
+const MAX_SIZE: u64 = 1 << 30;
+
+#[derive(Serialize, Deserialize)]
+pub struct Backup {
+    /// Seconds since 1970.
+    pub taken: u64,
+    pub revision: Revision,
+    pub fabric: FabricRecord,
+    pub ca: Ca,
+    /// None if the fabric has members of its own.
+    pub etcd: Option<Credentials>,
+    /// The store's keys and values, in the order of the keys.
+    pub pairs: Vec<(Bytes, Bytes)>,
+}
+
+/// Records are text, but `netpipe kv put` stores any bytes.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Bytes {
+    Text(String),
+    Other(Vec<u8>),
+}
+
+impl From<Vec<u8>> for Bytes {
+    fn from(bytes: Vec<u8>) -> Self {
+        String::from_utf8(bytes).map_or_else(|error| Self::Other(error.into_bytes()), Self::Text)
+    }
+}
+
+impl AsRef<[u8]> for Bytes {
+    fn as_ref(&self) -> &[u8] {
+        match self {
+            Self::Text(text) => text.as_bytes(),
+            Self::Other(bytes) => bytes,
+        }
+    }
+}
+
+impl Backup {
+    pub fn pairs(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.pairs
+            .iter()
+            .map(|(key, value)| (key.as_ref(), value.as_ref()))
+    }
+
+    pub fn hosts(&self) -> Hosts {
+        Hosts::of(self.pairs())
+    }
+
+    /// The time of the store's last restore before this backup, and its revision.
+    pub fn moment(&self) -> (u64, Revision) {
+        let key = keys::restored();
+        let record = self.pairs().find(|pair| pair.0 == key);
+        (restored::time(record.map(|pair| pair.1)), self.revision)
+    }
+
+    pub fn removed(&self) -> Removed {
+        Removed::of(self.pairs())
+    }
+
+    /// Replaces the file atomically and durably. Only its owner can read it.
+    pub fn write(&self, path: &Path) -> Result<()> {
+        let bytes = seal(&encode(self)?);
+        if bytes.len() as u64 > MAX_SIZE {
+            return Err(too_large());
+        }
+        let new = path.with_added_extension(format!("{}.new", std::process::id()));
+        let write = || {
+            // A file that exists may belong to another user, or be a link to one.
+            let mut file = fs::File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&new)?;
+            let written = file.write_all(&bytes).and_then(|()| file.sync_data());
+            written
+                .and_then(|()| fs::rename(&new, path))
+                .inspect_err(|_| drop(fs::remove_file(&new)))?;
+            let directory = std::path::absolute(path)?.with_file_name("");
+            fs::File::open(directory)?.sync_all()
+        };
+        write().or_failed(|| format!("cannot write `{}`", path.display()))
+    }
+
+    /// Also reads from a pipe.
+    pub fn read(path: &Path) -> Result<Self> {
+        let read = || {
+            let (mut file, mut bytes) = (fs::File::open(path)?, Vec::new());
+            (&mut file)
+                .take(MAGIC.len() as u64)
+                .read_to_end(&mut bytes)?;
+            if bytes == MAGIC.as_bytes() {
+                file.take(MAX_SIZE).read_to_end(&mut bytes)?;
+            }
+            io::Result::Ok(bytes)
+        };
+        let bytes = read().or_failed(|| format!("cannot read `{}`", path.display()))?;
+        let parse =
+            |body| serde_json::from_slice(body).or_failed(|| "the backup is damaged".into());
+        unseal(&bytes)
+            .and_then(parse)
+            .map_err(|error| error.while_doing(&format!("cannot use `{}`", path.display())))
+    }
+}
+
+fn too_large() -> Error {
+    Error::failed(format!("a backup has at most {} MiB", MAX_SIZE >> 20))
+}
+
+fn seal(body: &[u8]) -> Vec<u8> {
+    [
+        format!("{MAGIC}{FORMAT} {}\n", Hex32::digest(body)).as_bytes(),
+        body,
+    ]
+    .concat()
+}
+
+fn unseal(bytes: &[u8]) -> Result<&[u8]> {
+    let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
+        return Err(Error::failed("it is not a backup of a fabric").hint(
+            "specify a file of `netpipe fabric backup`, or a daily backup from `backups` in a manager's state directory",
+        ));
+    };
+    if bytes.len() as u64 > MAX_SIZE {
+        return Err(too_large());
+    }
+    let damaged = || {
+        Error::failed("the backup is damaged or incomplete: its checksum is wrong")
+            .hint("copy the file again, or use an earlier backup")
+    };
+    let end = rest
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .ok_or_else(damaged)?;
+    let (line, body) = (String::from_utf8_lossy(&rest[..end]), &rest[end + 1..]);
+    match line.split_once(' ') {
+        Some((FORMAT, digest)) if digest == Hex32::digest(body).to_string() => Ok(body),
+        Some((format, _)) if format != FORMAT && format.parse::<u16>().is_ok() => {
+            Err(Error::failed(format!(
+                "the backup has format {format}, and this netpipe knows format {FORMAT}"
+            ))
+            .hint("use the netpipe that wrote it, or a newer one"))
+        }
+        _ => Err(damaged()),
+    }
+}
+
+/// A backup replaces only an earlier backup, or an empty file such as `mktemp` makes.
+pub fn refuse_other_file(path: &Path) -> Result<()> {
+    let Ok(about) = path.symlink_metadata() else {
+        return Ok(());
+    };
+    let mut start = Vec::new();
+    let read = |file: fs::File| file.take(MAGIC.len() as u64).read_to_end(&mut start);
+    let is_read = about.is_file() && fs::File::open(path).and_then(read).is_ok();
+    if is_read && (start.is_empty() || start == MAGIC.as_bytes()) {
+        return Ok(());
+    }
+    Err(Error::conflict(format!(
+        "`{}` exists, and is not a backup of a fabric",
+        path.display()
+    ))
+    .hint("specify the name of a new file"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_changed_or_missing_byte_is_noticed() {
+        let whole = seal(br#"{"some":"records"}"#);
+        assert_eq!(unseal(&whole).unwrap(), br#"{"some":"records"}"#);
+        for at in 0..whole.len() {
+            let mut changed = whole.clone();
+            changed[at] ^= 1;
+            assert!(
+                unseal(&changed).is_err() && unseal(&whole[..at]).is_err(),
+                "{at}"
+            );
+        }
+        let cause = |bytes: &[u8]| unseal(bytes).unwrap_err().to_string();
+        assert!(cause(b"").contains("not a backup"));
+        assert!(cause(&whole[..whole.len() - 1]).contains("damaged"));
+        assert!(cause(b"netpipe fabric backup 2 any\n").contains("format 2"));
+    }
+
+    #[test]
+    fn bytes_that_are_no_text_are_kept() {
+        for bytes in [&b"text"[..], b"", b"\xff\x00"] {
+            let json = serde_json::to_vec(&Bytes::from(bytes.to_vec())).unwrap();
+            assert_eq!(
+                serde_json::from_slice::<Bytes>(&json).unwrap().as_ref(),
+                bytes
+            );
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Finds which relays, and which hosts of its LAN, a host behind NAT reaches. The kernel has no event for that.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use netpipe_base::{Context as _, Result};
+use netpipe_context::records::membership::Membership;
+use netpipe_plan::router::names;
+use netpipe_registry::fabric::{Hosts, VtepRecord};
+use netpipe_resolve::router;
+use netpipe_sys::store_id;
+use netpipe_tenants::router::wireguard;
+
+/// The time between two rounds of pings.
+pub const INTERVAL: Duration = Duration::from_secs(4);
+
+#[derive(Default)]
+pub struct Hearing {
+    /// When the last round has ended.
+    ended: Option<Instant>,
+    /// The hosts that did not answer in it.
+    missed: BTreeSet<u16>,
+    hears: BTreeSet<u16>,
+}
+
+impl Hearing {
+    /// The hosts that this one hears. Each change moves traffic, so a host must miss two rounds to be dropped.
+    pub fn update(
+        &mut self,
+        state_dir: &Path,
+        own: &Membership,
+        hosts: &Hosts,
+        stored: &VtepRecord,
+    ) -> Result<BTreeSet<u16>> {
+        if !own.behind_nat {
+            return Ok(BTreeSet::new());
+        }
+        if self.ended.is_some_and(|at| at.elapsed() < INTERVAL) {
+            return Ok(self.hears.clone());
+        }
+        let mut watched = own.overlay().wireguard_peers(hosts);
+        watched.retain(|_, peer| peer.is_watched);
+        let store = store_id::read(state_dir).or_failed(|| "cannot read the store's id".into())?;
+        let hub = store.map_or(Ok(None), |store| router::find(&names::hub(store)))?;
+        let answering = hub.map(|hub| wireguard::answering(&hub, &watched));
+        let answering = answering.transpose()?.unwrap_or_default();
+        let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
+        let spared = missed.difference(&self.missed);
+        let spared = spared.filter(|number| stored.hears.contains(number));
+        self.hears = spared.copied().chain(answering).collect();
+        (self.missed, self.ended) = (missed, Some(Instant::now()));
+        Ok(self.hears.clone())
+    }
+}

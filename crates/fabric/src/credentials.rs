@@ -1,0 +1,70 @@
+//! The credentials for an external etcd. The first host has them, and each joining host gets a copy.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::Remote;
+use netpipe_context::records::membership::{Etcd, File};
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Credentials {
+    pub etcd: Etcd,
+    ca: Option<String>,
+    certificate: Option<String>,
+    key: Option<String>,
+    password: Option<String>,
+}
+
+impl Credentials {
+    pub fn from_remote(remote: &Remote) -> Result<Self> {
+        let (access, tls) = (&remote.access, &remote.access.tls);
+        let urls: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
+        let is_local = |url: &&String| {
+            ["unix:", "//localhost", "//127.", "//[::1]"]
+                .iter()
+                .any(|host| url.contains(host))
+        };
+        if let Some(url) = urls.iter().find(is_local) {
+            return Err(
+                Error::usage(format!("other hosts cannot reach the store at {url}"))
+                    .hint("pass addresses that all hosts can reach to --kv"),
+            );
+        }
+        let read = |path: &Option<PathBuf>| {
+            let read = |path: &PathBuf| {
+                std::fs::read_to_string(path)
+                    .or_failed(|| format!("cannot read `{}`", path.display()))
+            };
+            path.as_ref().map(read).transpose()
+        };
+        Ok(Self {
+            etcd: Etcd {
+                urls: urls.join(","),
+                prefix: remote.prefix.clone(),
+                server_name: tls.server_name.clone(),
+                user: access.user.as_ref().map(|user| user.name.clone()),
+            },
+            ca: read(&tls.ca)?,
+            certificate: read(&tls.cert)?,
+            key: read(&tls.key)?,
+            password: remote.password().map(Into::into),
+        })
+    }
+
+    pub fn save(self, state_dir: &Path) -> Result<Etcd> {
+        for (file, text) in [
+            (File::EtcdCa, self.ca),
+            (File::EtcdCertificate, self.certificate),
+            (File::EtcdKey, self.key),
+            (File::EtcdPassword, self.password),
+        ] {
+            text.map_or_else(
+                || file.remove(state_dir),
+                |text| file.write(state_dir, text),
+            )?;
+        }
+        Ok(self.etcd)
+    }
+}

@@ -1,0 +1,169 @@
+//! The controller's TCP listener. Anybody can reach it, so connections are rate-limited before the handshake.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::sys::socket::{setsockopt, sockopt};
+
+use netpipe_base::{Context as _, Result};
+
+/// The limits on open connections and on new connections per second: per client address, and in total.
+const PER_CLIENT: Limit = Limit { open: 8, rate: 10 };
+const TOTAL: Limit = Limit {
+    open: 128,
+    rate: 200,
+};
+
+/// The maximum TCP segment size of controllers and members. It fits IPv6's minimum MTU, so they work on paths that
+/// silently drop larger packets.
+pub const MAX_SEGMENT: u32 = 1200;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy)]
+struct Limit {
+    open: usize,
+    rate: usize,
+}
+
+/// Counts connections by client address. The limits also bound the size of its maps.
+#[derive(Default)]
+struct Limiter {
+    open: HashMap<IpAddr, usize>,
+    recent: HashMap<IpAddr, usize>,
+    /// The start of the second that `recent` counts.
+    since: Option<Instant>,
+}
+
+/// The address by which a client is counted. An IPv6 client controls its whole /64.
+fn client(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
+        v4 => v4,
+    }
+}
+
+impl Limiter {
+    fn enter(&mut self, from: IpAddr, now: Instant) -> bool {
+        if self.since.is_none_or(|since| now - since >= SECOND) {
+            self.recent.clear();
+            self.since = Some(now);
+        }
+        let has_room = |all: &HashMap<IpAddr, usize>, limit, total| {
+            all.get(&from).is_none_or(|own| *own < limit) && all.values().sum::<usize>() < total
+        };
+        let is_allowed = has_room(&self.open, PER_CLIENT.open, TOTAL.open)
+            && has_room(&self.recent, PER_CLIENT.rate, TOTAL.rate);
+        for all in [&mut self.open, &mut self.recent]
+            .into_iter()
+            .filter(|_| is_allowed)
+        {
+            *all.entry(from).or_default() += 1;
+        }
+        is_allowed
+    }
+
+    fn leave(&mut self, from: IpAddr) {
+        self.open.entry(from).and_modify(|count| *count -= 1);
+        self.open.retain(|_, count| *count > 0);
+    }
+}
+
+/// The wildcard address of the same family, because the host's address may change.
+pub fn wildcard(like: IpAddr) -> IpAddr {
+    match like {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
+    let bound = TcpListener::bind(SocketAddr::new(wildcard(like), port));
+    let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &MAX_SEGMENT));
+    bound.or_failed(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
+        error.hint("stop the program that uses it (`ss -ltnp`), or pass another --control-port to `fabric init`")
+    })
+}
+
+/// Accepts connections within the limits, one thread each, until the process exits.
+pub fn serve(listener: TcpListener, answer: impl Fn(TcpStream) + Send + Sync + 'static) {
+    let (limiter, answer) = (Arc::new(Mutex::new(Limiter::default())), Arc::new(answer));
+    let accept = move || loop {
+        let Ok((stream, from)) = listener.accept() else {
+            // The process may be out of file descriptors.
+            std::thread::sleep(SECOND / 10);
+            continue;
+        };
+        let (from, counted, answer) = (client(from.ip()), limiter.clone(), answer.clone());
+        let leave = move || {
+            counted
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .leave(from);
+        };
+        if !limiter
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .enter(from, Instant::now())
+        {
+            continue;
+        }
+        let (at_end, builder) = (leave.clone(), std::thread::Builder::new());
+        let work = move || {
+            answer(stream);
+            at_end();
+        };
+        if builder.spawn(work).is_err() {
+            leave();
+        }
+    };
+    std::thread::spawn(accept);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_caller_takes_nothing_from_another() {
+        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let [flood, other] = ["2001:db8::1", "192.0.2.1"].map(|ip| client(ip.parse().unwrap()));
+        assert_eq!(client("2001:db8::2:3".parse().unwrap()), flood);
+        assert_eq!(
+            (0..999).filter(|_| limiter.enter(flood, now)).count(),
+            PER_CLIENT.open
+        );
+        assert!(limiter.enter(other, now));
+        (0..PER_CLIENT.open).for_each(|_| limiter.leave(flood));
+        let mut quick = |at| {
+            limiter
+                .enter(flood, at)
+                .then(|| limiter.leave(flood))
+                .is_some()
+        };
+        assert_eq!(
+            (0..999).filter(|_| quick(now)).count(),
+            PER_CLIENT.rate - PER_CLIENT.open
+        );
+        assert_eq!(
+            (0..999).filter(|_| quick(now + SECOND)).count(),
+            PER_CLIENT.rate
+        );
+    }
+
+    #[test]
+    fn many_callers_are_bounded_together() {
+        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let all = (0..100_000).map(|nth| IpAddr::from(Ipv4Addr::from_bits(nth)));
+        assert_eq!(
+            all.filter(|from| limiter.enter(*from, now)).count(),
+            TOTAL.open
+        );
+        assert_eq!(
+            (limiter.open.len(), limiter.recent.len()),
+            (TOTAL.open, TOTAL.open)
+        );
+    }
+}

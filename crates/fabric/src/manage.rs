@@ -1,0 +1,233 @@
+//! The work of the acting manager: it runs the steps from `roles`, and announces the managers' addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::admin::Admin;
+use crate::member::peer_url;
+use crate::reachable::Unreachable;
+use crate::roles::{self, Host, Member, Step};
+use crate::starts::{Start, Starts};
+use crate::wire::{self, Channel, Request};
+use netpipe_base::Result;
+use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord};
+use netpipe_registry::keys;
+use netpipe_registry::record::{decode, encode};
+use netpipe_store::{Compare, Kv as _, Op, Txn};
+use netpipe_sys::reach::{self, Connection};
+
+/// A manager counts as lost this long after its agent's lease has ended. This leaves time for a reboot.
+const LOST: Duration = Duration::from_secs(20);
+
+/// The interval of notices to an unreachable host, and the most hosts that are notified in one round.
+const NOTIFY: (Duration, usize) = (Duration::from_secs(5), 16);
+
+/// The acting manager's timers. They start from zero when another manager takes over.
+#[derive(Default)]
+pub struct Timers {
+    unreachable_since: BTreeMap<String, Instant>,
+    notified: BTreeMap<String, Instant>,
+    starts: Starts,
+    passed_over: Unreachable,
+}
+
+/// Whether this is the acting manager: the first one whose agent runs, or the first of all if no agent does.
+pub fn acts(own: &str, hosts: &Hosts, live: &BTreeSet<String>) -> bool {
+    let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
+    let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
+    first.is_some_and(|(name, _)| name == own)
+}
+
+impl Timers {
+    /// Forgets since when hosts are unreachable. A manager that does not act does not see them return.
+    pub fn pause(&mut self) {
+        self.unreachable_since.clear();
+    }
+
+    /// Takes one step, and returns whether more may follow soon.
+    pub fn act(
+        &mut self,
+        admin: &Admin,
+        (state_dir, own): (&Path, &str),
+        live: &BTreeSet<String>,
+    ) -> Result<bool> {
+        let (fabric, records) = (admin.fabric()?, admin.hosts()?);
+        self.unreachable_since
+            .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
+        let members = admin.has_members.then(|| admin.members()).transpose()?;
+        let members: Option<Vec<_>> = members.map(|all| {
+            let member = |member: netpipe_store::proto::etcdserverpb::Member| Member {
+                id: member.id,
+                url: member.peer_ur_ls.join(","),
+                votes: !member.is_learner,
+                has_started: !member.name.is_empty()
+                    && (!member.is_learner || is_open(&fabric, &records, member.id)),
+            };
+            all.into_iter().map(member).collect()
+        });
+        let hosts = self.assess((&fabric, &records), members.as_deref(), (own, live));
+        let managers = manager_addresses(&records, members.as_deref());
+        if managers != fabric.managers && !managers.is_empty() {
+            admin.change(&keys::fabric(), |fabric: &mut FabricRecord| {
+                fabric.managers.clone_from(&managers);
+                fabric.generation += 1;
+            })?;
+            self.notified.clear();
+            return Ok(true);
+        }
+        self.notify(state_dir, &fabric, &records);
+        let step = roles::next(&hosts, members.as_deref());
+        let may_replace = !matches!(step, Some(Step::RemoveMember(_)));
+        if admin.keep_ca((state_dir, own), &records, may_replace)? {
+            return Ok(true);
+        }
+        let Some(step) = step else {
+            let has_learner = members.iter().flatten().any(|member| !member.votes);
+            return Ok(has_learner && hosts.iter().all(|host| host.is_live || !host.is_manager));
+        };
+        if matches!(&step, Step::Appoint(all) if !self.passed_over.admits(all, &fabric, &records)) {
+            return Ok(true);
+        }
+        tracing::info!(?step, "the managers change");
+        take(admin, step, &records).map(|()| true)
+    }
+
+    /// The state of each host, sorted by number. A host whose member does not work counts as lost.
+    fn assess(
+        &mut self,
+        (fabric, records): (&FabricRecord, &Hosts),
+        members: Option<&[Member]>,
+        (own, live): (&str, &BTreeSet<String>),
+    ) -> Vec<Host> {
+        self.starts.retain(|key| records.with_key(key).is_some());
+        let (mut hosts, now) = (Vec::new(), Instant::now());
+        for (name, (node, vtep)) in &records.0 {
+            let is_live = name == own || live.contains(name);
+            let is_lost = !is_live && since(&mut self.unreachable_since, name) >= LOST;
+            let mut all = members.into_iter().flatten();
+            let member = all.find(|member| Some(member.id) == node.member);
+            let start = self.starts.note(node.key, node.manager, member, now);
+            let is_broken = start != Start::Fine || vtep.member_fails;
+            hosts.push(Host {
+                name: name.clone(),
+                number: node.number,
+                is_manager: node.manager,
+                is_eligible: !vtep.behind_nat && !vtep.leaving && !self.passed_over.contains(name),
+                is_live: is_live && !is_broken,
+                is_lost: is_lost || is_broken,
+                member_fails: vtep.member_fails,
+                is_overdue: is_live && start == Start::Overdue,
+                member: node.member,
+                url: peer_url(fabric, vtep.address),
+            });
+        }
+        hosts.sort_by_key(|host| host.number);
+        hosts
+    }
+
+    /// Sends the managers' addresses to unreachable hosts, because every manager they knew may have moved or been
+    /// replaced.
+    fn notify(&mut self, state_dir: &Path, fabric: &FabricRecord, hosts: &Hosts) {
+        self.notified
+            .retain(|name, _| self.unreachable_since.contains_key(name));
+        let mut due: Vec<_> = self
+            .unreachable_since
+            .keys()
+            .map(|name| (self.notified.get(name).copied(), name))
+            .collect();
+        due.retain(|(at, _)| at.is_none_or(|at| at.elapsed() >= NOTIFY.0));
+        due.sort_unstable();
+        for (_, name) in due.into_iter().take(NOTIFY.1) {
+            self.notified.insert(name.clone(), Instant::now());
+            let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
+                continue;
+            };
+            let (to, state_dir) = (
+                SocketAddr::new(vtep.address, fabric.control_port),
+                state_dir.to_owned(),
+            );
+            let request = Request::Managers(fabric.clone());
+            // The addresses are not secret, so the receiver is not authenticated.
+            let notify =
+                move || Channel::open(to, &wire::identity(&state_dir)?)?.ask::<()>(&request);
+            let _ = std::thread::Builder::new().spawn(notify);
+        }
+    }
+}
+
+/// Whether a member's host accepts connections on the control port and the client port.
+fn is_open(fabric: &FabricRecord, hosts: &Hosts, id: u64) -> bool {
+    let mut all = hosts.0.values();
+    all.find(|(node, _)| node.member == Some(id))
+        .is_some_and(|(_, vtep)| {
+            let accepts =
+                |port| reach::connect(SocketAddr::new(vtep.address, port)) == Connection::Accepted;
+            accepts(fabric.control_port) && accepts(fabric.client_port())
+        })
+}
+
+/// The time since a host was first entered in `all`.
+fn since(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
+    all.entry(name.into())
+        .or_insert_with(Instant::now)
+        .elapsed()
+}
+
+/// The managers' addresses. In the fabric's own store, only voters count.
+fn manager_addresses(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
+    let votes = |node: &NodeRecord| {
+        members.is_none_or(|all| {
+            all.iter()
+                .any(|member| Some(member.id) == node.member && member.votes)
+        })
+    };
+    let all = hosts
+        .0
+        .values()
+        .filter(|(node, _)| node.manager && votes(node));
+    all.map(|(_, vtep)| vtep.address).collect()
+}
+
+/// Dismisses a manager, unless the managers have changed since they were `seen`. Two managers act at once while an
+/// agent restarts, and if each dismissed the other, nobody would be left to appoint a new one.
+fn dismiss(admin: &Admin, name: &str, seen: &Hosts) -> Result<()> {
+    let (mut unchanged, mut dismissal) = (Vec::new(), None);
+    for (host, (node, _)) in seen.0.iter().filter(|(_, (node, _))| node.manager) {
+        let key = keys::node(host);
+        let Some(pair) = admin.kv.get(&key)? else {
+            return Ok(());
+        };
+        let mut stored: NodeRecord = decode(&key, &pair.value)?;
+        if stored != *node {
+            return Ok(());
+        }
+        if host == name {
+            stored.manager = false;
+            dismissal = Some(Op::put(key.clone(), encode(&stored)?));
+        }
+        unchanged.push(Compare::mod_revision(key, pair.mod_revision));
+    }
+    admin.kv.txn(&Txn::when(unchanged).then(dismissal))?;
+    Ok(())
+}
+
+fn take(admin: &Admin, step: Step, seen: &Hosts) -> Result<()> {
+    let change =
+        |name: &str, change: &dyn Fn(&mut NodeRecord)| admin.change(&keys::node(name), change);
+    match step {
+        Step::Appoint(all) => all
+            .iter()
+            .try_for_each(|name| change(name, &|node| node.manager = true)),
+        Step::Dismiss(name) => dismiss(admin, &name, seen),
+        Step::Forget(name) => change(&name, &|node| node.member = None),
+        Step::AddMember(name, url) => {
+            let id = admin.add_member(url)?;
+            change(&name, &|node| node.member = id)
+        }
+        Step::MoveMember(id, url) => admin.move_member(id, url),
+        Step::Promote(id) => admin.promote_member(id),
+        Step::RemoveMember(id) => admin.remove_member(id),
+    }
+}

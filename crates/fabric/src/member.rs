@@ -1,0 +1,162 @@
+//! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::listener::{MAX_SEGMENT, wildcard};
+use crate::pki::ROOT;
+use netpipe_base::{Context as _, Result};
+use netpipe_context::records::membership::{self, File, Membership};
+use netpipe_registry::fabric::FabricRecord;
+use netpipe_registry::lease::now;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{process, watch};
+
+/// How long a member may take to exit. A leader first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn url(ip: IpAddr, port: u16) -> String {
+    format!("https://{}", SocketAddr::new(ip, port))
+}
+
+pub fn peer_url(fabric: &FabricRecord, address: IpAddr) -> String {
+    url(address, fabric.peer_port())
+}
+
+/// Whether this host has a member's data, and so must run the member until it is removed.
+pub fn has_data(state_dir: &Path) -> bool {
+    File::Member.path(state_dir).join("member.json").exists()
+}
+
+/// The member id in the data directory.
+pub fn id(state_dir: &Path) -> Option<u64> {
+    let text = std::fs::read(File::Member.path(state_dir).join("member.json")).ok()?;
+    serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
+}
+
+/// Moves the member's data out of the fabric's directory, and returns its new path. The data may be the last copy of
+/// the store, so only the administrator deletes it.
+pub fn set_aside(state_dir: &Path) -> Result<Option<PathBuf>> {
+    let from = File::Member.path(state_dir);
+    if !has_data(state_dir) {
+        // A member that never got its identity has never stored anything.
+        return File::Member.remove(state_dir).map(|()| None);
+    }
+    let directory = membership::backups(state_dir);
+    let to = directory.join(format!("member-{}-{:x}", now(), id(state_dir).unwrap_or(0)));
+    let made = std::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory);
+    made.and_then(|()| std::fs::rename(&from, &to))
+        .or_failed(|| format!("cannot move `{}` aside", from.display()))?;
+    Ok(Some(to))
+}
+
+/// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
+pub fn take_restored(state_dir: &Path) -> Result<()> {
+    let (from, to) = (
+        File::RestoredMember.path(state_dir),
+        File::Member.path(state_dir),
+    );
+    if !from.exists() {
+        return Ok(());
+    }
+    std::fs::rename(&from, to).or_failed(|| format!("cannot move `{}`", from.display()))
+}
+
+/// The member's process. Dropping it stops the process.
+pub struct Member(pub Child);
+
+impl Member {
+    /// Starts the member. On its first start it joins the members at `others`, or creates a new store if there are
+    /// none.
+    pub fn start(
+        state_dir: &Path,
+        own: &Membership,
+        others: &[String],
+        log: Stdio,
+    ) -> Result<Self> {
+        let path = |file: File| file.path(state_dir).display().to_string();
+        let (fabric, any) = (&own.fabric, wildcard(own.local));
+        let own_url = peer_url(fabric, own.address);
+        let others = others
+            .iter()
+            .enumerate()
+            .map(|(nth, url)| format!("@{nth}={url}"));
+        let cluster: Vec<_> = others.chain([format!("{}={own_url}", own.name)]).collect();
+        let mut flags = vec![
+            ("state-dir".to_owned(), state_dir.display().to_string()),
+            (
+                "initial-cluster-state".into(),
+                if cluster.len() > 1 { "existing" } else { "new" }.into(),
+            ),
+        ];
+        let more = [
+            ("name", own.name.clone()),
+            ("data-dir", path(File::Member)),
+            ("listen-client", url(any, fabric.client_port())),
+            ("advertise-client", url(own.address, fabric.client_port())),
+            ("listen-peer", url(any, fabric.peer_port())),
+            ("advertise-peer", own_url),
+            ("initial-cluster", cluster.join(",")),
+            ("initial-cluster-token", fabric.id.to_string()),
+            ("peer-cert-allowed-cn", ROOT.into()),
+            ("known-users-only", "true".into()),
+            ("max-learners", "2".into()),
+            ("max-segment-size", MAX_SEGMENT.to_string()),
+            (
+                "force-new-cluster",
+                File::Recover.path(state_dir).exists().to_string(),
+            ),
+            ("auto-compaction-retention", "1h".into()),
+        ];
+        flags.extend(more.map(|(name, value)| (name.to_owned(), value)));
+        for side in ["", "peer-"] {
+            flags.extend([
+                (format!("{side}cert-file"), path(File::ManagerCertificate)),
+                (format!("{side}key-file"), path(File::Key)),
+                (format!("{side}trusted-ca-file"), path(File::Ca)),
+                (format!("{side}client-cert-auth"), "true".into()),
+            ]);
+        }
+        let cannot = || "cannot start the member of the store".to_owned();
+        let mut command = process::again(process::Tie::Parent).or_failed(cannot)?;
+        command
+            .args(["kv", "serve"])
+            .stdout(Stdio::null())
+            .stderr(log);
+        command.args(
+            flags
+                .iter()
+                .map(|(name, value)| format!("--{name}={value}")),
+        );
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"ETCD_") {
+                command.env_remove(name);
+            }
+        }
+        command.spawn().map(Self).or_failed(cannot)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Ok(None) = self.0.try_wait() {
+            let ended = watch::process(self.0.id());
+            let _ = kill(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGTERM);
+            let waited = ended.map(|ended| Interrupt::default().wait_for(&ended, STOP_TIMEOUT));
+            // A member that is frozen never handles the signal.
+            if matches!(waited, Ok(Ok(false))) {
+                let _ = self.0.kill();
+            }
+            let _ = self.0.wait();
+        }
+    }
+}

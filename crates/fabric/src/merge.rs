@@ -1,0 +1,279 @@
+//! Merges a joining host's records into those of a fabric. No I/O.
+
+use std::collections::BTreeMap;
+
+use crate::services;
+use netpipe_base::{Error, Result};
+use netpipe_plan::router::{choose, renumber};
+use netpipe_registry::keys;
+use netpipe_registry::numbers::Numbers;
+use netpipe_registry::own::Pairs;
+use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
+use netpipe_spec::{NetworkName, shown};
+
+/// The maximum number of conflicts that an error lists.
+const MAX_LISTED: usize = 20;
+
+type Networks = Vec<(NetworkName, NetworkRecord)>;
+
+/// Whether a key of the host's local store is imported into the fabric. The index of agents, for example, is not.
+pub fn is_imported(host: &str, key: &[u8]) -> bool {
+    let shared = [keys::networks(), keys::all_addresses()];
+    shared
+        .into_iter()
+        .chain(keys::of_host(host))
+        .any(|prefix| key.starts_with(&prefix))
+        && key != keys::numbers()
+        && keys::parse_drain(key).is_none_or(|drained| drained == host)
+}
+
+fn networks(pairs: &Pairs) -> Networks {
+    let read =
+        |(key, value): (&Vec<u8>, &Vec<u8>)| keys::parse_network(key).zip(decode(key, value).ok());
+    pairs.iter().filter_map(read).collect()
+}
+
+/// The first network among these records that has default access lists or an exit.
+pub fn restricted_network(pairs: &Pairs) -> Option<NetworkName> {
+    let mut all = networks(pairs).into_iter();
+    all.find_map(|(name, record)| record.spec.is_restricted().then_some(name))
+}
+
+/// The pairs to write to import the host's `own` records. `stored` has the fabric's networks and its values for the
+/// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
+///
+/// # Errors
+/// A conflict that lists each network, service, port and address on which the host and the fabric differ.
+pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
+    let (mut all, mut conflicts) = (networks(stored), Vec::new());
+    let spent = stored.get_key_value(&keys::numbers());
+    let spent = spent.map(|(key, value)| decode::<Numbers>(key, value));
+    let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
+    for (name, record) in networks(own) {
+        let before = record.router;
+        match add_network(&mut all, &name, record, &numbers) {
+            Ok(after) => changed.extend(before.zip(after)),
+            Err(error) => conflicts.push(format!("network `{name}`: {error}")),
+        }
+    }
+    let mut written = Pairs::new();
+    for nth in 0..all.len() {
+        // A network of an earlier release has no number yet.
+        all[nth].1.segment = choose::segment(&all[nth].0, &all[nth].1.spec, &all);
+        let (key, record) = (keys::network(&all[nth].0), &all[nth].1);
+        if stored.get(&key).is_none_or(|existing| {
+            !decode(&key, existing).is_ok_and(|network: NetworkRecord| network == *record)
+        }) {
+            written.insert(key, encode(record)?);
+        }
+    }
+    for (key, value) in own
+        .iter()
+        .filter(|(key, _)| !key.starts_with(&keys::networks()))
+    {
+        if !is_imported(host, key) {
+            return Err(Error::usage(format!(
+                "`{}` is not a key of this host",
+                shown(&String::from_utf8_lossy(key))
+            )));
+        }
+        if let Some(existing) = stored
+            .get(key)
+            .filter(|_| key.starts_with(&keys::of_services()))
+        {
+            let both = services::merged(key, (value, existing), &mut conflicts)?;
+            written.extend((both != *existing).then(|| (key.clone(), both)));
+            continue;
+        }
+        conflicts.extend(
+            stored
+                .get(key)
+                .and_then(|existing| address_conflict(host, key, value, existing)),
+        );
+        let (key, value) = renumber::renumbered(key, value, &changed)?;
+        if stored.get(&key) != Some(&value) {
+            written.insert(key, value);
+        }
+    }
+    match conflicts.len() {
+        0 => Ok(written),
+        count => {
+            conflicts.truncate(MAX_LISTED);
+            conflicts
+                .extend((count > MAX_LISTED).then(|| format!("and {} more", count - MAX_LISTED)));
+            Err(Error::conflict(format!("this host's records conflict with the fabric's:\n  {}", conflicts.join("\n  ")))
+                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again")
+.hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
+        }
+    }
+}
+
+/// Adds a network to `all`, or merges it with the one of the same name. Returns its tenant's number.
+fn add_network(
+    all: &mut Networks,
+    name: &NetworkName,
+    mut record: NetworkRecord,
+    numbers: &Numbers,
+) -> Result<Option<u16>> {
+    if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
+        if existing.spec != record.spec {
+            return Err(Error::conflict("the fabric has another one of this name"));
+        }
+        // A network without users was added explicitly, and must not be removed with its last user.
+        if record.users.is_empty() && existing.is_declared() {
+            existing.users.clear();
+        }
+        record
+            .users
+            .retain(|user| !existing.users.is_empty() && !existing.users.contains(user));
+        existing.users.extend(record.users);
+        record
+            .kept_off
+            .retain(|entry| !existing.kept_off.contains(entry));
+        existing.kept_off.extend(record.kept_off);
+        return Ok(existing.router);
+    }
+    let is_sibling = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
+    if all
+        .iter()
+        .any(|(_, other)| is_sibling(other) && other.spec.exit != record.spec.exit)
+    {
+        return Err(Error::conflict("its tenant has another exit in the fabric"));
+    }
+    choose::refuse_clash(
+        &record.spec,
+        all.iter().map(|(name, network)| (name, &network.spec)),
+    )?;
+    // A host of the fabric may still have a removed tenant of that number.
+    record.router = record.router.filter(|number| !numbers.is_spent(*number));
+    let record = renumber::fitted((name, record), all, numbers)?;
+    all.push((name.clone(), record));
+    Ok(all.last().and_then(|(_, network)| network.router))
+}
+
+/// Describes the conflict if `key` is an address that has another holder in the fabric.
+fn address_conflict(host: &str, key: &[u8], own: &[u8], existing: &[u8]) -> Option<String> {
+    let (network, ip) = keys::parse_address(key).filter(|_| own != existing)?;
+    let described = |value| {
+        decode(key, value).map_or(
+            "a record that cannot be read".into(),
+            |address: AddressRecord| address.described(),
+        )
+    };
+    let is_own = decode(key, existing).is_ok_and(|address: AddressRecord| {
+        address.host() == Some(host) && address.rival.is_none()
+    });
+    (!is_own).then(|| {
+        format!(
+            "{ip} of `{network}`: {} has it here, and {} in the fabric",
+            described(own),
+            described(existing)
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pairs(all: &[(&str, serde_json::Value)]) -> Pairs {
+        let pair = |(key, value): &(&str, serde_json::Value)| {
+            (
+                format!("/netpipe/v1/{key}").into(),
+                value.to_string().into(),
+            )
+        };
+        all.iter().map(pair).collect()
+    }
+
+    fn network(tenant: &str, number: u16, subnet: &str) -> serde_json::Value {
+        json!({ "version": 1, "subnets": [subnet], "tenant": tenant, "router": number })
+    }
+
+    fn held(host: &str) -> serde_json::Value {
+        json!({ "version": 1, "owner": { "host": host, "target": "web", "ifname": "eth1" } })
+    }
+
+    #[test]
+    fn tenants_of_one_name_become_one_and_others_keep_apart() {
+        let stored = pairs(&[("networks/shop", network("acme", 1, "10.1.0.0/24"))]);
+        let own = pairs(&[
+            ("networks/blog", network("emca", 1, "10.1.0.0/24")),
+            ("networks/more", network("acme", 7, "10.2.0.0/24")),
+            ("networks/shop", network("acme", 7, "10.1.0.0/24")),
+            ("users/h2/npr1/web/eth1", json!(null)),
+        ]);
+        let written = merge("h2", &own, &stored).unwrap();
+        let numbers = networks(&written)
+            .into_iter()
+            .map(|(name, network)| (name.to_string(), network.router));
+        assert_eq!(
+            Vec::from_iter(numbers),
+            [("blog".into(), Some(2)), ("more".into(), Some(1))]
+        );
+        assert!(written.contains_key(&b"/netpipe/v1/users/h2/npr2/web/eth1"[..]));
+        let both = stored.into_iter().chain(written).collect();
+        assert_eq!(
+            merge("h2", &own, &both).unwrap(),
+            Pairs::new(),
+            "a repetition"
+        );
+    }
+
+    #[test]
+    fn a_host_brings_no_number_that_a_removed_tenant_had() {
+        let spent = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
+        let stored = pairs(&[("networks/tenants/numbers", spent)]);
+        let own = pairs(&[("networks/blog", network("emca", 1, "10.1.0.0/24"))]);
+        let written = networks(&merge("h2", &own, &stored).unwrap());
+        assert_eq!(written[0].1.router, Some(3));
+    }
+
+    #[test]
+    fn all_conflicts_are_named_at_once() {
+        let stored = pairs(&[
+            ("networks/shop", network("acme", 1, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", held("h1")),
+        ]);
+        let own = pairs(&[
+            ("networks/more", network("acme", 1, "10.1.0.0/16")),
+            ("networks/shop", network("emca", 2, "10.1.0.0/24")),
+            ("addresses/br0/10.0.0.5", held("h2")),
+        ]);
+        let message = merge("h2", &own, &stored).unwrap_err().to_string();
+        for piece in [
+            "`more`: subnet 10.1.0.0/16 overlaps",
+            "`shop`: the fabric has another",
+            "10.0.0.5 of `br0`",
+            "`h1`",
+        ] {
+            assert!(message.contains(piece), "{message}");
+        }
+    }
+
+    #[test]
+    fn services_of_one_name_become_one_if_they_have_the_same_addresses() {
+        let api = |ip: &str| {
+            let record = json!({ "version": 1, "network": "shop", "addresses": [ip] });
+            pairs(&[("addresses/:services/acme/api", record)])
+        };
+        let stored = api("10.1.0.254");
+        assert_eq!(merge("h2", &stored, &stored).unwrap(), Pairs::new());
+        assert_eq!(merge("h2", &stored, &Pairs::new()).unwrap(), stored);
+        let error = merge("h2", &api("10.1.0.253"), &stored).unwrap_err();
+        let cause = "service `api` of tenant `acme` has 10.1.0.253 of `shop` here";
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+
+    #[test]
+    fn a_host_brings_no_key_of_another() {
+        for key in ["attachments/h1/web/eth1", "fabric/nodes/h2", "tokens/x"] {
+            assert!(
+                merge("h2", &pairs(&[(key, json!({}))]), &Pairs::new()).is_err(),
+                "{key}"
+            );
+        }
+    }
+}

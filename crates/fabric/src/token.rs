@@ -1,0 +1,251 @@
+//! The join token: the managers' addresses, the digest of their CA, and a secret.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use netpipe_base::{Error, Result};
+use netpipe_spec::Hex32;
+
+const PREFIX: &str = "npf1-";
+
+/// The length of the checksum that ends a token.
+const CHECKSUM: usize = 4;
+
+const MAX_LENGTH: usize = 512;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    /// The digest of the CA's certificate when the token was made.
+    pub fabric: Hex32,
+    pub secret: [u8; 16],
+    /// Seconds since 1970. Only used to report "expired" after the manager has deleted the token.
+    pub expires: u64,
+    pub port: u16,
+    pub managers: Vec<IpAddr>,
+}
+
+/// The beginning of the digest of a token's secret. It names the token, and admits nobody.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenId(u64);
+
+/// The hexadecimal digits of an id.
+const ID_DIGITS: usize = 12;
+
+impl From<Hex32> for TokenId {
+    fn from(digest: Hex32) -> Self {
+        let bytes = digest.0.into_iter().take(ID_DIGITS / 2);
+        Self(bytes.fold(0, |id, byte| id << 8 | u64::from(byte)))
+    }
+}
+
+impl fmt::Display for TokenId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:0ID_DIGITS$x}", self.0)
+    }
+}
+
+impl FromStr for TokenId {
+    type Err = Error;
+
+    /// Takes an id or a whole token. Errors never quote the text.
+    fn from_str(text: &str) -> Result<Self> {
+        if text.contains(PREFIX) {
+            return text.parse().map(|token: Token| token.id());
+        }
+        let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
+        id.map(Self).ok_or_else(|| {
+            Error::usage("this is neither a token nor a token ID")
+                .hint("see `netpipe fabric token list`")
+        })
+    }
+}
+
+impl Token {
+    pub fn id(&self) -> TokenId {
+        Hex32::digest(&self.secret).into()
+    }
+
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        let all = self.managers.iter();
+        all.map(|ip| SocketAddr::new(*ip, self.port)).collect()
+    }
+
+    fn read(bytes: &[u8]) -> Option<Self> {
+        let (body, sum) = bytes.split_last_chunk::<CHECKSUM>()?;
+        let body = Some(body).filter(|body| Hex32::digest(body).0.starts_with(sum))?;
+        let (fabric, rest) = body.split_first_chunk()?;
+        let (secret, rest) = rest.split_first_chunk()?;
+        let (expires, rest) = rest.split_first_chunk()?;
+        let (port, mut rest) = rest.split_first_chunk()?;
+        let mut managers = Vec::new();
+        while let Some((length, after)) = rest.split_first() {
+            let (address, after) = after.split_at_checked(usize::from(*length))?;
+            let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+            managers.push(
+                v4.or(<[u8; 16]>::try_from(address).map(IpAddr::from))
+                    .ok()?,
+            );
+            rest = after;
+        }
+        (!managers.is_empty()).then_some(Self {
+            fabric: Hex32(*fabric),
+            secret: *secret,
+            expires: u64::from_be_bytes(*expires),
+            port: u16::from_be_bytes(*port),
+            managers,
+        })
+    }
+}
+
+impl fmt::Display for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
+        let mut bytes = [&self.fabric.0[..], &self.secret, &expires, &port].concat();
+        for ip in &self.managers {
+            let address = match ip {
+                IpAddr::V4(v4) => v4.octets().to_vec(),
+                IpAddr::V6(v6) => v6.octets().to_vec(),
+            };
+            bytes.push(address.len() as u8);
+            bytes.extend(address);
+        }
+        let sum = Hex32::digest(&bytes);
+        bytes.extend(&sum.0[..CHECKSUM]);
+        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").finish_non_exhaustive()
+    }
+}
+
+impl FromStr for Token {
+    type Err = Error;
+
+    /// Errors never quote the text, which may be a secret.
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim_start_matches('\u{feff}').trim();
+        let hint = "`netpipe fabric token` on a manager prints one, in a single line";
+        let Some(rest) = text
+            .strip_prefix(PREFIX)
+            .filter(|_| text.len() <= MAX_LENGTH)
+        else {
+            let why =
+                format!("this is not a fabric token: a token is short and starts with `{PREFIX}`");
+            return Err(Error::usage(why).hint(hint));
+        };
+        let bytes = URL_SAFE_NO_PAD.decode(rest).unwrap_or_default();
+        let corrupt = || {
+            Error::usage("the token is incomplete or mistyped: its checksum is wrong").hint(hint)
+        };
+        Self::read(&bytes).ok_or_else(corrupt)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token() -> Token {
+        Token {
+            fabric: Hex32([7; 32]),
+            secret: [9; 16],
+            expires: 1_800_000_000,
+            port: 7471,
+            managers: ["192.0.2.1", "2001:db8::2"]
+                .map(|ip| ip.parse().unwrap())
+                .into(),
+        }
+    }
+
+    #[test]
+    fn it_takes_back_what_it_prints_also_from_a_file() {
+        for text in [token().to_string(), format!("\u{feff}{}\r\n", token())] {
+            assert_eq!(text.parse::<Token>().unwrap(), token());
+        }
+    }
+
+    #[test]
+    fn an_id_is_read_from_itself_and_from_its_token() {
+        let id = token().id();
+        assert!(
+            Hex32::digest(&[9; 16])
+                .to_string()
+                .starts_with(&id.to_string())
+        );
+        for text in [id.to_string(), token().to_string()] {
+            assert_eq!(text.parse::<TokenId>().unwrap(), id);
+        }
+        for wrong in ["", "abc", "+23456789abc", "0123456789abc", "npf1-x"] {
+            assert!(wrong.parse::<TokenId>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn each_cut_and_each_wrong_letter_is_noticed_and_not_repeated() {
+        let text = token().to_string();
+        for at in PREFIX.len()..text.len() {
+            let other = if &text[at..=at] == "A" { "w" } else { "A" };
+            let mistyped = format!("{}{other}{}", &text[..at], &text[at + 1..]);
+            for wrong in [&text[..at], &mistyped] {
+                let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+                assert_eq!(
+                    refusal,
+                    "the token is incomplete or mistyped: its checksum is wrong"
+                );
+            }
+        }
+        for wrong in ["", "SWMTKN-1-abc", &text.repeat(9)] {
+            let refusal = wrong.parse::<Token>().unwrap_err().to_string();
+            assert!(
+                refusal.starts_with("this is not a fabric token"),
+                "{refusal}"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod properties {
+    use super::*;
+    use netpipe_fuzz::assert_told;
+
+    #[test]
+    fn a_token_takes_back_what_it_prints() {
+        netpipe_fuzz::choices(200, &|draw| {
+            let manager = |draw: &mut netpipe_fuzz::Draw<'_>| {
+                let is_v4 = draw.flag();
+                draw.ip(is_v4)
+            };
+            let token = Token {
+                fabric: Hex32(draw.array()),
+                secret: draw.array(),
+                expires: u64::from_be_bytes(draw.array()),
+                port: u16::from_be_bytes(draw.array()),
+                managers: [vec![manager(draw)], draw.up_to(6, manager)].concat(),
+            };
+            assert_eq!(token.to_string().parse::<Token>().unwrap(), token);
+        });
+    }
+
+    /// The checksum is made valid, or the parser would never reach the other bytes.
+    #[test]
+    fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
+        let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();
+        netpipe_fuzz::bytes(300, &[sample], &|body| {
+            let bytes = [body, &Hex32::digest(body).0[..CHECKSUM]].concat();
+            let text = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
+            match text.parse::<Token>() {
+                Ok(token) => assert_eq!(token.to_string(), text),
+                Err(error) => assert_told(&error),
+            }
+        });
+    }
+}

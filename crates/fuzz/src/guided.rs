@@ -1,0 +1,119 @@
+//! The search of `scripts/fuzz`: an input that takes a new way through the code is kept, and changed
+//! further. The compiler counts the ways (LLVM's SanitizerCoverage, "Inline 8bit-counters").
+
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use crate::{Property, fails, mutate};
+
+/// Most counters are zero, so they are compared with zeros in blocks, by the C library.
+static ZEROS: [u8; 512] = [0; 512];
+
+static COUNTERS: AtomicPtr<u8> = AtomicPtr::new(std::ptr::null_mut());
+static EDGES: AtomicUsize = AtomicUsize::new(0);
+
+/// An instrumented program calls this before `main`, with the counters of all its crates.
+#[allow(unsafe_code)]
+#[unsafe(no_mangle)]
+extern "C" fn __sanitizer_cov_8bit_counters_init(start: *mut u8, end: *mut u8) {
+    COUNTERS.store(start, Relaxed);
+    EDGES.store(end.addr() - start.addr(), Relaxed);
+}
+
+pub(super) struct Run {
+    corpus: PathBuf,
+    end: Instant,
+    /// How often the last input took each edge.
+    counts: Vec<u8>,
+    /// For each edge, a bit for each power of two that its count has reached.
+    seen: Vec<u8>,
+}
+
+impl Run {
+    pub fn asked_for() -> Option<Self> {
+        let corpus = std::env::var_os("NETPIPE_FUZZ_CORPUS")?.into();
+        let seconds = std::env::var("NETPIPE_FUZZ_SECONDS").unwrap();
+        let edges = EDGES.load(Relaxed);
+        assert!(edges > 0, "this build counts no edges: use scripts/fuzz");
+        Some(Self {
+            corpus,
+            end: Instant::now() + Duration::from_secs(seconds.parse().unwrap()),
+            counts: vec![0; edges],
+            seen: vec![0; edges],
+        })
+    }
+
+    /// The first input that fails before the time is up.
+    pub fn search(mut self, samples: &[Vec<u8>], property: Property<'_>) -> Option<Vec<u8>> {
+        let saved = fs::read_dir(&self.corpus).unwrap();
+        let saved = saved.map(|entry| fs::read(entry.unwrap().path()).unwrap());
+        let mut waiting: Vec<_> = saved.chain(samples.iter().cloned()).collect();
+        // After a failure, also a hang or an abort, the input is in this file for the next run.
+        let last = self.corpus.join("last");
+        let file = File::create(&last).unwrap();
+        let (mut kept, mut tried) = (samples.to_vec(), 0);
+        let mut random = fastrand::Rng::new();
+        while !waiting.is_empty() || Instant::now() < self.end {
+            let input = waiting.pop().unwrap_or_else(|| {
+                let mut input = kept[random.usize(..kept.len())].clone();
+                for _ in 0..1u8 << random.u8(..3) {
+                    mutate(&mut input, &kept, &mut random);
+                }
+                input
+            });
+            file.write_all_at(&input, 0).unwrap();
+            file.set_len(input.len() as u64).unwrap();
+            tried += 1;
+            if self.counted(property, &input) {
+                return Some(input);
+            }
+            if self.is_new() {
+                let mut hash = DefaultHasher::new();
+                input.hash(&mut hash);
+                fs::write(self.corpus.join(format!("{:016x}", hash.finish())), &input).unwrap();
+                kept.push(input);
+            }
+        }
+        fs::remove_file(last).unwrap();
+        let edges = self.seen.iter().filter(|seen| **seen != 0).count();
+        eprintln!("fuzz: {tried} inputs, {} kept, {edges} edges", kept.len());
+        None
+    }
+
+    /// Whether the input fails. The counters are copied at once, for this loop is counted too.
+    #[allow(unsafe_code)]
+    fn counted(&mut self, property: Property<'_>, input: &[u8]) -> bool {
+        let (counters, edges) = (COUNTERS.load(Relaxed), self.counts.len());
+        // SAFETY: the counters are `edges` writable bytes, to which no reference exists.
+        unsafe { counters.write_bytes(0, edges) };
+        let failed = fails(property, input);
+        // SAFETY: as above, and `counts` is another allocation of the same size.
+        unsafe { counters.copy_to_nonoverlapping(self.counts.as_mut_ptr(), edges) };
+        failed
+    }
+
+    fn is_new(&mut self) -> bool {
+        let mut is_new = false;
+        let blocks = self.counts.chunks(ZEROS.len());
+        for (counts, seen) in blocks.zip(self.seen.chunks_mut(ZEROS.len())) {
+            if *counts == ZEROS[..counts.len()] {
+                continue;
+            }
+            // No iterator: each step of one is a call in a build that is not optimised.
+            let (mut at, end) = (0, counts.len());
+            while at < end {
+                if counts[at] != 0 {
+                    let bit = 0x80u8 >> counts[at].leading_zeros();
+                    is_new |= seen[at] & bit == 0;
+                    seen[at] |= bit;
+                }
+                at += 1;
+            }
+        }
+        is_new
+    }
+}

@@ -1,0 +1,203 @@
+//! Addresses and MACs that are in use without a record: those of the host, its routers, and other
+//! machines on the segment.
+
+use std::net::IpAddr;
+
+use super::neighbours::is_host_there;
+use super::{Taker, Wanted, rivals};
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_context::{Context, links};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::host::AttachPoint;
+use netpipe_spec::{Attachment, IfName, LinkKind, Mac};
+use netpipe_sys::fdb::{self, Seen};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::{route, way};
+
+/// The host's link on an attachment's segment, if it has one.
+pub fn near<'l>(request: &Attachment, on: &'l AttachPoint) -> Option<&'l Link> {
+    match on.kind() {
+        // A moved NIC takes its addresses along, so the host leaves the segment.
+        LinkKind::Phys | LinkKind::Dummy | LinkKind::Veth | LinkKind::Routed => None,
+        LinkKind::Bridge => on
+            .link()
+            .filter(|link| is_host_there(request.port_vlan().as_ref(), link)),
+        _ => on.link(),
+    }
+}
+
+/// The addresses that `auto` skips: the host's gateways, and all its own addresses, because Linux
+/// answers for each of them on every link. They are read once per command.
+pub fn of_host<'c>(ctx: &'c Context, host: &mut NetlinkSocket) -> Result<&'c [IpAddr]> {
+    if let Some(known) = ctx.probes.host.get() {
+        return Ok(known);
+    }
+    let held = links::addresses(host)?.into_iter();
+    let routes = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let gateways = routes.into_iter().filter_map(|route| route.gateway);
+    let all = held.map(|held| held.ip.ip()).chain(gateways).collect();
+    Ok(ctx.probes.host.get_or_init(|| all))
+}
+
+/// Refuses an address that belongs to the host, or to its router on that link.
+pub(super) fn refuse_of_host(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    wanted: &Wanted<'_>,
+) -> Result<()> {
+    let Some(near) = wanted.near else {
+        return Ok(());
+    };
+    // `auto` has read them all.
+    let may_be = |ip: &&IpAddr| ctx.probes.host.get().is_none_or(|all| all.contains(ip));
+    for ip in wanted.ips.iter().filter(may_be) {
+        // An unroutable address is neither the host's nor its router's.
+        let Ok(way) = way::get(host, *ip, None) else {
+            continue;
+        };
+        let whose = match way.is_own {
+            true => "of this host itself".to_owned(),
+            // Dump the routes only if the address is routed over this link.
+            false if way.link == near.index && is_router(host, near, *ip)? => {
+                format!("of this host's router on `{}`", near.name)
+            }
+            false => continue,
+        };
+        let error = Error::conflict(format!("{ip} is an address {whose}"));
+        if !matches!(wanted.taker, Taker::Attachment(_)) {
+            return Err(error.hint("specify another address"));
+        }
+        let error = error.hint("specify another address, or `auto`");
+        let recorded = rivals::recorded(ctx, wanted)?.into_iter();
+        let mut holders = recorded.filter(|taken| taken.ip == *ip);
+        return Err(match holders.find_map(|taken| taken.held.holder) {
+            Some(holder) => error.hint(format!("it belongs to {holder}")),
+            None => error.hint("to use it anyway, pass --no-probe"),
+        });
+    }
+    Ok(())
+}
+
+fn is_router(host: &mut NetlinkSocket, near: &Link, ip: IpAddr) -> Result<bool> {
+    let all = route::list(host).or_failed(|| "cannot read the host's routes".into())?;
+    let mut defaults = all.iter().filter(|route| route.is_default());
+    Ok(defaults.any(|route| route.link == near.index && route.gateway == Some(ip)))
+}
+
+/// Refuses new attachments whose explicit MAC is already on their segment. MACs that netpipe
+/// derives from the owner's name are unique.
+pub fn refuse_macs(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    new: &[(&Attachment, &AttachmentRecord)],
+) -> Result<()> {
+    let is_typed = |request: &Attachment| !request.no_probe && request.mac.is_some();
+    let typed = new.iter().filter(|(request, _)| is_typed(request));
+    let typed: Vec<_> = typed.map(|(_, record)| *record).collect();
+    if typed.is_empty() {
+        return Ok(());
+    }
+    let macs: Vec<_> = typed.iter().map(|record| record.mac.to_string()).collect();
+    let macs: Vec<_> = macs.iter().map(String::as_str).collect();
+    let known = ctx.registry()?.attachments_naming(&macs)?;
+    for record in typed {
+        let same = |other: &&AttachmentRecord| {
+            other.owner != record.owner && other.mac == record.mac && is_beside(other, record)
+        };
+        // The record of a vanished target blocks nothing; it only waits for `gc`.
+        let is_there = |other: &&AttachmentRecord| {
+            !matches!(target_state::of(ctx, other), Ok(TargetState::Gone(_)))
+        };
+        let planned = new.iter().map(|(_, other)| *other).find(same);
+        let mut recorded = known.iter().filter(same);
+        if let Some(other) = planned.or_else(|| recorded.find(is_there)) {
+            let Owner { target, ifname, .. } = &other.owner;
+            return Err(taken(record.mac, &format!("`{ifname}` of `{target}`")));
+        }
+        if let Some(seen) = seen_at(ctx, host, record)? {
+            return Err(seen);
+        }
+    }
+    Ok(())
+}
+
+fn taken(mac: Mac, holder: &str) -> Error {
+    Error::conflict(format!(
+        "the MAC {mac} is on this segment already: {holder} has it"
+    ))
+    .hint("pass another --mac, or leave it out")
+    .hint("to use it anyway, pass --no-probe")
+}
+
+/// Whether two attachments share a segment. A veth pair or a dummy link is a segment of its own.
+fn is_beside(one: &AttachmentRecord, other: &AttachmentRecord) -> bool {
+    let shares = !matches!(
+        one.kind,
+        LinkKind::Veth | LinkKind::Dummy | LinkKind::Routed
+    );
+    shares && one.link == other.link && one.access_vlan() == other.access_vlan()
+}
+
+/// The maximum age in seconds of a forwarding entry that counts as in use. A bridge remembers a MAC
+/// for minutes after it has moved away.
+const LATELY: u32 = 5;
+
+/// The refusal of a new attachment whose MAC the host has seen: at a port of the bridge that is
+/// no attachment's, or at the link itself.
+fn seen_at(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<Option<Error>> {
+    let own: &IfName = record.uplink();
+    let found = match record.kind {
+        LinkKind::Bridge | LinkKind::Macvlan => links::find(host, own)?,
+        _ => None,
+    };
+    let Some(found) = found else {
+        return Ok(None);
+    };
+    if found.mac == Some(record.mac) {
+        return Ok(Some(taken(record.mac, &format!("`{own}` itself"))));
+    }
+    match found.is_bridge() && record.kind == LinkKind::Bridge {
+        true => seen_behind(ctx, host, &found, record),
+        false => Ok(None),
+    }
+}
+
+fn seen_behind(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    found: &Link,
+    record: &AttachmentRecord,
+) -> Result<Option<Error>> {
+    let cannot = || format!("cannot read the forwarding table of `{}`", found.name);
+    let vlan = record.access_vlan().or(found.default_pvid);
+    let is_there = |seen: &Seen| {
+        seen.mac == record.mac
+            && (seen.vlan.is_none() || seen.vlan == vlan)
+            && seen.ago.is_none_or(|seconds| seconds < LATELY)
+    };
+    for seen in fdb::get(host, found.index).or_failed(cannot)? {
+        if !is_there(&seen) {
+            continue;
+        }
+        let Some(port) = link::get_by_index(host, seen.port).or_failed(cannot)? else {
+            continue;
+        };
+        let known = ctx.registry()?.attachments_naming(&[&port.name])?;
+        let ends = known.iter().filter_map(|other| other.host_ifname.as_ref());
+        if !ends.into_iter().any(|end| end.as_str() == port.name) {
+            let error = taken(record.mac, &format!("a host behind `{}`", port.name));
+            let moved = format!("if it has just moved here, try again in {LATELY} seconds");
+            return Ok(Some(match seen.ago {
+                Some(_) => error.hint(moved),
+                None => error,
+            }));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,93 @@
+//! Admits the addresses of a bridge, and takes them from it and from its record.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::{NewBridge, owner};
+use crate::address::of_link::{self, Stage};
+use netpipe_base::Result;
+use netpipe_context::messages::while_doing;
+use netpipe_context::undo::run_or_undo;
+use netpipe_context::{Context, links};
+use netpipe_plan::{Side, Step};
+use netpipe_registry::host_address::{HostLink, Role};
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::sysctl;
+
+/// The address that a step gives a link.
+pub(super) fn added_by(step: &Step) -> Option<IpAddr> {
+    match step {
+        Step::AddAddress { ip, .. } => Some(ip.ip()),
+        _ => None,
+    }
+}
+
+/// The wanted addresses that the bridge lacks in its record, or gets by these steps.
+pub(super) fn new(ctx: &Context, wanted: &NewBridge, steps: &[Step]) -> Result<Vec<IpAddr>> {
+    if wanted.addresses.is_empty() {
+        return Ok(Vec::new());
+    }
+    let made = owner::of(ctx, &wanted.name)?.and_then(|record| record.made);
+    let recorded = made.map(|made| made.addresses).unwrap_or_default();
+    let is_new = |ip: &&IpNetwork| {
+        !recorded.contains(ip) || steps.iter().any(|step| added_by(step) == Some(ip.ip()))
+    };
+    Ok(wanted
+        .addresses
+        .iter()
+        .filter(is_new)
+        .map(IpNetwork::ip)
+        .collect())
+}
+
+pub(super) fn admit(ctx: &Context, bridge: &NewBridge, ips: &[IpAddr], stage: Stage) -> Result<()> {
+    let link = HostLink::new(&ctx.host, Role::Bridge, &bridge.name);
+    of_link::admit(ctx, (&link, stage), ips, &bridge.ports)
+}
+
+/// A bridge's addresses, except those of link scope; none if it is missing.
+pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+    let mut netlink = ctx.host_netlink()?;
+    let index = links::find(&mut netlink, name)?.map(|link| link.index);
+    let mut all = links::addresses(&mut netlink)?;
+    all.retain(|held| Some(held.link) == index && !held.link_scope);
+    Ok(all.into_iter().map(|held| held.ip).collect())
+}
+
+/// The steps that remove addresses from a bridge that has `held`.
+///
+/// With the first IPv4 address of a subnet the kernel deletes the others, unless it is told to
+/// promote one (`__inet_del_ifa` in net/ipv4/devinet.c).
+pub fn removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
+    let delete = |ip: &IpNetwork| Step::DelAddress {
+        side: Side::Host,
+        dev: name.clone(),
+        ip: *ip,
+    };
+    let mut steps: Vec<Step> = leaving.iter().map(delete).collect();
+    let is_beside = |ip: &IpNetwork| leaving.iter().any(|gone| gone.contains(ip.ip()));
+    let is_at_risk = |ip: &IpNetwork| ip.is_ipv4() && !leaving.contains(ip) && is_beside(ip);
+    let key = format!("net/ipv4/conf/{name}/promote_secondaries");
+    if held.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|now| now.trim() == "0") {
+        let set = |to: &str, from| Step::set(Side::Host, Sysctl::new(key.clone(), to), from);
+        steps.insert(0, set("1", "0"));
+        steps.push(set("0", "1"));
+    }
+    steps
+}
+
+/// Removes addresses from the record and then from the bridge, under the bridge's lock.
+pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()> {
+    if leaving.is_empty() {
+        return Ok(());
+    }
+    let doing = format!("cannot remove addresses from bridge `{name}`");
+    while_doing(&doing, || {
+        let _lock = ctx.lock_bridge(name)?;
+        let steps = removal(name, &held(ctx, name)?, leaving);
+        owner::without_addresses(ctx, name, leaving, || {
+            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+        })
+    })
+}

@@ -1,0 +1,199 @@
+//! Turns a bridge's VLAN filtering on and off.
+
+use super::host_bridge;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_plan::{Step, VlanStep};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::host::{AttachPoint, Bridge};
+use netpipe_spec::{Attachment, IfName, PortVlans, VlanId, VlanProtocol};
+use netpipe_sys::bridge_vlan::{self, Membership};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// The steps that turn VLAN filtering on. Ports that are untagged in the default VLAN, as the
+/// kernel sets them up, keep working. Any other foreign port would be cut off, so the bridge is
+/// refused. `set` is a port whose VLANs the caller sets explicitly.
+pub fn turn_on(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    found: Option<(&Link, &[Link])>,
+    protocol: Option<VlanProtocol>,
+    set: Option<u32>,
+) -> Result<Vec<Step>> {
+    let link = found.map(|(link, _)| link);
+    if link.is_some_and(|link| link.vlan_filtering) {
+        return Ok(Vec::new());
+    }
+    let mut steps = Vec::new();
+    let before = link.map(|link| link.vlan_protocol).unwrap_or_default();
+    if let Some(protocol) = protocol.filter(|protocol| *protocol != before) {
+        steps.push(Step::Vlan(VlanStep::SetProtocol {
+            bridge: name.clone(),
+            protocol,
+            before,
+        }));
+    }
+    // On a kernel without VLAN filtering, the step itself reports the error.
+    if let Some((link, ports)) = found.filter(|(link, _)| link.knows_vlans) {
+        let members = members(netlink)?;
+        nobody_is_cut_off(link, ports, &members, set)?;
+    }
+    steps.push(Step::Vlan(VlanStep::SetFiltering {
+        bridge: name.clone(),
+        on: true,
+        before: false,
+    }));
+    Ok(steps)
+}
+
+fn nobody_is_cut_off(
+    bridge: &Link,
+    ports: &[Link],
+    members: &[Membership],
+    set: Option<u32>,
+) -> Result<()> {
+    let common = |vlans: &PortVlans| {
+        let untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
+        vlans.pvid.filter(untagged).is_some() && vlans.pvid == bridge.default_pvid
+    };
+    for port in ports {
+        let member = members.iter().find(|member| member.index == port.index);
+        let stays = member.is_some_and(|member| common(&member.vlans));
+        if links::is_marked(port) || stays || set == Some(port.index) {
+            continue;
+        }
+        let default = bridge.default_pvid.map_or(1, VlanId::get);
+        return Err(Error::conflict(format!(
+            "with VLAN filtering its port `{}` would be cut off: it is not in VLAN {default}, untagged",
+            port.name
+        ))
+        .hint(format!(
+            "add it to a VLAN: netpipe vlan add {} {} {default} --pvid --untagged",
+            bridge.name, port.name
+        )));
+    }
+    Ok(())
+}
+
+pub fn members(netlink: &mut NetlinkSocket) -> Result<Vec<Membership>> {
+    bridge_vlan::list(netlink).or_failed(|| "cannot read the VLANs of bridges".into())
+}
+
+/// Checks that an attachment with VLANs can be made here. Filtering is turned on for a foreign
+/// bridge only if `may` is set.
+pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool) -> Result<()> {
+    let link = match attach_point {
+        AttachPoint::Bridge(Bridge::Existing(link)) => link,
+        AttachPoint::Bridge(Bridge::Missing(_)) => return Ok(()),
+        other if may => {
+            let kind = other.kind();
+            return Err(Error::usage(format!(
+                "--vlan-filtering is for a bridge, and this is a {kind}"
+            ))
+            .hint("leave it out"));
+        }
+        _ => return Ok(()),
+    };
+    if link.vlan_filtering {
+        return Ok(());
+    }
+    if !may && !host_bridge::is_ours(link) {
+        let name = &link.name;
+        return Err(Error::conflict(format!(
+            "`{name}` has VLAN filtering off, and it is not netpipe's"
+        ))
+        .hint("pass --vlan-filtering to turn it on: ports that need tags then need VLANs"));
+    }
+    if link.knows_vlans {
+        let ports = link::ports(netlink, link.index)
+            .or_failed(|| format!("cannot look up the ports of `{}`", link.name))?;
+        nobody_is_cut_off(link, &ports, &members(netlink)?, None)?;
+    }
+    Ok(())
+}
+
+/// Whether a foreign bridge has VLAN filtering only for netpipe's attachments, this new one or an
+/// existing one.
+pub fn is_for_attachments(
+    ctx: &Context,
+    request: &Attachment,
+    attach_point: &AttachPoint,
+) -> Result<bool> {
+    let AttachPoint::Bridge(Bridge::Existing(link)) = attach_point else {
+        return Ok(false);
+    };
+    if request.port_vlan().is_none() || host_bridge::is_ours(link) {
+        return Ok(false);
+    }
+    if !link.vlan_filtering {
+        return Ok(true);
+    }
+    let filtering = ctx
+        .registry()?
+        .users_where(&request.link.name, |other| other.filters)?;
+    Ok(!filtering.is_empty())
+}
+
+/// Whether any port, except those of `gone`, has other VLANs than the default.
+fn has_vlans(
+    netlink: &mut NetlinkSocket,
+    bridge: &Link,
+    gone: &[AttachmentRecord],
+) -> Result<bool> {
+    let usual = PortVlans::default_of(bridge.default_pvid);
+    let is_port_of = |record: &AttachmentRecord, port: &str| {
+        let own = record.host_ifname.as_ref();
+        own.is_some_and(|own| own.as_str() == port)
+    };
+    Ok(members(netlink)?.into_iter().any(|member| {
+        let leaves = gone.iter().any(|one| is_port_of(one, &member.name));
+        member.bridge == bridge.index && member.vlans != usual && !leaves
+    }))
+}
+
+/// The steps that turn a foreign bridge's VLAN filtering off after the last attachment that needed
+/// it. It stays on if someone has put a port into VLANs since.
+pub fn last_user(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+    gone: &[AttachmentRecord],
+) -> Result<Vec<Step>> {
+    if !record.filters {
+        return Ok(Vec::new());
+    }
+    let found = ctx.registry()?.attachments()?;
+    let is_gone = |other: &AttachmentRecord| gone.iter().any(|one| one.owner == other.owner);
+    let others = found.records.iter().filter(|other| !is_gone(other));
+    let mut users = others.chain(in_its_place(record, &found.records));
+    let needs = |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
+    if !found.broken.is_empty() || users.any(needs) {
+        return Ok(Vec::new());
+    }
+    let name = &record.link;
+    let bridge = link::find(netlink, name.as_str())
+        .or_failed(|| format!("cannot look up bridge `{name}`"))?
+        .filter(|link| link.vlan_filtering && !host_bridge::is_ours(link));
+    let Some(bridge) = bridge else {
+        return Ok(Vec::new());
+    };
+    if has_vlans(netlink, &bridge, gone)? {
+        return Ok(Vec::new());
+    }
+    Ok(vec![Step::Vlan(VlanStep::SetFiltering {
+        bridge: name.clone(),
+        on: false,
+        before: true,
+    })])
+}
+
+/// The record that succeeds a detached attachment: its replacement, or the one that it was to
+/// replace.
+fn in_its_place<'a>(
+    record: &'a AttachmentRecord,
+    all: &'a [AttachmentRecord],
+) -> Option<&'a AttachmentRecord> {
+    let heir = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
+    all.iter().find(heir).or(record.replaces.as_deref())
+}

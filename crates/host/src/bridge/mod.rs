@@ -1,0 +1,424 @@
+//! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
+
+pub mod addresses;
+pub mod filtering;
+pub mod gateway;
+pub mod host_bridge;
+pub mod ovs_bridge;
+pub mod ovs_owner;
+mod ovs_trunk;
+pub mod owner;
+pub mod port;
+pub mod repair;
+pub mod vlan;
+
+pub use host_bridge::{Found, find, list};
+
+use ipnetwork::IpNetwork;
+
+use crate::address::of_link::Stage;
+use crate::manager;
+use host_bridge::{accept_ra, own_mac};
+use netpipe_base::{Error, Result};
+use netpipe_context::messages::{commands, while_doing};
+use netpipe_context::undo::run_or_undo;
+use netpipe_context::{Context, links};
+use netpipe_plan::kind::bridge as plan;
+use netpipe_plan::{Side, Step};
+use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
+use netpipe_spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
+use netpipe_sys::addr::Address;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::{firewall, sysctl};
+
+#[derive(Debug, Clone)]
+pub struct NewBridge {
+    pub name: IfName,
+    pub addresses: Vec<IpNetwork>,
+    pub mtu: Option<u32>,
+    /// By default the MAC is derived from the name, so that it never changes.
+    pub mac: Option<Mac>,
+    pub stp: bool,
+    /// The VLAN protocol, if VLAN filtering is to be on.
+    pub vlans: Option<VlanProtocol>,
+    pub ports: Vec<IfName>,
+    /// Whether it is an Open vSwitch bridge.
+    pub ovs: bool,
+    pub datapath: Option<Datapath>,
+    /// Whether it is created for a Compose service.
+    pub compose: bool,
+}
+
+/// What [`add`] did.
+#[derive(Debug)]
+pub struct Added {
+    pub made: bool,
+    /// What an existing bridge lacked, as commands.
+    pub changes: Vec<String>,
+}
+
+/// Creates a bridge. An existing bridge of netpipe's is accepted if it matches the request, and gets
+/// what it lacks; an automatic one becomes permanent.
+pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let _lock = ctx.lock_bridge(&wanted.name)?;
+        let (mark, steps) = plan(ctx, wanted)?;
+        let new = addresses::new(ctx, wanted, &steps)?;
+        addresses::admit(ctx, wanted, &new, Stage::Planned)?;
+        // An automatic bridge that becomes permanent counts as new, and so joins this topology.
+        owner::made_as(ctx, wanted, !is_permanent(&mark), || {
+            addresses::admit(ctx, wanted, &new, Stage::Recorded)?;
+            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+        })?;
+        crate::direct_route::admit(ctx, &wanted.name);
+        warn_of_managers(ctx, wanted, mark.is_none());
+        crate::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
+        Ok(Added {
+            made: mark.is_none(),
+            changes: mark.map_or_else(Vec::new, |_| commands(&steps, "")),
+        })
+    })
+}
+
+fn warn_of_managers(ctx: &Context, wanted: &NewBridge, is_new: bool) {
+    // An older bridge may have the host's addresses from that very file.
+    let own = [(wanted.name.as_str(), "bridge"), manager::VETHS];
+    let own = is_new.then(|| manager::catch_all(&own)).flatten();
+    let ports = wanted.ports.iter();
+    let ports = ports.filter_map(|nic| port::plain_advice(ctx, &wanted.name, nic));
+    for advice in own.into_iter().chain(ports) {
+        ctx.warn(advice.to_string());
+    }
+}
+
+fn is_permanent(mark: &Option<Option<String>>) -> bool {
+    mark.iter().flatten().any(|mark| !is_auto_bridge(mark))
+}
+
+/// Whether [`add`] would merge this request with the bridge's record, and not replace that.
+pub fn would_merge(ctx: &Context, wanted: &NewBridge) -> Result<bool> {
+    Ok(is_permanent(&plan(ctx, wanted)?.0))
+}
+
+/// The steps [`add`] would run, as commands. Nothing is changed.
+pub fn dry_run(ctx: &Context, wanted: &NewBridge) -> Result<Vec<String>> {
+    let steps = plan(ctx, wanted)?.1;
+    while_doing(&format!("cannot add bridge `{}`", wanted.name), || {
+        let new = addresses::new(ctx, wanted, &steps)?;
+        addresses::admit(ctx, wanted, &new, Stage::Planned)
+    })?;
+    Ok(commands(&steps, ""))
+}
+
+/// The existing bridge's mark, if any, and the steps.
+fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Vec<Step>)> {
+    if wanted.ovs {
+        let found = ovs_bridge::find(ctx, &wanted.name)?;
+        let steps = ovs_bridge::add_steps(ctx, found.as_ref(), wanted)?;
+        let mark = found.map(|found| found.bridge.mark().map(str::to_owned));
+        return Ok((mark, steps));
+    }
+    let found = there(ctx, wanted)?;
+    let steps = add_steps(ctx, found.as_ref(), wanted)?;
+    Ok((found.map(|found| found.link.alias), steps))
+}
+
+/// Looks up the bridge, with as much detail as [`add_steps`] needs.
+pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> {
+    match wanted.vlans {
+        Some(_) => find(ctx, &wanted.name),
+        None => host_bridge::without_ports(ctx, &wanted.name),
+    }
+}
+
+/// The steps that add a bridge's missing addresses and set it up.
+pub fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
+    let (side, name) = (Side::Host, &wanted.name);
+    let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
+    let addresses = wanted.addresses.iter().filter(lacks);
+    let addresses = addresses.map(|ip| Step::AddAddress {
+        side,
+        dev: name.clone(),
+        ip: *ip,
+    });
+    let name = name.clone();
+    let up = (!is_up).then_some(Step::SetUp { side, name });
+    addresses.chain(up).collect()
+}
+
+/// Refuses an existing object that differs from the request. `sort` is its subcommand.
+pub(crate) fn refuse_different(
+    differs: &[String],
+    sort: &str,
+    name: &dyn std::fmt::Display,
+) -> Result<()> {
+    if differs.is_empty() {
+        return Ok(());
+    }
+    Err(
+        Error::conflict(format!("it exists, and {}", differs.join("; ")))
+            .hint(format!("remove it first: netpipe {sort} del {name}")),
+    )
+}
+
+/// The error for a link that is already a port of another device.
+pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
+    Error::conflict(format!("`{port}` is a port of another device already")).hint(format!(
+        "take it out first: {}",
+        port::way_out(ctx, port.as_str())
+    ))
+}
+
+pub(crate) fn add_steps(
+    ctx: &Context,
+    existing: Option<&Found>,
+    wanted: &NewBridge,
+) -> Result<Vec<Step>> {
+    let mut netlink = ctx.host_netlink()?;
+    let mut steps = beginning(ctx, existing, wanted)?;
+    let held = existing.map_or(&[][..], |found| &found.addresses);
+    let is_up = existing.is_some_and(|found| found.link.up);
+    steps.extend(furnish(wanted, held, is_up));
+    // Turn filtering on before adding ports, which start in the default VLAN.
+    if let Some(protocol) = wanted.vlans {
+        let found = existing.map(|found| (&found.link, found.ports.as_slice()));
+        steps.extend(filtering::turn_on(
+            &mut netlink,
+            &wanted.name,
+            found,
+            Some(protocol),
+            None,
+        )?);
+    }
+    for port in &wanted.ports {
+        steps.extend(port_step(
+            ctx,
+            &mut netlink,
+            (existing, &wanted.name),
+            port,
+        )?);
+    }
+    // The mark comes last, so a bridge without it is recognised as left by a crash.
+    let before = existing
+        .and_then(|found| found.link.alias.clone())
+        .unwrap_or_default();
+    if before != OWN_BRIDGE {
+        steps.push(Step::SetAlias {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            alias: OWN_BRIDGE.into(),
+            before,
+        });
+    }
+    Ok(steps)
+}
+
+/// The steps that create a bridge if it is missing, and apply its own settings.
+fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
+    match existing {
+        Some(found) => {
+            let is_newborn = plan::is_unfinished(&found.link, Some(ctx.store_id()?));
+            check_equal(found, wanted, (mac, is_newborn))?;
+        }
+        None => steps.push(Step::AddBridge {
+            name: wanted.name.clone(),
+            mac,
+            mtu: None,
+            stp: wanted.stp,
+            birth: None,
+        }),
+    }
+    let accept_ra = match existing {
+        None => accept_ra(),
+        // A crash left this bridge unfinished.
+        Some(found) if found.link.alias.is_none() => {
+            sysctl::get(&format!("net/ipv6/conf/{}/accept_ra", wanted.name))
+        }
+        Some(_) => None,
+    };
+    steps.extend(plan::ignore_ra(&wanted.name, accept_ra.as_deref()));
+    // Set the MTU in a separate message. The kernel treats an MTU given at creation as automatic,
+    // and adjusts it to the bridge's ports.
+    let mtu = existing.map_or(1500, |found| found.link.mtu);
+    if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
+        steps.push(Step::SetMtu {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            mtu: wanted_mtu,
+            before: mtu,
+        });
+    }
+    Ok(steps)
+}
+
+/// The step that enslaves a link, unless it already is a port of this bridge.
+fn port_step(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (bridge, name): (Option<&Found>, &IfName),
+    port: &IfName,
+) -> Result<Option<Step>> {
+    let found = links::there(netlink, port)?;
+    match found.master {
+        Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
+        Some(_) => Err(taken_port(ctx, port)),
+        None => Ok(Some(Step::SetMaster {
+            name: port.clone(),
+            master: Some(name.clone()),
+            before: None,
+        })),
+    }
+}
+
+/// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
+/// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
+/// (`is_newborn`).
+fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)) -> Result<()> {
+    let link = &found.link;
+    let mut differs = Vec::new();
+    let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
+    if let Some(mtu) = wanted.mtu.filter(|mtu| *mtu != link.mtu && !unmarked) {
+        differs.push(format!("its MTU is {}, not {mtu}", link.mtu));
+    }
+    if let Some(mac) = wanted.mac.filter(|mac| Some(*mac) != link.mac) {
+        differs.push(format!("its MAC is not {mac}"));
+    }
+    if wanted.stp && !link.stp {
+        differs.push("it is not running the spanning tree protocol".into());
+    }
+    if let Some(wanted) = wanted.vlans
+        && link.vlan_filtering
+        && link.vlan_protocol != wanted
+    {
+        let is = link.vlan_protocol;
+        differs.push(format!("its VLAN protocol is {is}, not {wanted}"));
+    }
+    if !(found.is_ours() || unmarked) {
+        return Err(Error::conflict(format!(
+            "there is a bridge `{}`, and it is not netpipe's",
+            link.name
+        ))
+        .hint("attach to it as it is, or specify another name"));
+    }
+    refuse_different(&differs, "bridge", &link.name)
+}
+
+/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.
+pub fn del(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
+    while_doing(&format!("cannot remove bridge `{name}`"), || {
+        let _lock = ctx.lock_bridge(name)?;
+        if ctx.is_link_used(name)? {
+            return Err(
+                Error::conflict("attachments use it").hint("see `netpipe list`; detach them first")
+            );
+        }
+        let mut networks = ctx.registry()?.readable_networks()?.into_iter();
+        if let Some((network, _)) =
+            networks.find(|(_, spec)| spec.is_served() && spec.bridge.as_ref() == Some(name))
+        {
+            return Err(
+                Error::conflict(format!("the gateway of network `{network}` is on it"))
+                    .hint(format!("remove that first: netpipe network del {network}")),
+            );
+        }
+        match ovs {
+            true => ovs_bridge::del(ctx, name),
+            false => del_own(ctx, name),
+        }
+    })
+}
+
+fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
+    port::refuse_holder(ctx, name)?;
+    let mut steps = Vec::new();
+    let rules = firewall::owned(Some(name.as_str()))?;
+    if !rules.is_empty() {
+        steps.push(Step::DelRules(rules));
+    }
+    let found = find(ctx, name)?;
+    if let Some(found) = &found {
+        let is_unfinished = host_bridge::is_unfinished(ctx, &found.link, name);
+        if !found.is_ours() && !is_unfinished {
+            return forget_lost(ctx, name);
+        }
+        refuse_tunnels(ctx, name)?;
+        refuse_others_ports(ctx, found)?;
+        // Foreign ports are released, not deleted.
+        steps.extend(found.ports.iter().filter_map(|port| {
+            let port = port.name.parse().ok()?;
+            Some(Step::SetMaster {
+                name: port,
+                master: None,
+                before: Some(name.clone()),
+            })
+        }));
+        steps.push(Step::DelLink {
+            side: Side::Host,
+            name: name.clone(),
+            mac: found.link.mac.filter(|_| is_unfinished),
+            mark: found.link.alias.clone(),
+        });
+    }
+    let was_made = owner::without(ctx, name, || {
+        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+    })?;
+    port::forget_all(ctx, name)?;
+    Ok(was_made || found.is_some())
+}
+
+/// Deletes the record of a bridge that a foreign one has replaced.
+///
+/// # Errors
+/// A conflict if there is no such record.
+fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
+    if !owner::forget(ctx, name)? {
+        return Err(Error::conflict("it is not netpipe's, so it stays")
+            .hint(format!("remove it yourself: ip link del {name}")));
+    }
+    ctx.warn(format!(
+        "the bridge `{name}` that is there now is not netpipe's: it stays"
+    ));
+    Ok(true)
+}
+
+fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let tunnels = ctx.registry()?.tunnels()?;
+    let port = tunnels
+        .iter()
+        .find(|one| one.bridge.as_ref() == Some(bridge));
+    port.map_or(Ok(()), |port| {
+        Err(
+            Error::conflict(format!("the tunnel `{}` is its port", port.name)).hint(format!(
+                "remove that first: netpipe tunnel del {}",
+                port.name
+            )),
+        )
+    })
+}
+
+/// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
+/// caller has found no record of them.
+fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
+    let own = mark(Some(ctx.store_id()?), "");
+    let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
+    if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {
+        let is_in_use =
+            |port: &&netpipe_sys::link::Link| port.peer_elsewhere && links::is_marked(port);
+        let Some(port) = bridge.ports.iter().find(is_in_use) else {
+            return Ok(());
+        };
+        return Err(Error::conflict(format!(
+            "its port `{}` leads into a container, and has no record",
+            netpipe_spec::shown(&port.name)
+        ))
+        .hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"));
+    }
+    let name = &bridge.link.name;
+    Err(
+        Error::conflict("attachments of another state directory use it").hint(format!(
+            "detach them with that --state-dir; to list them: netpipe bridge show {name}"
+        )),
+    )
+}

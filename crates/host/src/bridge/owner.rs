@@ -1,0 +1,182 @@
+//! The records of permanent bridges: each one's topology, and the options from which a repair
+//! recreates it.
+
+use ipnetwork::IpNetwork;
+
+use super::NewBridge;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_exec::fault;
+use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
+use netpipe_registry::keys;
+use netpipe_registry::lifecycle::is_elsewhere;
+use netpipe_spec::IfName;
+
+/// Records an object's topology, then creates it; removes the record if that fails. An existing
+/// object keeps its topology.
+pub fn made_for<T>(
+    ctx: &Context,
+    name: &IfName,
+    is_new: bool,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let before = of(ctx, name)?;
+    let record = noted(ctx, name, is_new, before.as_ref());
+    recorded(ctx, (before, record), make)
+}
+
+/// Records a bridge's options, then creates it. For an existing bridge they are merged with the
+/// recorded ones.
+pub fn made_as<T>(
+    ctx: &Context,
+    wanted: &NewBridge,
+    is_new: bool,
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let before = of(ctx, &wanted.name)?;
+    let mut record = noted(ctx, &wanted.name, is_new, before.as_ref());
+    let asked = asked(ctx, wanted)?;
+    record.made = Some(match record.made.filter(|_| !is_new) {
+        Some(earlier) => earlier.and(asked),
+        None => asked,
+    });
+    recorded(ctx, (before, record), make)
+}
+
+/// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
+pub fn without_addresses(
+    ctx: &Context,
+    name: &IfName,
+    leaving: &[IpNetwork],
+    remove: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let before = of(ctx, name)?;
+    let mut record = noted(ctx, name, false, before.as_ref());
+    if let Some(made) = &mut record.made {
+        made.addresses.retain(|ip| !leaving.contains(ip));
+    }
+    recorded(ctx, (before, record), remove)
+}
+
+fn noted(
+    ctx: &Context,
+    name: &IfName,
+    is_new: bool,
+    before: Option<&BridgeRecord>,
+) -> BridgeRecord {
+    let mut record = match before {
+        Some(before) => before.clone(),
+        None => BridgeRecord::new(&ctx.host, name),
+    };
+    if let Some(topology) = ctx.origin.topology().filter(|_| is_new) {
+        record.topology = Some(topology.clone());
+    }
+    record
+}
+
+fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
+    Ok(MadeBridge {
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        ovs: wanted.ovs,
+        datapath: wanted.datapath,
+        addresses: wanted.addresses.clone(),
+        mtu: wanted.mtu,
+        mac: wanted.mac,
+        stp: wanted.stp,
+        vlans: wanted.vlans,
+        ports: wanted.ports.clone(),
+        compose: wanted.compose,
+    })
+}
+
+/// Writes the record and runs `make`; restores the previous record if that fails.
+fn recorded<T>(
+    ctx: &Context,
+    (before, record): (Option<BridgeRecord>, BridgeRecord),
+    make: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let says_something = record.topology.is_some() || record.made.is_some();
+    if !says_something || before.as_ref() == Some(&record) {
+        return make();
+    }
+    let registry = ctx.registry()?;
+    registry.replace(before.as_ref(), &record)?;
+    let made = fault::point("the record").and_then(|()| make());
+    if made.is_err() {
+        registry.restore(&record, before.as_ref())?;
+    }
+    made
+}
+
+pub fn of(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    ctx.registry()?.single(&keys::bridge(&ctx.host, name))
+}
+
+/// Changes a bridge's recorded options, if it has any. The caller holds the bridge's lock.
+pub fn change(ctx: &Context, name: &IfName, change: impl FnOnce(&mut MadeBridge)) -> Result<()> {
+    let Some(before) = of(ctx, name)? else {
+        return Ok(());
+    };
+    let mut after = before.clone();
+    if let Some(made) = &mut after.made {
+        change(made);
+    }
+    match after == before {
+        true => Ok(()),
+        false => ctx.registry()?.swap(&before, &after),
+    }
+}
+
+/// Deletes a bridge's record and then the bridge, so that no repair recreates it if this process is
+/// killed. Restores the record on failure. Returns whether it had options, not just a topology.
+pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>) -> Result<bool> {
+    let Some(record) = of(ctx, name)? else {
+        return remove().map(|()| false);
+    };
+    let registry = ctx.registry()?;
+    registry.forget(&record)?;
+    if let Err(error) = remove() {
+        registry.restore(&record, Some(&record))?;
+        return Err(error);
+    }
+    Ok(record.made.is_some())
+}
+
+/// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
+/// topology.
+pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
+    let Some(record) = of(ctx, name)? else {
+        return Ok(false);
+    };
+    ctx.registry()?.forget(&record)?;
+    Ok(record.made.is_some())
+}
+
+/// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
+/// of Compose's, which would come before all others: any process that changes such a record
+/// meanwhile has looked at the bridge.
+pub fn renew_claims(ctx: &Context, name: &IfName) -> Result<()> {
+    let here = (ctx.boot_id()?, ctx.host_cookie);
+    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
+        let mut after = record.clone();
+        let claim = after.bridge.as_mut();
+        let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
+            continue;
+        };
+        if is_elsewhere((&record.boot_id, record.host_cookie), here) {
+            continue;
+        }
+        // The claim of an Open vSwitch bridge has no index.
+        if !claim.ovs
+            && let Some(link) = links::find(&mut ctx.host_netlink()?, name)?
+        {
+            claim.index = link.index;
+        }
+        (after.boot_id, after.host_cookie) = (here.0.to_owned(), here.1);
+        if let Err(error) = ctx.registry()?.swap(&record, &after) {
+            tracing::info!(%error, service = record.name(), "its record was changed meanwhile");
+        }
+    }
+    Ok(())
+}

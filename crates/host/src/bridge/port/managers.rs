@@ -1,0 +1,122 @@
+//! A port beside the host's network managers: when to wait for one, and what to tell the user.
+
+use crate::manager::{self, Advice, Bridging, Claim};
+use netpipe_base::{Error, Result};
+use netpipe_plan::port::{Facts, has_lost_its_lease};
+use netpipe_registry::port::PortRecord;
+use netpipe_spec::IfName;
+use netpipe_sys::link::Link;
+
+pub(super) fn claim(link: Option<&Link>) -> Claim {
+    link.map(manager::claim).unwrap_or_default()
+}
+
+/// Fails while a manager is still to give the NIC the addresses that the bridge will take. Most DHCP
+/// clients hear no answer on a port, because the bridge gets the frames.
+pub(super) fn await_addresses(record: &PortRecord, facts: &Facts) -> Result<()> {
+    let (claim, has_none) = (
+        claim(facts.nic.as_ref()),
+        facts.addresses_to_take().is_empty(),
+    );
+    let name = match &claim {
+        Claim::Addressed(manager) if has_none || manager.is_busy() => manager.name(),
+        Claim::Undecided if has_none && !facts.is_bridge_managed => "the network manager",
+        _ => return Ok(()),
+    };
+    match facts.is_port() && has_none {
+        true => Ok(()),
+        false => Err(waiting(record, name)),
+    }
+}
+
+pub(super) fn waiting(record: &PortRecord, manager: &str) -> Error {
+    Error::failed(format!(
+        "it waits for {manager} to configure `{}`",
+        record.nic
+    ))
+    .hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
+}
+
+/// Whether the host has lost its lease because the DHCP client runs on the port. The NIC has to
+/// leave the bridge until the client has a new one.
+pub(super) fn is_stranded(record: &PortRecord, facts: &Facts) -> bool {
+    record.lifecycle.is_active()
+        && !facts.is_bridge_managed
+        && has_lost_its_lease(record, facts)
+        && matches!(
+            claim(facts.nic.as_ref()),
+            Claim::Addressed(_) | Claim::Undecided
+        )
+}
+
+/// Refuses to take the port from a bridge whose addresses are a manager's, and so cannot go with it.
+pub(super) fn refuse_cutting_off(record: &PortRecord, facts: &Facts) -> Result<()> {
+    let returns_none = record
+        .moved
+        .as_ref()
+        .is_some_and(|it| it.addresses.is_empty());
+    let claim = claim(facts.bridge.as_ref());
+    let Some(manager) = claim.manager().filter(|_| returns_none && facts.is_port()) else {
+        return Ok(());
+    };
+    let (PortRecord { bridge, nic, .. }, name) = (record, manager.name());
+    Err(Error::conflict(format!(
+        "{name} keeps the host's addresses on `{bridge}`, so the host would be off the LAN"
+    ))
+    .hint(format!(
+        "let {name} configure `{nic}` instead of `{bridge}` first"
+    )))
+}
+
+/// What the user has to change so that the host's network manager and this port agree.
+pub(super) fn advice(record: &PortRecord, facts: &Facts) -> Option<Advice> {
+    let PortRecord { bridge, nic, .. } = record;
+    let Some(moved) = &record.moved else {
+        return plain_advice(facts.nic.as_ref()?, bridge, nic);
+    };
+    let claim = claim(facts.nic.as_ref());
+    let mut addresses = moved.addresses.iter();
+    let ends = addresses.any(|it| it.ip.is_ipv4() && it.lifetime.is_some());
+    let Some(manager) = claim.manager() else {
+        return (ends && !facts.is_bridge_managed).then(|| Advice {
+            problem: format!(
+                "the address of `{nic}` is leased, and ends unless the host's DHCP client runs on \
+                 `{bridge}` from now on"
+            ),
+            commands: Vec::new(),
+        });
+    };
+    let is_leased = ends || moved.routes.iter().any(|route| route.is_leased());
+    let wanted = Bridging {
+        bridge,
+        nic,
+        mac: record.nic_mac?,
+        is_leased,
+    };
+    let commands = manager.bridging(facts.nic.as_ref()?, &wanted);
+    let when = match is_leased {
+        true => "when its lease ends or the manager restarts",
+        false => "when the manager restarts",
+    };
+    let problem = format!(
+        "{} still configures `{nic}` and not `{bridge}`: {when}, the host may be off the LAN until \
+         netpipe's agent has repaired the port",
+        manager.name()
+    );
+    let by_hand = format!(
+        "set the addresses and routes on `{bridge}`, and keep the other settings on `{nic}` as its port"
+    );
+    Some(Advice::new(problem, commands, &by_hand))
+}
+
+/// The same for a port whose addresses the bridge does not take.
+pub(super) fn plain_advice(link: &Link, bridge: &IfName, nic: &IfName) -> Option<Advice> {
+    let claim = manager::claim(link);
+    let manager = claim.manager()?;
+    let problem = format!(
+        "{} gives `{nic}` addresses, which do not work on a port of `{bridge}`",
+        manager.name()
+    );
+    let by_hand = format!("remove the addresses and routes from its settings of `{nic}`");
+    Some(Advice::new(problem, manager.releasing(link, nic), &by_hand))
+}

@@ -1,0 +1,270 @@
+//! Compares bridges with their recorded options, and repairs them.
+
+use std::net::IpAddr;
+
+use super::addresses::added_by;
+use super::host_bridge::own_mac;
+use super::{NewBridge, add_steps, ovs_bridge, owner, port};
+use crate::address::of_link::{self, Stage};
+use crate::{bridge, subnets};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::messages::{commands, not_so};
+use netpipe_context::undo::run_or_undo;
+use netpipe_context::{Context, links};
+use netpipe_plan::{LanStep, OvsStep, Side, Step};
+use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
+use netpipe_registry::host_address::{HostLink, Role};
+use netpipe_registry::lifecycle::is_elsewhere;
+use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge};
+use netpipe_spec::IfName;
+use netpipe_sys::link::Link;
+
+/// The missing parts of a bridge.
+struct Lack {
+    steps: Vec<Step>,
+    /// What no step repairs, such as why former ports cannot be added again.
+    lost: Vec<String>,
+}
+
+/// Describes how the kernel's bridge differs from its record.
+pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    Ok(lack(ctx, record)?.words())
+}
+
+/// The steps of [`repair`], as commands.
+pub fn preview(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    Ok(commands(&lack(ctx, record)?.steps, ""))
+}
+
+/// Recreates a recorded bridge, or its missing parts.
+pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
+    let lock = ctx.lock_bridge(name)?;
+    let Some(before) = owner::of(ctx, name)? else {
+        return Err(Error::failed("it was removed meanwhile"));
+    };
+    let mut lack = lack(ctx, &before)?;
+    lack.leave_taken(ctx, name)?;
+    let (boot_id, host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
+    owner::change(ctx, name, |made| {
+        (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
+    })?;
+    run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
+    drop(lock);
+    crate::direct_route::admit(ctx, name);
+    if lack.is_gone() && before.made.is_some_and(|made| made.compose) {
+        owner::renew_claims(ctx, name)?;
+    }
+    match lack.lost.first() {
+        None => Ok(()),
+        Some(lost) => Err(Error::failed(lost.clone())),
+    }
+}
+
+/// Recreates a recorded bridge that is missing, before a caller uses it. Returns whether it did.
+pub fn revive(ctx: &Context, name: &IfName) -> Result<bool> {
+    if links::find(&mut ctx.host_netlink()?, name)?.is_some() {
+        return Ok(false);
+    }
+    if owner::of(ctx, name)?.is_none_or(|record| record.made.is_none()) {
+        return Ok(false);
+    }
+    let repaired = repair(ctx, name);
+    if let Err(error) = &repaired {
+        ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
+    }
+    Ok(repaired.is_ok())
+}
+
+impl Lack {
+    /// Leaves out the addresses that somebody else uses by now; the rest is still restored.
+    fn leave_taken(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
+        let link = HostLink::new(&ctx.host, Role::Bridge, name);
+        let admit = |ips: &[IpAddr]| of_link::admit(ctx, (&link, Stage::Restoring), ips, &[]);
+        let ips: Vec<_> = self.steps.iter().filter_map(added_by).collect();
+        // All at once, so that they share one probe.
+        if admit(&ips).is_ok() {
+            return Ok(());
+        }
+        for ip in ips {
+            match admit(&[ip]) {
+                Err(error) if error.kind() == Kind::Conflict => {
+                    self.steps.retain(|step| added_by(step) != Some(ip));
+                    self.lost
+                        .push(format!("it does not get {ip} back: {error}"));
+                }
+                admitted => admitted?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the bridge itself is missing.
+    fn is_gone(&self) -> bool {
+        self.steps.iter().any(|step| {
+            matches!(
+                step,
+                Step::AddBridge { .. } | Step::Ovs(OvsStep::AddBridge { .. })
+            )
+        })
+    }
+
+    fn words(&self) -> Vec<String> {
+        let steps = self.steps.iter();
+        // If the bridge is missing, the other steps follow from that.
+        let steps = steps.take(if self.is_gone() { 1 } else { usize::MAX });
+        steps.map(not_so).chain(self.lost.clone()).collect()
+    }
+}
+
+fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
+    let name = &record.name;
+    let Some(made) = &record.made else {
+        return Ok(Lack {
+            steps: Vec::new(),
+            lost: Vec::new(),
+        });
+    };
+    let made_in = (made.boot_id.as_str(), made.host_cookie);
+    if is_elsewhere(made_in, (ctx.boot_id()?, ctx.host_cookie)) {
+        return Err(
+            Error::failed("it was created in another network namespace of this boot")
+                .hint("run netpipe there, or pass another --state-dir here"),
+        );
+    }
+    let mut wanted = NewBridge {
+        name: name.clone(),
+        addresses: made.addresses.clone(),
+        mtu: made.mtu,
+        mac: made.mac,
+        stp: made.stp,
+        vlans: made.vlans,
+        ports: Vec::new(),
+        ovs: made.ovs,
+        datapath: made.datapath,
+        compose: made.compose,
+    };
+    let (ports, mut lost) = ports(ctx, name, made)?;
+    lost.extend(subnets::unusable(
+        &mut ctx.host_netlink()?,
+        name,
+        &made.addresses,
+    )?);
+    wanted.ports = ports;
+    let mut steps = match made.ovs {
+        true => of_switch(ctx, wanted)?,
+        false => of_kernel(ctx, wanted)?,
+    };
+    steps.extend(subnets::restore(
+        &mut ctx.host_netlink()?,
+        name,
+        &made.addresses,
+    )?);
+    Ok(Lack { steps, lost })
+}
+
+/// The ports that can be added, and the reasons why the others cannot. Ports with their own record
+/// are repaired through that.
+fn ports(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<(Vec<IfName>, Vec<String>)> {
+    let (mut ports, mut lost) = (Vec::new(), Vec::new());
+    if made.ports.is_empty() {
+        return Ok((ports, lost));
+    }
+    let recorded = port::records_of(ctx, name)?;
+    let mut netlink = ctx.host_netlink()?;
+    let bridge = links::find(&mut netlink, name)?;
+    for port in &made.ports {
+        if recorded.iter().any(|record| record.nic == *port) {
+            continue;
+        }
+        let is_elsewhere = |link: &Link| {
+            let index = bridge.as_ref().map(|bridge| bridge.index);
+            // All Open vSwitch ports share one master, so only its database knows their bridge.
+            !made.ovs && link.master.is_some() && link.master != index
+        };
+        match links::find(&mut netlink, port)? {
+            None => lost.push(format!("its port `{port}` no longer exists")),
+            Some(link) if is_elsewhere(&link) => {
+                lost.push(format!("`{port}` is a port of another device"));
+            }
+            Some(_) => ports.push(port.clone()),
+        }
+    }
+    Ok((ports, lost))
+}
+
+fn of_switch(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
+    let found = ovs_bridge::find(ctx, &wanted.name)?;
+    if found.is_some() {
+        // Open vSwitch persists these settings itself.
+        (wanted.mac, wanted.mtu, wanted.datapath) = (None, None, None);
+    }
+    ovs_bridge::add_steps(ctx, found.as_ref(), &wanted)
+}
+
+fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
+    let Some(mut found) = bridge::there(ctx, &wanted)? else {
+        return add_steps(ctx, None, &wanted);
+    };
+    let mut steps = Vec::new();
+    // The host's network manager makes the bridge with the host's addresses, if it comes first.
+    if found.link.alias.is_none() && has_taken_addresses(ctx, &wanted.name)? {
+        found.link.alias = Some(OWN_BRIDGE.into());
+        steps.push(Step::SetAlias {
+            side: Side::Host,
+            name: wanted.name.clone(),
+            alias: OWN_BRIDGE.into(),
+            before: String::new(),
+        });
+    }
+    let (link, name) = (&found.link, wanted.name.clone());
+    if std::mem::take(&mut wanted.stp) && !link.stp {
+        let name = name.clone();
+        steps.push(Step::SetStp { name, on: true });
+    }
+    if let Some(mtu) = mtu(ctx, &wanted)?.filter(|mtu| *mtu != link.mtu) {
+        steps.push(Step::SetMtu {
+            side: Side::Host,
+            name,
+            mtu,
+            before: link.mtu,
+        });
+    }
+    wanted.mtu = None;
+    // Only an unmarked bridge is identified by its MAC.
+    if let Some(alias) = &link.alias {
+        // An attachment that was being repaired may have made a plain bridge in its place.
+        let own = is_auto_bridge(alias).then(|| own_mac(ctx, &wanted.name));
+        if let Some((mac, before)) = wanted.mac.take().or(own).zip(link.mac)
+            && mac != before
+            && !has_taken_addresses(ctx, &wanted.name)?
+        {
+            let name = wanted.name.clone();
+            steps.push(Step::Lan(LanStep::SetMac { name, mac, before }));
+        }
+    }
+    let more = add_steps(ctx, Some(&found), &wanted)?;
+    // `add_steps` has refused a foreign bridge.
+    steps.extend(more);
+    Ok(steps)
+}
+
+/// The MTU that a bridge should have now. A tunnel lowers it; none if the bridge took over a port's
+/// addresses, since that port then determines it.
+fn mtu(ctx: &Context, wanted: &NewBridge) -> Result<Option<u32>> {
+    let Some(mtu) = wanted.mtu else {
+        return Ok(None);
+    };
+    let name = &wanted.name;
+    if has_taken_addresses(ctx, name)? {
+        return Ok(None);
+    }
+    let tunnels = ctx.registry()?.tunnels()?.into_iter();
+    let tunnels = tunnels.filter(|tunnel| tunnel.bridge.as_ref() == Some(name));
+    Ok(tunnels.map(|tunnel| tunnel.mtu).chain([mtu]).min())
+}
+
+/// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
+fn has_taken_addresses(ctx: &Context, name: &IfName) -> Result<bool> {
+    let ports = port::records_of(ctx, name)?;
+    Ok(ports.iter().any(|port| port.moved.is_some()))
+}

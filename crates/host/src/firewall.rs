@@ -1,0 +1,527 @@
+//! Says what the host's firewall has to allow for bridges, tunnels, routes and NAT. netpipe opens
+//! nothing there by itself: that is the administrator's decision.
+
+use std::collections::BTreeSet;
+use std::io::BufReader;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+
+use crate::exposure;
+use netpipe_base::Result;
+use netpipe_context::{Context, agent, links, uplink_range};
+use netpipe_plan::router::{Forward, Forwards, Networks, names};
+use netpipe_registry::keys;
+use netpipe_registry::port::DirectRouteRecord;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{Encap, NetworkName, NetworkSpec, Protocol};
+use netpipe_sys::addr::Address;
+use netpipe_sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service};
+use netpipe_sys::link::Link;
+use netpipe_sys::{procfile, way};
+
+const DHCP_SERVER: u16 = 67;
+
+/// The published ports of an attachment that are looked at. A range may have thousands.
+const PORTS: usize = 16;
+
+/// Collects the obstacles to the traffic of several objects, each once.
+pub struct Survey<'a> {
+    ctx: &'a Context,
+    probe: Probe,
+    links: Vec<Link>,
+    addresses: Vec<Address>,
+    /// The links of the default routes of IPv4 and IPv6, once they are known.
+    exits: [Option<String>; 2],
+    pub found: Vec<Obstacle>,
+}
+
+/// Warns of all that `look` finds. A firewall that cannot be read fails no command; `doctor` reports it.
+pub fn warn(ctx: &Context, look: impl FnOnce(&mut Survey<'_>) -> Result<()>) {
+    if let Ok(mut survey) = Survey::new(ctx) {
+        let _ = look(&mut survey);
+        let found = survey.found.iter();
+        found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
+    }
+}
+
+/// Warns of what stops a network's bridge or its outbound access.
+pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
+    if let Some(bridge) = &spec.bridge {
+        warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
+    }
+    if spec.has_way_out() {
+        warn(ctx, |survey| survey.way_out(&served(ctx, name)?, name));
+    }
+    if spec.nat {
+        warn_of_routes_to_nat(ctx);
+    }
+}
+
+/// Warns about each bridge with NAT if the host has a route to another host's containers. Such a bridge takes
+/// connections only at published ports, and opening it for a route would expose it unasked.
+pub fn warn_of_routes_to_nat(ctx: &Context) {
+    let look = || -> Result<()> {
+        let registry = ctx.registry()?;
+        let direct = registry.singles::<DirectRouteRecord>(&keys::direct_routes(&ctx.host))?;
+        let direct = direct.into_iter().flatten().map(|route| route.subnet);
+        let tunnels = registry.tunnels()?.into_iter();
+        let Some(route) = direct.chain(tunnels.flat_map(|it| it.routes)).next() else {
+            return Ok(());
+        };
+        let records = registry.each_network()?.into_iter();
+        let records = records.filter_map(|(name, record)| Some((name, record.ok()?)));
+        let served = Networks::from_records(records);
+        for (name, spec) in &served.networks {
+            if spec.nat && !served.open.contains(name) {
+                ctx.warn_once(format!(
+                    "network `{name}` has NAT, so other hosts, such as that of {route}, reach only its published \
+                     ports; to route to its containers, use a bridge without --nat, or a fabric"
+                ));
+            }
+        }
+        Ok(())
+    };
+    // A warning fails no command.
+    let _ = look();
+}
+
+/// An address of the subnet for a sample packet; the subnet's own, unless that names no host.
+fn host_of(subnet: IpNetwork) -> IpAddr {
+    match subnet.ip() {
+        IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
+            Ipv4Addr::from_bits(ip.to_bits() | 2).into()
+        }
+        ip => ip,
+    }
+}
+
+/// An address that no rule names, from the ranges for benchmarks (RFC 2544, RFC 5180).
+pub fn anybody(ipv6: bool) -> IpAddr {
+    if ipv6 {
+        Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2).into()
+    } else {
+        Ipv4Addr::new(198, 18, 0, 2).into()
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub fn new(ctx: &'a Context) -> Result<Self> {
+        Ok(Self {
+            ctx,
+            probe: Probe::open()?,
+            links: Vec::new(),
+            addresses: Vec::new(),
+            exits: [None, None],
+            found: Vec::new(),
+        })
+    }
+
+    fn link(&mut self, name: &str) -> Result<Option<Link>> {
+        if let Some(known) = self.links.iter().find(|link| link.name == name) {
+            return Ok(Some(known.clone()));
+        }
+        let mut netlink = self.ctx.host_netlink()?;
+        let found = match name.parse() {
+            Ok(name) => links::find(&mut netlink, &name)?,
+            // Other programs' links may have any bytes in their names.
+            Err(_) => links::list(&mut netlink)?
+                .into_iter()
+                .find(|link| link.name == name),
+        };
+        self.links.extend(found.clone());
+        Ok(found)
+    }
+
+    fn addresses_of(&mut self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
+        let Some(link) = link else {
+            return Ok(Vec::new());
+        };
+        if self.addresses.is_empty() {
+            self.addresses = links::addresses(&mut self.ctx.host_netlink()?)?;
+        }
+        let own = self.addresses.iter();
+        let own = own.filter(|held| held.link == link.index && !held.link_scope);
+        Ok(own.map(|held| held.ip).collect())
+    }
+
+    /// What stops a flow.
+    pub fn obstacles(&mut self, flow: &Flow) -> Result<Vec<Obstacle>> {
+        let bridge = if flow.is_bridged {
+            self.link(&flow.input)?
+        } else {
+            None
+        };
+        let own = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
+        self.probe.obstacles(flow, own)
+    }
+
+    fn keep(&mut self, obstacles: Vec<Obstacle>) {
+        for obstacle in obstacles {
+            if !self.found.iter().any(|known| known.fix == obstacle.fix) {
+                self.found.push(obstacle);
+            }
+        }
+    }
+
+    fn check(&mut self, flow: &Flow) -> Result<()> {
+        self.obstacles(flow).map(|found| self.keep(found))
+    }
+
+    /// A bridge, which need not exist yet, with containers in these subnets.
+    pub fn bridge(&mut self, name: &str, subnets: &[IpNetwork]) -> Result<()> {
+        let link = self.link(name)?;
+        let own = self.addresses_of(link.as_ref())?;
+        let mut samples: Vec<_> = subnets.iter().chain(&own).copied().map(host_of).collect();
+        samples.sort_by_key(IpAddr::is_ipv6);
+        samples.dedup_by_key(|ip| ip.is_ipv6());
+        if samples.is_empty() {
+            samples.push(anybody(false));
+        }
+        // Open vSwitch shows netfilter nothing that stays in a bridge.
+        for sample in samples
+            .into_iter()
+            .filter(|_| link.as_ref().is_none_or(Link::is_bridge))
+        {
+            self.check(&Flow::bridged(name, sample, sample))?;
+        }
+        for server in own.iter().map(IpNetwork::ip) {
+            let found = self.obstacles(&dns(name, server, server))?;
+            if !found.is_empty() && agent_serves_dns(self.ctx) {
+                self.keep(found);
+            }
+        }
+        Ok(())
+    }
+
+    /// The agent's DNS server on a bridge.
+    pub fn dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
+        self.check(&dns(bridge, client, server))
+    }
+
+    /// The ports that the host's list `in` opens, if the record is that of the host as a member.
+    pub fn member(&mut self, record: &AttachmentRecord) -> Result<()> {
+        let Some(list) = record.inbound.as_ref().filter(|_| record.is_host()) else {
+            return Ok(());
+        };
+        let mut services = Vec::new();
+        for entry in &list.entries {
+            services.extend(entry.ports.is_empty().then_some(Service::Any));
+            services.extend(entry.ports.iter().map(|ports| match ports.protocol {
+                Protocol::Tcp => Service::Tcp(ports.first),
+                Protocol::Udp => Service::Udp(ports.first),
+            }));
+        }
+        let (link, network) = (record.owner.ifname.as_str(), record.plug());
+        for own in &record.addresses {
+            let subnet = names::prefixed(own.network(), own.prefix());
+            for service in services.iter().take(PORTS) {
+                let what = format!("connections from `{network}` that the host's list `in` allows");
+                let ends = (host_of(subnet), own.ip());
+                self.check(&Flow::to_host(what, link, ends, *service))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A DHCP server on the host itself, if there is one and the bridge has an address for it.
+    pub fn dhcp(&mut self, bridge: &str) -> Result<()> {
+        let link = self.link(bridge)?;
+        let sockets = procfile::read("/proc/thread-self/net/udp").unwrap_or_default();
+        let port = format!(":{DHCP_SERVER:04X}");
+        let mut locals = sockets
+            .lines()
+            .filter_map(|line| line.split_whitespace().nth(1));
+        let has_address = self
+            .addresses_of(link.as_ref())?
+            .iter()
+            .any(IpNetwork::is_ipv4);
+        if !has_address || !locals.any(|local| local.ends_with(&port)) {
+            return Ok(());
+        }
+        let what = format!("DHCP from `{bridge}` to this host's server");
+        let ends = (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into());
+        let mut flow = Flow::to_host(what, bridge, ends, Service::Udp(DHCP_SERVER));
+        flow.scope.destination = None;
+        self.check(&flow)
+    }
+
+    /// The interface and the own address by which the host reaches another.
+    fn way(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
+        let mut netlink = self.ctx.host_netlink()?;
+        let Ok(way) = way::get(&mut netlink, to, None) else {
+            return Ok((String::new(), None));
+        };
+        let mut all = links::list(&mut netlink)?.into_iter();
+        let link = all.find(|link| link.index == way.link);
+        Ok((link.map(|link| link.name).unwrap_or_default(), way.source))
+    }
+
+    /// The outer packets of a tunnel, in both directions. Without a peer there are none.
+    pub fn tunnel(&mut self, name: &str, encap: &Encap, peers: &[IpAddr]) -> Result<()> {
+        let service = encap.port.map_or(Service::Gre, Service::Udp);
+        for &end in encap.remote.iter().chain(peers) {
+            let (mut link, source) = self.way(end)?;
+            let mut scope = Scope::default();
+            // The members of a group are not known, but the interface that they are behind is.
+            let (remote, whom) = if end.is_multicast() {
+                let mut all = self.ctx.registry()?.tunnels()?.into_iter();
+                let record = all.find(|record| record.name.as_str() == name);
+                let Some(dev) = record.and_then(|record| record.dev) else {
+                    continue;
+                };
+                link = dev.to_string();
+                scope.input = Some(link.clone());
+                (anybody(end.is_ipv6()), format!("the hosts on `{link}`"))
+            } else {
+                scope.source = Some(end.into());
+                (end, end.to_string())
+            };
+            let local = encap.local.or(source).unwrap_or(remote);
+            let what = |way: &str| format!("the traffic of tunnel `{name}` {way} {whom}");
+            let flow = Flow {
+                scope,
+                ..Flow::to_host(what("from"), &link, (remote, local), service)
+            };
+            self.check(&flow)?;
+            self.check(&reversed(flow, what("to"), Hook::Output))?;
+        }
+        Ok(())
+    }
+
+    /// The ports of a fabric. Any host may become a manager, unless it is behind NAT.
+    pub fn fabric(&mut self) -> Result<()> {
+        let Some(own) = self.ctx.membership.as_ref().filter(|own| !own.behind_nat) else {
+            return Ok(());
+        };
+        let fabric = &own.fabric;
+        let other = fabric
+            .managers
+            .iter()
+            .copied()
+            .find(|ip| *ip != own.address);
+        let other = other.unwrap_or_else(|| anybody(own.local.is_ipv6()));
+        let last = own
+            .etcd
+            .as_ref()
+            .map_or(fabric.peer_port(), |_| fabric.control_port);
+        let control = (fabric.control_port..=last)
+            .map(|port| (Service::Tcp(port), format!("TCP port {port}")));
+        let transport = own.overlay().port.map_or(Service::Gre, Service::Udp);
+        let (link, _) = self.way(other)?;
+        for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
+            let what = format!("the fabric's {name} from other hosts");
+            let mut flow = Flow::to_host(what, &link, (other, own.local), service);
+            // The host's address may change.
+            flow.scope.destination = None;
+            flow.scope.input.take_if(|link| link.is_empty());
+            self.check(&flow)?;
+        }
+        Ok(())
+    }
+
+    /// Traffic between the containers of this host and a subnet behind `link`.
+    pub fn route(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
+        let mut near = Vec::new();
+        for bridge in links::list(&mut self.ctx.host_netlink()?)? {
+            if bridge.is_bridge() && links::is_marked(&bridge) {
+                let own = self.addresses_of(Some(&bridge))?;
+                let own = own.iter().find(|own| own.is_ipv6() == subnet.is_ipv6());
+                near.extend(own.map(|own| (bridge.name, own.ip())));
+            }
+        }
+        if near.is_empty() {
+            near.push((String::new(), anybody(subnet.is_ipv6())));
+        }
+        let what = |way: &str| format!("traffic that is routed {way} {subnet}");
+        for (bridge, address) in near {
+            let flow = Flow {
+                what: what("from"),
+                scope: Scope {
+                    source: Some(subnet),
+                    ..Scope::default()
+                },
+                gets_rule: true,
+                ..Flow::routed((link, host_of(subnet)), (&bridge, address))
+            };
+            self.check(&flow)?;
+            self.check(&reversed(flow, what("to"), Hook::Forward))?;
+        }
+        Ok(())
+    }
+
+    /// A served network's traffic to the outside as the host sees it, for each subnet.
+    fn outbound(&mut self, served: &Networks, name: &NetworkName) -> Result<Vec<Flow>> {
+        let Some(spec) = served.networks.get(name).filter(|spec| spec.has_way_out()) else {
+            return Ok(Vec::new());
+        };
+        let number = spec
+            .tenant
+            .as_ref()
+            .and_then(|name| served.tenants.get(name));
+        let mut flows = Vec::new();
+        for &own in &spec.subnets {
+            let ipv6 = own.is_ipv6();
+            // One rule serves all tenants.
+            let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
+                (Some(&number), _) => (
+                    "tenants".to_owned(),
+                    (names::uplink(number), served.uplinks.address(number, ipv6)),
+                    (names::UPLINKS, served.uplinks.subnet(ipv6)),
+                ),
+                (None, Some(bridge)) => (
+                    format!("network `{name}`"),
+                    (bridge.clone(), host_of(own)),
+                    (bridge.as_str(), own),
+                ),
+                (None, None) => continue,
+            };
+            if self.exits[usize::from(ipv6)].is_none() {
+                self.exits[usize::from(ipv6)] = Some(self.way(anybody(ipv6))?.0);
+            }
+            let exit = self.exits[usize::from(ipv6)].as_deref().unwrap_or_default();
+            flows.push(Flow {
+                what: format!("{} from {who} to an external network", Family::of(sample)),
+                scope: Scope {
+                    input: Some(links.to_owned()),
+                    source: Some(subnet),
+                    ..Scope::default()
+                },
+                gets_rule: true,
+                ..Flow::routed((link.as_str(), sample), (exit, anybody(ipv6)))
+            });
+        }
+        Ok(flows)
+    }
+
+    /// A network's outbound access, if netpipe provides it.
+    pub fn way_out(&mut self, served: &Networks, name: &NetworkName) -> Result<()> {
+        for flow in self.outbound(served, name)? {
+            self.check(&flow)?;
+            self.check(&flow.answers())?;
+        }
+        Ok(())
+    }
+
+    /// Connections from other hosts to the ports that an attachment publishes.
+    pub fn ports(&mut self, served: &Networks, record: &AttachmentRecord) -> Result<()> {
+        let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
+            return Ok(());
+        };
+        // On this host, a port on every host meets the same rules as any other.
+        let mut record = record.clone();
+        for port in &mut record.publish {
+            port.fabric = false;
+        }
+        self.forwards(served, name, served.forwards(&[record]))
+    }
+
+    /// The same for the ports that this host opens for the backends of all hosts.
+    pub fn fabric_ports(&mut self, served: &Networks, open: &BTreeSet<Forward>) -> Result<()> {
+        for (name, spec) in &served.networks {
+            let number = spec.tenant.as_ref().and_then(|it| served.tenants.get(it));
+            let is_its = |port: &Forward| {
+                number.is_some_and(|it| {
+                    served.uplinks.address(*it, port.to.is_ipv6()) == port.to.ip()
+                })
+            };
+            let forwards = Forwards {
+                host: open.iter().copied().filter(is_its).collect(),
+                ..Forwards::default()
+            };
+            if !forwards.host.is_empty() {
+                self.forwards(served, name, forwards)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn forwards(&mut self, served: &Networks, name: &NetworkName, all: Forwards) -> Result<()> {
+        let outbound = self.outbound(served, name)?;
+        let Forwards {
+            host,
+            routers,
+            shared,
+        } = all;
+        let open = host
+            .into_iter()
+            .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
+        for forward in open.take(PORTS) {
+            let (to, port) = (forward.to.ip(), forward.to.port());
+            let is_its = |flow: &&Flow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
+            let Some(flow) = outbound.iter().find(is_its) else {
+                continue;
+            };
+            let what = format!(
+                "{} to the published ports of network `{name}`",
+                Family::of(to)
+            );
+            let flow = Flow {
+                destination: to,
+                service: exposure::service(&forward),
+                is_translated: true,
+                ..reversed(flow.clone(), what, Hook::Forward)
+            };
+            let mut found = self.obstacles(&flow)?;
+            let is_next = |next: &&Forward| {
+                (next.transport, next.port, next.to.is_ipv6())
+                    == (forward.transport, port, to.is_ipv6())
+            };
+            let shared = shared.values().flatten().map(|(_, forward)| forward);
+            let next = routers.values().flatten().chain(shared).find(is_next);
+            if let Some(next) = next.filter(|_| found.is_empty()) {
+                let chain = exposure::missed_rule(&mut self.probe, &flow, next)?;
+                found.extend(chain.map(|chain| Obstacle::missed(&flow, &chain, forward.port)));
+            }
+            self.keep(found);
+        }
+        Ok(())
+    }
+}
+
+/// One registered network, as far as it is served.
+pub fn served(ctx: &Context, name: &NetworkName) -> Result<Networks> {
+    let record = ctx.registry()?.network_record(name)?;
+    let named = record.map(|record| (name.clone(), record));
+    Ok(Networks {
+        uplinks: uplink_range::current(ctx),
+        ..Networks::from_records(named)
+    })
+}
+
+/// An agent that systemd has yet to start, perhaps after this very command, counts as serving.
+fn agent_serves_dns(ctx: &Context) -> bool {
+    UnixStream::connect(agent::socket(&ctx.state_dir)).is_ok_and(|stream| {
+        let _ = stream.set_read_timeout(Some(Duration::from_millis(200)));
+        let answers = serde_json::Deserializer::from_reader(BufReader::new(stream));
+        let status = answers.into_iter::<agent::Status>().next();
+        status
+            .and_then(std::result::Result::ok)
+            .is_none_or(|status| status.dns)
+    })
+}
+
+fn dns(bridge: &str, client: IpAddr, server: IpAddr) -> Flow {
+    let what = format!("DNS from `{bridge}` to the agent at {server}");
+    Flow::to_host(what, bridge, (client, server), Service::Dns)
+}
+
+/// The same traffic in the other direction.
+pub fn reversed(flow: Flow, what: String, hook: Hook) -> Flow {
+    Flow {
+        what,
+        hook,
+        input: flow.output,
+        output: flow.input,
+        source: flow.destination,
+        destination: flow.source,
+        scope: Scope {
+            output: flow.scope.input,
+            destination: flow.scope.source,
+            ..Scope::default()
+        },
+        ..flow
+    }
+}

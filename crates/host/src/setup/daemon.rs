@@ -1,0 +1,103 @@
+//! Adds netpipe's runtime to Docker's daemon.json, for versions without CDI devices.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value, json};
+
+use super::runtime::HOOK_OPTION;
+use netpipe_base::{Context as _, Error, Result};
+
+/// The runtime's name in Docker's settings.
+pub const NAME: &str = "netpipe";
+
+const RUNTIMES: &str = "runtimes";
+
+/// The key of Docker's default runtime.
+const DEFAULT: &str = "default-runtime";
+
+/// The path of `netpipe-runc`, and the options for its hook.
+pub struct Runtime {
+    path: PathBuf,
+    arguments: Vec<String>,
+}
+
+impl Runtime {
+    pub fn new(program: &Path, options: &[String]) -> Self {
+        let arguments = options.iter().map(|word| format!("{HOOK_OPTION}{word}"));
+        Self {
+            path: program.with_file_name("netpipe-runc"),
+            arguments: arguments.collect(),
+        }
+    }
+
+    pub fn beside(program: &Path) -> Self {
+        Self::new(program, &[])
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The settings with this runtime added. If they have it already, the text is returned
+    /// unchanged.
+    pub(super) fn added_to(&self, text: Option<String>) -> Result<String> {
+        let text = text.unwrap_or_default();
+        let mut settings = parse(&text)?;
+        let runtimes = settings.entry(RUNTIMES).or_insert_with(|| json!({}));
+        let Some(runtimes) = runtimes.as_object_mut() else {
+            return Err(Error::failed(
+                "`runtimes` in Docker's settings is not a JSON object",
+            ));
+        };
+        let mut own = json!({ "path": self.path });
+        if !self.arguments.is_empty() {
+            own["runtimeArgs"] = json!(self.arguments);
+        }
+        if runtimes.get(NAME) == Some(&own) {
+            return Ok(text);
+        }
+        runtimes.insert(NAME.to_owned(), own);
+        written(&settings)
+    }
+}
+
+pub(super) fn has_runtime(text: &str) -> bool {
+    parse(text).is_ok_and(|all| all.get(RUNTIMES).is_some_and(|it| it[NAME].is_object()))
+}
+
+/// The settings without netpipe's runtime.
+pub(super) fn without_runtime(text: &str) -> Result<String> {
+    // Settings that do not mention netpipe need not be valid JSON.
+    if !text.contains(NAME) {
+        return Ok(text.to_owned());
+    }
+    let mut settings = parse(text)?;
+    let runtimes = settings.get_mut(RUNTIMES).and_then(Value::as_object_mut);
+    let Some(runtimes) = runtimes.filter(|all| all.contains_key(NAME)) else {
+        return Ok(text.to_owned());
+    };
+    runtimes.remove(NAME);
+    if runtimes.is_empty() {
+        settings.remove(RUNTIMES);
+    }
+    // Docker refuses to start with an unknown default runtime.
+    if settings.get(DEFAULT).is_some_and(|name| name == NAME) {
+        settings.remove(DEFAULT);
+    }
+    written(&settings)
+}
+
+fn parse(text: &str) -> Result<Map<String, Value>> {
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    let settings: Value =
+        serde_json::from_str(text).or_failed(|| "Docker's settings are not JSON".into())?;
+    match settings {
+        Value::Object(settings) => Ok(settings),
+        _ => Err(Error::failed("Docker's settings are not a JSON object")),
+    }
+}
+
+fn written(settings: &Map<String, Value>) -> Result<String> {
+    let text = serde_json::to_string_pretty(settings).or_failed(|| "cannot write JSON".into())?;
+    Ok(text + "\n")
+}

@@ -1,0 +1,60 @@
+//! Files that give others the power of root, or the store's keys. They are the administrator's, so
+//! netpipe only names them.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use super::Places;
+use netpipe_context::settings_file::SettingsFile;
+
+pub struct Exposed {
+    pub what: String,
+    pub fix: String,
+}
+
+/// Whether users other than root have a right, given as its bit for "others".
+fn others_may(path: &Path, right: u32) -> bool {
+    fs::metadata(path).is_ok_and(|about| {
+        let group = if about.gid() == 0 { 0 } else { right << 3 };
+        // Nobody can replace another's file in a sticky directory.
+        about.mode() & (right | group) != 0 && about.mode() & libc::S_ISVTX == 0
+    })
+}
+
+/// The keys that others can read, and the programs and directories that they can write.
+pub fn of_host(file: &SettingsFile, places: &Places, program: &Path) -> Vec<Exposed> {
+    let remote = &file.options.remote;
+    let member = file.member.iter().flatten();
+    let of_member = member.filter(|(key, _)| key.ends_with("key-file"));
+    let keys = remote.kv_key.iter().chain(&remote.kv_password_file);
+    let keys = keys
+        .map(AsRef::as_ref)
+        .chain(of_member.map(|(_, it)| Path::new(it)));
+    let keys = keys
+        .filter(|path| others_may(path, 0o4))
+        .map(|path| Exposed {
+            what: format!("other users can read the secret `{}`", path.display()),
+            fix: format!("chmod go-rwx {}", path.display()),
+        });
+    let files = [
+        places.devices(),
+        places.hook(),
+        places.unit("any"),
+        file.path.clone(),
+    ];
+    let directories = files.iter().map(AsRef::as_ref).chain([program]);
+    let run = directories
+        .filter_map(Path::parent)
+        .chain([program, &file.path]);
+    let run = run
+        .filter(|path| others_may(path, 0o2))
+        .map(|path| Exposed {
+            what: format!(
+                "other users can write `{}`, and so become root",
+                path.display()
+            ),
+            fix: format!("chmod go-w {}", path.display()),
+        });
+    keys.chain(run).collect()
+}

@@ -1,0 +1,138 @@
+//! `netpipe-runc`: a wrapper that adds netpipe's hook to the OCI bundle and executes runc.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value, json};
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_resolve::starting;
+use netpipe_sys::{process, syslog};
+
+/// The wrapped runtime, unless NETPIPE_RUNTIME names another.
+const RUNC: &str = "runc";
+
+/// How long the engine waits for the hook, in seconds.
+pub const HOOK_TIMEOUT: u32 = 60;
+
+/// The prefix of runtime arguments that are passed to the hook.
+pub const HOOK_OPTION: &str = "--netpipe-hook=";
+
+/// The variable that tells the hook of a container without netpipe's labels not to fail. It has the
+/// container's id. The runtime also gets what is no container of Docker's, such as its plugins.
+pub const UNASKED: &str = "NETPIPE_HOOK_UNASKED";
+
+/// Adds the hook if a container is being created, then executes runc. Returns only on failure.
+pub fn become_runc(arguments: &[OsString]) -> Error {
+    let option = |word: &OsString| Some(word.to_str()?.strip_prefix(HOOK_OPTION)?.to_owned());
+    let options: Vec<String> = arguments.iter().filter_map(option).collect();
+    let arguments = arguments.iter().filter(|word| option(word).is_none());
+    let arguments: Vec<OsString> = arguments.cloned().collect();
+    if let (Some(bundle), Some(id)) = (bundle(&arguments), arguments.last()) {
+        let id = id.to_string_lossy();
+        let unasked = (!starting::has_own_labels(&bundle, &id)).then_some(&*id);
+        match add_hook(&bundle.join("config.json"), &options, unasked) {
+            Err(error) if unasked.is_none() => return error,
+            Err(error) => syslog::warn(&error.to_string()),
+            Ok(()) => {}
+        }
+    }
+    let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| RUNC.into());
+    let name = runtime.to_string_lossy().into_owned();
+    let error = process::replace(&runtime, &arguments);
+    Error::failed(format!("cannot run `{name}`"))
+        .because(error)
+        .hint("install runc, or name the runtime in NETPIPE_RUNTIME")
+}
+
+/// The bundle directory, if the runc command line creates a container.
+fn bundle(arguments: &[OsString]) -> Option<PathBuf> {
+    let creates = |word: &OsString| word == "create" || word == "run";
+    let at = arguments.iter().position(creates)?;
+    let mut words = arguments[at + 1..].iter();
+    while let Some(word) = words.next() {
+        if word == "--bundle" || word == "-b" {
+            return words.next().map(PathBuf::from);
+        }
+        let given = word
+            .to_str()
+            .and_then(|word| word.strip_prefix("--bundle="));
+        if let Some(path) = given {
+            return Some(path.into());
+        }
+    }
+    Some(PathBuf::from("."))
+}
+
+fn add_hook(config: &Path, options: &[String], unasked: Option<&str>) -> Result<()> {
+    let cannot = || format!("cannot add a hook to `{}`", config.display());
+    let text = fs::read(config).or_failed(cannot)?;
+    let mut bundle: Map<String, Value> = serde_json::from_slice(&text).or_failed(cannot)?;
+    let own = hook(&program()?, options, unasked);
+    let stages = bundle.entry("hooks").or_insert(Value::Null);
+    if !stages.is_object() {
+        *stages = json!({});
+    }
+    match &mut stages["createRuntime"] {
+        Value::Array(hooks) => hooks.push(own),
+        hooks => *hooks = json!([own]),
+    }
+    // A full disk leaves the old file whole.
+    let new = config.with_extension("netpipe");
+    let replace = || {
+        let mut file = fs::File::create(&new)?;
+        file.set_permissions(fs::metadata(config)?.permissions())?;
+        file.write_all(&serde_json::to_vec(&bundle)?)?;
+        fs::rename(&new, config)
+    };
+    let replaced = replace().inspect_err(|_| drop(fs::remove_file(&new)));
+    replaced.or_failed(cannot)
+}
+
+/// The canonical path of this program.
+pub fn program() -> Result<PathBuf> {
+    std::env::current_exe().or_failed(|| "cannot find this program".into())
+}
+
+/// An OCI hook entry, which inherits this process's PATH and NETPIPE_* variables.
+fn hook(program: &Path, options: &[String], unasked: Option<&str>) -> Value {
+    let own = |name: &OsStr| name.to_string_lossy().starts_with("NETPIPE_");
+    let variables = std::env::vars_os().filter(|(name, _)| own(name) || name == "PATH");
+    let variables = variables
+        .map(|(name, value)| format!("{}={}", name.to_string_lossy(), value.to_string_lossy()));
+    let variables = variables.chain(unasked.map(|id| format!("{UNASKED}={id}")));
+    let words = ["netpipe", "hook"].into_iter();
+    let words = words.chain(options.iter().map(String::as_str));
+    json!({
+        "path": program,
+        "args": words.collect::<Vec<_>>(),
+        "env": variables.collect::<Vec<_>>(),
+        "timeout": HOOK_TIMEOUT,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::bundle;
+
+    #[test]
+    fn the_bundle_is_where_runc_looks_for_it() {
+        for (line, wanted) in [
+            ("--root /r create --bundle /b --pid-file /p web", Some("/b")),
+            ("--root /r run -b /b web", Some("/b")),
+            ("create --bundle=/b web", Some("/b")),
+            ("create web", Some(".")),
+            ("--root /r delete web", None),
+            ("features", None),
+        ] {
+            let words: Vec<_> = line.split(' ').map(Into::into).collect();
+            assert_eq!(
+                bundle(&words).as_deref(),
+                wanted.map(AsRef::as_ref),
+                "{line}"
+            );
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Writes the file of settings. Comments and unchanged lines stay as the administrator wrote them.
+
+use serde_json::Value;
+use toml_edit::{DocumentMut, Item, TableLike};
+
+use netpipe_base::{Context as _, Result};
+use netpipe_context::HostOptions;
+use netpipe_context::settings_file::{MEMBER, Member, SettingsFile};
+
+const HEAD: &str = "\
+# The settings of netpipe on this host: see netpipe-setup(1). Options and NETPIPE_* variables go
+# before them. A running agent follows a change; `netpipe doctor` shows what counts.
+";
+
+/// The file's text with these options, and with this member instead of the one that it has.
+pub(super) fn text(
+    file: &SettingsFile,
+    options: &HostOptions,
+    member: Option<&Member>,
+) -> Result<String> {
+    let before = file.text.as_deref().unwrap_or(HEAD);
+    let member = member.filter(|member| file.member.as_ref() != Some(member));
+    let known = match file.text {
+        Some(_) => file.options.entries(),
+        None => HostOptions::default().entries(),
+    };
+    let pairs = options.entries().into_iter().zip(known);
+    let changes: Vec<_> = pairs.filter(|(new, old)| new != old).collect();
+    if changes.is_empty() && member.is_none() {
+        return Ok(before.to_owned());
+    }
+    // The first comment is about the whole file, and must not go with the first setting.
+    let unix = before.replace("\r\n", "\n") + if before.ends_with('\n') { "" } else { "\n" };
+    let lines = unix.split_inclusive('\n');
+    let head = lines.take_while(|line| line.trim().is_empty() || line.starts_with('#'));
+    let (head, rest) = unix.split_at(head.map(str::len).sum());
+    let document = rest.parse::<DocumentMut>();
+    let mut document = document.or_failed(|| "cannot write the settings".into())?;
+    for ((key, value), _) in changes {
+        set(document.as_table_mut(), key, value.as_ref());
+    }
+    if let Some(member) = member {
+        let mut table = toml_edit::Table::new();
+        table.decor_mut().set_prefix("\n");
+        for (key, text) in member {
+            let value = text.parse().map_or(text.as_str().into(), Value::Bool);
+            set(&mut table, key, Some(&value));
+        }
+        document.insert(MEMBER, Item::Table(table));
+    }
+    let text = format!("{head}{document}");
+    Ok(match before.contains("\r\n") {
+        true => text.replace('\n', "\r\n"),
+        false => text,
+    })
+}
+
+fn set(table: &mut dyn TableLike, key: &str, value: Option<&Value>) {
+    let Some(mut value) = value.map(toml) else {
+        table.remove(key);
+        return;
+    };
+    match table.get_mut(key).and_then(Item::as_value_mut) {
+        Some(before) => {
+            *value.decor_mut() = before.decor().clone();
+            *before = value;
+        }
+        None => drop(table.insert(key, Item::Value(value))),
+    }
+}
+
+fn toml(value: &Value) -> toml_edit::Value {
+    match value {
+        Value::Array(all) => all.iter().map(toml).collect(),
+        Value::Bool(is) => (*is).into(),
+        Value::Number(number) => number.as_i64().unwrap_or_default().into(),
+        other => other.as_str().unwrap_or_default().into(),
+    }
+}
+
+/// Whether a file has nothing of the administrator's, so that it can go with the setup.
+pub(super) fn is_blank(text: &str) -> bool {
+    text == HEAD
+}
+
+#[cfg(test)]
+mod tests {
+    use super::text;
+    use netpipe_context::settings_file::SettingsFile;
+
+    fn changed(before: &str, wanted: &str) -> String {
+        let parse = |text: &str| SettingsFile::parse("/e/n.toml".into(), text.into()).unwrap();
+        let wanted = parse(wanted);
+        text(&parse(before), &wanted.options, wanted.member.as_ref()).unwrap()
+    }
+
+    #[test]
+    fn only_changed_settings_are_written() {
+        let before = "# ours\r\nkv-cacert='ca'\r\n# the store\r\nkv = 'a:1' # first\r\n";
+        assert_eq!(changed(before, "kv = ['a:1']\nkv-cacert = '/e/ca'"), before);
+        assert_eq!(
+            changed(before, "kv = 'http://b:1'\nhost-name = 'h'"),
+            "# ours\r\n# the store\r\nkv = [\"http://b:1\"] # first\r\nhost-name = \"h\"\r\n"
+        );
+        assert_eq!(
+            changed("# ours", "kv = 'embedded'"),
+            "# ours\nkv = [\"embedded\"]\n"
+        );
+    }
+
+    #[cfg(feature = "cluster")]
+    #[test]
+    fn a_member_stays_unless_another_is_given() {
+        let before = "[member]\nname = 'a' # one\n";
+        assert_eq!(
+            changed(before, "host-name = 'h'"),
+            format!("host-name = \"h\"\n{before}")
+        );
+        assert_eq!(
+            changed(before, "[member]\ninsecure = true"),
+            "\n[member]\ninsecure = true\n"
+        );
+    }
+}

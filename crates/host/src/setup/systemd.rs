@@ -1,0 +1,163 @@
+//! Asks and tells systemd, through `systemctl`: it needs no D-Bus daemon, and waits for jobs.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::units::{AGENT, DRAIN, SOCKET};
+use netpipe_base::{Context as _, Error, Result};
+
+/// The path at which Docker looks for the plugin.
+pub const PLUGIN: &str = "/run/docker/plugins/netpipe.sock";
+
+/// Whether systemd is this host's init (sd_booted(3)).
+pub fn runs() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+/// What systemd knows of a unit, in the words of `systemctl show`.
+#[derive(Debug, Clone, Default)]
+pub struct Unit {
+    pub name: &'static str,
+    pub load: String,
+    pub active: String,
+    pub file: String,
+    /// Whether its file has changed since systemd read it.
+    pub needs_reload: bool,
+    /// Whether its program has been replaced, or its socket's file deleted, since it started.
+    pub is_outdated: bool,
+}
+
+impl Unit {
+    pub fn ask(name: &'static str) -> Result<Self> {
+        let asked = "--property=LoadState,ActiveState,UnitFileState,NeedDaemonReload,MainPID";
+        let text = systemctl(&["show", asked], &[name])?;
+        let value = |key: &str| {
+            let mut pairs = text.lines().filter_map(|line| line.split_once('='));
+            let found = pairs.find(|(name, _)| *name == key);
+            found.map(|(_, value)| value.to_owned()).unwrap_or_default()
+        };
+        let program = fs::read_link(format!("/proc/{}/exe", value("MainPID")));
+        let is_replaced = program.is_ok_and(|it| it.to_string_lossy().ends_with(" (deleted)"));
+        let is_listening = name == SOCKET && value("ActiveState") == "active";
+        Ok(Self {
+            name,
+            load: value("LoadState"),
+            active: value("ActiveState"),
+            file: value("UnitFileState"),
+            needs_reload: value("NeedDaemonReload") == "yes",
+            is_outdated: is_replaced || is_listening && !Path::new(PLUGIN).exists(),
+        })
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.active == "active"
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.file == "enabled"
+    }
+
+    pub fn is_masked(&self) -> bool {
+        self.load == "masked"
+    }
+}
+
+/// Runs nothing for no units.
+fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
+    if units.is_empty() && words != ["daemon-reload"] {
+        return Ok(String::new());
+    }
+    let mut command = Command::new("systemctl");
+    command.arg("--no-ask-password").args(words).args(units);
+    let ended = command.stdin(Stdio::null()).output();
+    let ended = ended.or_failed(|| "cannot run systemctl".into())?;
+    if ended.status.success() {
+        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
+    }
+    let said = String::from_utf8_lossy(&ended.stderr);
+    let line = [words, units].concat().join(" ");
+    let why = said.lines().next().unwrap_or("it has failed");
+    Err(Error::failed(format!("systemctl {line}: {why}")))
+}
+
+fn names(units: &[Unit], which: impl Fn(&Unit) -> bool) -> Vec<&'static str> {
+    let units = units.iter().filter(|unit| which(unit));
+    units.map(|unit| unit.name).collect()
+}
+
+/// Enables and starts units, given in their order and as they were. Those that have `changed` start
+/// again.
+pub(super) fn start(units: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()> {
+    // A reload takes longer than all the rest.
+    let is_new = |it: &Unit| !it.is_enabled() || it.needs_reload || changed(it.name);
+    if units.iter().any(is_new) {
+        // The links may still lead to a copy of the packaged unit.
+        let all = names(units, |_| true);
+        systemctl(&["enable", "--force", "--no-reload"], &all)?;
+        reload()?;
+    }
+    // It fails for a unit that is not loaded, which has no failures to forget.
+    let _ = systemctl(&["reset-failed"], &names(units, |it| !it.is_active()));
+    for unit in units {
+        // systemd refuses a socket whose service runs.
+        if unit.name == SOCKET && !unit.is_active() {
+            systemctl(&["stop"], &names(units, |it| it.name == AGENT))?;
+        }
+        // Docker's calls wait in the socket while the agent restarts.
+        let again = unit.is_outdated || unit.name != SOCKET && changed(unit.name);
+        let mut words = vec![if again { "restart" } else { "start" }];
+        // Its order only matters at the shutdown, and an engine may be waiting for the unit that runs this setup.
+        words.extend((unit.name == DRAIN).then_some("--job-mode=ignore-dependencies"));
+        let started = systemctl(&words, &[unit.name]);
+        started.map_err(|_| not_started(unit.name))?;
+    }
+    Ok(())
+}
+
+pub fn restart(unit: &str) -> Result<()> {
+    let restarted = systemctl(&["restart"], &[unit]);
+    restarted.map(drop).map_err(|_| not_started(unit))
+}
+
+fn not_started(unit: &str) -> Error {
+    Error::failed(format!("{unit} does not start"))
+        .hint(format!("its reason is in: journalctl -e -u {unit}"))
+}
+
+/// Disables and stops units.
+pub(super) fn stop(units: &[Unit]) -> Result<()> {
+    systemctl(&["stop"], &names(units, |it| it.load == "loaded"))?;
+    systemctl(&["disable"], &names(units, Unit::is_enabled))?;
+    let _ = systemctl(&["reset-failed"], &names(units, |it| it.active == "failed"));
+    Ok(())
+}
+
+/// Disables a unit that is enabled and has been stopped.
+pub(super) fn retire(name: &'static str) -> Result<()> {
+    let unit = [Unit::ask(name)?];
+    let is_stopped = |it: &Unit| it.is_enabled() && it.active == "inactive";
+    systemctl(&["disable"], &names(&unit, is_stopped)).map(drop)
+}
+
+pub(super) fn reload() -> Result<()> {
+    systemctl(&["daemon-reload"], &[]).map(drop)
+}
+
+/// Takes back what was started or enabled, while its files are still there.
+pub(super) fn retract(before: &[Unit]) {
+    let new = names(before, |it| !it.is_active());
+    let _ = systemctl(&["stop"], &new);
+    let _ = systemctl(&["reset-failed"], &new);
+    let _ = systemctl(&["disable"], &names(before, |it| !it.is_enabled()));
+}
+
+/// Brings back what ran or was enabled, once its files are as they were.
+pub(super) fn restore(before: &[Unit], changed: impl Fn(&str) -> bool) -> Result<()> {
+    reload()?;
+    systemctl(&["enable", "--force"], &names(before, Unit::is_enabled))?;
+    let _ = systemctl(&["reset-failed"], &names(before, Unit::is_active));
+    let again = |it: &Unit| it.is_active() && it.name != SOCKET && changed(it.name);
+    systemctl(&["restart"], &names(before, again))?;
+    systemctl(&["start"], &names(before, Unit::is_active)).map(drop)
+}

@@ -1,0 +1,61 @@
+//! What the kernel makes of the addresses of the host's links: routes, and failed detections of duplicates.
+
+use ipnetwork::IpNetwork;
+
+use netpipe_base::{Context as _, Result};
+use netpipe_context::links;
+use netpipe_plan::{LanStep, Step};
+use netpipe_spec::IfName;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route;
+use netpipe_sys::verbatim::VerbatimRoute;
+
+/// The steps that restore those of a link's recorded addresses, if somebody has deleted them.
+pub(super) fn restore(
+    netlink: &mut NetlinkSocket,
+    dev: &IfName,
+    recorded: &[IpNetwork],
+) -> Result<Vec<Step>> {
+    let link = links::find(netlink, dev)?;
+    let Some(link) = link.filter(|link| link.has_main_routes() && !recorded.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let held = links::addresses(netlink)?.into_iter();
+    let held = held.filter(|held| held.prefix_route);
+    let own = held.filter(|held| held.link == link.index && recorded.contains(&held.ip));
+    let there = route::list(netlink).or_failed(|| "cannot read the host's routes".into())?;
+    let lost = route::lost_connected(own.map(|held| held.ip), &there);
+    let step = |route| {
+        Step::Lan(LanStep::AddRoute {
+            dev: dev.clone(),
+            route,
+        })
+    };
+    Ok(lost
+        .iter()
+        .map(VerbatimRoute::of_connected)
+        .map(step)
+        .collect())
+}
+
+/// Describes the recorded addresses that a link lists but does not use, because another machine had
+/// them first.
+pub(super) fn unusable(
+    netlink: &mut NetlinkSocket,
+    dev: &IfName,
+    recorded: &[IpNetwork],
+) -> Result<Vec<String>> {
+    if !recorded.iter().any(IpNetwork::is_ipv6) {
+        return Ok(Vec::new());
+    }
+    let link = links::find(netlink, dev)?.map(|link| link.index);
+    let mut held = links::addresses(netlink)?;
+    held.retain(|held| held.duplicate && Some(held.link) == link && recorded.contains(&held.ip));
+    let told = held.iter().map(|held| held.ip).map(|ip| {
+        format!(
+            "address {ip} is unusable: duplicate address detection has failed; once it is free, \
+             run `ip address del {ip} dev {dev}` and repair"
+        )
+    });
+    Ok(told.collect())
+}

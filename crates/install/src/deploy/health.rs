@@ -1,0 +1,163 @@
+//! This host's view of the fabric, before and after another host is changed.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::checks::Known;
+use super::facts;
+use super::release::VERSION;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::{Context, HostOptions, Purpose};
+use netpipe_observe::fabric::{Fault, Role, Status, settled_status, status};
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::host;
+use netpipe_spec::shown;
+use netpipe_sys::signal::Interrupt;
+
+/// How long a fabric must stay healthy, so that an agent that crashes after its start is noticed.
+pub const STEADY: Duration = Duration::from_secs(3);
+
+/// How long new managers may take to vote, and the agents to restart afterwards.
+const PROMOTIONS: Duration = Duration::from_secs(30);
+
+const INTERVAL: Duration = Duration::from_millis(300);
+
+/// The time that an installer waits for the outcome, beyond the time limit of the health check.
+pub const MARGIN: Duration = Duration::from_secs(120);
+
+/// Opens a new context for each look, because the store's addresses change with its voters.
+pub struct Health<'a> {
+    pub options: &'a HostOptions,
+    pub interrupt: &'a Interrupt,
+}
+
+pub fn error_of(Fault { host, what, hint }: &Fault) -> Error {
+    Error::failed(format!("host `{}`: {what}", shown(host))).hint(hint)
+}
+
+impl Health<'_> {
+    pub fn context(&self) -> Result<Context> {
+        if !nix::unistd::geteuid().is_root() {
+            return Err(Error::failed("this command needs root").hint("run it with sudo"));
+        }
+        self.options
+            .context(Purpose::Report, self.interrupt.clone())
+    }
+
+    pub fn known(&self) -> Result<Known> {
+        let ctx = self.context()?;
+        let hosts = match ctx.membership {
+            Some(_) => {
+                let all = Hosts::read(ctx.records.kv()?)?.0.into_iter();
+                all.map(|(name, (node, _))| (name, node.number)).collect()
+            }
+            None => BTreeMap::new(),
+        };
+        Ok(Known {
+            id: ctx.membership.as_ref().map(|own| own.fabric.id),
+            machine: facts::machine(&ctx)?,
+            name: ctx.host.clone(),
+            hosts,
+        })
+    }
+
+    /// The state of the fabric, after a change of its voters has finished.
+    pub fn settled(&self) -> Result<Status> {
+        let ctx = self.context()?;
+        let own = ctx
+            .membership
+            .as_ref()
+            .ok_or_else(netpipe_fabric::no_fabric)?;
+        settled_status(&ctx, own, || self.context())
+    }
+
+    /// The state of the fabric once it has all its voters and no fault for the time `steady`, or else after a timeout.
+    /// A third host causes two promotions, which start after its join and restart every agent.
+    pub fn calm(&self, steady: Duration) -> Result<Status> {
+        let calm = self.wait((PROMOTIONS, steady), |ctx| {
+            let found = look(ctx)?;
+            let voters = found
+                .hosts
+                .iter()
+                .filter(|it| it.role == Role::Voter)
+                .count();
+            let candidates = found.hosts.iter().filter(|it| !it.behind_nat).count();
+            let has_members = ctx
+                .membership
+                .as_ref()
+                .is_some_and(|own| own.etcd.is_none());
+            if !found.faults.is_empty() || has_members && candidates >= 3 && voters < 3 {
+                return Err(Error::failed("the fabric is still changing"));
+            }
+            Ok(found)
+        });
+        calm.or_else(|_| self.interrupt.check().and_then(|()| self.settled()))
+    }
+
+    /// Repeats `look` until it has succeeded for the time `steady`. Returns its last error after the timeout.
+    pub fn wait<T>(
+        &self,
+        (timeout, steady): (Duration, Duration),
+        look: impl Fn(&Context) -> Result<T>,
+    ) -> Result<T> {
+        let (end, mut since) = (Instant::now() + timeout, None);
+        loop {
+            match self.context().and_then(|ctx| look(&ctx)) {
+                Ok(found) if since.get_or_insert_with(Instant::now).elapsed() >= steady => {
+                    return Ok(found);
+                }
+                Ok(_) => {}
+                Err(error) if Instant::now() > end => return Err(error),
+                Err(_) => since = None,
+            }
+            self.interrupt.pause(INTERVAL)?;
+        }
+    }
+
+    /// Waits until a new host's agent runs and packets reach the host. Returns its address.
+    pub fn await_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
+        self.wait((timeout, Duration::ZERO), |ctx| {
+            let found = look(ctx)?;
+            let host = found.hosts.iter().find(|host| host.name == name);
+            let host =
+                host.filter(|it| it.agent == Some(true) && it.probe.is_some_and(|it| it.small));
+            host.map(|host| host.address).ok_or_else(|| {
+                let fault = found.faults.iter().find(|fault| fault.host == name);
+                let unknown = || Error::failed("it does not appear in `netpipe fabric status`");
+                fault
+                    .or(found.faults.first())
+                    .map_or_else(unknown, error_of)
+            })
+        })
+    }
+
+    /// Waits until a host's agent has this version, and the whole fabric has no fault.
+    pub fn await_upgraded(&self, name: &str, timeout: Duration) -> Result<()> {
+        let healthy = self.wait((timeout, STEADY), |ctx| {
+            if let Some(fault) = look(ctx)?.faults.first() {
+                return Err(error_of(fault));
+            }
+            match host::agents(ctx.records.kv()?)?.get(name) {
+                Some(agent) if agent.release == VERSION => Ok(()),
+                _ => Err(Error::failed(format!(
+                    "no agent of version {VERSION} runs there"
+                ))),
+            }
+        });
+        healthy.map_err(|error| match error.kind() {
+            Kind::Interrupted(_) => error,
+            _ => error.while_doing(&format!(
+                "it is not healthy after {} seconds",
+                timeout.as_secs()
+            )),
+        })
+    }
+}
+
+fn look(ctx: &Context) -> Result<Status> {
+    let own = ctx
+        .membership
+        .as_ref()
+        .ok_or_else(netpipe_fabric::no_fabric)?;
+    status(ctx, own, None, Duration::ZERO)
+}

@@ -1,0 +1,149 @@
+//! Puts the staged programs in their place, and keeps the earlier ones until the change is confirmed.
+
+use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::package;
+use super::release::member_of;
+use netpipe_base::{Context as _, Result};
+use netpipe_host::setup::runtime;
+
+/// How a host gets its programs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Method {
+    /// The program at this path stays.
+    Keep(PathBuf),
+    /// The program is copied to this path.
+    Copy(PathBuf),
+    Package,
+}
+
+impl Method {
+    /// The path of the program after the installation.
+    pub fn program(&self) -> &Path {
+        match self {
+            Self::Keep(path) | Self::Copy(path) => path,
+            Self::Package => package::PROGRAM.as_ref(),
+        }
+    }
+}
+
+/// The changes so far.
+#[derive(Default)]
+pub struct Programs {
+    /// Each file that was written, and the other name of the file that it has replaced.
+    files: Vec<(PathBuf, Option<PathBuf>)>,
+    /// The directories that were created, the deepest first.
+    directories: Vec<PathBuf>,
+    package: Option<package::Earlier>,
+}
+
+fn hidden(path: &Path, ending: &str) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().display();
+    path.with_file_name(format!(".{name}.{ending}"))
+}
+
+impl Programs {
+    pub fn install(&mut self, method: &Method) -> Result<()> {
+        let staged = runtime::program()?;
+        match method {
+            Method::Keep(_) => Ok(()),
+            Method::Copy(path) => {
+                let files = [
+                    (member_of(&staged), member_of(path)),
+                    (staged, path.clone()),
+                ];
+                files.iter().try_for_each(|(from, to)| {
+                    let copied = self.copy(from, to);
+                    copied.or_failed(|| format!("cannot write `{}`", to.display()))
+                })
+            }
+            Method::Package => {
+                let earlier = self.package.insert(package::Earlier::save(&staged)?);
+                earlier.replace(&staged)
+            }
+        }
+    }
+
+    /// Engines may run the program at any moment, so the path always has a whole one. The new file is created in
+    /// its directory, from which it gets its SELinux label.
+    fn copy(&mut self, from: &Path, to: &Path) -> std::io::Result<()> {
+        let missing = to.ancestors().skip(1).take_while(|it| !it.exists());
+        self.directories.extend(missing.map(Path::to_owned));
+        to.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let (new, earlier) = (hidden(to, "new"), hidden(to, "earlier"));
+        let remove_both = || drop([&new, &earlier].map(fs::remove_file));
+        remove_both();
+        let had_file = to.exists();
+        let write = || {
+            let mut options = fs::File::options();
+            let mut file = options
+                .write(true)
+                .create_new(true)
+                .mode(0o755)
+                .open(&new)?;
+            std::io::copy(&mut fs::File::open(from)?, &mut file)?;
+            file.sync_all()?;
+            // A program cannot start while it is open for writing.
+            drop(file);
+            if had_file {
+                fs::hard_link(to, &earlier).or_else(|_| fs::copy(to, &earlier).map(drop))?;
+            }
+            fs::rename(&new, to)
+        };
+        write().inspect_err(|_| remove_both())?;
+        self.files.push((to.into(), had_file.then_some(earlier)));
+        Ok(())
+    }
+
+    pub fn commit(self) {
+        let earlier = self.files.into_iter().filter_map(|(_, earlier)| earlier);
+        earlier.for_each(|path| drop(fs::remove_file(path)));
+    }
+
+    pub fn undo(self, may_purge: bool) -> Result<()> {
+        let mut outcome = self.package.map_or(Ok(()), |it| it.restore(may_purge));
+        for (path, earlier) in self.files.iter().rev() {
+            let undone = match earlier {
+                Some(earlier) => fs::rename(earlier, path),
+                None => fs::remove_file(path),
+            };
+            outcome =
+                outcome.and(undone.or_failed(|| format!("cannot restore `{}`", path.display())));
+        }
+        for directory in &self.directories {
+            let _ = fs::remove_dir(directory);
+        }
+        outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_undo_restores_the_earlier_files_and_a_commit_removes_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let [new, old, added] = ["new", "old", "a/b/added"].map(|it| directory.path().join(it));
+        fs::write(&new, "new").unwrap();
+        fs::write(&old, "old").unwrap();
+        let state = || {
+            let count = fs::read_dir(&directory).unwrap().count();
+            (fs::read_to_string(&old).unwrap(), count)
+        };
+        let mut programs = Programs::default();
+        programs.copy(&new, &old).unwrap();
+        programs.copy(&new, &added).unwrap();
+        programs.undo(false).unwrap();
+        assert_eq!(state(), ("old".into(), 2));
+
+        let mut programs = Programs::default();
+        programs.copy(&new, &old).unwrap();
+        programs.commit();
+        assert_eq!(state(), ("new".into(), 2));
+    }
+}

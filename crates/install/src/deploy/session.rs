@@ -1,0 +1,385 @@
+//! One connection to a host: logs in, becomes root, copies the programs, and talks to them.
+//!
+//! The remote command is `sh`, which every login shell can start. Both scripts are constants. Each waits for its
+//! input only after it has printed a mark, so that no shell reads ahead.
+
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::destination::Destination;
+use super::facts::Facts;
+use super::password;
+use super::protocol::{Lines, MARK, Reply, Request};
+use super::release::{Release, Releases, VERSION};
+use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_spec::shown;
+use netpipe_sys::caller;
+use netpipe_sys::patience::tell;
+use netpipe_sys::signal::Interrupt;
+
+/// Replaces the shell by one of root's. sudo's prompt is a mark too, so no script handles the password. A sudo
+/// that refuses quotes the command, which therefore has its mark in two parts.
+const BECOME_ROOT: &str = r#"{
+echo "@netpipe connected $SSH_CONNECTION"
+root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
+[ "$(id -u)" != 0 ] || exec sh -c "$root" 2>&1
+command -v sudo >/dev/null || { echo "@netpipe no-sudo"; exit 1; }
+exec sudo -S -p '@netpipe password
+' sh -c "$root" 2>&1
+}
+"#;
+
+/// Receives the files into a directory that has room and allows programs to run, starts the installer, and cleans up.
+const STAGE: &str = r#"{
+PATH=$PATH:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin stage=
+umask 022; cd /
+trap 'rm -rf "$stage"' EXIT; trap 'exit 1' HUP INT TERM PIPE
+echo "@netpipe total"; read -r total || exit 1
+for above in /var/tmp /usr/local/lib /run; do
+  set -- $(df -Pk "$above" | tail -n 1); [ "${4:-$total}" -lt "$total" ] && continue
+  stage=$(mktemp -d "$above/.netpipe-install.XXXXXX") && touch "$stage/netpipe" &&
+    chmod 700 "$stage/netpipe" && [ -x "$stage/netpipe" ] && break
+  rm -rf "$stage"; stage=
+done
+[ -n "$stage" ] || { echo "@netpipe no-room"; exit 1; }
+for name in netpipe netpipe-member netpipe.deb; do
+  echo "@netpipe size"; read -r size || exit 1
+  echo "@netpipe data"; head -c "$size" >"$stage/$name" || exit 1
+  [ "$(wc -c <"$stage/$name")" -eq "$size" ] && chmod 700 "$stage/$name" || exit 1
+done
+"$stage/netpipe-member" --version >/dev/null && version=$("$stage/netpipe" --version) ||
+  { echo "@netpipe broken"; exit 1; }
+echo "@netpipe version $version"; read -r start || exit 1
+env -i PATH="$PATH" HOME="$HOME" "$stage/netpipe" fabric installer
+exit
+}
+"#;
+
+/// These options only keep the user's settings from adding a terminal, a command or ports, and detect a lost
+/// connection. Authentication and host keys remain as the user has set them.
+const SSH_OPTIONS: [&str; 4] = [
+    "-T",
+    "-oRemoteCommand=none",
+    "-oClearAllForwardings=yes",
+    "-oServerAliveInterval=15",
+];
+
+/// How long the host may take to remove its temporary directory.
+const CLEAN_UP: Duration = Duration::from_secs(20);
+
+/// How long a host may be silent or refuse input. The slowest step is an installation with dpkg on a memory card.
+const SILENCE: Duration = Duration::from_mins(10);
+
+/// The same for a commit, which only deletes two files.
+const COMMIT: Duration = Duration::from_secs(60);
+
+/// The interval of progress lines during a slow copy.
+const PROGRESS: Duration = Duration::from_secs(5);
+
+/// The pipes to a shell on the host.
+struct Shell {
+    child: Child,
+    input: Option<ChildStdin>,
+    output: Lines<ChildStdout>,
+    /// The last line without a mark, which explains a failure.
+    last_line: String,
+    /// The longest silence; none until the login is done, because ssh may be asking the user.
+    patience: Option<Duration>,
+    interrupt: Interrupt,
+}
+
+impl Shell {
+    fn start(mut command: Command, interrupt: &Interrupt) -> Result<Self> {
+        let program = command.get_program().display().to_string();
+        let cannot = || format!("cannot run {program}");
+        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut child = started.or_failed(cannot)?;
+        let output = child.stdout.take().ok_or_else(|| Error::failed(cannot()))?;
+        Ok(Self {
+            input: child.stdin.take(),
+            output: Lines::new(output),
+            child,
+            last_line: String::new(),
+            patience: None,
+            interrupt: interrupt.clone(),
+        })
+    }
+
+    /// A failed write is no error, because the next read reports the signal, or why the shell has ended.
+    fn send(&mut self, bytes: &[u8]) {
+        // A pipe that has room accepts this much without blocking (pipe(7)).
+        for part in bytes.chunks(libc::PIPE_BUF) {
+            let Some(input) = &mut self.input else { return };
+            match self.interrupt.wait_for_room(input, SILENCE) {
+                Ok(true) if input.write_all(part).is_ok() => {}
+                Ok(true) => self.input = None,
+                Ok(false) => self.give_up(),
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Closes the input, which has the host undo its changes, and waits for no further answer.
+    fn give_up(&mut self) {
+        self.input = None;
+        self.patience = self.patience.and(Some(Duration::ZERO));
+    }
+
+    /// The text after the next mark.
+    fn receive(&mut self) -> Result<String> {
+        while let Some(line) = self.output.read(&self.interrupt, self.patience)? {
+            match line.split_once(MARK) {
+                Some((_, message)) => return Ok(message.trim_end().into()),
+                None if line.trim().is_empty() => {}
+                None => self.last_line = line.trim().chars().take(300).collect(),
+            }
+        }
+        self.give_up();
+        Err(match (self.patience.is_some(), self.last_line.as_str()) {
+            (false, _) => Error::unreachable("ssh has failed")
+                .hint("check that `ssh` alone can log in there from this shell"),
+            (true, "") => {
+                Error::unreachable("the connection was lost, or the host is not responding")
+            }
+            (true, line) => Error::unreachable(format!("the connection has ended after: {line}")),
+        })
+    }
+
+    fn expect(&mut self, word: &str) -> Result<String> {
+        let message = self.receive()?;
+        let rest = message.strip_prefix(word).ok_or_else(unexpected)?;
+        Ok(rest.trim().into())
+    }
+
+    /// Returns the host's machine type, and the address at which its SSH server was reached.
+    fn become_root(&mut self, label: &str) -> Result<(String, Option<IpAddr>)> {
+        self.send(BECOME_ROOT.as_bytes());
+        let connection = self.expect("connected")?;
+        let server = connection.split(' ').nth(2).and_then(|it| it.parse().ok());
+        self.patience = Some(SILENCE);
+        self.last_line.clear();
+        let mut prompt = format!("Password for sudo on {label}: ");
+        loop {
+            let message = self.receive().map_err(|error| match error.kind() {
+                Kind::Unreachable if !self.last_line.is_empty() => {
+                    Error::failed(format!("sudo has refused: {}", self.last_line))
+                        .hint("log in as root, or as a user who may run any command with sudo, without `requiretty`")
+                }
+                _ => error,
+            })?;
+            match Vec::from_iter(message.split(' '))[..] {
+                ["root", "Linux", machine] => return Ok((machine.into(), server)),
+                ["root", ..] => return Err(Error::failed("it does not run Linux")),
+                ["password"] => {
+                    let typed = password::ask(&prompt, &self.interrupt)?;
+                    self.send(format!("{typed}\n").as_bytes());
+                    prompt = format!("Try again. Password for sudo on {label}: ");
+                }
+                ["no-sudo"] => {
+                    let why = "the user there is not root, and sudo is not installed";
+                    return Err(Error::failed(why).hint("log in as root, or install sudo there"));
+                }
+                _ => return Err(unexpected()),
+            }
+        }
+    }
+
+    /// Copies the programs and starts the installer.
+    fn stage(&mut self, label: &str, release: &Release) -> Result<()> {
+        self.last_line.clear();
+        self.send(STAGE.as_bytes());
+        let files = [&release.netpipe, &release.member, &release.package];
+        let total: usize = files.iter().map(|file| file.len()).sum();
+        let size = format!("{} MiB", total.div_ceil(1 << 20));
+        tell(&format!("{label}: copying the programs ({size})"));
+        self.expect("total")?;
+        self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
+        let (mut sent, mut told) = (0, Instant::now());
+        for file in files {
+            if self.receive()? == "no-room" {
+                let why = format!(
+                    "it has no room for {size} of programs in /var/tmp, /usr/local/lib or /run"
+                );
+                return Err(Error::failed(why)
+                    .hint("free some space in one of these that is not mounted `noexec`"));
+            }
+            self.send(format!("{}\n", file.len()).as_bytes());
+            self.expect("data")?;
+            for part in file.chunks(1 << 16) {
+                self.interrupt.check()?;
+                self.send(part);
+                sent += part.len();
+                if told.elapsed() > PROGRESS {
+                    tell(&format!("{label}: copied {} %", sent * 100 / total));
+                    told = Instant::now();
+                }
+            }
+        }
+        let (source, message) = (&release.source, self.receive()?);
+        let hint = format!("pass a release archive of netpipe {VERSION} with --from");
+        let why = match message.strip_prefix("version netpipe ") {
+            Some(VERSION) => {
+                self.send(b"\n");
+                return Ok(());
+            }
+            Some(other) => format!(
+                "{source} has version {}, and this program has {VERSION}",
+                shown(other)
+            ),
+            None => format!(
+                "the programs of {source} do not run there: {}",
+                self.last_line
+            ),
+        };
+        Err(Error::failed(why).hint(hint))
+    }
+
+    fn reply(&mut self) -> Result<Reply> {
+        serde_json::from_str(&self.receive()?).map_err(|_| unexpected())
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        self.input = None;
+        let end = Instant::now() + CLEAN_UP;
+        while matches!(self.child.try_wait(), Ok(None)) {
+            if self.patience.is_none() || Instant::now() > end {
+                // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
+                let _ = kill(
+                    Pid::from_raw(self.child.id().cast_signed()),
+                    Signal::SIGTERM,
+                );
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+}
+
+fn unexpected() -> Error {
+    Error::failed("it has sent an unexpected answer")
+}
+
+pub struct Session {
+    /// The host's name in messages.
+    pub label: String,
+    pub facts: Facts,
+    /// The address at which the host's SSH server was reached.
+    pub server: Option<IpAddr>,
+    /// Whether the programs were taken from a Debian package.
+    pub is_package: bool,
+    /// The warnings that were shown.
+    pub warnings: BTreeSet<String>,
+    shell: Shell,
+}
+
+impl Session {
+    /// Connects to a destination, or without one to this host.
+    pub fn open(
+        label: &str,
+        destination: Option<&Destination>,
+        releases: &Releases,
+        interrupt: &Interrupt,
+    ) -> Result<Self> {
+        tell(&format!("{label}: connecting"));
+        // Ctrl-C must not end the connection, which is needed to undo the changes.
+        let mut command = Command::new(destination.map_or("sh", |_| "ssh"));
+        if let Some(destination) = destination {
+            command.args(SSH_OPTIONS);
+            command.args(["--", &destination.to_string(), "sh"]);
+            caller::prepare(&mut command)?;
+        } else {
+            command.process_group(0);
+        }
+        let mut shell = Shell::start(command, interrupt)?;
+        let (machine, server) = shell.become_root(label)?;
+        let release = releases.for_machine(&machine)?;
+        shell.stage(label, release)?;
+        tell(&format!("{label}: checking the host"));
+        let facts = match shell.reply()? {
+            Reply::Facts(facts) => *facts,
+            Reply::Failed(failure) => return Err(failure.into()),
+            _ => return Err(unexpected()),
+        };
+        Ok(Self {
+            label: label.into(),
+            facts,
+            server,
+            is_package: release.is_package,
+            shell,
+            warnings: BTreeSet::new(),
+        })
+    }
+
+    fn send(&mut self, request: &Request) -> Result<()> {
+        let line = serde_json::to_string(request).or_failed(|| "cannot write a request".into())?;
+        self.shell.send(format!("{line}\n").as_bytes());
+        Ok(())
+    }
+
+    /// The next reply, after showing the progress and the warnings before it.
+    fn answer(&mut self) -> Result<Reply> {
+        loop {
+            match self.shell.reply()? {
+                Reply::Progress(text) => tell(&format!("{}: {text}", self.label)),
+                Reply::Warning(text) => {
+                    if self.warnings.insert(text.clone()) {
+                        tell(&format!("warning: {}: {text}", self.label));
+                    }
+                }
+                reply => return Ok(reply),
+            }
+        }
+    }
+
+    pub fn ask(&mut self, request: &Request) -> Result<()> {
+        self.send(request)?;
+        match self.answer()? {
+            Reply::Done => Ok(()),
+            Reply::Failed(failure) => Err(failure.into()),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Makes the changes permanent. A signal does not stop this, because the outcome would be unknown.
+    pub fn commit(&mut self) -> Result<()> {
+        let interrupt = std::mem::take(&mut self.shell.interrupt);
+        self.shell.patience = Some(COMMIT);
+        let done = self.ask(&Request::Commit);
+        self.shell.interrupt = interrupt;
+        let hint = "the host may have kept or undone the changes; see `netpipe fabric status`";
+        done.map_err(|error| error.hint(hint))
+    }
+
+    /// Undoes the changes after `error`, and adds the outcome to its hints. `undone` is the hint for success.
+    pub fn undo(&mut self, error: Error, undone: &str) -> Error {
+        tell(&format!("{}: undoing the changes", self.label));
+        // A second signal ends the wait.
+        self.shell.interrupt.clear();
+        let mut outcome = || {
+            self.send(&Request::Undo)?;
+            loop {
+                // The answer to an interrupted request comes first.
+                if let Reply::Undone(failure) = self.answer()? {
+                    return Ok::<_, Error>(failure.map(Error::from));
+                }
+            }
+        };
+        let (outcome, label) = (outcome(), &self.label);
+        error.hint(match outcome {
+            Ok(None) => undone.into(),
+            Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),
+            Err(_) => format!(
+                "`{label}` undoes the changes automatically when the connection ends, but has not confirmed it; run the same command again in a minute"
+            ),
+        })
+    }
+}

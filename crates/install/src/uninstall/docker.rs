@@ -1,0 +1,89 @@
+//! Docker's networks that have their links or addresses from netpipe.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, agent};
+use netpipe_engines::docker::kept;
+use netpipe_resolve::endpoint;
+use netpipe_resolve::networks::DRIVER;
+use netpipe_spec::shown;
+
+pub(super) struct Network {
+    socket: PathBuf,
+    name: String,
+    containers: Vec<String>,
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Docker's network {}", shown(&self.name))?;
+        if !self.containers.is_empty() {
+            let names: Vec<_> = self.containers.iter().map(|name| shown(name)).collect();
+            write!(f, ", which disconnects {}", names.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+/// The sockets at which a Docker answers.
+fn sockets(ctx: &Context) -> Vec<PathBuf> {
+    let mut sockets = agent::status(&ctx.state_dir).map_or_else(|_| Vec::new(), |it| it.engines);
+    if sockets.is_empty() {
+        sockets.extend(endpoint::find(ctx.engine.as_deref()));
+    }
+    kept::awake(&sockets).cloned().collect()
+}
+
+fn is_installed() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join("docker").exists())
+}
+
+fn listed(ctx: &Context) -> Result<Vec<Network>> {
+    let mut all = Vec::new();
+    for socket in &sockets(ctx) {
+        let mut engine = kept::engine_at(socket)?;
+        let names = engine.networks_of(DRIVER, &ctx.interrupt);
+        let names = names.ok_or_else(|| Error::unreachable("Docker does not list its networks"))?;
+        for name in names {
+            all.push(Network {
+                socket: socket.clone(),
+                containers: engine.containers_in(&name, &ctx.interrupt)?,
+                name,
+            });
+        }
+    }
+    Ok(all)
+}
+
+/// # Errors
+/// A conflict if Docker has networks that it cannot remove, because it or the agent is stopped.
+pub(super) fn networks(ctx: &Context) -> Result<Vec<Network>> {
+    let all = listed(ctx)?;
+    let is_served = agent::status(&ctx.state_dir).is_ok_and(|status| status.docker_plugin);
+    if !all.is_empty() && !is_served {
+        let why = "Docker can remove its netpipe networks only while the agent's plugin is running";
+        return Err(Error::conflict(why).hint("run `netpipe setup` first"));
+    }
+    if sockets(ctx).is_empty() && is_installed() && !ctx.registry()?.docker_networks()?.is_empty() {
+        let why = "Docker has netpipe networks, and cannot remove them while it is stopped";
+        return Err(Error::conflict(why).hint("start Docker first"));
+    }
+    Ok(all)
+}
+
+pub(super) fn remove_all(ctx: &Context) -> Result<()> {
+    for network in listed(ctx)? {
+        let (mut engine, name) = (kept::engine_at(&network.socket)?, &network.name);
+        for container in &network.containers {
+            // The container may have gone meanwhile. If it is still connected, the removal says so.
+            let _ = engine.disconnect(name, container, &ctx.interrupt);
+        }
+        let doing = format!("cannot remove Docker's network `{}`", shown(name));
+        let removed = engine.remove_network(name, &ctx.interrupt);
+        removed.map_err(|error| error.while_doing(&doing))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! The state directory, and the journals in /run.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use netpipe_base::{Context as _, Result};
+use netpipe_context::HostOptions;
+use netpipe_context::records::membership;
+
+/// Whether a state directory is netpipe's alone. Any but the default one may have the user's files too.
+fn is_own(state_dir: &Path) -> bool {
+    state_dir == HostOptions::default().directory()
+}
+
+pub(super) fn describe(state_dir: &Path) -> Option<String> {
+    let text = format!(
+        "{}, with its records, keys and backups",
+        state_dir.display()
+    );
+    (is_own(state_dir) && state_dir.exists()).then_some(text)
+}
+
+pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)) -> Result<()> {
+    for journal in journals {
+        let _ = fs::remove_file(journal);
+        // The directories stay while another state directory has its journal there.
+        for directory in journal.ancestors().skip(1).take(2) {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+    let keep =
+        |path: &Path, why: &str| warn(&format!("`{}` is kept, because {why}", path.display()));
+    let Ok(own) = fs::metadata(state_dir) else {
+        return Ok(());
+    };
+    if !is_own(state_dir) {
+        keep(state_dir, "it may contain files that are not netpipe's");
+        return Ok(());
+    }
+    let cannot = |path: &Path| format!("cannot remove `{}`", path.display());
+    for entry in fs::read_dir(state_dir)
+        .or_failed(|| cannot(state_dir))?
+        .flatten()
+    {
+        let path = entry.path();
+        let about = entry.metadata().or_failed(|| cannot(&path))?;
+        if !about.is_dir() {
+            fs::remove_file(&path).or_failed(|| cannot(&path))?;
+        } else if about.dev() != own.dev() {
+            keep(&path, "it is a mount point");
+        } else if has_members_data(&path) {
+            keep(&path, "it has the data of a member");
+        } else {
+            fs::remove_dir_all(&path).or_failed(|| cannot(&path))?;
+        }
+    }
+    // It may be a mount point, or a link to one.
+    let _ = fs::remove_dir(state_dir);
+    Ok(())
+}
+
+/// Removes the backups, with the copies of the store that former members have left there.
+pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
+    let path = membership::backups(state_dir);
+    let device = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.dev());
+    if is_own(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
+        fs::remove_dir_all(&path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Whether a directory has a member's data, also such that `fabric leave --force` has set aside. It may be the
+/// last copy of other hosts' records.
+fn has_members_data(path: &Path) -> bool {
+    let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
+    path.ends_with("cluster")
+        || path.join("member.json").exists()
+        || entries.any(|entry| entry.file_name().to_string_lossy().starts_with("member-"))
+}
+
+pub(super) fn remove_settings(path: &Path) -> Result<()> {
+    if path.exists() {
+        fs::remove_file(path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+    }
+    // The directory stays if it has the user's keys.
+    let _ = path.parent().map(fs::remove_dir);
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! `netpipe setup --undo --all`: removes everything that netpipe has put on this host, except its programs.
+//!
+//! There is no way back, so all refusals come first. The records go last, and a removal that has failed or was
+//! interrupted can be repeated.
+
+mod docker;
+mod files;
+mod objects;
+
+use std::path::Path;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use netpipe_base::{Error, Result};
+use netpipe_context::records::membership::File;
+use netpipe_context::settings_file::{self, SettingsFile};
+use netpipe_context::{Context, HostOptions, Purpose, Settings, agent};
+use netpipe_engines::docker::kept;
+use netpipe_host::setup::{Places, Plan, Step, systemd};
+use netpipe_spec::shown;
+use netpipe_store::local::taken::was_taken;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::watch;
+use netpipe_tenants::router::mesh;
+
+/// The time that an agent without systemd gets to exit.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct Uninstall {
+    /// The given options, completed by the host's settings.
+    options: HostOptions,
+    places: Places,
+}
+
+impl Uninstall {
+    /// # Errors
+    /// A conflict on the host of a member, whose data other hosts may need.
+    pub fn new(given: &HostOptions, places: Places) -> Result<Self> {
+        let file = SettingsFile::below(&places.root)?;
+        let options = given.over(&file.options);
+        if !places.is_host && options.own_directory().is_none() {
+            let why = "--all removes the links of this host, but --root names another system";
+            return Err(Error::usage(why).hint("leave one of the two out"));
+        }
+        if file.member.is_some() || was_taken(&options.directory()) {
+            return Err(
+                Error::conflict("this host runs a member of a shared store, which other hosts may need")
+                    .hint("remove the member from its cluster (netpipe kv member remove), or return the last member's records to its host (netpipe kv take-back)")
+                    .hint(format!("then delete the table [member] in `{}`", file.path.display())),
+            );
+        }
+        Ok(Self { options, places })
+    }
+
+    fn context(&self, purpose: Purpose, interrupt: &Interrupt) -> Result<Context> {
+        self.options.checked()?.context(purpose, interrupt.clone())
+    }
+
+    fn plan(&self, interrupt: &Interrupt) -> Result<Plan> {
+        Plan::undo_all(&self.options, self.places.clone(), interrupt.clone())
+    }
+
+    /// Describes each thing that [`Self::run`] removes. It changes nothing.
+    pub fn list(&self, warn: &dyn Fn(&str)) -> Result<Vec<String>> {
+        let interrupt = Interrupt::default();
+        let ctx = self.context(Purpose::Report, &interrupt)?;
+        let mut all = Vec::new();
+        if ctx.membership.is_some() {
+            if mesh::hosts(&ctx)?.0.len() > 1 {
+                all.push("this host from its fabric, whose other hosts keep their networks".into());
+            } else {
+                all.push("the whole fabric, since this is its last host".into());
+                let networks = ctx.registry()?.readable_networks()?;
+                all.extend(networks.iter().map(|(name, _)| format!("network {name}")));
+            }
+        }
+        all.extend(docker::networks(&ctx)?.iter().map(ToString::to_string));
+        all.extend(objects::all(&ctx)?.iter().map(ToString::to_string));
+        if let Some(pid) = agent::process(&ctx.state_dir) {
+            all.push(format!("the running agent, process {pid}"));
+        }
+        let steps = self.plan(&interrupt)?.steps;
+        all.extend(steps.iter().filter_map(Step::removal));
+        all.extend(files::describe(&ctx.state_dir));
+        ctx.warnings().iter().for_each(|text| warn(text));
+        Ok(all)
+    }
+
+    /// Removes everything, and returns the steps of the setup's files.
+    pub fn run(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<Vec<Step>> {
+        let state_dir = self.options.directory();
+        let mut journals = vec![
+            self.context(Purpose::Report, interrupt)?
+                .records
+                .journal_path(),
+        ];
+        let was_member = File::Membership.path(&state_dir).exists();
+        let files = [File::Membership, File::Leaving, File::Key];
+        if files.iter().any(|file| file.path(&state_dir).exists()) {
+            self.leave(interrupt, warn)?;
+        }
+        let reported = |ctx: &Context, result: Result<()>| {
+            ctx.warnings().iter().for_each(|text| warn(text));
+            result.map_err(|error| error.hint("run the command again to remove the rest"))
+        };
+
+        // Docker needs the agent to remove its networks, and Podman its plugin.
+        let ctx = self.context(Purpose::Claim, interrupt)?;
+        let suspended = kept::suspend(&ctx)?;
+        reported(
+            &ctx,
+            docker::remove_all(&ctx).and_then(|()| objects::remove_all(&ctx)),
+        )?;
+        if ctx.records.is_shared() {
+            let host = shown(&ctx.host);
+            warn(&format!(
+                "the shared store still lists this host; on another host, run: netpipe host del {host}"
+            ));
+        }
+        journals.push(ctx.records.journal_path());
+        drop(ctx);
+
+        // A second attempt needs the settings, so they go last.
+        let settings = self.places.root.join(settings_file::PATH);
+        let mut plan = self.plan(interrupt)?;
+        plan.steps.retain(|step| step.path != settings);
+        let undone = plan.run(self.places.is_host && systemd::runs());
+        reported(
+            &plan.ctx,
+            undone.and_then(|_| stop_agent(&state_dir, interrupt)),
+        )?;
+        drop(suspended);
+
+        // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
+        let alone = Settings {
+            remote: None,
+            is_embedded: true,
+            ..self.options.without_fabric()?
+        };
+        let ctx = alone.context(Purpose::Claim, interrupt.clone())?;
+        reported(
+            &ctx,
+            objects::remove_all(&ctx).and_then(|()| objects::collect(&ctx)),
+        )?;
+        journals.push(ctx.records.journal_path());
+        drop(ctx);
+        if was_member {
+            // The fabric has agreed to the leave, so no copy of its store here is the last one.
+            files::remove_backups(&state_dir)?;
+        }
+        files::remove(&state_dir, &journals, warn)?;
+        files::remove_settings(&settings)?;
+        Ok(plan.steps)
+    }
+
+    #[cfg(feature = "cluster")]
+    fn leave(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
+        let wait = netpipe_observe::drain::Wait {
+            timeout: netpipe_observe::drain::TIMEOUT,
+            progress: &netpipe_sys::patience::tell,
+        };
+        let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;
+        warnings.iter().for_each(|text| warn(text));
+        Ok(())
+    }
+
+    #[cfg(not(feature = "cluster"))]
+    #[allow(clippy::unused_self, reason = "it stands in for the method above")]
+    fn leave(&self, _interrupt: &Interrupt, _warn: &dyn Fn(&str)) -> Result<()> {
+        Err(Error::usage(
+            "this netpipe was built without fabrics, and cannot leave one",
+        ))
+    }
+}
+
+/// Stops an agent that is no service of systemd's, since it would write its files again.
+fn stop_agent(state_dir: &Path, interrupt: &Interrupt) -> Result<()> {
+    let Some(pid) = agent::process(state_dir) else {
+        return Ok(());
+    };
+    // An agent in a container has noted an id that may be another program's here.
+    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    if name.starts_with("netpipe")
+        && let Ok(ended) = watch::process(pid)
+        && kill(Pid::from_raw(pid.cast_signed()), Signal::SIGTERM).is_ok()
+    {
+        interrupt.wait_for(&ended, AGENT_TIMEOUT)?;
+    }
+    match agent::process(state_dir) {
+        None => Ok(()),
+        Some(_) => Err(Error::failed("the agent still runs").hint("stop it, or its container")),
+    }
+}

@@ -1,0 +1,279 @@
+//! `netpipe kv check`
+
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand, ValueEnum};
+use futures_util::future::{join, join_all, try_join_all};
+
+use super::defrag::defragment;
+use super::prelude::*;
+use super::value::duration;
+use netpipe_store::types::prefix_end;
+
+/// The size of keys and values, as in etcdctl.
+const KEY: usize = 256;
+const VALUE: usize = 1024;
+/// The limits for the slowest put, and for the standard deviation.
+const SLOWEST: f64 = 0.5;
+const DEVIATION: f64 = 0.1;
+
+/// Check the performance of the cluster
+#[derive(Debug, Subcommand)]
+pub enum Check {
+    /// Write at a fixed rate, and check that the cluster keeps up
+    ///
+    /// The load `s` has 50 clients and 150 writes per second, `m` has 200 and 1,000, `l` has 500
+    /// and 8,000, and `xl` has 1,000 and 15,000. Keys are 256 bytes long, and values 1,024 bytes.
+    /// The check passes if it reaches 90 % of the rate, no write takes more than 500 ms, and the
+    /// standard deviation is below 100 ms. The test keys are deleted afterwards.
+    #[command(after_long_help = "\
+Example:
+  netpipe kv check perf --load m --auto-compact")]
+    Perf(Perf),
+}
+
+#[derive(Debug, Args)]
+pub struct Perf {
+    /// The size of the workload
+    #[arg(long, value_name = "s|m|l|xl", default_value = "s")]
+    load: Load,
+    /// The prefix of the keys
+    #[arg(long, value_name = "KEY", default_value = "/etcdctl-check-perf/")]
+    prefix: String,
+    /// The duration of the check
+    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "60s")]
+    duration: Duration,
+    /// Compact the history after the check
+    #[arg(long)]
+    auto_compact: bool,
+    /// Defragment the database after the check
+    #[arg(long)]
+    auto_defrag: bool,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum Load {
+    #[value(name = "s", alias = "small")]
+    Small,
+    #[value(name = "m", alias = "medium")]
+    Medium,
+    #[value(name = "l", alias = "large")]
+    Large,
+    #[value(name = "xl", aliases = ["xlarge", "xLarge"])]
+    Xlarge,
+}
+
+impl Load {
+    /// The number of clients, and of puts a second.
+    fn numbers(self) -> (usize, u32) {
+        match self {
+            Self::Small => (50, 150),
+            Self::Medium => (200, 1_000),
+            Self::Large => (500, 8_000),
+            Self::Xlarge => (1_000, 15_000),
+        }
+    }
+}
+
+impl Check {
+    pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
+        let Self::Perf(perf) = self;
+        perf.run(&remote, printer).await
+    }
+}
+
+impl Perf {
+    async fn run(self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+        self.nothing_is_there(remote).await?;
+        let (count, rate) = self.load.numbers();
+        let clients = try_join_all((0..count).map(|_| remote.another())).await?;
+        let found = Found::default();
+        let pace = Pace::new(rate, self.duration);
+        let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
+        let bar = printer.out.progress(seconds, "seconds");
+        let puts = clients.iter().map(|client| self.put(client, &pace, &found));
+        let time = self.duration;
+        let ticks = async {
+            let begin = Instant::now();
+            while begin.elapsed() < time {
+                tokio::time::sleep(Duration::from_secs(1).min(time)).await;
+                bar.inc(1);
+            }
+        };
+        let interrupted = tokio::select! {
+            _ = join(join_all(puts), ticks) => false,
+            _ = tokio::signal::ctrl_c() => true,
+        };
+        bar.finish_and_clear();
+        let cleaned = self.clean(remote, printer).await;
+        if interrupted {
+            return Err(Error::interrupted(nix::libc::SIGINT));
+        }
+        cleaned?;
+        found.report(rate, pace.begin.elapsed(), printer)
+    }
+
+    async fn nothing_is_there(&self, remote: &Remote) -> Result<()> {
+        let keys = RangeRequest::range(self.prefix.clone(), prefix_end(self.prefix.as_bytes()));
+        let request = pb::RangeRequest::from(keys.limit(1));
+        match rpc!(remote.call(kv.range(request)))?.kvs.is_empty() {
+            true => Ok(()),
+            false => {
+                let prefix = netpipe_spec::shown(&self.prefix);
+                Err(Error::conflict(format!("prefix `{prefix}` has keys"))
+                    .hint(format!("delete them: netpipe kv del --prefix {prefix}")))
+            }
+        }
+    }
+
+    /// One client, which puts at the given rate.
+    async fn put(&self, client: &Remote, pace: &Pace, found: &Found) {
+        let value = vec![0; VALUE];
+        while let Some(number) = pace.next().await {
+            // Scattered over the prefix: the golden ratio's multiples fill an interval evenly.
+            let scattered = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY - 16);
+            let request = pb::PutRequest {
+                key: key.into(),
+                value: value.clone(),
+                ..pb::PutRequest::default()
+            };
+            let begin = Instant::now();
+            let outcome = rpc!(client.call(kv.put(request)));
+            found.note(begin.elapsed(), outcome.err());
+        }
+    }
+
+    async fn clean(&self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+        let request = pb::DeleteRangeRequest {
+            key: self.prefix.clone().into(),
+            range_end: prefix_end(self.prefix.as_bytes()),
+            prev_kv: false,
+        };
+        let deleted = rpc!(remote.call(kv.delete_range(request)))?;
+        if self.auto_compact {
+            let revision = revision(deleted.header);
+            let request = pb::CompactionRequest {
+                revision,
+                physical: true,
+            };
+            rpc!(remote.call(kv.compact(request)))?;
+            let text = format!("Compacted with revision {revision}");
+            printer.out.line(&text);
+        }
+        if self.auto_defrag {
+            for one in remote.each().await? {
+                let text = format!("Defragmented {:?}", one.name);
+                defragment(one.remote).await?;
+                printer.out.line(&text);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Limits the rate of requests, without bursts.
+struct Pace {
+    begin: Instant,
+    end: Instant,
+    gap: Duration,
+    next: Cell<Instant>,
+    count: Cell<u64>,
+}
+
+impl Pace {
+    fn new(rate: u32, time: Duration) -> Self {
+        let begin = Instant::now();
+        Self {
+            begin,
+            end: begin + time,
+            gap: Duration::from_secs(1) / rate,
+            next: Cell::new(begin),
+            count: Cell::new(0),
+        }
+    }
+
+    /// Waits until the next request is due; none after the end of the check.
+    async fn next(&self) -> Option<u64> {
+        let slot = self.next.get().max(Instant::now());
+        if slot >= self.end {
+            return None;
+        }
+        self.next.set(slot + self.gap);
+        let number = self.count.replace(self.count.get() + 1);
+        tokio::time::sleep_until(slot.into()).await;
+        Some(number)
+    }
+}
+
+/// The durations of the puts, and the errors.
+#[derive(Default)]
+struct Found {
+    took: RefCell<Vec<f64>>,
+    errors: RefCell<std::collections::BTreeMap<String, u64>>,
+}
+
+impl Found {
+    fn note(&self, time: Duration, error: Option<Error>) {
+        match error {
+            None => self.took.borrow_mut().push(time.as_secs_f64()),
+            Some(error) => {
+                let mut errors = self.errors.borrow_mut();
+                *errors.entry(error.to_string()).or_default() += 1;
+            }
+        }
+    }
+
+    fn report(self, rate: u32, time: Duration, printer: Printer<'_>) -> Result<()> {
+        let (took, errors) = (self.took.into_inner(), self.errors.into_inner());
+        let rate_found = took.len() as f64 / time.as_secs_f64();
+        let slowest = took.iter().copied().fold(0.0, f64::max);
+        let deviation = deviation(&took);
+        let say = |text: String| printer.out.line(&text);
+        if !errors.is_empty() {
+            say("FAIL: too many errors".into());
+            let each = errors.iter();
+            each.for_each(|(text, count)| say(format!("FAIL: ERROR({text}) -> {count}")));
+        }
+        let fast = rate_found / f64::from(rate) > 0.9;
+        say(match fast {
+            true => format!("PASS: Throughput is {rate_found:.0} writes/s"),
+            false => format!("FAIL: Throughput too low: {rate_found:.0} writes/s"),
+        });
+        let quick = slowest <= SLOWEST;
+        say(match quick {
+            true => format!("PASS: Slowest request took {slowest:.6}s"),
+            false => format!("Slowest request took too long: {slowest:.6}s"),
+        });
+        let even = deviation <= DEVIATION;
+        say(match even {
+            true => format!("PASS: Stddev is {deviation:.6}s"),
+            false => format!("Stddev too high: {deviation:.6}s"),
+        });
+        let passed = errors.is_empty() && fast && quick && even;
+        say(if passed { "PASS" } else { "FAIL" }.into());
+        let number = |value: f64| Json::Text(format!("{value:.6}"));
+        printer.out.json(&object! {
+            "passed": passed, "puts": took.len() as u64, "errors": errors.values().sum::<u64>(),
+            "puts_per_second": number(rate_found), "slowest_seconds": number(slowest),
+            "stddev_seconds": number(deviation),
+        });
+        if !passed {
+            printer.out.exit_with(1);
+        }
+        Ok(())
+    }
+}
+
+/// The standard deviation.
+fn deviation(values: &[f64]) -> f64 {
+    let count = values.len().max(1) as f64;
+    let mean = values.iter().sum::<f64>() / count;
+    (values
+        .iter()
+        .map(|value| (value - mean).powi(2))
+        .sum::<f64>()
+        / count)
+        .sqrt()
+}

@@ -1,0 +1,527 @@
+//! `netpipe service`
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::hash::{BuildHasher as _, RandomState};
+
+use clap::{Args, Subcommand};
+use tokio::sync::Notify;
+
+use super::changes::Changes;
+use super::connect::Connect;
+use super::lease::{AGAIN, keep_alive};
+use super::prelude::*;
+use super::print::Form;
+use super::run::Program;
+use super::session::{Session, Signals, Stop};
+use netpipe_console::output::Output;
+use netpipe_console::{Global, finish};
+use netpipe_context::{Context, Purpose};
+use netpipe_registry::announced::{ADDRESSES, key, value};
+use netpipe_spec::options::grammar;
+use netpipe_spec::{ServiceName, TenantName};
+use netpipe_store::types::prefix_end;
+use netpipe_store::{Compare, Op, Txn};
+use netpipe_sys::signal::Interrupt;
+
+/// A service at an address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    service: String,
+    /// `HOST:PORT`
+    address: String,
+}
+
+/// Show load-balanced services and their backends; announce and discover addresses
+///
+/// In a tenant, containers with the label netpipe.service=NAME share one service address. `list`
+/// and `show` describe these services.
+///
+/// Any program can also announce HOST:PORT under a name. The announcement is a key below
+/// services/NAME/, in the format that the resolver of etcd's Go client reads, so a gRPC client can
+/// find it at etcd:///services/NAME.
+#[derive(Debug, Subcommand)]
+pub enum Service {
+    /// List the services with their addresses and backends
+    ///
+    /// Each announced address is printed as a line `NAME HOST:PORT`. A table of the tenants'
+    /// services follows, with a row for each backend. With --endpoints, only the addresses
+    /// announced on those servers are listed.
+    #[command(after_long_help = "\
+JSON:
+  An array. An announced address has only `service` and `address`; a tenant's
+  service has the fields of `netpipe service show`.
+
+Examples:
+  netpipe service list
+  netpipe service list --tenant shop")]
+    List(List),
+    /// Show a service's addresses and ports, and the host, state and connections of each backend
+    ///
+    /// Only a `healthy` backend gets new connections. The other states are `starting`, `unhealthy`, `paused`,
+    /// `stopping`, `stopped`, `drained` and `unreachable`. CONNECTIONS counts a backend's open inbound
+    /// connections, and is `unknown` if the agent of its host does not answer within 2 seconds.
+    #[command(after_long_help = "\
+JSON:
+  service, tenant, network, address, addresses, ports
+  conflicts  host, protocol, port, holder
+  backends   target, host, addresses, state, connections, ports
+
+Examples:
+  netpipe service show api
+  netpipe service show api --tenant shop --json")]
+    Show {
+        /// The name of the service
+        #[arg(value_parser = grammar::<ServiceName>)]
+        name: ServiceName,
+        /// The tenant of the service, if several tenants have a service with that name
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+    },
+    /// Announce an address of a service while this program or COMMAND is running
+    ///
+    /// If the host fails, the address expires after --ttl.
+    #[command(after_long_help = "\
+Examples:
+  netpipe service register shop 10.0.0.5:8080
+  netpipe service register shop 10.0.0.5:8080 -- shop-server --port 8080")]
+    Register(Register),
+    /// Print the announced addresses of a service, and then each addition and removal
+    #[command(after_long_help = "\
+Example:
+  netpipe service watch shop")]
+    Watch {
+        /// The name of the service
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Print one announced address of a service
+    ///
+    /// Any of the addresses may be chosen, so that callers are spread evenly. With COMMAND, netpipe
+    /// chooses the address that the fewest commands are using, and passes it to COMMAND in
+    /// SERVICE_ADDRESS.
+    #[command(after_long_help = "\
+Examples:
+  curl http://$(netpipe service resolve shop)/
+  netpipe service resolve database -- sh -c 'backup --from $SERVICE_ADDRESS'")]
+    Resolve {
+        /// The name of the service
+        #[arg(value_parser = name)]
+        name: String,
+        /// The command that uses the address, and its arguments
+        #[arg(last = true)]
+        command: Vec<OsString>,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct List {
+    /// List only this service
+    #[arg(value_parser = name)]
+    name: Option<String>,
+    /// List only the services of this tenant, without announced addresses
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
+}
+
+#[derive(Debug, Args)]
+pub struct Register {
+    /// The name of the service
+    #[arg(value_parser = name)]
+    name: String,
+    /// The address, as HOST:PORT
+    #[arg(value_parser = host_and_port)]
+    address: String,
+    /// The time after which the address of a failed host expires
+    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    ttl: i64,
+    /// The command that serves the address, and its arguments
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+/// Where the addresses are, and who uses them.
+const USES: &str = "service-uses/";
+
+/// The time after which a dead user of an address does not count any more, in seconds.
+const USE: i64 = 30;
+
+fn name(text: &str) -> Result<String, String> {
+    match netpipe_spec::Announced::is_name(text) {
+        true => Ok(text.to_owned()),
+        false => Err("a service name may contain only letters, digits, '.', '-' and '_'".into()),
+    }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || "._-:[]%".contains(c);
+    match (1..=253).contains(&text.len()) && text.chars().all(fits) {
+        true => Ok(text.to_owned()),
+        false => Err("write an address as HOST:PORT, such as 10.0.0.5:8080".into()),
+    }
+}
+
+/// An address that callers can use. Others may have announced more.
+fn host_and_port(text: &str) -> Result<String, String> {
+    let parts = text.rsplit_once(':');
+    let has_port = parts.is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
+    });
+    address(if has_port { text } else { "" })
+}
+
+/// The addresses of a service, or of all.
+async fn places(changes: &mut Changes<'_>) -> Result<BTreeSet<Place>> {
+    let found = changes.next().await?.kvs.into_iter();
+    let place = |key: &[u8]| {
+        let text = std::str::from_utf8(key).ok()?.strip_prefix(ADDRESSES)?;
+        let (service, address) = text.split_once('/')?;
+        let address = address.split('/').next()?;
+        Some(Place {
+            service: name(service).ok()?,
+            address: self::address(address).ok()?,
+        })
+    };
+    Ok(found.filter_map(|kv| place(&kv.key)).collect())
+}
+
+fn range(prefix: String) -> (Vec<u8>, Vec<u8>) {
+    let end = prefix_end(prefix.as_bytes());
+    (prefix.into(), end)
+}
+
+/// The services of tenants. The program supplies them, so that the store's commands need not know tenants.
+pub trait TenantServices {
+    fn list(
+        &self,
+        ctx: &Context,
+        name: Option<&str>,
+        tenant: Option<&TenantName>,
+    ) -> Result<ServiceList>;
+    fn show(
+        &self,
+        ctx: &Context,
+        name: &ServiceName,
+        tenant: Option<&TenantName>,
+        out: &Output,
+    ) -> Result<()>;
+}
+
+pub struct ServiceList {
+    /// One object for each service.
+    pub json: Vec<serde_json::Value>,
+    pub print_table: Box<dyn FnOnce(&Output)>,
+}
+
+impl Service {
+    /// `is_named` tells whether the options name servers, which need not have this host's records.
+    pub fn run(
+        self,
+        options: (&Connect, &Global),
+        is_named: bool,
+        printer: Printer<'_>,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
+        let (connect, global) = options;
+        let server = || Server::of(connect, global, "service");
+        match self {
+            Self::List(list) if is_named && list.tenant.is_none() => {
+                printer.print(&list.announced(options)?)
+            }
+            Self::List(list) => list.run(options, printer, tenants),
+            Self::Show { name, tenant } => {
+                let as_json = (printer.form == Form::Json).then(|| Output::new(true));
+                let out = as_json.as_ref().unwrap_or(printer.out);
+                let ctx = global.context(Purpose::Report, Interrupt::default())?;
+                finish(ctx, out, |ctx| {
+                    tenants.show(ctx, &name, tenant.as_ref(), out)
+                })
+            }
+            Self::Register(verb) => {
+                server()?.run(|remote| async move { verb.run(&remote, printer).await })
+            }
+            Self::Watch { name } => {
+                server()?.run(|remote| async move { watch(&remote, &name, printer).await })
+            }
+            Self::Resolve { name, command } => server()?
+                .run(|remote| async move { resolve(&remote, &name, &command, printer).await }),
+        }
+    }
+}
+
+impl List {
+    /// A store without a server has none, because they need leases.
+    fn announced(&self, (connect, global): (&Connect, &Global)) -> Result<Vec<Place>> {
+        let Some(access) = connect.access(global)? else {
+            return Ok(Vec::new());
+        };
+        let name = self.name.as_ref();
+        let prefix = name.map_or_else(|| ADDRESSES.into(), |name| format!("{ADDRESSES}{name}/"));
+        let server = Server::new(access, connect.command_timeout)?;
+        let found = server
+            .run(|remote| async move { places(&mut Changes::new(&remote, range(prefix))).await })?;
+        Ok(found.into_iter().collect())
+    }
+
+    /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
+    fn run(
+        self,
+        options: (&Connect, &Global),
+        printer: Printer<'_>,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
+        let (out, tenant) = (printer.out, self.tenant.as_ref());
+        let ctx = options.1.context(Purpose::Report, Interrupt::default());
+        let found = ctx.and_then(|ctx| {
+            ctx.finish(&|warning| out.warn(warning), |ctx| {
+                Ok((
+                    tenants.list(ctx, self.name.as_deref(), tenant)?,
+                    ctx.records.is_offline(),
+                ))
+            })
+        });
+        let (places, services) = match found {
+            Ok((services, is_offline))
+                if tenant.is_some() || is_offline && !services.json.is_empty() =>
+            {
+                (Vec::new(), services)
+            }
+            Ok((services, _)) => (self.announced(options)?, services),
+            Err(error) if tenant.is_some() || options.0.access(options.1)?.is_none() => {
+                return Err(error);
+            }
+            Err(error) => {
+                let places = self.announced(options)?;
+                out.warn(&format!("the tenants' services are not listed: {error}"));
+                return printer.print(&places);
+            }
+        };
+        if services.json.is_empty() {
+            return printer.print(&places);
+        }
+        let announced = places.iter().map(|one| serde_json::json!(json(one)));
+        let all = Vec::from_iter(announced.chain(services.json));
+        if out.is_json() {
+            out.json(&all);
+        } else if printer.form == Form::Json {
+            Output::new(true).json_line(&all);
+        } else {
+            if !places.is_empty() {
+                printer.print(&places)?;
+                out.line("");
+            }
+            (services.print_table)(out);
+        }
+        Ok(())
+    }
+}
+
+impl Register {
+    async fn run(self, remote: &Remote, printer: Printer<'_>) -> Result<()> {
+        let (lease, announced) = (Cell::new(0), Notify::new());
+        let mut signals = Signals::handle()?;
+        let mut program = None;
+        let announce = self.announce(remote, &lease, &announced);
+        tokio::pin!(announce);
+        let outcome = loop {
+            tokio::select! {
+                ended = &mut announce => break ended.map(|()| 0),
+                () = announced.notified() => match self.command.split_first() {
+                    Some(command) => match Program::start(command, &[]) {
+                        Ok(started) => program = Some(started),
+                        Err(error) => break Err(error),
+                    },
+                    None => {
+                        let place = Place { service: self.name.clone(), address: self.address.clone() };
+                        if let Err(error) = printer.print_next(&vec![place]) {
+                            break Err(error);
+                        }
+                    }
+                },
+                signal = signals.next() => match &program {
+                    Some(program) => program.signal(signal),
+                    None if self.command.is_empty() => break Ok(0),
+                    None => break Err(Error::interrupted(signal as i32)),
+                },
+                status = Program::end_of(&mut program) => break status,
+            }
+        };
+        if lease.get() != 0 {
+            let request = pb::LeaseRevokeRequest { id: lease.get() };
+            if let Err(error) = rpc!(remote.call(lease.lease_revoke(request))) {
+                let text = format!(
+                    "the address stays registered for up to {} seconds: {error}",
+                    self.ttl
+                );
+                printer.out.warn(&text);
+            }
+        }
+        printer.out.exit_with(outcome?);
+        Ok(())
+    }
+
+    /// Announces the address under a lease, and again under another one if it was lost. Fails only if the
+    /// first time does.
+    async fn announce(&self, remote: &Remote, lease: &Cell<i64>, announced: &Notify) -> Result<()> {
+        loop {
+            match self.put(remote).await {
+                Ok(granted) => {
+                    let again = lease.replace(granted) != 0;
+                    if !again {
+                        announced.notify_one();
+                    }
+                    let ended = keep_alive(remote, granted, |_| Ok(())).await;
+                    tracing::info!("the address is announced again: {ended:?}");
+                }
+                Err(error) if lease.get() == 0 => return Err(error),
+                Err(_) => tokio::time::sleep(AGAIN).await,
+            }
+        }
+    }
+
+    async fn put(&self, remote: &Remote) -> Result<i64> {
+        let request = pb::LeaseGrantRequest {
+            ttl: self.ttl,
+            id: 0,
+        };
+        let lease = rpc!(remote.ask(lease.lease_grant(request)))?.id;
+        put(remote, &self.name, &self.address, lease).await?;
+        Ok(lease)
+    }
+}
+
+/// Announces an address under a lease, as etcd's naming/endpoints has it.
+async fn put(remote: &Remote, service: &str, address: &str, lease: i64) -> Result<()> {
+    let request = pb::PutRequest {
+        key: key(service, address, lease),
+        value: value(address),
+        lease,
+        ..pb::PutRequest::default()
+    };
+    rpc!(remote.ask(kv.put(request))).map(drop)
+}
+
+async fn watch(remote: &Remote, name: &str, printer: Printer<'_>) -> Result<()> {
+    let mut changes = Changes::new(remote, range(format!("{ADDRESSES}{name}/")));
+    let mut before = BTreeSet::new();
+    loop {
+        let now = places(&mut changes).await?;
+        for (event, mark, places) in [
+            ("removed", '-', before.difference(&now)),
+            ("added", '+', now.difference(&before)),
+        ] {
+            for Place { service, address } in places {
+                let fields = object! { "event": event, "service": service, "address": address };
+                printer.print_next(&Done::new(None, format!("{mark} {address}"), fields))?;
+            }
+        }
+        before = now;
+    }
+}
+
+async fn resolve(
+    remote: &Remote,
+    name: &str,
+    command: &[OsString],
+    printer: Printer<'_>,
+) -> Result<()> {
+    let found = places(&mut Changes::new(
+        remote,
+        range(format!("{ADDRESSES}{name}/")),
+    ))
+    .await?;
+    let mut found: Vec<Place> = found.into_iter().collect();
+    if found.is_empty() {
+        let text = format!("there is no address of the service `{name}`");
+        return Err(Error::not_found(text).hint("see `netpipe service list`"));
+    }
+    let any = RandomState::new().hash_one(name) % found.len() as u64;
+    found.rotate_left(usize::try_from(any).unwrap_or(0));
+    let Some(command) = command.split_first() else {
+        found.truncate(1);
+        return printer.print(&Resolved(found.remove(0)));
+    };
+    let mut session = Session::begin(remote, USE).await?;
+    let outcome = async {
+        let address = least_used(remote, name, &found, session.lease()).await?;
+        let mut program = Some(Program::start(
+            command,
+            &[("SERVICE_ADDRESS", address.into())],
+        )?);
+        loop {
+            tokio::select! {
+                status = Program::end_of(&mut program) => return status,
+                stop = session.stop() => if let (Stop::Signal(signal), Some(program)) = (stop, &program) {
+                    program.signal(signal);
+                },
+            }
+        }
+    };
+    let outcome = outcome.await;
+    // If it cannot be told now, it is known after the lease's time.
+    let _ = session.end().await;
+    printer.out.exit_with(outcome?);
+    Ok(())
+}
+
+/// Notes the use of the address with the fewest, and returns it. All who choose write one key, so that two
+/// at the same time see each other.
+async fn least_used(remote: &Remote, name: &str, found: &[Place], lease: i64) -> Result<String> {
+    let turn = format!("{USES}{name}");
+    loop {
+        let (key, range_end) = (turn.clone().into_bytes(), range(format!("{turn}/")).1);
+        let request = pb::RangeRequest::from(RangeRequest::range(key, range_end));
+        let uses = rpc!(remote.ask(kv.range(request)))?.kvs;
+        let used = |place: &&Place| {
+            let prefix = format!("{turn}/{}/", place.address);
+            let uses = uses.iter();
+            uses.filter(|kv| kv.key.starts_with(prefix.as_bytes()))
+                .count()
+        };
+        let least = found.iter().min_by_key(used);
+        let address = least.map(|place| place.address.clone()).unwrap_or_default();
+        let last = uses.iter().find(|kv| kv.key == turn.as_bytes());
+        let same = Compare::mod_revision(turn.clone(), last.map_or(0, |kv| kv.mod_revision));
+        let own = format!("{turn}/{address}/{lease:016x}");
+        let note = [Op::put(turn.clone(), ""), Op::put_leased(own, "", lease)];
+        let request: pb::TxnRequest = Txn::when([same]).then(note).into();
+        if rpc!(remote.ask(kv.txn(request)))?.succeeded {
+            return Ok(address);
+        }
+    }
+}
+
+impl Answer for Vec<Place> {
+    fn simple(&self, page: &mut Page) {
+        let places = self.iter();
+        places.for_each(|one| page.line(format!("{} {}", one.service, one.address)));
+    }
+
+    fn table(&self) -> Option<Table> {
+        let rows = self.iter();
+        let rows = rows.map(|one| vec![one.service.clone(), one.address.clone()]);
+        Some(("SERVICE|ADDRESS", rows.collect()))
+    }
+
+    fn json(&self) -> Json {
+        Json::list(self.iter().map(json))
+    }
+}
+
+fn json(place: &Place) -> Json {
+    object! { "service": &place.service, "address": &place.address }
+}
+
+/// One address, for a script to use.
+struct Resolved(Place);
+
+impl Answer for Resolved {
+    fn simple(&self, page: &mut Page) {
+        page.line(&self.0.address);
+    }
+
+    fn json(&self) -> Json {
+        json(&self.0)
+    }
+}

@@ -1,0 +1,320 @@
+//! `netpipe kv snapshot`
+
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use tokio_stream::StreamExt;
+
+use super::prelude::*;
+use super::value::size;
+#[cfg(feature = "cluster")]
+use netpipe_console::output::Output;
+use netpipe_store::bolt::{self, Bolt, Checksum, Found};
+
+/// Back up and restore the data of a cluster
+#[derive(Debug, Subcommand)]
+pub enum Snapshot {
+    /// Save the data of a member to a file
+    ///
+    /// The file appears only when it is complete, verified and synced to disk. There is no time
+    /// limit without --command-timeout.
+    #[command(after_long_help = "\
+Examples:
+  netpipe kv snapshot save /var/backups/kv.db
+  netpipe kv snapshot save --keep 14 /var/backups/netpipe")]
+    Save {
+        /// The snapshot file, which is replaced if it exists; with --keep, the directory for the
+        /// snapshots
+        file: PathBuf,
+        /// Name the file after its revision and hash, and keep only the newest COUNT such files
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+        keep: Option<u16>,
+    },
+    /// Show the hash, the revision, the number of keys and the size of a snapshot file
+    #[command(after_long_help = "\
+Example:
+  netpipe kv snapshot status /var/backups/kv.db --write-out table")]
+    Status {
+        /// The snapshot file
+        file: PathBuf,
+    },
+    #[cfg(feature = "cluster")]
+    Restore(super::super::member::Restore),
+}
+
+impl Snapshot {
+    /// Runs `restore`, in the program `netpipe-member`.
+    #[cfg(feature = "cluster")]
+    pub fn restore(self, out: &Output) -> Result<()> {
+        match self {
+            Self::Restore(command) => command.run(out),
+            _ => Err(Error::usage(
+                "this program only runs members of the store; use netpipe instead",
+            )),
+        }
+    }
+
+    /// Runs the subcommand; `server` gives the server, where one is needed.
+    pub fn run(self, server: impl FnOnce() -> Result<Server>, printer: Printer<'_>) -> Result<()> {
+        match self {
+            #[cfg(feature = "cluster")]
+            Self::Restore(_) => crate::member::start(),
+            Self::Status { file } => printer.print(&Status::of(&file)?),
+            Self::Save { file, keep } => server()?.run(|remote| async move {
+                let saved = match keep {
+                    Some(count) => save_among(&remote, &file, count.into()).await?,
+                    None => save(&remote, &file).await?,
+                };
+                printer.print(&saved)
+            }),
+        }
+    }
+}
+
+struct Saved {
+    file: PathBuf,
+    size: u64,
+    version: String,
+}
+
+/// A temporary file, removed unless it is completed.
+struct Part(PathBuf);
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Gives a file its name, which is on the disk when this returns.
+fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::rename(from, to)?;
+    let directory = match to.parent() {
+        Some(directory) if !directory.as_os_str().is_empty() => directory,
+        _ => Path::new("."),
+    };
+    File::open(directory)?.sync_all()
+}
+
+async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
+    let shown = path.display();
+    let cannot = || format!("cannot write `{shown}`");
+    let mut name = path.as_os_str().to_owned();
+    name.push(".part");
+    let part = Part(name.into());
+    let _ = fs::remove_file(&part.0);
+    let mut new = OpenOptions::new();
+    new.write(true).create_new(true).mode(0o600);
+    let mut file = new.open(&part.0).or_failed(cannot)?;
+    let (mut sum, mut size, mut version) = (Checksum::default(), 0, String::new());
+    let receive = async {
+        let mut pieces = rpc!(remote.call(maintenance.snapshot(pb::SnapshotRequest {})))?;
+        while let Some(piece) = pieces.next().await {
+            let piece: pb::SnapshotResponse = piece.map_err(|status| remote.refused(&status))?;
+            file.write_all(&piece.blob).or_failed(cannot)?;
+            sum.add(&piece.blob);
+            size += piece.blob.len() as u64;
+            version = piece.version;
+        }
+        Ok::<(), Error>(())
+    };
+    remote.within_the_given_time(receive).await?;
+    if !sum.matches() {
+        return Err(Error::failed(
+            "the snapshot arrived damaged: its checksum is wrong",
+        ));
+    }
+    file.sync_all().or_failed(cannot)?;
+    rename(&part.0, path).or_failed(cannot)?;
+    let file = path.to_owned();
+    Ok(Saved {
+        file,
+        size,
+        version,
+    })
+}
+
+/// Saves a snapshot in a directory of them, and removes the oldest ones.
+async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<Saved> {
+    let cannot = || format!("cannot use the directory `{}`", directory.display());
+    let mut made = fs::DirBuilder::new();
+    made.recursive(true).mode(0o700);
+    made.create(directory).or_failed(cannot)?;
+    let lock = File::open(directory).or_failed(cannot)?;
+    if lock.try_lock().is_err() {
+        let text = format!("another backup to `{}` is running", directory.display());
+        return Err(Error::conflict(text));
+    }
+    let new = directory.join("new.db");
+    let mut saved = save(remote, &new).await?;
+    let Status { revision, hash, .. } = Status::of(&new)?;
+    // A store that was restored has the same revisions with other contents.
+    saved.file = directory.join(format!("revision-{revision}-{hash:08x}.db"));
+    rename(&new, &saved.file).or_failed(cannot)?;
+    let mut all = Vec::new();
+    for entry in fs::read_dir(directory).or_failed(cannot)? {
+        let entry = entry.or_failed(cannot)?;
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if is_own_name(&name) && entry.path() != saved.file {
+            let written = entry.metadata().and_then(|about| about.modified());
+            all.push((written.or_failed(cannot)?, entry.path()));
+        }
+    }
+    all.sort_unstable();
+    let old = (all.len() + 1).saturating_sub(count);
+    for (_, path) in all.drain(..old) {
+        fs::remove_file(&path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+    }
+    Ok(saved)
+}
+
+/// Whether it is `revision-REVISION-HASH.db`, as [`save_among`] names files.
+fn is_own_name(name: &str) -> bool {
+    let parts = name
+        .strip_prefix("revision-")
+        .and_then(|name| name.strip_suffix(".db"));
+    parts
+        .and_then(|parts| parts.split_once('-'))
+        .is_some_and(|(revision, hash)| {
+            let is_hash = hash.len() == 8 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+            is_hash && revision.parse::<u64>().is_ok()
+        })
+}
+
+/// The contents of a snapshot file.
+struct Status {
+    hash: u32,
+    revision: i64,
+    keys: u64,
+    size: u64,
+}
+
+impl Status {
+    fn of(path: &Path) -> Result<Self> {
+        let database = Bolt::open(path)?;
+        bolt::verify(path)?;
+        let mut hash = !0;
+        let (mut revision, mut keys, mut is_history) = (0, 0, false);
+        database.each(&mut |found| {
+            match found {
+                Found::Bucket(name) => {
+                    is_history = name == b"key";
+                    hash = crc32c(hash, name);
+                }
+                Found::Pair(key, value) => {
+                    keys += 1;
+                    hash = crc32c(crc32c(hash, key), value);
+                    // A revision is its main number, `_`, and which change of it this is.
+                    if let Some(main) = key.first_chunk().filter(|_| is_history) {
+                        revision = i64::from_be_bytes(*main);
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        Ok(Self {
+            hash: !hash,
+            revision,
+            keys,
+            size: database.size(),
+        })
+    }
+}
+
+/// CRC-32C (Castagnoli, RFC 3720 appendix B.4), which etcd hashes a snapshot with; to be begun
+/// with all bits set and inverted at the end.
+fn crc32c(sum: u32, bytes: &[u8]) -> u32 {
+    const TABLE: [u32; 256] = {
+        let mut table = [0; 256];
+        let mut index = 0;
+        while index < 256 {
+            let mut value = index as u32;
+            let mut bit = 0;
+            while bit < 8 {
+                value = match value & 1 {
+                    0 => value >> 1,
+                    _ => (value >> 1) ^ 0x82f6_3b78,
+                };
+                bit += 1;
+            }
+            table[index] = value;
+            index += 1;
+        }
+        table
+    };
+    bytes.iter().fold(sum, |sum, byte| {
+        (sum >> 8) ^ TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize]
+    })
+}
+
+impl Answer for Saved {
+    fn simple(&self, page: &mut Page) {
+        page.line(format!("Snapshot saved at {}", self.file.display()));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        self.simple(page);
+    }
+
+    fn json(&self) -> Json {
+        let file = self.file.to_string_lossy().into_owned();
+        object! { "file": file, "size": self.size, "server_version": &self.version }
+    }
+}
+
+impl Status {
+    fn row(&self) -> Vec<String> {
+        vec![
+            format!("{:x}", self.hash),
+            self.revision.to_string(),
+            self.keys.to_string(),
+            size(i64::try_from(self.size).unwrap_or(i64::MAX)),
+        ]
+    }
+}
+
+impl Answer for Status {
+    fn simple(&self, page: &mut Page) {
+        page.line(self.row().join(", "));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.field("Hash", self.hash);
+        page.field("Revision", self.revision);
+        page.field("Keys", self.keys);
+        page.field("Size", self.size);
+    }
+
+    fn table(&self) -> Option<Table> {
+        const HEAD: &str = "HASH|REVISION|TOTAL KEYS|TOTAL SIZE";
+        Some((HEAD, vec![self.row()]))
+    }
+
+    fn etcd(&self, _hex: bool) -> Json {
+        object! {
+            "hash": self.hash, "revision": self.revision,
+            "totalKey": self.keys, "totalSize": self.size,
+        }
+    }
+
+    fn json(&self) -> Json {
+        object! {
+            "hash": self.hash, "revision": self.revision, "keys": self.keys, "size": self.size,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::crc32c;
+
+    #[test]
+    fn the_hash_is_rfc_3720s() {
+        assert_eq!(!crc32c(!0, &[0; 32]), 0x8a91_36aa);
+        assert_eq!(!crc32c(crc32c(!0, b"1234"), b"56789"), 0xe306_9283);
+    }
+}

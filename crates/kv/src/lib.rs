@@ -1,0 +1,127 @@
+//! `netpipe kv`
+
+mod client;
+#[cfg(feature = "cluster")]
+pub mod member;
+
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
+
+pub use client::{ServiceList, TenantServices};
+
+use netpipe_base::Result;
+use netpipe_console::Global;
+use netpipe_console::output::Output;
+
+/// `netpipe kv` for clap. Its many subcommands are defined only when it is called, because that
+/// takes longer than most other commands run.
+#[derive(Debug)]
+pub struct Kv(Box<Arguments>);
+
+/// The summary of `netpipe kv`.
+const ABOUT: &str = "Read, change and serve a key-value store compatible with etcd";
+
+/// The description of `netpipe kv`.
+const MORE: &str = "\
+Read, change and serve a key-value store compatible with etcd
+
+The client subcommands have the options and the output of etcdctl, and work with any etcd v3. They \
+use the first of these stores: --endpoints (ETCDCTL_ENDPOINTS); --kv (NETPIPE_KV); the store in \
+this host's state directory, without a server; 127.0.0.1:2379.";
+
+#[derive(Debug, Args)]
+#[command(about = ABOUT, long_about = MORE, after_long_help = "\
+Examples:
+  netpipe kv get --prefix ''
+  netpipe kv put --endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \\
+    --cacert ca.pem --cert host-a.pem --key host-a-key.pem greeting hello
+
+Environment:
+  ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER,
+  ETCDCTL_PASSWORD, ETCDCTL_DIAL_TIMEOUT, ETCDCTL_COMMAND_TIMEOUT,
+  ETCDCTL_WRITE_OUT, ETCDCTL_HEX
+                            the options of the same names")]
+struct Arguments {
+    #[command(flatten)]
+    connect: client::Connect,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Verb(client::Verb),
+    #[cfg(feature = "cluster")]
+    #[command(flatten)]
+    Own(member::Own),
+}
+
+/// Defines the subcommands; `serve` hides the options of clients, but for those that it has too.
+fn described(command: clap::Command) -> clap::Command {
+    let command = Arguments::augment_args(command);
+    let globals: Vec<_> = command
+        .get_arguments()
+        .filter(|argument| argument.is_global_set())
+        .map(|argument| argument.clone().global(false).hide(true).env(None::<&str>))
+        .collect();
+    match command.find_subcommand("serve") {
+        Some(_) => command.mut_subcommand("serve", |serve| {
+            let has = |id| serve.get_arguments().any(|own| own.get_id() == id);
+            let others = globals.iter().filter(|one| !has(one.get_id()));
+            let others: Vec<_> = others.cloned().collect();
+            serve.args(others)
+        }),
+        None => command,
+    }
+}
+
+/// `netpipe service` for the shells, whose words get no `kv` before it.
+pub fn service_command() -> clap::Command {
+    client::Service::augment_subcommands(clap::Command::new("service"))
+}
+
+impl Args for Kv {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command.about(ABOUT).defer(described)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Kv {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Arguments::from_arg_matches(matches).map(|arguments| Self(Box::new(arguments)))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}
+
+impl Kv {
+    pub fn run(self, global: &Global, out: &Output, tenants: &dyn TenantServices) -> Result<()> {
+        match self.0.command {
+            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+            #[cfg(feature = "cluster")]
+            Command::Own(_) => member::start(),
+        }
+    }
+
+    /// Runs subcommands that need the code of a member. Only the program `netpipe-member` calls
+    /// this, so that `netpipe` does not contain that code.
+    #[cfg(feature = "cluster")]
+    pub fn run_as_member(
+        self,
+        global: &Global,
+        out: &Output,
+        tenants: &dyn TenantServices,
+    ) -> Result<()> {
+        match self.0.command {
+            Command::Own(command) => command.run(&self.0.connect, global, out),
+            Command::Verb(client::Verb::Snapshot(verb)) => verb.restore(out),
+            Command::Verb(verb) => verb.run(&self.0.connect, global, out, tenants),
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! `netpipe kv serve`, which is `etcd` too if it is called so.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
+
+use netpipe_base::{Error, Result};
+use netpipe_console::output::Output;
+use netpipe_console::{Global, telemetry};
+use netpipe_context::settings_file::Member;
+use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
+use netpipe_member::config::{Config, Given, Style};
+use netpipe_member::serve;
+use netpipe_sys::boot;
+
+/// The name under which the program is an etcd.
+const ETCD: &str = "etcd";
+
+/// The hidden option that is added when the program is called `etcd`.
+const AS_ETCD: &str = "as-etcd";
+
+const VERSION: &str = "version";
+
+/// As `etcd --version` begins, for scripts that read it.
+const VERSIONS: &str = concat!(
+    "etcd Version: 3.5.30\nnetpipe Version: ",
+    env!("CARGO_PKG_VERSION"),
+    "\n"
+);
+
+/// `netpipe kv serve`; its flags come from the table [`FLAGS`], not from fields.
+#[derive(Debug)]
+pub struct Serve {
+    given: Given,
+    as_etcd: bool,
+    version: bool,
+}
+
+impl Serve {
+    pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
+        if self.version {
+            out.raw(VERSIONS.as_bytes());
+            return Ok(());
+        }
+        let mut given = variables(out);
+        given.extend(self.given);
+        let style = if self.as_etcd {
+            Style::Etcd
+        } else {
+            let file = global.file()?;
+            let options = global.over(&file.options);
+            given = over(given, file.member.unwrap_or_default());
+            Style::Own {
+                state_dir: options.directory(),
+                host: options.host_name.map_or_else(boot::host, Ok)?,
+            }
+        };
+        let config = Config::new(&given, &style)?;
+        // An unset variable in a script must not make a member of the host's own store.
+        if config.local.is_some() && given.contains_key("data-dir") {
+            let error = Error::usage("--data-dir is empty, or has no effect beside --config-file");
+            return Err(
+                error.hint("specify a directory, or omit the option to share this host's store")
+            );
+        }
+        if let Some(level) = config.log_level {
+            telemetry::start_server(level, Output::log_line);
+        }
+        config.notes.iter().for_each(|note| out.warn(note));
+        netpipe_sys::watch::runtime()?.block_on(serve::run(config))
+    }
+}
+
+/// The given flags, and those of the host's settings. Another data directory is another member, which
+/// must not appear under this one's name.
+fn over(given: Given, member: Member) -> Given {
+    let directory = given.get("data-dir").map(std::path::absolute);
+    let its = member.get("data-dir").map(Path::new);
+    if directory.is_some_and(|given| given.ok().as_deref() != its) {
+        return given;
+    }
+    let flags = member.into_iter();
+    let flags = flags.filter_map(|(name, value)| Some((find(name)?.name, value)));
+    flags.chain(given).collect()
+}
+
+/// The flags set by environment variables, with a warning for unknown ones (etcd:
+/// `flags.SetFlagsFromEnv`).
+fn variables(out: &Output) -> Given {
+    let mut given = Given::new();
+    for (name, value) in std::env::vars_os() {
+        let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
+            continue;
+        };
+        let Some(rest) = name.strip_prefix("ETCD_") else {
+            continue;
+        };
+        match find(&rest.to_lowercase().replace('_', "-")).filter(|f| f.variable() == *name) {
+            Some(flag) => drop(given.insert(flag.name, value.into())),
+            // etcd's packages set these for etcdctl and themselves.
+            None if rest == "UNSUPPORTED_ARCH" => {}
+            None => out.warn(&format!("unrecognized environment variable {name}")),
+        }
+    }
+    given
+}
+
+/// The flag's definition for clap.
+fn argument(flag: &Flag) -> Arg {
+    let mut argument = Arg::new(flag.name).long(flag.shown());
+    if flag.own.is_some() {
+        argument = argument.visible_alias(flag.name);
+    }
+    match flag.kind {
+        Kind::Value(word) => argument = argument.value_name(word).action(ArgAction::Append),
+        Kind::Switch => {
+            argument = argument
+                .value_name("BOOL")
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_missing_value("true")
+                .hide_possible_values(true)
+                .action(ArgAction::Append);
+        }
+    }
+    if flag.help.is_empty() {
+        argument.hide(true)
+    } else {
+        argument.help(flag.help)
+    }
+}
+
+impl Args for Serve {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        let command = command
+            .about("Run a member of an etcd-compatible store")
+            .long_about(
+                "Run a member of an etcd-compatible store\n\nOne member is a single server; a \
+                 cluster of three survives the loss of any one. The options and environment \
+                 variables (ETCD_NAME for --name) are those of etcd; etcd options that are not \
+                 listed here work too. Called as `etcd`, the program also has etcd's defaults. \
+                 `netpipe setup --member` keeps the options in the host's settings, and runs the \
+                 member as a service.",
+            )
+            .after_long_help(
+                "\
+Examples:
+  netpipe kv serve
+  netpipe kv serve --name a --listen-client https://10.0.0.1:2379 \\
+    --listen-peer https://10.0.0.1:2380 --initial-cluster \\
+    a=https://10.0.0.1:2380,b=https://10.0.0.2:2380,c=https://10.0.0.3:2380 \\
+    --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt \\
+    --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt
+
+Signals:
+  SIGTERM, SIGINT  stop; a leader first hands over to another member. A second signal stops
+                   immediately.",
+            )
+            .disable_version_flag(true)
+            .arg(
+                Arg::new(VERSION)
+                    .long(VERSION)
+                    .short('V')
+                    .action(ArgAction::SetTrue)
+                    .help("Print the version, and the etcd version that it is compatible with"),
+            )
+            .arg(
+                Arg::new(AS_ETCD)
+                    .long(AS_ETCD)
+                    .action(ArgAction::SetTrue)
+                    .hide(true),
+            );
+        FLAGS
+            .iter()
+            .fold(command, |command, flag| command.arg(argument(flag)))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Serve {
+    fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
+        let mut given = Given::new();
+        for flag in FLAGS {
+            let said = matches.value_source(flag.name) == Some(ValueSource::CommandLine);
+            // The last one counts, as Go has it.
+            let last = matches
+                .get_many::<String>(flag.name)
+                .and_then(Iterator::last);
+            if let (true, Some(value)) = (said, last) {
+                given.insert(flag.name, value.clone());
+            }
+        }
+        Ok(Self {
+            given,
+            as_etcd: matches.get_flag(AS_ETCD),
+            version: matches.get_flag(VERSION),
+        })
+    }
+
+    fn update_from_arg_matches(
+        &mut self,
+        matches: &ArgMatches,
+    ) -> std::result::Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// The flags in these options of `netpipe kv serve`.
+pub fn flags(options: &[String]) -> Result<Given> {
+    let line = ["netpipe", "kv", "serve"].into_iter();
+    let line = line.chain(options.iter().map(String::as_str));
+    let words = heard(line.map(Into::into).collect());
+    let found = Serve::augment_args(clap::Command::new("serve")).try_get_matches_from(&words[2..]);
+    let serve = found.and_then(|found| Serve::from_arg_matches(&found));
+    serve.map(|serve| serve.given).map_err(|error| {
+        Error::usage(netpipe_spec::options::mistake(&error)).hint("see `netpipe kv serve --help`")
+    })
+}
+
+/// The command line as this subcommand reads it, if it is one of a server. A program that is
+/// called `etcd` is one, and takes a flag with one hyphen too, as Go does; `experimental-`, which
+/// etcd 3.6 took off many flags, is taken off here.
+pub fn heard(mut words: Vec<OsString>) -> Vec<OsString> {
+    let program = words.first().map(Path::new).and_then(Path::file_name);
+    let as_etcd = program == Some(ETCD.as_ref());
+    let word = |nth: usize| words.get(nth).and_then(|word| word.to_str());
+    if as_etcd && (word(1), word(2)) == (Some("grpc-proxy"), Some("start")) {
+        words.splice(1..3, ["kv", "proxy"].map(OsString::from));
+        return words.into_iter().filter_map(super::proxy::switch).collect();
+    }
+    if !as_etcd && (word(1), word(2)) != (Some("kv"), Some("serve")) {
+        return words;
+    }
+    let mut out: Vec<OsString> = Vec::with_capacity(words.len() + 3);
+    for (at, word) in words.into_iter().enumerate() {
+        out.push(plain(&word, as_etcd).unwrap_or(word));
+        if at == 0 && as_etcd {
+            out.extend(["kv", "serve", "--as-etcd"].map(OsString::from));
+        }
+    }
+    out
+}
+
+/// The flag as it is defined here, if it is written otherwise.
+fn plain(word: &OsStr, as_etcd: bool) -> Option<OsString> {
+    let text = word.to_str()?.strip_prefix('-')?;
+    let double = text.strip_prefix('-');
+    let flag = double.or_else(|| as_etcd.then_some(text))?;
+    let name = flag.split('=').next().unwrap_or_default();
+    let known = find(name)?;
+    let rest = flag.strip_prefix(name)?;
+    let name = match name.strip_prefix("experimental-") {
+        Some(_) => known.name,
+        None => name,
+    };
+    Some(format!("--{name}{rest}").into())
+}

@@ -1,0 +1,44 @@
+//! `netpipe kv take-back`
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use netpipe_base::Result;
+use netpipe_console::Global;
+use netpipe_console::output::Output;
+use netpipe_member::node::local;
+
+/// Copy a stopped member's data back into this host's store, which needs no server
+///
+/// Stop the member first, and use this only if the cluster is no longer needed: later changes by
+/// other members do not reach this host's store. The member's data directory is kept as DIR.old.
+#[derive(Debug, Args)]
+#[command(after_long_help = "\
+Example:
+  systemctl disable --now netpipe-member
+  netpipe kv take-back")]
+pub struct TakeBack {
+    /// The data directory of the member [default: STATE_DIR/cluster]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+}
+
+impl TakeBack {
+    pub(super) fn run(self, global: &Global, out: &Output) -> Result<()> {
+        let file = global.file()?;
+        let state_dir = &global.over(&file.options).directory();
+        let data_dir = self.data_dir.unwrap_or_else(|| state_dir.join("cluster"));
+        netpipe_sys::watch::runtime()?.block_on(local::give_back(state_dir, &data_dir))?;
+        let done = format!("the store of this host is in {} again", state_dir.display());
+        out.outcome("taken_back", &done);
+        if file.member.is_some() || file.options.remote.remote()?.is_some() {
+            out.warn(&format!(
+                "`{}` still refers to the cluster: delete `[member]` there, and run `netpipe \
+                 setup --kv embedded`, which also disables the member's service",
+                file.path.display()
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,165 @@
+//! The traffic that access lists have denied or watched, on all hosts.
+//!
+//! Each host reports its raw `notes`. The host that asks puts names to the addresses, and judges each pair again by
+//! the lists as they are now.
+
+pub(super) mod members;
+mod notes;
+pub mod paths;
+pub(super) mod probes;
+pub mod rows;
+mod seen;
+pub mod suggest;
+
+pub use members::State;
+pub use notes::answer;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use members::Members;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_context::records::question::Subject;
+use netpipe_plan::router::access::{MOST_NOTED, NOTED_AT_ONCE};
+use netpipe_registry::record::decode;
+use netpipe_registry::{host, keys};
+use netpipe_spec::{Target, near_miss, shown};
+use netpipe_tenants::router::mesh;
+use notes::Notes;
+
+/// The notes of all hosts that have answered, and the records to read them by.
+pub struct Survey {
+    members: Members,
+    notes: BTreeMap<String, Notes>,
+    pub gaps: Vec<Gap>,
+}
+
+/// A host whose traffic is missing, or some of it.
+#[derive(Debug, Serialize)]
+pub struct Gap {
+    pub host: String,
+    pub why: String,
+}
+
+impl Survey {
+    /// Asks all hosts, and warns of each gap.
+    pub fn take(ctx: &Context) -> Result<Self> {
+        let mut survey = Self {
+            members: Members::read(ctx)?.with_stopped(ctx)?,
+            notes: [(ctx.host.clone(), Notes::read(ctx)?)].into(),
+            gaps: Vec::new(),
+        };
+        if ctx.records.is_offline() {
+            let mut others = mesh::hosts(ctx)?.0.into_keys().collect::<BTreeSet<_>>();
+            others.remove(&ctx.host);
+            for host in others {
+                survey.lacks(&host, "was not asked, because the store does not answer");
+            }
+        } else {
+            survey.ask(ctx)?;
+        }
+        survey.find_limits();
+        for gap in &survey.gaps {
+            ctx.warn(gap.why.clone());
+        }
+        Ok(survey)
+    }
+
+    fn lacks(&mut self, host: &str, why: &str) {
+        let host = host.to_owned();
+        let why = format!("host `{}` {why}", shown(&host));
+        self.gaps.push(Gap { host, why });
+    }
+
+    /// Only a host with lists has notes. The other hosts of those tenants may have sent probes of `trace`.
+    fn ask(&mut self, ctx: &Context) -> Result<()> {
+        let others = || {
+            let all = self.members.all.iter();
+            all.filter(|member| member.host() != ctx.host)
+        };
+        let guarding = others().filter(|member| member.has_list());
+        let guarding = BTreeSet::from_iter(guarding.map(|member| member.host().to_owned()));
+        let tenants = self.members.guarded_tenants();
+        let beside = others().filter(|member| tenants.contains(&member.tenant));
+        let mut asked = BTreeSet::from_iter(beside.map(|member| member.host().to_owned()));
+        if asked.is_empty() {
+            return Ok(());
+        }
+        let agents = host::agents(ctx.records.kv()?)?;
+        asked.retain(|host| agents.contains_key(host));
+        let (answers, failure) = match ctx.records.ask(Subject::Denied, &asked, &ctx.interrupt) {
+            Ok(answers) => (answers, None),
+            Err(error) => (BTreeMap::new(), Some(error)),
+        };
+        ctx.interrupt.check()?;
+        for (host, value) in answers {
+            if let Ok(notes) = decode(&keys::answer(&host), &value) {
+                self.notes.insert(host, notes);
+            }
+        }
+        for host in guarding {
+            let why = match &failure {
+                _ if self.notes.contains_key(&host) => continue,
+                _ if !asked.contains(&host) => "did not answer, because no agent runs there".into(),
+                Some(error) => format!("could not be asked: {error}"),
+                None => "did not answer in time".to_owned(),
+            };
+            self.lacks(&host, &format!("{why}; run `netpipe denied` on that host"));
+        }
+        Ok(())
+    }
+
+    fn find_limits(&mut self) {
+        let mut all = BTreeSet::new();
+        for (host, notes) in &self.notes {
+            for (tenant, own) in &notes.full {
+                let why = match own {
+                    None => format!(
+                        "has recorded {MOST_NOTED} pairs of tenant `{tenant}`, which is the limit, \
+                         and records no new ones until some expire"
+                    ),
+                    Some(ip) => format!(
+                        "has recorded {NOTED_AT_ONCE} pairs or more for a list of `{}`, and may \
+                         have missed others: it now adds only one a minute",
+                        self.members.name_or_address(tenant, *ip)
+                    ),
+                };
+                all.insert((host.clone(), why));
+            }
+            if notes.left_out > 0 {
+                let why = format!(
+                    "has {} more pairs than fit into its answer; run `netpipe denied` on that host",
+                    notes.left_out
+                );
+                all.insert((host.clone(), why));
+            }
+        }
+        for (host, why) in all {
+            self.lacks(&host, &why);
+        }
+    }
+
+    /// Whether any container has a list; with a target, any container of its tenants.
+    pub fn has_lists(&self, target: Option<&Target>) -> bool {
+        let tenants = self.members.guarded_tenants();
+        let mut all = self.members.all.iter();
+        all.any(|one| tenants.contains(&one.tenant) && target.is_none_or(|it| one.is_called(it)))
+    }
+
+    /// Refuses a target that no tenant has on any host.
+    pub fn require(&self, target: &Target) -> Result<()> {
+        if self.members.all.iter().any(|one| one.is_called(target)) {
+            return Ok(());
+        }
+        let word = target.to_string();
+        let names = self.members.all.iter().map(|one| one.label.as_str());
+        let hint = near_miss(&word, names).map_or_else(
+            || "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
+            |name| format!("did you mean `{name}`?"),
+        );
+        let word = shown(&word);
+        Err(Error::not_found(format!("no tenant has a container or service `{word}`")).hint(hint))
+    }
+}

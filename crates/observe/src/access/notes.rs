@@ -1,0 +1,218 @@
+//! All that one host has noted, in the form in which it tells other hosts. It needs neither the store nor the records.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::members::Zone;
+use super::probes::{self, Probe};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::records::question::Subject;
+use netpipe_dns::lookups::{self, Lookups};
+use netpipe_plan::router::access::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
+use netpipe_registry::record::{VERSION, encode};
+use netpipe_spec::access::Traffic;
+use netpipe_spec::{Alias, TenantName};
+use netpipe_tenants::router::{access, lookup};
+
+/// The most bytes of the pairs in an answer. Every agent's watch of the store receives it.
+const LONGEST: usize = 256 << 10;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Notes {
+    version: u32,
+    pub pairs: Vec<Pair>,
+    pub probes: Vec<Probe>,
+    /// The routers that note no new pairs, and the addresses of containers whose lists note few.
+    pub full: BTreeSet<(TenantName, Option<IpAddr>)>,
+    /// The number of pairs that did not fit into the answer.
+    pub left_out: usize,
+}
+
+/// The traffic between a container of this host and one other end, at one port.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Pair {
+    pub tenant: TenantName,
+    /// The address of the container whose list has noted it.
+    pub own: IpAddr,
+    pub other: Other,
+    pub traffic: Traffic,
+    pub packets: u64,
+    pub is_watched: bool,
+    /// The seconds since its last packet; not known for lookups.
+    pub age: Option<u64>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Other {
+    /// A client inside the tenant.
+    Member(IpAddr),
+    /// A client at a published port.
+    Outside(IpAddr, Vec<Zone>),
+    Destination {
+        address: Option<IpAddr>,
+        names: Vec<Alias>,
+        is_lan: bool,
+    },
+}
+
+/// Tells the hosts that ask.
+pub fn answer(ctx: &Context) -> Result<()> {
+    let value = encode(&Notes::read(ctx)?.bounded())?;
+    ctx.records.answer(Subject::Denied, value)
+}
+
+impl Notes {
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let mut notes = Self {
+            version: VERSION,
+            probes: probes::read(ctx),
+            ..Self::default()
+        };
+        let routers = lookup::routers(ctx)?;
+        if routers.is_empty() {
+            return Ok(notes);
+        }
+        let (lan, lookups) = (access::lan()?, lookups::read(&ctx.state_dir));
+        for tenant in routers {
+            let noted = access::noted(ctx, &tenant)?;
+            let limits = at_limit(&noted).into_iter();
+            notes.full.extend(limits.map(|own| (tenant.clone(), own)));
+            let own = lookups.iter().filter(|link| link.tenant == tenant);
+            let by_client = own.flat_map(|link| link.clients.iter().map(move |ip| (*ip, link)));
+            let by_client = BTreeMap::from_iter(by_client);
+            let pair = |one: &Noted| pair(&tenant, one, &lan, by_client.get(&one.from).copied());
+            notes.pairs.extend(noted.iter().map(pair));
+        }
+        notes.pairs.extend(lookups.iter().flat_map(refused));
+        Ok(notes)
+    }
+
+    /// Leaves out the pairs that do not fit into an answer. The lists take turns, each with its pairs inside the
+    /// tenant and its busiest first, so that a scan of one container hides no other.
+    fn bounded(mut self) -> Self {
+        let order = |pair: &Pair| {
+            let is_outside = !matches!(pair.other, Other::Member(_));
+            (is_outside, Reverse(pair.packets))
+        };
+        self.pairs.sort_by_key(order);
+        let (mut counts, mut turns) = (BTreeMap::new(), Vec::new());
+        for pair in std::mem::take(&mut self.pairs) {
+            let is_out = matches!(pair.other, Other::Destination { .. });
+            let list = (pair.tenant.clone(), pair.own, is_out);
+            let count = counts.entry(list).or_insert(0_usize);
+            *count += 1;
+            turns.push((*count, pair));
+        }
+        turns.sort_by_key(|(turn, _)| *turn);
+        let (total, mut bytes) = (turns.len(), 0);
+        let fits = |pair: &Pair| {
+            bytes += encode(pair).map_or(LONGEST, |text| text.len() + 1);
+            bytes <= LONGEST
+        };
+        let pairs = turns.into_iter().map(|(_, pair)| pair);
+        self.pairs = pairs.take_while(fits).collect();
+        self.left_out = total - self.pairs.len();
+        self
+    }
+}
+
+/// The address of each container whose list has used up its share of new pairs, and none for a set that is full.
+fn at_limit(noted: &[Noted]) -> Vec<Option<IpAddr>> {
+    let (mut sets, mut lists) = (BTreeMap::new(), BTreeMap::new());
+    for one in noted {
+        let own = match one.direction {
+            Direction::In => one.to,
+            Direction::Out => one.from,
+        };
+        let list = (own, one.direction, one.is_watched, one.is_from_outside);
+        *lists.entry(list).or_insert(0) += 1;
+        *sets.entry((own.is_ipv6(), one.port == 0)).or_insert(0) += 1;
+    }
+    lists.retain(|_, count| *count >= NOTED_AT_ONCE);
+    let is_full = sets.values().any(|count| *count >= MOST_NOTED);
+    let busy = lists.into_keys().map(|(own, ..)| Some(own));
+    busy.chain(is_full.then_some(None)).collect()
+}
+
+fn pair(tenant: &TenantName, noted: &Noted, lan: &Lan, lookups: Option<&Lookups>) -> Pair {
+    let (from, to) = (noted.from, noted.to);
+    let (own, other) = match noted.direction {
+        Direction::In if noted.is_from_outside => {
+            (to, Other::Outside(from, Zone::all_of(lan, from)))
+        }
+        Direction::In => (to, Other::Member(from)),
+        Direction::Out => {
+            let names = lookups.and_then(|link| link.resolved.get(&to));
+            let other = Other::Destination {
+                address: Some(to),
+                names: names.into_iter().flatten().cloned().collect(),
+                is_lan: lan.contains(to),
+            };
+            (from, other)
+        }
+    };
+    Pair {
+        tenant: tenant.clone(),
+        own,
+        other,
+        traffic: Traffic::of(noted.protocol, noted.port),
+        packets: noted.packets,
+        is_watched: noted.is_watched,
+        age: Some(noted.age.as_secs()),
+    }
+}
+
+fn refused(link: &Lookups) -> impl Iterator<Item = Pair> {
+    link.refused.iter().filter_map(|(name, queries)| {
+        Some(Pair {
+            tenant: link.tenant.clone(),
+            own: *link.clients.first()?,
+            other: Other::Destination {
+                address: None,
+                names: vec![name.clone()],
+                is_lan: false,
+            },
+            traffic: Traffic::Lookup,
+            packets: *queries,
+            is_watched: false,
+            age: None,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use netpipe_registry::record::decode;
+
+    #[test]
+    fn a_scan_of_one_container_leaves_room_for_the_others_in_an_answer() {
+        let pair = |own: &str, port, packets| Pair {
+            tenant: "shop".parse().unwrap(),
+            own: own.parse().unwrap(),
+            other: Other::Outside("203.0.113.1".parse().unwrap(), vec![Zone::Internet]),
+            traffic: Traffic::of(6, port),
+            packets,
+            is_watched: false,
+            age: Some(0),
+        };
+        let mut pairs = Vec::from_iter((1..=10_000).map(|port| pair("10.1.0.5", port, 100)));
+        pairs.push(pair("10.1.0.6", 80, 1));
+        let notes = Notes {
+            version: VERSION,
+            pairs,
+            ..Notes::default()
+        };
+        let value = encode(&notes.bounded()).unwrap();
+        assert!(value.len() < LONGEST + 100);
+        let read: Notes = decode(b"answer", &value).unwrap();
+        assert_eq!(read.pairs.len() + read.left_out, 10_001);
+        assert!(read.pairs.iter().any(|pair| pair.packets == 1));
+    }
+}

@@ -1,0 +1,221 @@
+//! Who may connect to whom, and who has tried in vain: the data of `netpipe graph --access`. Field names and values
+//! are those of `--json`, and are stable.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::Survey;
+use super::members::{Member, Peer, State};
+use super::seen::Seen;
+use netpipe_base::{Error, Result};
+use netpipe_spec::TenantName;
+use netpipe_spec::access::{Ports, Who};
+
+/// The most destinations without an entry that a service has by name or address. More are `lan` or `internet`.
+const MOST_DESTINATIONS: usize = 5;
+
+/// The paths of one tenant.
+#[derive(Debug, Serialize)]
+pub struct Paths {
+    pub tenant: String,
+    pub nodes: Vec<Node>,
+    pub edges: Vec<Edge>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// A Compose service with all its replicas, or a container.
+    Service,
+    /// Any other word of a list `in`, or a client outside the tenant.
+    Client,
+    Destination,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Node {
+    pub kind: Kind,
+    pub name: String,
+    pub containers: usize,
+    pub hosts: BTreeSet<String>,
+    /// The service addresses that lead to its containers, by name.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub services: BTreeSet<String>,
+    /// The lists of a service. None allows everything.
+    #[serde(rename = "in")]
+    pub inbound: Option<String>,
+    #[serde(rename = "out")]
+    pub outbound: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Edge {
+    /// Indices of nodes.
+    pub from: usize,
+    pub to: usize,
+    pub state: State,
+    /// Empty for all ports and protocols.
+    pub ports: Vec<String>,
+    /// None for an allowed path, whose packets are not counted.
+    pub packets: Option<u64>,
+}
+
+#[derive(Default)]
+struct Builder {
+    nodes: Vec<Node>,
+    indices: BTreeMap<(Kind, String), usize>,
+    edges: BTreeMap<(usize, usize, State), Edge>,
+}
+
+impl Builder {
+    fn node(&mut self, kind: Kind, name: &str) -> usize {
+        let known = self.indices.entry((kind, name.to_owned()));
+        *known.or_insert_with(|| {
+            self.nodes.push(Node {
+                kind,
+                name: name.to_owned(),
+                containers: 0,
+                hosts: BTreeSet::new(),
+                services: BTreeSet::new(),
+                inbound: None,
+                outbound: None,
+            });
+            self.nodes.len() - 1
+        })
+    }
+
+    /// Adds ports to an edge. No ports stand for all, and then the edge keeps none.
+    fn edge(&mut self, (from, to): (usize, usize), state: State, ports: &[String]) -> &mut Edge {
+        let edge = self.edges.entry((from, to, state)).or_insert_with(|| Edge {
+            from,
+            to,
+            state,
+            ports: ports.iter().take(1).cloned().collect(),
+            packets: None,
+        });
+        if ports.is_empty() || edge.ports.is_empty() {
+            edge.ports.clear();
+        } else {
+            edge.ports.extend_from_slice(ports);
+        }
+        edge
+    }
+
+    fn service(&mut self, name: &str, members: &[&Member]) {
+        let index = self.node(Kind::Service, name);
+        let (node, all) = (&mut self.nodes[index], || members.iter());
+        let containers = all().map(|it| (it.host(), &it.record.owner.target));
+        node.containers = BTreeSet::from_iter(containers).len();
+        node.hosts = all().map(|it| it.host().to_owned()).collect();
+        let services = all().flat_map(|it| it.record.services());
+        node.services = services.map(|it| it.name.to_string()).collect();
+        node.inbound = all().find_map(|it| Some(it.inbound.as_ref()?.to_string()));
+        node.outbound = all().find_map(|it| Some(it.outbound.as_ref()?.to_string()));
+    }
+
+    /// Adds the entries of a container's lists. `named` has the services that each name stands for.
+    fn entries(&mut self, member: &Member, named: &BTreeMap<Who, BTreeSet<usize>>) {
+        let own = self.node(Kind::Service, &member.label);
+        for entry in member.inbound.iter().flat_map(|list| &list.entries) {
+            let ports = Vec::from_iter(entry.ports.iter().map(Ports::to_string));
+            for who in &entry.from {
+                let services = named.get(who).cloned();
+                let other = || [self.node(Kind::Client, &who.to_string())].into();
+                for from in services.unwrap_or_else(other) {
+                    self.edge((from, own), State::Allowed, &ports);
+                }
+            }
+        }
+        for entry in member.outbound.iter().flat_map(|list| &list.entries) {
+            let to = self.node(Kind::Destination, &entry.to.to_string());
+            let ports = Vec::from_iter(entry.ports.iter().map(Ports::to_string));
+            self.edge((own, to), State::Allowed, &ports);
+        }
+    }
+
+    /// Adds the noted pairs. Clients outside the tenant are drawn as their keyword, since there may be thousands.
+    fn noted(&mut self, all: &[&Seen<'_>]) {
+        let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for seen in all {
+            if matches!(seen.peer, Peer::Destination(_)) {
+                let own = destinations.entry(&seen.owner_name).or_default();
+                own.insert(&seen.peer_name);
+            }
+        }
+        for seen in all {
+            let own = self.node(Kind::Service, &seen.owner_name);
+            let ends = match &seen.peer {
+                Peer::Client(_) if seen.client.is_some() => {
+                    (self.node(Kind::Service, &seen.peer_name), own)
+                }
+                Peer::Client(client) => {
+                    let is_public = client.known_as.contains(&Who::Internet);
+                    let who = if is_public {
+                        Who::Internet
+                    } else {
+                        client.word()
+                    };
+                    (self.node(Kind::Client, &who.to_string()), own)
+                }
+                Peer::Destination(to) => {
+                    let count = destinations.get(seen.owner_name.as_str());
+                    let is_crowd = count.is_some_and(|all| all.len() > MOST_DESTINATIONS);
+                    let zone = to.zone().to_string();
+                    let name = if is_crowd { &zone } else { &seen.peer_name };
+                    (own, self.node(Kind::Destination, name))
+                }
+            };
+            let edge = self.edge(ends, seen.state(), &[seen.pair.traffic.to_string()]);
+            let packets = edge.packets.get_or_insert_default();
+            *packets = packets.saturating_add(seen.pair.packets);
+        }
+    }
+}
+
+impl Survey {
+    /// The paths of one tenant, or of all tenants that have lists.
+    pub fn paths(&self, tenant: Option<&TenantName>) -> Result<Vec<Paths>> {
+        let tenants = match tenant {
+            None => self.members.guarded_tenants(),
+            Some(tenant) if self.members.tenants().contains(tenant) => [tenant].into(),
+            Some(tenant) => {
+                let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
+                return Err(missing.hint("see all tenants: netpipe tenant list"));
+            }
+        };
+        let mut seen = self.seen();
+        seen.retain(|one| one.owner.is_some() && !one.is_only_trace());
+        let all = tenants.into_iter();
+        Ok(all.map(|tenant| self.paths_of(tenant, &seen)).collect())
+    }
+
+    fn paths_of(&self, tenant: &TenantName, seen: &[Seen<'_>]) -> Paths {
+        let (mut builder, mut services) = (Builder::default(), self.members.services());
+        services.retain(|(own, _), _| *own == tenant);
+        let mut named: BTreeMap<Who, BTreeSet<usize>> = BTreeMap::new();
+        for ((_, name), members) in &services {
+            builder.service(name, members);
+            let index = builder.node(Kind::Service, name);
+            for who in members.iter().flat_map(|member| member.known_as()) {
+                named.entry(who).or_default().insert(index);
+            }
+        }
+        for member in services.values().flatten() {
+            builder.entries(member, &named);
+        }
+        let own = seen.iter().filter(|one| one.pair.tenant == *tenant);
+        builder.noted(&Vec::from_iter(own));
+        let mut edges = Vec::from_iter(builder.edges.into_values());
+        for edge in &mut edges {
+            let order = |text: &String| (text.parse::<Ports>().ok(), text.clone());
+            edge.ports.sort_by_cached_key(order);
+            edge.ports.dedup();
+        }
+        Paths {
+            tenant: tenant.to_string(),
+            nodes: builder.nodes,
+            edges,
+        }
+    }
+}

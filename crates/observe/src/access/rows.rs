@@ -1,0 +1,103 @@
+//! The rows of `netpipe denied`. Field names and values are those of `--json`, and are stable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use super::Survey;
+use super::members::State;
+use super::seen::Seen;
+use netpipe_plan::router::access::Direction;
+use netpipe_spec::access::Traffic;
+use netpipe_spec::{Target, TenantName};
+
+/// The traffic from one client to one destination and port. Replicas and address families are added up.
+#[derive(Debug, Serialize)]
+pub struct Row {
+    pub tenant: TenantName,
+    pub from: String,
+    pub to: String,
+    /// `tcp`, `udp`, `icmp`, `dns` for the lookup of a name, or a protocol's number.
+    pub protocol: String,
+    pub port: Option<u16>,
+    #[serde(skip)]
+    pub traffic: Traffic,
+    pub packets: u64,
+    pub state: State,
+    pub list: Direction,
+    /// The container or service that has the list.
+    pub of: String,
+    /// The entry that would allow it.
+    pub entry: String,
+    /// The hosts that have noted it.
+    pub hosts: BTreeSet<String>,
+    pub from_addresses: BTreeSet<IpAddr>,
+    pub to_addresses: BTreeSet<IpAddr>,
+    /// The seconds since the last packet.
+    pub age: Option<u64>,
+    /// Whether the probes of `netpipe trace` explain all its packets.
+    pub only_trace: bool,
+}
+
+impl Row {
+    /// The row that a pair belongs to, with nothing counted.
+    fn of(seen: &Seen<'_>) -> Self {
+        let (traffic, list) = (seen.pair.traffic, seen.peer.direction());
+        let (own, other) = (seen.owner_name.clone(), seen.peer_name.clone());
+        let (from, to) = match list {
+            Direction::In => (other, own),
+            Direction::Out => (own, other),
+        };
+        let (protocol, port) = match traffic {
+            Traffic::Port(protocol, port) => (protocol.to_string(), Some(port)),
+            Traffic::Ping => ("icmp".to_owned(), None),
+            Traffic::Other(number) => (number.to_string(), None),
+            Traffic::Lookup => ("dns".to_owned(), None),
+        };
+        Self {
+            tenant: seen.pair.tenant.clone(),
+            from,
+            to,
+            protocol,
+            port,
+            traffic,
+            packets: 0,
+            state: seen.state(),
+            list,
+            of: seen.owner_name.clone(),
+            entry: seen.peer.entry(traffic),
+            hosts: BTreeSet::new(),
+            from_addresses: BTreeSet::new(),
+            to_addresses: BTreeSet::new(),
+            age: None,
+            only_trace: true,
+        }
+    }
+
+    fn count(&mut self, seen: &Seen<'_>) {
+        let (from, to) = seen.addresses();
+        self.packets = self.packets.saturating_add(seen.pair.packets);
+        self.hosts.insert(seen.host.to_owned());
+        self.from_addresses.insert(from);
+        self.to_addresses.extend(to);
+        self.age = self.age.into_iter().chain(seen.pair.age).min();
+        self.only_trace &= seen.is_only_trace();
+    }
+}
+
+impl Survey {
+    /// The rows in the order of their lists; with a target, those in which it is the client or the destination.
+    pub fn rows(&self, target: Option<&Target>) -> Vec<Row> {
+        let mut rows = BTreeMap::new();
+        for seen in self.seen() {
+            if target.is_none_or(|target| seen.involves(target)) {
+                let row = Row::of(&seen);
+                let list = (row.tenant.clone(), row.of.clone(), row.list);
+                let key = (list, seen.peer_name.clone(), row.traffic, row.state);
+                rows.entry(key).or_insert(row).count(&seen);
+            }
+        }
+        rows.into_values().collect()
+    }
+}

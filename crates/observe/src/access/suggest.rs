@@ -1,0 +1,162 @@
+//! The labels that would allow the traffic seen. Field names are those of `--json`, and are stable.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::Survey;
+use super::members::{Member, Peer, State};
+use super::seen::Seen;
+use netpipe_plan::router::access::Direction;
+use netpipe_spec::access::{ECHO_PORT, Fit, List, MOST_ENTRIES, Traffic};
+use netpipe_spec::{InList, OutList, Target, TenantName, listed};
+
+/// The most entries that one note repeats.
+const MOST_NAMED: usize = 8;
+
+/// The complete lists of one service or container.
+#[derive(Debug, Serialize)]
+pub struct Suggestion {
+    pub tenant: TenantName,
+    pub service: String,
+    /// None for a direction without a list, which stays without one.
+    #[serde(rename = "in")]
+    pub inbound: Option<InList>,
+    #[serde(rename = "out")]
+    pub outbound: Option<OutList>,
+    /// For a host that is a member, and so has no labels, the command that gives it the list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// The things to review before the lists are applied.
+    pub notes: Vec<String>,
+}
+
+impl Survey {
+    /// A suggestion for each service whose lists have `watch`, or have denied something.
+    pub fn suggestions(&self, target: Option<&Target>) -> Vec<Suggestion> {
+        let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for seen in self.seen() {
+            if let Some(owner) = seen.owner {
+                let key = (&owner.tenant, owner.label.as_str());
+                by_service.entry(key).or_default().push(seen);
+            }
+        }
+        let mut all = Vec::new();
+        for ((tenant, service), members) in self.members.services() {
+            let seen = by_service.remove(&(tenant, service)).unwrap_or_default();
+            if target.is_none_or(|target| members.iter().any(|it| it.is_called(target))) {
+                all.extend(suggestion((tenant, service), &members, &seen));
+            }
+        }
+        all
+    }
+}
+
+fn suggestion(
+    (tenant, service): (&TenantName, &str),
+    members: &[&Member],
+    seen: &[Seen<'_>],
+) -> Option<Suggestion> {
+    let inbound = united(members.iter().filter_map(|it| it.inbound.as_ref()));
+    let outbound = united(members.iter().filter_map(|it| it.outbound.as_ref()));
+    let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
+        || outbound.as_ref().is_some_and(|list| list.watch);
+    if !is_watched && seen.is_empty() {
+        return None;
+    }
+    let (mut clients, mut destinations) = (Vec::new(), Vec::new());
+    for one in seen.iter().filter(|one| is_taken(one)) {
+        match &one.peer {
+            Peer::Client(client) => clients.push((client, one.pair.traffic)),
+            Peer::Destination(to) => destinations.push((to, one.pair.traffic)),
+        }
+    }
+    let (inbound, in_fit) = inbound.map(|list| list.extended(&clients)).unzip();
+    let (outbound, out_fit) = outbound.map(|list| list.extended(&destinations)).unzip();
+    let mut notes = notes(seen);
+    for (list, fit) in [(Direction::In, in_fit), (Direction::Out, out_fit)] {
+        let list = list.word();
+        notes.extend(match fit {
+            Some(Fit::Widened) => Some(format!(
+                "`{list}` allows more than was seen, because a list has at most {MOST_ENTRIES} entries"
+            )),
+            Some(Fit::Full) => Some(format!("`{list}` has no room for the traffic that was seen")),
+            Some(Fit::Exact) | None => None,
+        });
+    }
+    let host = members.iter().find(|member| member.record.is_host());
+    let command = host.and_then(|host| {
+        let (network, list) = (host.record.network.as_ref()?, inbound.as_ref()?);
+        Some(format!("netpipe attach host net:{network} --in '{list}'"))
+    });
+    Some(Suggestion {
+        tenant: tenant.clone(),
+        service: service.to_owned(),
+        inbound,
+        outbound: outbound.filter(|_| host.is_none()),
+        command,
+        notes,
+    })
+}
+
+/// One list for all links of a service. Their lists differ during an update, and in networks with different defaults.
+fn united<'l, E: Clone + PartialEq + 'l>(
+    lists: impl Iterator<Item = &'l List<E>>,
+) -> Option<List<E>> {
+    lists.cloned().reduce(|mut all, mut next| {
+        next.entries.retain(|entry| !all.entries.contains(entry));
+        all.entries.append(&mut next.entries);
+        all.watch |= next.watch;
+        all
+    })
+}
+
+/// The address of a client that is gone may be any container's tomorrow.
+fn is_taken(seen: &Seen<'_>) -> bool {
+    !seen.is_only_trace() && !seen.is_client_gone && !seen.peer.is_behind_uplink()
+}
+
+fn notes(seen: &[Seen<'_>]) -> Vec<String> {
+    let (taken, left_out): (Vec<_>, Vec<_>) = seen.iter().partition(|one| is_taken(one));
+    // Any entry for the same end allows its lookups, and the pings of a client.
+    let with_ports = taken.iter().filter(|it| it.pair.traffic.ports().is_some());
+    let with_ports = BTreeSet::from_iter(with_ports.map(|it| (it.peer.direction(), &it.peer_name)));
+    let echo = format!("port {ECHO_PORT} stands for the pings of");
+    let mut all: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+    let mut note = |why, text: String| all.entry(why).or_default().insert(text);
+    for one in left_out {
+        let why = if one.is_only_trace() {
+            "left out, because only `netpipe trace` has sent it:"
+        } else if one.peer.is_behind_uplink() {
+            "left out, because a container came by the published port; have it connect by name, or add:"
+        } else {
+            "left out, because no container has the address any more:"
+        };
+        note(why, one.peer.entry(one.pair.traffic));
+    }
+    for one in &taken {
+        let (list, traffic) = (one.peer.direction(), one.pair.traffic);
+        let is_alone = !with_ports.contains(&(list, &one.peer_name));
+        let entry = || one.peer.entry(traffic);
+        match (list, traffic) {
+            (Direction::In, Traffic::Ping) | (_, Traffic::Lookup) if !is_alone => continue,
+            (Direction::In, Traffic::Ping) => note(echo.as_str(), entry()),
+            (_, Traffic::Lookup) => note("only the name was seen, so add the port:", entry()),
+            (_, Traffic::Port(..)) => false,
+            _ => note("all ports, for pings or another protocol:", entry()),
+        };
+        if one.state() == State::Denied {
+            note("denied so far:", entry());
+        }
+        if one.probes > 0 {
+            note("also sent by `netpipe trace`:", entry());
+        }
+    }
+    let line = |(why, entries): (&str, BTreeSet<String>)| {
+        let more = entries.len().saturating_sub(MOST_NAMED);
+        let more = (more > 0).then(|| format!("and {more} more"));
+        let first = entries.into_iter().take(MOST_NAMED);
+        format!("{why} {}", listed(first.chain(more)))
+    };
+    all.into_iter().map(line).collect()
+}

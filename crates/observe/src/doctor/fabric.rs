@@ -1,0 +1,52 @@
+//! Checks the fabric as `netpipe fabric status` does. Its faults are warnings, because this host still works.
+
+use super::{Check, Status};
+use crate::fabric::{self, Fault};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_spec::shown;
+use netpipe_tenants::ipam::access;
+
+const NAME: &str = "fabric";
+const STATUS: &str = "netpipe fabric status";
+
+/// `reopen` gives a context with the latest membership.
+pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Context>) -> Vec<Check> {
+    let Some(own) = &ctx.membership else {
+        return Vec::new();
+    };
+    if !has_store {
+        let detail = "the other hosts are not checked without the store";
+        return vec![Check::new(NAME, Status::Warn, detail).fix(STATUS)];
+    }
+    let mut checks = match fabric::settled_status(ctx, own, reopen) {
+        Ok(status) => of_status(status),
+        Err(error) => return vec![Check::of_error(NAME, Status::Warn, &error)],
+    };
+    for host in access::older_hosts(ctx).unwrap_or_default() {
+        let detail = format!(
+            "host `{}` runs an earlier release of netpipe, which ignores access lists",
+            shown(&host)
+        );
+        checks.push(Check::new(NAME, Status::Warn, detail).fix("upgrade netpipe on that host"));
+    }
+    checks
+}
+
+fn of_status(status: fabric::Status) -> Vec<Check> {
+    if status.faults.is_empty() {
+        let detail = match status.hosts.len() {
+            1 => format!("only this host, over {}", status.transport),
+            count => format!(
+                "packets pass to all {count} hosts, over {}",
+                status.transport
+            ),
+        };
+        return vec![Check::new(NAME, Status::Ok, detail).essential()];
+    }
+    let check = |Fault { host, what, hint }| {
+        let detail = format!("host `{}`: {what}", shown(&host));
+        Check::new(NAME, Status::Warn, detail).fix(hint)
+    };
+    status.faults.into_iter().map(check).collect()
+}

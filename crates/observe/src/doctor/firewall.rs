@@ -1,0 +1,106 @@
+//! Checks that the host's firewall lets the traffic of bridges, tunnels, routes and NAT pass.
+
+use std::collections::BTreeMap;
+
+use ipnetwork::IpNetwork;
+
+use super::{Check, Status};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::firewall::Survey;
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_host::{bridge, direct_route};
+use netpipe_spec::LinkKind;
+use netpipe_tenants::router;
+use netpipe_tenants::router::fabric_ports::Share;
+
+/// The records are read only if the store `answers`.
+pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
+    // The checks of the policies and of the store say why something cannot be read.
+    let Ok(mut survey) = Survey::new(ctx) else {
+        return Vec::new();
+    };
+    let mut bridges = BTreeMap::new();
+    let own = bridge::list(ctx).into_iter().flatten();
+    bridges.extend(
+        own.filter(bridge::Found::is_ours)
+            .map(|one| (one.link.name, Vec::new())),
+    );
+    if answers {
+        let _ = recorded(ctx, &mut survey, &mut bridges);
+    }
+    // Without a bridge, the further findings concern only a bridge that may be added later.
+    let real = bridges.is_empty().then_some(survey.found.len());
+    if bridges.is_empty() {
+        bridges.insert("BRIDGE".to_owned(), Vec::new());
+    }
+    for (name, subnets) in bridges {
+        let _ = survey
+            .bridge(&name, &subnets)
+            .and_then(|()| survey.dhcp(&name));
+    }
+    let found = survey.found.into_iter().enumerate();
+    let checks = found.map(|(nth, one)| {
+        let check = Check::new("firewall", Status::Warn, one.detail).fix(one.fix);
+        check.if_used(real.is_none_or(|real| nth < real))
+    });
+    let conflicts = answers.then(|| router::fabric_ports::conflicts(ctx).unwrap_or_default());
+    let conflicts = conflicts.into_iter().flatten().map(|conflict| {
+        Check::new("ports", Status::Warn, conflict.to_string())
+            .fix("move the holder of the port, or publish the service at another one")
+    });
+    checks.chain(conflicts).collect()
+}
+
+/// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.
+fn recorded(
+    ctx: &Context,
+    survey: &mut Survey<'_>,
+    bridges: &mut BTreeMap<String, Vec<IpNetwork>>,
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    for record in registry.attachments()?.records {
+        if record.kind == LinkKind::Bridge && record.firewall {
+            let subnets = bridges.entry(record.link.to_string()).or_default();
+            subnets.extend(record.own_addresses());
+        }
+        survey.member(&record)?;
+    }
+    for (_, network) in registry.networks()? {
+        if let Some(bridge) = network.bridge {
+            bridges
+                .entry(bridge.to_string())
+                .or_default()
+                .extend(network.subnets);
+        }
+    }
+    survey.fabric()?;
+    let served = router::lookup::networks(ctx)?;
+    for name in served.networks.keys() {
+        survey.way_out(&served, name)?;
+    }
+    for record in ctx.registry()?.published()? {
+        survey.ports(&served, &record)?;
+    }
+    survey.fabric_ports(&served, &Share::of_host(ctx)?.forwards)?;
+    for tunnel in registry.tunnels()? {
+        let name = tunnel.name.as_str();
+        survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;
+        tunnel
+            .routes
+            .iter()
+            .try_for_each(|subnet| survey.route(name, *subnet))?;
+    }
+    for route in direct_route::readable(ctx)?
+        .iter()
+        .filter(|route| route.firewall)
+    {
+        survey.route(route.dev.as_str(), route.subnet)?;
+    }
+    if ctx.has_switch() {
+        for port in ovs_tunnel::list(ctx)?.iter().filter(|port| port.owned) {
+            survey.tunnel(&port.name, &port.encap, &[])?;
+        }
+    }
+    Ok(())
+}

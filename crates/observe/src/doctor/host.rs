@@ -1,0 +1,185 @@
+//! Checks the privileges of this process, and the host's settings for namespaces and packets.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use super::{Check, Status};
+use netpipe_spec::NETNS_DIR;
+use netpipe_sys::capability::{self, Capability};
+use netpipe_sys::firewall::{FamilyState, Filter, ForwardState};
+use netpipe_sys::mounts::{self, Mount};
+use netpipe_sys::{netns, sysctl};
+
+fn need(capability: Capability) -> (Status, &'static str) {
+    match capability {
+        Capability::NetAdmin => (Status::Bad, "no link can be made"),
+        Capability::SysAdmin => (Status::Bad, "no namespace can be entered"),
+        Capability::SysPtrace => (Status::Warn, "other users' processes cannot be targets"),
+        Capability::NetRaw => (Status::Warn, "addresses cannot be announced"),
+    }
+}
+
+pub fn capabilities() -> Vec<Check> {
+    let held = match capability::effective() {
+        Ok(held) => held,
+        Err(error) => return vec![Check::of_error("capabilities", Status::Bad, &error)],
+    };
+    let check = |capability: Capability| {
+        let name = capability.name();
+        if held.contains(&capability) {
+            return Check::new(name, Status::Ok, "in effect");
+        }
+        let (status, lack) = need(capability);
+        Check::new(name, status, format!("missing: {lack}")).fix("run as root")
+    };
+    Capability::ALL.into_iter().map(check).collect()
+}
+
+/// Checks that namespaces have cookies, and that named ones are visible in other mount namespaces.
+pub fn namespaces() -> Vec<Check> {
+    let cookie = match netns::cookie_here() {
+        0 => Check::new(
+            "namespace identity",
+            Status::Bad,
+            "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
+        )
+        .fix("use Linux 5.14 or later"),
+        _ => Check::new("namespace identity", Status::Ok, "SO_NETNS_COOKIE works"),
+    };
+    vec![cookie, named()]
+}
+
+fn named() -> Check {
+    let name = "named namespaces";
+    let point = Path::new(NETNS_DIR);
+    let to_come = || {
+        let detail = format!("{NETNS_DIR} is made a shared mount by the first `netpipe netns add`");
+        Check::new(name, Status::Info, detail)
+    };
+    let found = mounts::list().and_then(|all| Ok(mounts::at(&all, point)?.cloned()));
+    match found {
+        Ok(Some(Mount { shared: true, .. })) => {
+            Check::new(name, Status::Ok, format!("{NETNS_DIR} is shared"))
+        }
+        Ok(Some(_)) => Check::new(
+            name,
+            Status::Warn,
+            format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
+        )
+        .fix(format!("mount --make-shared {NETNS_DIR}")),
+        Ok(None) => to_come(),
+        Err(error) if error.kind() == ErrorKind::NotFound => to_come(),
+        Err(error) => Check::new(name, Status::Warn, format!("{NETNS_DIR}: {error}")),
+    }
+}
+
+/// The policies of FORWARD, and whether frames between two ports of a bridge meet them.
+pub fn firewall() -> Vec<Check> {
+    let state = match ForwardState::read() {
+        Ok(state) => state,
+        Err(error) => return vec![Check::of_error("firewall", Status::Warn, &error)],
+    };
+    let warnings = state.families.iter().filter_map(|one| one.unread.clone());
+    let warnings = warnings.map(|warning| Check {
+        fix: warning.fix,
+        ..Check::new("firewall", Status::Warn, warning.detail)
+    });
+    state.families.iter().map(family).chain(warnings).collect()
+}
+
+fn family(state: &FamilyState) -> Check {
+    let name = format!("firewall {}", state.family);
+    let policies: Vec<_> = state.filters.iter().filter_map(policy).collect();
+    let policies = match policies.is_empty() {
+        true => "no FORWARD chain".to_owned(),
+        false => policies.join(", "),
+    };
+    let own = state.bridges.join(", ");
+    let (status, bridged) = match state.bridge_netfilter {
+        false if own.is_empty() => (
+            Status::Ok,
+            "br_netfilter is off: bridged frames pass".to_owned(),
+        ),
+        false => (
+            Status::Info,
+            format!("br_netfilter is on for these bridges only, by their own setting: {own}"),
+        ),
+        true => (
+            Status::Info,
+            "br_netfilter is on: netpipe adds a rule where a bridge needs one".to_owned(),
+        ),
+    };
+    Check::new(name, status, format!("{bridged}; {policies}"))
+}
+
+fn policy(filter: &Filter) -> Option<String> {
+    let policy = filter.forward_policy?;
+    Some(format!("FORWARD policy {policy} ({})", filter.backend))
+}
+
+/// Checks the sysctls that affect traffic.
+pub fn settings() -> Vec<Check> {
+    let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
+    let rp_filter = if strict {
+        Check::new(
+            "rp_filter",
+            Status::Warn,
+            "strict on all links: packets that come in by another link than they would leave \
+             by are dropped",
+        )
+        .fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
+    } else {
+        Check::new("rp_filter", Status::Ok, "not strict on all links")
+    };
+    let value = |key: &str| sysctl::get(key).unwrap_or_else(|| "none".into());
+    let forward = Check::new(
+        "ip_forward",
+        Status::Info,
+        format!(
+            "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
+            value("net/ipv4/ip_forward"),
+            value("net/ipv6/conf/all/forwarding")
+        ),
+    );
+    vec![rp_filter, forward]
+}
+
+/// Checks the kernel's tables of ARP and neighbour discovery. All namespaces share each, so containers
+/// that talk to many others fill them, and then packets are dropped.
+pub fn neighbours() -> Vec<Check> {
+    let of = |(family, file)| {
+        let text = std::fs::read_to_string(format!("/proc/net/stat/{file}"));
+        neighbour_table(family, &text.ok()?)
+    };
+    let tables = [("ipv4", "arp_cache"), ("ipv6", "ndisc_cache")];
+    tables.into_iter().filter_map(of).collect()
+}
+
+/// The statistics have a line of names, and one of hexadecimal numbers for each processor.
+fn neighbour_table(family: &str, statistics: &str) -> Option<Check> {
+    let mut lines = statistics.lines().map(str::split_whitespace);
+    let column = lines.next()?.position(|name| name == "table_fulls")?;
+    let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(column)?, 16).ok());
+    let full = Some(counts.sum::<u64>()).filter(|full| *full > 0)?;
+    let detail = format!("the table of {family} has been full {full} times since the boot");
+    let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
+    Some(Check::new("neighbours", Status::Warn, detail).fix(fix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_table_that_has_overflowed_is_named_with_its_setting() {
+        let table = |fulls: [&str; 2]| {
+            let [one, other] = fulls;
+            format!("entries  allocs table_fulls\n00000400 00000abc {one}\n00000400 1 {other}\n")
+        };
+        assert_eq!(neighbour_table("ipv4", &table(["00000000"; 2])), None);
+        let found = neighbour_table("ipv6", &table(["00000010", "00000001"])).unwrap();
+        assert!(found.detail.contains("full 17 times"), "{found:?}");
+        let setting = "net.ipv6.neigh.default.gc_thresh3";
+        assert!(found.fix.unwrap().contains(setting));
+    }
+}

@@ -1,0 +1,185 @@
+//! Checks the embedded or the shared store.
+
+use std::path::Path;
+
+use nix::sys::statvfs::statvfs;
+use nix::unistd::{AccessFlags, access};
+
+use super::{Check, Status};
+use crate::fabric::{self, Fault};
+use netpipe_context::Context;
+use netpipe_context::messages::listed;
+use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
+use netpipe_store::{Kv, RangeRequest};
+
+/// Free bytes below which the check warns.
+const LITTLE: u64 = 64 << 20;
+/// Free bytes below which a commit may fail.
+const NONE: u64 = 1 << 20;
+
+/// Checks that the store opens, is writable and has space to grow. Creates nothing.
+pub fn examine(ctx: &Context) -> Vec<Check> {
+    let state_dir = &ctx.state_dir;
+    if let Err(error) = ctx.records.refuse_second_registry() {
+        return vec![Check::of_error("store", Status::Bad, &error)];
+    }
+    match shared(ctx) {
+        Some(check) => {
+            let votes = ctx.membership.as_ref().is_some_and(|own| own.votes);
+            let backups = if check.status == Status::Ok {
+                backups(ctx)
+            } else {
+                Vec::new()
+            };
+            [
+                vec![check.essential(), writable(state_dir, nearest(state_dir))],
+                Vec::from_iter(votes.then(|| room(state_dir))),
+                backups,
+            ]
+            .concat()
+        }
+        None => local(state_dir),
+    }
+}
+
+/// Checks that a fabric could be restored.
+fn backups(ctx: &Context) -> Vec<Check> {
+    let warnings = ctx
+        .membership
+        .iter()
+        .filter_map(|own| fabric::backup_warnings(ctx, own).ok());
+    let check = |warning: Fault| Check::new("backup", Status::Warn, warning.what).fix(warning.hint);
+    warnings.flatten().map(check).collect()
+}
+
+/// Checks the shared store, if one is configured.
+fn shared(ctx: &Context) -> Option<Check> {
+    let remote = ctx.records.remote()?;
+    let urls = listed(&remote.access.endpoints);
+    // A host of a fabric may read only netpipe's keys.
+    let readable = ctx
+        .membership
+        .as_ref()
+        .map_or("/".into(), |_| netpipe_registry::keys::all());
+    let all = RangeRequest {
+        count_only: true,
+        ..RangeRequest::prefix(readable)
+    };
+    let answer = ctx
+        .records
+        .connect(remote)
+        .and_then(|kv| kv.range(&all).map_err(Into::into));
+    Some(match answer {
+        Ok(found) => Check::new(
+            "store",
+            Status::Ok,
+            format!("{urls}, revision {}, {} keys", found.revision, found.count),
+        ),
+        Err(error) => Check::of_error("store", Status::Bad, &error),
+    })
+}
+
+fn local(state_dir: &Path) -> Vec<Check> {
+    let existing = nearest(state_dir);
+    vec![
+        contents(state_dir).essential(),
+        writable(state_dir, existing),
+        room(existing),
+    ]
+}
+
+/// The directory itself, or its nearest existing ancestor.
+fn nearest(state_dir: &Path) -> &Path {
+    let mut above = state_dir.ancestors();
+    above.find(|path| path.exists()).unwrap_or(Path::new("."))
+}
+
+fn contents(state_dir: &Path) -> Check {
+    let path = state_dir.join(FILE_NAME);
+    let shown = path.display();
+    if !path.exists() {
+        let detail = format!("{shown} is created by the first command that needs it");
+        return Check::new("store", Status::Info, detail);
+    }
+    let all = RangeRequest::prefix("/").limit(1);
+    match LocalKv::open_read_only(state_dir).range(&all) {
+        Ok(found) => Check::new(
+            "store",
+            Status::Ok,
+            format!(
+                "{shown}, format {FORMAT}, revision {}, {} records",
+                found.revision, found.count
+            ),
+        ),
+        Err(error) => Check::of_error("store", Status::Bad, &error.into()),
+    }
+}
+
+fn writable(state_dir: &Path, existing: &Path) -> Check {
+    let name = "store writable";
+    let file = state_dir.join(FILE_NAME);
+    let directory = access(existing, AccessFlags::W_OK | AccessFlags::X_OK);
+    let file = match file.exists() {
+        true => access(&file, AccessFlags::R_OK | AccessFlags::W_OK),
+        false => Ok(()),
+    };
+    match directory.and(file) {
+        Ok(()) => Check::new(name, Status::Ok, format!("{}", state_dir.display())),
+        Err(errno) => Check::new(
+            name,
+            Status::Bad,
+            format!("cannot write {}: {}", existing.display(), errno.desc()),
+        )
+        .fix("run as root, or name another directory with --state-dir"),
+    }
+}
+
+fn room(existing: &Path) -> Check {
+    let name = "store room";
+    let place = existing.display();
+    let free = match statvfs(existing) {
+        #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
+        Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
+        Err(errno) => return Check::new(name, Status::Warn, format!("{place}: {}", errno.desc())),
+    };
+    let status = match free {
+        ..NONE => Status::Bad,
+        NONE..LITTLE => Status::Warn,
+        _ => Status::Ok,
+    };
+    let check = Check::new(name, status, format!("{} MiB free at {place}", free >> 20));
+    match status {
+        Status::Ok => check,
+        _ => check.fix("make room in its file system, or name another with --state-dir"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{local, nearest};
+    use crate::doctor::Status;
+    use std::path::Path;
+
+    #[test]
+    fn a_missing_store_is_not_made() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = dir.path().join("a/b");
+        assert_eq!(nearest(&state), dir.path());
+        let checks = local(&state);
+        assert_eq!(checks[0].status, Status::Info);
+        assert_eq!(checks[1].status, Status::Ok);
+        assert!(!state.exists());
+    }
+
+    #[test]
+    fn what_is_no_store_is_bad() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("kv.redb"), "x".repeat(10_000)).unwrap();
+        assert_eq!(local(dir.path())[0].status, Status::Bad);
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_written_is_bad() {
+        assert_eq!(local(Path::new("/proc/sys/nope"))[1].status, Status::Bad);
+    }
+}

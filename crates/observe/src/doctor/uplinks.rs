@@ -1,0 +1,108 @@
+//! Checks the addresses under which the host sees its tenants, against the host's routes and routing rules.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::{Check, Status};
+use netpipe_base::{Context as _, Result};
+use netpipe_context::{Context, links, uplink_range};
+use netpipe_plan::router::{Networks, names};
+use netpipe_spec::overlap;
+use netpipe_sys::policy::{self, Selector};
+use netpipe_tenants::router::{lookup, uplinks};
+
+const NAME: &str = "uplinks";
+
+/// A route to a wider range than this is unlikely to have a machine at a tenant's address.
+const LEAST_PREFIX: u8 = 16;
+
+pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
+    // The checks of the store say why the networks cannot be read.
+    let served = has_store.then(|| lookup::networks(ctx).ok()).flatten();
+    let Some(served) = served.filter(|served| served.nat().has_uplinks()) else {
+        return Vec::new();
+    };
+    checks(ctx, &served).unwrap_or_else(|error| vec![Check::of_error(NAME, Status::Warn, &error)])
+}
+
+fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
+    let (range, mut host) = (served.uplinks, ctx.host_netlink()?);
+    let rules =
+        policy::selectors(&mut host).or_failed(|| "cannot read the routing rules".into())?;
+    let own = Vec::from_iter(links::addresses(&mut host)?.iter().map(|it| it.ip.ip()));
+    let mut all = missed_rules(served, &rules, &own);
+    let again = format!(
+        "rm {} && netpipe check --repair",
+        uplink_range::file(ctx).display()
+    );
+    let mut routed = uplinks::routed(ctx)?;
+    routed.retain(|to| range.is_private() && to.prefix() >= LEAST_PREFIX);
+    let hidden = served.tenants.iter().find_map(|(tenant, number)| {
+        let address = range.address(*number, false);
+        Some((
+            tenant,
+            address,
+            routed.iter().find(|to| to.contains(address))?,
+        ))
+    });
+    let seen = format!("the host sees tenants in {}", range.subnet(false));
+    all.push(match hidden {
+        Some((tenant, address, to)) => {
+            let detail =
+                format!("{seen}, so tenant `{tenant}` hides {address} of the route to {to}");
+            let fix = format!(
+                "choose another range, which closes the tenants' connections to external networks: \
+                 {again}"
+            );
+            Check::new(NAME, Status::Warn, detail).fix(fix)
+        }
+        None if range.is_private() => Check::new(NAME, Status::Ok, seen),
+        None => {
+            let detail = format!("{seen}, which rules for private ranges miss");
+            let fix =
+                format!("match only the links `npr*` in your rules for tenants, then: {again}");
+            Check::new(NAME, Status::Info, detail).fix(fix)
+        }
+    });
+    Ok(all)
+}
+
+/// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
+/// the host's `own` addresses is meant for the host.
+fn missed_rules(served: &Networks, rules: &[Selector], own: &[IpAddr]) -> Vec<Check> {
+    let mut all = Vec::new();
+    for (name, spec) in served.networks.iter().filter(|(_, it)| it.has_way_out()) {
+        let Some(&number) = spec.tenant.as_ref().and_then(|it| served.tenants.get(it)) else {
+            continue;
+        };
+        for rule in rules {
+            let is_meant = |from: &IpNetwork| {
+                spec.subnets.iter().any(|subnet| overlap(*subnet, *from))
+                    && !own.iter().any(|ip| from.contains(*ip))
+            };
+            let Some(from) = rule.from.filter(is_meant) else {
+                continue;
+            };
+            let (uplink, ipv6) = (names::uplink(number), from.is_ipv6());
+            let seen = served.uplinks.address(number, ipv6);
+            let applies = |other: &Selector| {
+                (other.ipv6, other.table) == (ipv6, rule.table)
+                    && (other.input.as_deref() == Some(uplink.as_str())
+                        || other.from.is_some_and(|from| from.contains(seen)))
+            };
+            if !rules.iter().any(applies) {
+                let detail = format!(
+                    "the routing rule `from {from}` misses network `{name}`, whose packets the host sees from {seen}"
+                );
+                let ip = if ipv6 { "ip -6" } else { "ip" };
+                let action = rule
+                    .table
+                    .map_or("prohibit".into(), |it| format!("table {it}"));
+                let fix = format!("{ip} rule add iif {uplink} {action}");
+                all.push(Check::new(NAME, Status::Warn, detail).fix(fix));
+            }
+        }
+    }
+    all
+}

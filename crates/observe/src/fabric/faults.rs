@@ -1,0 +1,229 @@
+//! The faults and risks of a fabric, each with what helps.
+
+use std::path::Path;
+
+use super::{Fault, Host, Probe, Role};
+use netpipe_base::Result;
+use netpipe_context::records::membership::{self, File, Membership};
+use netpipe_context::records::removed::{self, REJOIN, REMOVED};
+use netpipe_context::{Context, agent, links};
+use netpipe_plan::router::Overlay;
+use netpipe_registry::fabric::{self, BackupRecord, Hosts};
+use netpipe_registry::keys;
+use netpipe_registry::lease::now;
+use netpipe_registry::trust::CaRecord;
+use netpipe_spec::listed;
+use netpipe_tenants::router;
+
+/// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
+pub(super) fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
+    let removed = removed::read(&ctx.state_dir).unwrap_or_default();
+    if removed.0.is_empty() || ctx.records.is_offline() {
+        return Ok(Vec::new());
+    }
+    let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
+    hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
+    let fault = |host: String| Fault {
+        what: "it was removed, but the store still has it".into(),
+        hint: format!("on a manager: netpipe host del {host} --force"),
+        host,
+    };
+    Ok(hosts.into_keys().map(fault).collect())
+}
+
+/// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
+pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
+    const DAY: u64 = 24 * 60 * 60;
+    let mut all = Vec::new();
+    if ctx.records.is_offline() {
+        return Ok(all);
+    }
+    let (kv, mut add) = (ctx.records.kv()?, |host: &str, what: &str, hint: String| {
+        all.push(Fault {
+            host: host.into(),
+            what: what.into(),
+            hint,
+        });
+    });
+    if own.etcd.is_none() && own.fabric.managers.len() == 1 {
+        let last = fabric::one::<BackupRecord>(kv, &keys::backup())?;
+        let ca = CaRecord::read(kv, &own.fabric)?.digest;
+        let last = last.filter(|last| last.ca == ca);
+        let hosts = Hosts::read(kv)?;
+        let manager = hosts.managers().next();
+        if let Some(manager) = manager.filter(|_| last.is_none_or(|last| last.at + 7 * DAY < now()))
+        {
+            let hint = format!(
+                "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
+            );
+            add(
+                manager,
+                "the store has one copy, and no usable backup of the last 7 days",
+                hint,
+            );
+        }
+    }
+    let age = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok()?.elapsed().ok();
+    let latest = membership::daily_backups(&ctx.state_dir)
+        .pop()
+        .and_then(age);
+    if File::CaKey.path(&ctx.state_dir).exists()
+        && latest.is_some_and(|age| age.as_secs() > 2 * DAY)
+    {
+        add(
+            &own.name,
+            "its last daily backup is older than two days",
+            SEE_WHY.into(),
+        );
+    }
+    Ok(all)
+}
+
+/// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
+pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
+    let latest = membership::daily_backups(state_dir).pop();
+    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
+    format!("{condition}: netpipe fabric restore {file}")
+}
+
+/// What helps while the store does not answer. Each way leads only to those after it.
+fn ways_back(state_dir: &Path, own: &Membership) -> String {
+    if own.etcd.is_some() {
+        let restore = restore_hint(state_dir, "if the etcd has lost its data");
+        return format!("see `netpipe kv status`; {restore}");
+    }
+    format!(
+        "start the agents of the managers, see `netpipe doctor` there, and open TCP ports {} and \
+         {} on them; if most are permanently lost or have new addresses, run this on one that is \
+         left: netpipe fabric init --recover; {}",
+        own.fabric.client_port(),
+        own.fabric.peer_port(),
+        restore_hint(state_dir, "if no manager has its data")
+    )
+}
+
+pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fault>> {
+    let mut faults = Vec::new();
+    let mut add = |what: String, hint: String| {
+        faults.push(Fault {
+            host: own.name.clone(),
+            what,
+            hint,
+        });
+    };
+    let held = links::addresses(&mut ctx.host_netlink()?)?;
+    if held.iter().all(|held| held.ip.ip() != own.local) {
+        add(
+            format!("this host waits for its address {}", own.local),
+            "restore that address, or specify another: netpipe fabric init --advertise \
+             ADDRESS"
+                .into(),
+        );
+    }
+    if ctx.records.is_removed() {
+        add(REMOVED.into(), REJOIN.into());
+    } else if ctx.records.is_offline() {
+        add(
+            "the store does not answer; existing traffic continues, but no new addresses can be \
+             assigned"
+                .into(),
+            ways_back(&ctx.state_dir, own),
+        );
+    } else if !hosts.iter().any(|host| host.this_host) {
+        add(REMOVED.into(), REJOIN.into());
+    } else if hosts.iter().all(|host| host.role == Role::Host) {
+        add(
+            "the fabric has no manager".into(),
+            "start the agents of its last managers".into(),
+        );
+    } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
+        let older = Hosts::read(ctx.records.kv()?)?.bound_to_first_ca();
+        add(
+            "the fabric's CA is to be replaced, and is still in use".into(),
+            match older.is_empty() {
+                true => "start the managers' agents, or remove the managers that are lost".into(),
+                false => format!(
+                    "upgrade netpipe and restart its agent on: {}",
+                    listed(&older)
+                ),
+            },
+        );
+    }
+    if agent::process(&ctx.state_dir).is_none() {
+        add(
+            "no agent runs here, so this host does not apply changes from other hosts".into(),
+            START.into(),
+        );
+    }
+    if let Some(line) = router::plan(ctx, &router::Part::Hub)?
+        .lines()
+        .first()
+        .filter(|_| agent::process(&ctx.state_dir).is_none())
+    {
+        add(
+            format!("the hub is not as it should be: {line}"),
+            "netpipe check --repair".into(),
+        );
+    }
+    Ok(faults)
+}
+
+const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
+const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
+
+/// What is wrong with another host, and what helps.
+pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
+    let (name, address) = (&host.name, host.address);
+    let packets = match own.port.zip(host.port) {
+        None => "IP protocol 47 (GRE)".into(),
+        Some((ours, theirs)) if ours == theirs => format!("UDP port {ours}"),
+        Some((ours, theirs)) => format!("UDP ports {ours} and {theirs}"),
+    };
+    let (what, hint) = match host.probe.filter(|it| !it.is_whole()) {
+        None if host.member_fails => (
+            "its member of the store ends again and again, or lags".into(),
+            SEE_WHY.into(),
+        ),
+        None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
+            "its member of the store does not answer with the latest data".into(),
+            format!("a member that lags is replaced within a minute; if this lasts, open the store's TCP ports, or {SEE_WHY}"),
+        ),
+        _ if host.this_host => return None,
+        None if host.agent == Some(false) => ("its agent does not run, so it does not apply changes from other hosts".into(), START.into()),
+        None => return None,
+        Some(Probe { small: false, .. }) if host.agent == Some(false) => (
+            "no packet passes, and its agent does not run: it may be off".into(),
+            format!("{START}; if it is permanently lost, on a manager: netpipe host del {name}"),
+        ),
+        Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
+            Some(relay) => (
+                format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
+                format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
+            ),
+            None => (
+                "no packet passes, because both hosts are behind NAT".into(),
+                format!("in one LAN, allow {packets} between them; for a relay, upgrade netpipe on both and on a host that they reach"),
+            ),
+        },
+        Some(Probe { small: false, .. }) => (
+            format!("no packet passes the tunnel to {address}"),
+            format!("let {packets} through between the two hosts, in both directions and in their own firewalls"),
+        ),
+        Some(Probe { full: false, largest, .. }) => {
+            let fits = largest.map(|size| size + own.transport.overhead(address.is_ipv6()));
+            (
+                format!("packets of {} bytes are lost{}", host.mtu, largest.map(|it| format!(", and {it} pass")).unwrap_or_default()),
+                format!("give this host the path's MTU: netpipe fabric init --mtu {}", fits.map_or("BYTES".into(), |it| it.to_string())),
+            )
+        }
+        Some(_) => (
+            "pings pass, and TCP does not".into(),
+            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool -K INTERFACE tx-checksum-ip-generic off".into(),
+        ),
+    };
+    Some(Fault {
+        host: name.clone(),
+        what,
+        hint,
+    })
+}

@@ -1,0 +1,308 @@
+//! The state of a fabric as this host sees it: what the records say of each host, and what packets show.
+
+mod faults;
+mod settle;
+
+pub use faults::{backup_warnings, fault, restore_hint};
+pub use settle::settled_status;
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::records::membership::{File, Membership};
+use netpipe_plan::router::{names, relay, relays};
+use netpipe_registry::fabric::{NodeRecord, VtepRecord};
+use netpipe_registry::host;
+use netpipe_spec::Transport;
+use netpipe_sys::reach::{self, Connection};
+use netpipe_tenants::router::{self, drain, mesh};
+
+/// The hosts that are probed at once.
+const AT_ONCE: usize = 64;
+
+/// The size of a small probe.
+const SMALL: u32 = 84;
+
+/// A port that is closed in every hub. The kernel's refusal is the answer, so no process has to run there.
+const CLOSED: u16 = 9;
+
+/// The fabric's own store, as opposed to an etcd.
+const MEMBERS: &str = "members";
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Status {
+    pub transport: Transport,
+    pub port: Option<u16>,
+    /// That of containers on this host.
+    pub mtu: u32,
+    /// `members`, or the URLs of an etcd.
+    pub store: String,
+    pub store_answers: bool,
+    pub hosts: Vec<Host>,
+    pub faults: Vec<Fault>,
+    /// Risks that are no fault yet.
+    pub warnings: Vec<Fault>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Host {
+    pub name: String,
+    pub address: IpAddr,
+    pub role: Role,
+    pub this_host: bool,
+    pub behind_nat: bool,
+    /// Its UDP port; none for GRE.
+    pub port: Option<u16>,
+    /// The host that relays this host's packets to it.
+    pub relay: Option<String>,
+    /// Whether the host reports that its member of the store ends again and again, or lags.
+    pub member_fails: bool,
+    /// Whether its member answers with the latest data; none if it has no vote, or if it was not asked.
+    pub member_keeps_up: Option<bool>,
+    /// Whether its agent runs; none while the store does not answer.
+    pub agent: Option<bool>,
+    /// Whether `netpipe host drain` or a shutdown has taken its backends out.
+    pub drained: bool,
+    /// The MTU of containers' packets to it.
+    pub mtu: u32,
+    /// None for this host, and if none was sent.
+    pub probe: Option<Probe>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// A manager whose member votes in the store.
+    Voter,
+    /// A manager without one.
+    Manager,
+    Host,
+}
+
+impl Role {
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Voter => "voter",
+            Self::Manager => "manager",
+            Self::Host => "host",
+        }
+    }
+}
+
+/// What passed through the tunnel to a host, and back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+pub struct Probe {
+    pub small: bool,
+    pub full: bool,
+    pub tcp: bool,
+    pub round_trip_ms: Option<f64>,
+    /// The largest packet that passes, if a full one does not.
+    pub largest: Option<u32>,
+}
+
+impl Probe {
+    pub fn is_whole(&self) -> bool {
+        self.small && self.full && self.tcp
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Fault {
+    pub host: String,
+    #[serde(serialize_with = "netpipe_spec::released::serialize")]
+    pub what: String,
+    #[serde(serialize_with = "netpipe_spec::released::serialize")]
+    pub hint: String,
+}
+
+/// Probes one host from the hub, which the calling thread is in.
+fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
+    let to = names::next_hop(number, false);
+    let Some(time) = reach::whole_echo(to, SMALL) else {
+        return Probe::default();
+    };
+    let passes = |size| reach::whole_echo(to, size).is_some();
+    let full = passes(mtu);
+    Probe {
+        small: true,
+        full,
+        tcp: reach::connect(SocketAddr::new(to, CLOSED)) != Connection::Silence,
+        round_trip_ms: Some((time.as_secs_f64() * 1e6).round() / 1e3),
+        largest: (!full && measures).then(|| reach::widest(SMALL..mtu, passes)),
+    }
+}
+
+/// Probes hosts, given by number and MTU. None without a hub.
+fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
+    let Some(hub) = router::lookup::open_hub(ctx)? else {
+        return Ok(None);
+    };
+    // A thread is in the namespace of the one that starts it.
+    let some = |some: &[(u16, u32)]| {
+        std::thread::scope(|scope| {
+            let all = some
+                .iter()
+                .map(|&(number, mtu)| scope.spawn(move || probe(number, mtu, measures)));
+            let all: Vec<_> = all.collect();
+            Vec::from_iter(
+                all.into_iter()
+                    .map(|thread| thread.join().unwrap_or_default()),
+            )
+        })
+    };
+    hub.run(|| Some(hosts.chunks(AT_ONCE).flat_map(some).collect()))
+}
+
+fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
+    match node.manager {
+        true if node.member.is_some() && own.fabric.managers.contains(&vtep.address) => Role::Voter,
+        true => Role::Manager,
+        false => Role::Host,
+    }
+}
+
+/// The hosts by their records alone, each with its number.
+fn hosts(ctx: &Context, own: &Membership) -> Result<Vec<(u16, Host)>> {
+    let (all, overlay) = (mesh::hosts(ctx)?, own.overlay());
+    let agents = (!ctx.records.is_offline())
+        .then(|| host::agents(ctx.records.kv()?))
+        .transpose()?;
+    let drained = drain::all(ctx)?;
+    let (own_records, relays) = (overlay.records(&all), relays(&all));
+    let host = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
+        let (node, vtep) = records;
+        let ours = own_records.filter(|_| *name != own.name);
+        let relay = ours.and_then(|ours| all.with_key(relay(ours, records, &relays)?.0.key));
+        let host = Host {
+            address: vtep.address,
+            role: role(own, node, vtep),
+            this_host: *name == own.name,
+            behind_nat: vtep.behind_nat,
+            port: vtep.port.or(own.fabric.port),
+            relay: relay.map(|(name, _)| name.to_owned()),
+            member_fails: vtep.member_fails,
+            member_keeps_up: None,
+            agent: agents.as_ref().map(|all| all.contains_key(name)),
+            drained: drained.contains_key(name),
+            mtu: overlay.mtu_to(vtep.mtu),
+            probe: None,
+            name: name.clone(),
+        };
+        (node.number, host)
+    };
+    Ok(all.0.iter().map(host).collect())
+}
+
+/// All hosts, of which the `chosen` others are probed once. Empty without a fabric.
+pub fn probed(ctx: &Context, measures: bool, chosen: impl Fn(&Host) -> bool) -> Result<Vec<Host>> {
+    let Some(own) = &ctx.membership else {
+        return Ok(Vec::new());
+    };
+    let mut all = hosts(ctx, own)?;
+    let due = all.iter_mut().filter(|(_, it)| !it.this_host && chosen(it));
+    let due: Vec<_> = due.collect();
+    let asked: Vec<_> = due
+        .iter()
+        .map(|(number, host)| (*number, host.mtu))
+        .collect();
+    for ((_, host), probe) in due
+        .into_iter()
+        .zip(probe_all(ctx, &asked, measures)?.unwrap_or_default())
+    {
+        host.probe = Some(probe);
+    }
+    Ok(all.into_iter().map(|(_, host)| host).collect())
+}
+
+/// Probes the other hosts, or the first `most` whose agents run. A host that does not answer gets `patience`,
+/// for it may just be hearing of this one.
+pub fn status(
+    ctx: &Context,
+    own: &Membership,
+    most: Option<usize>,
+    patience: Duration,
+) -> Result<Status> {
+    let mut all = hosts(ctx, own)?;
+    let end = Instant::now() + patience;
+    let due = all
+        .iter_mut()
+        .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
+    let mut due: Vec<_> = due.take(most.unwrap_or(usize::MAX)).collect();
+    while !due.is_empty() {
+        let asked: Vec<_> = due
+            .iter()
+            .map(|(number, host)| (*number, host.mtu))
+            .collect();
+        let probes = probe_all(ctx, &asked, true)?.unwrap_or_default();
+        due.iter_mut()
+            .zip(probes)
+            .for_each(|((_, host), probe)| host.probe = Some(probe));
+        due.retain(|(_, host)| host.probe.is_some_and(|it| !it.small) && Instant::now() < end);
+    }
+    let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();
+    if most.is_none() && !ctx.records.is_offline() {
+        ask_voters(ctx, own, &mut hosts);
+    }
+    let mut faults = faults::own_faults(ctx, own, &hosts)?;
+    faults.extend(hosts.iter().filter_map(|host| fault(&own.overlay(), host)));
+    faults.extend(faults::resurrected(ctx)?);
+    // Right after a join, which asks only some hosts, new managers have had no time to vote.
+    let waiting = hosts
+        .iter()
+        .filter(|it| it.role == Role::Manager && own.etcd.is_none() && most.is_none());
+    faults.extend(waiting.map(|host| Fault {
+        host: host.name.clone(),
+        what: "it is a manager, and its member does not vote yet".into(),
+        hint: format!(
+            "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
+            own.fabric.control_port,
+            own.fabric.peer_port()
+        ),
+    }));
+    Ok(Status {
+        transport: own.fabric.transport,
+        port: own.fabric.port,
+        mtu: own.overlay().inner_mtu(),
+        store: own
+            .etcd
+            .as_ref()
+            .map_or(MEMBERS.into(), |etcd| etcd.urls.clone()),
+        store_answers: !ctx.records.is_offline(),
+        warnings: backup_warnings(ctx, own)?,
+        hosts,
+        faults,
+    })
+}
+
+/// The faults of the other hosts and of the tunnels to them. Empty without a fabric.
+pub fn faults_of_others(ctx: &Context) -> Result<Vec<Fault>> {
+    let Some(own) = ctx.overlay() else {
+        return Ok(Vec::new());
+    };
+    let all = probed(ctx, true, |_| true)?;
+    let others = all.iter().filter(|host| !host.this_host);
+    Ok(others.filter_map(|host| fault(&own, host)).collect())
+}
+
+fn ask_voters(ctx: &Context, own: &Membership, hosts: &mut [Host]) {
+    let voters: Vec<_> = hosts
+        .iter_mut()
+        .filter(|host| host.role == Role::Voter)
+        .collect();
+    let at = |host: &&mut Host| {
+        if host.this_host {
+            own.loopback()
+        } else {
+            host.address
+        }
+    };
+    let addresses: Vec<_> = voters.iter().map(at).collect();
+    let answers = own.members_answer(&ctx.state_dir, File::Certificate, &addresses);
+    for (host, answers) in voters.into_iter().zip(answers) {
+        host.member_keeps_up = Some(answers);
+    }
+}

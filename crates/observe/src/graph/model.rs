@@ -1,0 +1,208 @@
+//! The graph's data. Field names and values are those of `--json`, and are stable.
+
+use serde::Serialize;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Graph {
+    pub nodes: Vec<Node>,
+    pub edges: Vec<Edge>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum NodeKind {
+    Host,
+    Bridge,
+    Vlan,
+    #[serde(rename = "card")]
+    Nic,
+    Tunnel,
+    /// A remote tunnel endpoint that is not a host of this store.
+    Peer,
+    Container,
+    /// A tenant's router, under the tenant's name.
+    Router,
+    /// A network of a router.
+    Network,
+    /// The way out of a router, or of a bridge with NAT.
+    Uplink,
+    /// A tenant's service, in the router of one host.
+    Service,
+}
+
+impl NodeKind {
+    /// The name shown to users.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Nic => "interface",
+            other => other.word(),
+        }
+    }
+
+    /// The name in ids and in JSON.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Host => "host",
+            Self::Bridge => "bridge",
+            Self::Vlan => "vlan",
+            Self::Nic => "card",
+            Self::Tunnel => "tunnel",
+            Self::Peer => "peer",
+            Self::Container => "container",
+            Self::Router => "router",
+            Self::Network => "network",
+            Self::Uplink => "uplink",
+            Self::Service => "service",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    Up,
+    Down,
+    Missing,
+    /// Known only from the record, since it is on another host.
+    #[default]
+    Recorded,
+}
+
+impl State {
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Missing => "missing",
+            Self::Recorded => "recorded",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Node {
+    pub id: String,
+    pub kind: NodeKind,
+    pub name: String,
+    /// None for a peer.
+    pub host: Option<String>,
+    /// For a VLAN, its bridge or NIC; for a network, its router.
+    pub parent: Option<String>,
+    pub state: State,
+    /// Further details, such as a tunnel's kind and ends.
+    #[serde(serialize_with = "netpipe_spec::released::serialize")]
+    pub about: Option<String>,
+    pub network: Option<String>,
+    /// Those of a bridge of this host, or of a service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
+}
+
+impl Node {
+    /// A node without optional details.
+    pub fn plain(kind: NodeKind, id: String, name: &str, host: Option<&str>, state: State) -> Self {
+        Self {
+            id,
+            kind,
+            name: name.to_owned(),
+            host: host.map(str::to_owned),
+            parent: None,
+            state,
+            about: None,
+            network: None,
+            addresses: Vec::new(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EdgeKind {
+    /// From a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
+    Attachment,
+    Wire,
+    Port,
+    Tunnel,
+    /// From a router's network to the VLAN that it is.
+    Leg,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Edge {
+    pub kind: EdgeKind,
+    /// The source node: the container, for an attachment or a veth pair.
+    pub from: String,
+    /// The destination node; none for an unconnected interface.
+    pub to: Option<String>,
+    pub state: State,
+    pub link: Option<&'static str>,
+    pub ifname: Option<String>,
+    /// For a veth pair, the interface at the other end.
+    pub peer_ifname: Option<String>,
+    pub addresses: Vec<String>,
+    /// For a veth pair, the addresses of the other end.
+    pub peer_addresses: Vec<String>,
+    pub vlan: Option<String>,
+    pub network: Option<String>,
+    pub shape: Option<String>,
+    /// The published ports of an attachment.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publish: Vec<String>,
+    /// The services that an attachment is a backend of.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub services: Vec<String>,
+    /// Its state in them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backend: Option<&'static str>,
+}
+
+impl Edge {
+    /// An edge without optional details.
+    pub fn plain(kind: EdgeKind, from: &str, to: &str, state: State) -> Self {
+        Self {
+            kind,
+            from: from.to_owned(),
+            to: Some(to.to_owned()),
+            state,
+            link: None,
+            ifname: None,
+            peer_ifname: None,
+            addresses: Vec::new(),
+            peer_addresses: Vec::new(),
+            vlan: None,
+            network: None,
+            shape: None,
+            publish: Vec::new(),
+            services: Vec::new(),
+            backend: None,
+        }
+    }
+
+    /// Such as `service api: healthy`, for a backend.
+    pub fn backend_text(&self) -> Option<String> {
+        let state = self.backend?;
+        Some(format!("service {}: {state}", self.services.join(", ")))
+    }
+}
+
+impl Graph {
+    pub fn node(&self, id: &str) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// The nodes of one kind on one host, in order.
+    pub fn of_host<'g>(&'g self, host: &'g str, kind: NodeKind) -> impl Iterator<Item = &'g Node> {
+        let all = self.nodes.iter();
+        all.filter(move |node| node.kind == kind && node.host.as_deref() == Some(host))
+    }
+
+    /// The names of all networks, in order.
+    pub fn networks(&self) -> Vec<&str> {
+        let of_nodes = self.nodes.iter().filter_map(|node| node.network.as_deref());
+        let of_edges = self.edges.iter().filter_map(|edge| edge.network.as_deref());
+        let mut names: Vec<&str> = of_nodes.chain(of_edges).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+}

@@ -1,0 +1,165 @@
+//! `container_fs_…`: file systems and disks of the host, and what each container reads and writes.
+
+use procfs::DiskStat;
+
+use super::{Count, Group};
+use crate::stats::{Disk, Host};
+use netpipe_store::prometheus::{Kind, Labels, Text};
+use netpipe_sys::usage::Device;
+
+/// The size of a container's own files is not reported: that would need a walk over all of them.
+const SPACE: [Count<Disk>; 4] = [
+    ("limit_bytes", "Bytes of the file system.", |one| {
+        one.total_bytes
+    }),
+    ("usage_bytes", "Bytes in use.", |one| {
+        one.total_bytes - one.free_bytes
+    }),
+    ("inodes_total", "Inodes of the file system.", |one| {
+        one.inodes
+    }),
+    ("inodes_free", "Inodes that are free.", |one| {
+        one.free_inodes
+    }),
+];
+
+/// A metric's name suffix, its help text, its value for a whole disk, and its value for a cgroup.
+type Work = (
+    &'static str,
+    &'static str,
+    Option<fn(&DiskStat) -> f64>,
+    Option<fn(&Device) -> u64>,
+);
+
+const WORK: [Work; 13] = [
+    (
+        "reads_bytes_total",
+        "Bytes read.",
+        None,
+        Some(|one| one.read),
+    ),
+    (
+        "writes_bytes_total",
+        "Bytes written.",
+        None,
+        Some(|one| one.written),
+    ),
+    (
+        "reads_total",
+        "Reads completed.",
+        Some(|one| one.reads as f64),
+        Some(|one| one.reads),
+    ),
+    (
+        "writes_total",
+        "Writes completed.",
+        Some(|one| one.writes as f64),
+        Some(|one| one.writes),
+    ),
+    (
+        "reads_merged_total",
+        "Reads merged.",
+        Some(|one| one.merged as f64),
+        None,
+    ),
+    (
+        "writes_merged_total",
+        "Writes merged.",
+        Some(|one| one.writes_merged as f64),
+        None,
+    ),
+    (
+        "sector_reads_total",
+        "Sectors read.",
+        Some(|one| one.sectors_read as f64),
+        None,
+    ),
+    (
+        "sector_writes_total",
+        "Sectors written.",
+        Some(|one| one.sectors_written as f64),
+        None,
+    ),
+    (
+        "read_seconds_total",
+        "Time spent reading.",
+        Some(|one| time(one.time_reading)),
+        None,
+    ),
+    (
+        "write_seconds_total",
+        "Time spent writing.",
+        Some(|one| time(one.time_writing)),
+        None,
+    ),
+    (
+        "io_time_seconds_total",
+        "Time with I/O in progress.",
+        Some(|one| time(one.time_in_progress)),
+        None,
+    ),
+    (
+        "io_time_weighted_seconds_total",
+        "The same, weighted.",
+        Some(|one| time(one.weighted_time_in_progress)),
+        None,
+    ),
+    (
+        "io_current",
+        "I/Os in progress.",
+        Some(|one| one.in_progress as f64),
+        None,
+    ),
+];
+
+/// cAdvisor treats the kernel's milliseconds as nanoseconds, and its dashboards expect that.
+fn time(milliseconds: u64) -> f64 {
+    milliseconds as f64 / 1e9
+}
+
+pub(super) fn write(host: Option<&Host>, all: &[(Labels, Group<'_>)], text: &mut Text) {
+    let mounted = host.iter().flat_map(|host| &host.disks);
+    let mounted = mounted.map(|disk| {
+        let device = match disk.kind.as_str() {
+            "tmpfs" => &disk.mount,
+            _ => &disk.device,
+        };
+        (Labels::of(&[("device", device), ("id", "/")]), disk)
+    });
+    let mounted: Vec<_> = mounted.collect();
+    for (part, help, value) in SPACE {
+        let name = format!("container_fs_{part}");
+        text.each((Kind::Gauge, &name, help), &mounted, |disk| {
+            Some(value(disk))
+        });
+    }
+    work(&mounted, all, text);
+}
+
+fn work(mounted: &[(Labels, &Disk)], all: &[(Labels, Group<'_>)], text: &mut Text) {
+    let disks = procfs::diskstats().unwrap_or_default();
+    let find = |number| disks.iter().find(|one| (one.major, one.minor) == number);
+    let is_mounted = |number| mounted.iter().any(|(_, disk)| disk.number == number);
+    for (part, help, of_disk, of_group) in WORK {
+        let name = format!("container_fs_{part}");
+        let kind = match part.ends_with("_total") {
+            true => Kind::Counter,
+            false => Kind::Gauge,
+        };
+        text.each((kind, &name, help), mounted, |disk| {
+            Some(find(disk.number).map_or(0.0, of_disk?))
+        });
+        let Some(value) = of_group else { continue };
+        for (labels, group) in all {
+            let is_told =
+                |one: &Device| group.is_host && of_disk.is_some() && is_mounted(one.number);
+            for one in group.detail.devices.iter().filter(|one| !is_told(one)) {
+                let device = match find(one.number) {
+                    Some(disk) => format!("/dev/{}", disk.name),
+                    None => format!("{}:{}", one.number.0, one.number.1),
+                };
+                text.sample(&name, &labels.with("device", &device), value(one));
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! `netpipe_fabric_…`: what `fabric status` shows.
+
+use crate::fabric::{self, Host};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_store::prometheus::{Kind, Labels, Text};
+
+/// Writes nothing on a host that is in no fabric.
+pub(super) fn write(ctx: &Context, text: &mut Text) -> Result<()> {
+    let all = fabric::probed(ctx, false, |_| true)?;
+    if all.is_empty() {
+        return Ok(());
+    }
+    let peer = |host: &Host| Labels::of(&[("peer", &host.name)]);
+    let (name, help) = ("netpipe_fabric_host_info", "A host of the fabric.");
+    text.metric(Kind::Gauge, name, help);
+    for host in &all {
+        let labels = peer(host).with("address", &host.address.to_string());
+        text.sample(name, &labels.with("role", host.role.word()), 1);
+    }
+    let name = "netpipe_fabric_path_up";
+    let help = "Whether a probe passes the tunnel to a host and back.";
+    text.metric(Kind::Gauge, name, help);
+    for (host, it) in all.iter().filter_map(|host| Some((host, host.probe?))) {
+        for (probe, passes) in [("small", it.small), ("full", it.full), ("tcp", it.tcp)] {
+            text.sample(name, &peer(host).with("probe", probe), u8::from(passes));
+        }
+    }
+    let all: Vec<_> = all.iter().map(|host| (peer(host), host)).collect();
+    let mut gauge = |name: &str, help: &str, value: fn(&Host) -> Option<f64>| {
+        text.each((Kind::Gauge, name, help), &all, |host| value(host));
+    };
+    let help = "Whether a host's agent runs.";
+    gauge("netpipe_fabric_agent_up", help, |it| {
+        it.agent.map(f64::from)
+    });
+    let help = "The round trip through the tunnel to a host.";
+    gauge("netpipe_fabric_round_trip_seconds", help, |it| {
+        Some(it.probe?.round_trip_ms? / 1e3)
+    });
+    let help = "The MTU of containers' packets to a host.";
+    gauge("netpipe_fabric_mtu_bytes", help, |it| Some(it.mtu.into()));
+    Ok(())
+}

@@ -1,0 +1,304 @@
+//! The services of all tenants, as this host sees them. All views use this model, and its field names are those of
+//! `--json`.
+
+mod report;
+
+pub use report::{Open, Report, answer, report};
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::Serialize;
+
+use crate::list::{self, Kernel};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_plan::router::services::Offer;
+use netpipe_registry::host;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
+use netpipe_spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
+use netpipe_tenants::router::{mesh, unreachable};
+
+#[derive(Debug, Default)]
+pub struct Services {
+    /// By tenant and name.
+    pub all: Vec<Service>,
+    pub drained: BTreeSet<String>,
+    states: BTreeMap<Owner, State>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Service {
+    #[serde(rename = "service")]
+    pub name: ServiceName,
+    /// The first of its addresses, which is that of IPv4 if it has one.
+    pub address: Option<IpAddr>,
+    pub addresses: Vec<IpAddr>,
+    pub tenant: TenantName,
+    pub network: Option<NetworkName>,
+    /// The ports that any of its backends publishes.
+    pub ports: Vec<Publish>,
+    pub conflicts: Vec<Taken>,
+    /// By host and name.
+    pub backends: Vec<Backend>,
+}
+
+/// A port on every host that something else holds on one of them.
+#[derive(Debug, Clone, Serialize)]
+pub struct Taken {
+    pub host: String,
+    pub protocol: Protocol,
+    pub port: u16,
+    pub holder: String,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub struct Backend {
+    pub target: String,
+    pub host: String,
+    pub addresses: Vec<IpAddr>,
+    pub state: State,
+    /// None if its host has not been asked, or has not answered.
+    pub connections: Option<usize>,
+    /// Empty in all but its first service.
+    pub ports: Vec<Publish>,
+    #[serde(skip)]
+    pub owner: Owner,
+}
+
+impl Services {
+    /// Reads the records, and asks no other host. A store without services costs one small read.
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let catalog = Catalog::read(ctx.records.kv()?)?;
+        let unreachable = unreachable::read(&ctx.state_dir);
+        let backends = catalog.services.values().flat_map(|it| &it.backends);
+        let (mut states, mut own) = (BTreeMap::new(), Vec::new());
+        for record in backends {
+            let state = catalog.state(record, &unreachable);
+            let is_new = states.insert(record.owner.clone(), state).is_none();
+            if is_new && record.owner.host == ctx.host && !record.is_unfinished() {
+                own.push(record.clone());
+            }
+        }
+        // Without an agent, or after a boot, nobody has recorded that a container is gone.
+        let compared = list::compared(ctx, own)?.into_iter();
+        let gone = compared.filter(|one| one.kernel == Kernel::Missing);
+        states.extend(gone.map(|one| (one.record.owner, State::Stopped)));
+        let all = catalog.services.into_iter();
+        let all = all.map(|(name, entry)| Service::new(name, entry, &states));
+        let mut services = Self {
+            all: all.collect(),
+            drained: catalog.drained.into_keys().collect(),
+            states,
+        };
+        if ctx.records.is_offline() {
+            let saved = mesh::saved(&ctx.state_dir).unwrap_or_default().services;
+            services.drained.extend(saved.drained);
+            services.add_saved(&saved.backends, &unreachable);
+        }
+        Ok(services)
+    }
+
+    /// The local copy lacks the other hosts' backends, but the agent has saved the healthy ones for the routers.
+    fn add_saved(&mut self, saved: &[Offer], unreachable: &BTreeSet<String>) {
+        for offer in saved
+            .iter()
+            .filter(|it| !self.states.contains_key(&it.owner))
+        {
+            let host = &offer.owner.host;
+            let state = match (unreachable.contains(host), self.drained.contains(host)) {
+                (true, _) => State::Unreachable,
+                (false, true) => State::Drained,
+                (false, false) => State::Healthy,
+            };
+            let of_tenant = self.all.iter_mut().filter(|it| it.tenant == offer.tenant);
+            for service in
+                of_tenant.filter(|it| it.address.is_some_and(|ip| offer.services.contains(&ip)))
+            {
+                service.backends.push(Backend {
+                    target: offer.owner.target.to_string(),
+                    host: host.clone(),
+                    addresses: offer.addresses.clone(),
+                    state,
+                    connections: None,
+                    ports: Vec::new(),
+                    owner: offer.owner.clone(),
+                });
+            }
+        }
+    }
+
+    /// The state of an attachment, if it is a backend.
+    pub fn state(&self, owner: &Owner) -> Option<State> {
+        self.states.get(owner).copied()
+    }
+
+    /// Keeps the one service of this name.
+    pub fn choose(&mut self, name: &ServiceName, tenant: Option<&TenantName>) -> Result<()> {
+        let all = &mut self.all;
+        all.retain(|one| tenant.is_none_or(|it| one.tenant == *it));
+        let names = all.iter().map(|one| one.name.as_str());
+        let hint = near_miss(name.as_str(), names).map_or_else(
+            || "see all services: netpipe service list".to_owned(),
+            |name| format!("did you mean `{name}`?"),
+        );
+        all.retain(|one| one.name == *name);
+        match (&all[..], tenant) {
+            ([_], _) => Ok(()),
+            ([], None) => {
+                Err(Error::not_found(format!("no tenant has a service `{name}`")).hint(hint))
+            }
+            ([], Some(tenant)) => Err(Error::not_found(format!(
+                "tenant `{tenant}` has no service `{name}`"
+            ))
+            .hint(hint)),
+            ([first, ..], _) => {
+                let tenants = netpipe_spec::listed(all.iter().map(|one| &one.tenant));
+                let error = format!("several tenants have a service `{name}`: {tenants}");
+                let tenant = &first.tenant;
+                let hint = format!("choose one: netpipe service show {name} --tenant {tenant}");
+                Err(Error::usage(error).hint(hint))
+            }
+        }
+    }
+
+    /// Counts the connections of this host's backends.
+    pub fn count_own(&mut self, ctx: &Context) -> Result<()> {
+        let counted = report::connections(ctx)?;
+        self.set_connections(&counted);
+        Ok(())
+    }
+
+    /// Asks all hosts that matter for their connections and their taken ports, and warns of each that does not answer.
+    pub fn ask(&mut self, ctx: &Context) -> Result<()> {
+        let backends = self.all.iter().flat_map(|one| &one.backends);
+        let mut hosts = BTreeSet::from_iter(backends.map(|one| one.host.clone()));
+        let mut ports = self.all.iter().flat_map(|one| &one.ports);
+        if ports.any(|port| port.fabric) {
+            hosts.extend(host::agents(ctx.records.kv()?)?.into_keys());
+            hosts.insert(ctx.host.clone());
+        }
+        let mut reports = report(ctx, &hosts)?;
+        for host in hosts {
+            match reports.remove(&host) {
+                Some(report) => self.take(&host, report),
+                None if ctx.records.is_offline() => {}
+                None => ctx.warn(format!(
+                    "the agent of host `{}` does not answer, so its connections and ports are unknown",
+                    shown(&host)
+                )),
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, host: &str, mut report: Report) {
+        report.connections.retain(|one| one.owner.host == host);
+        self.set_connections(&report.connections);
+        for conflict in report.conflicts.into_iter().filter(|it| !it.is_open) {
+            let mut all = self.all.iter_mut();
+            let its = all.find(|it| it.tenant == conflict.tenant && it.name == conflict.service);
+            if let Some(service) = its {
+                service.conflicts.push(Taken {
+                    host: host.to_owned(),
+                    protocol: conflict.protocol,
+                    port: conflict.port,
+                    holder: conflict.holder,
+                });
+            }
+        }
+    }
+
+    fn set_connections(&mut self, counted: &[Open]) {
+        let counts = BTreeMap::from_iter(counted.iter().map(|one| (&one.owner, one.open)));
+        for backend in self.all.iter_mut().flat_map(|one| &mut one.backends) {
+            let count = counts.get(&backend.owner).copied();
+            backend.connections = count.or(backend.connections);
+        }
+    }
+}
+
+impl Service {
+    fn new((tenant, name): ServiceId, entry: Entry, states: &BTreeMap<Owner, State>) -> Self {
+        let first = entry.backends.first();
+        let copy = first.and_then(|record| record.services().find(|it| it.name == name));
+        let copy = copy.map(|it| &it.addresses);
+        let recorded = entry.record.as_ref().map(|it| &it.addresses);
+        let mut addresses = recorded.or(copy).cloned().unwrap_or_default();
+        addresses.sort_unstable();
+        let backend = |record: AttachmentRecord| Backend {
+            target: record.owner.target.to_string(),
+            host: record.owner.host.clone(),
+            addresses: record.own_addresses().iter().map(|it| it.ip()).collect(),
+            state: states.get(&record.owner).copied().unwrap_or(State::Stopped),
+            connections: None,
+            ports: match record.service_of_ports() == Some(&name) {
+                true => record.publish.clone(),
+                false => Vec::new(),
+            },
+            owner: record.owner,
+        };
+        let backends = Vec::from_iter(entry.backends.into_iter().map(backend));
+        let mut ports = Vec::new();
+        for port in backends.iter().flat_map(|one| &one.ports) {
+            if !ports.contains(port) {
+                ports.push(*port);
+            }
+        }
+        Self {
+            name,
+            address: addresses.first().copied(),
+            addresses,
+            tenant,
+            network: entry.record.map(|it| it.network),
+            ports,
+            conflicts: Vec::new(),
+            backends,
+        }
+    }
+
+    pub fn healthy(&self) -> impl Iterator<Item = &Backend> {
+        self.backends.iter().filter(|one| one.is_healthy())
+    }
+
+    /// Such as `2 of 3 healthy`.
+    pub fn health(&self) -> String {
+        match self.backends.len() {
+            0 => "no backend".to_owned(),
+            all => format!("{} of {all} healthy", self.healthy().count()),
+        }
+    }
+
+    /// The command that shows it.
+    pub fn show_command(&self) -> String {
+        format!(
+            "netpipe service show {} --tenant {}",
+            self.name, self.tenant
+        )
+    }
+}
+
+impl Backend {
+    pub fn is_healthy(&self) -> bool {
+        self.state == State::Healthy
+    }
+}
+
+/// Why none of these backends gets a connection, such as `no healthy backend (1 unhealthy, 2 drained)`.
+pub fn lack<'b>(backends: impl IntoIterator<Item = &'b Backend>) -> String {
+    let counts = count_states(backends).into_iter();
+    let counts = Vec::from_iter(counts.map(|(state, count)| format!("{count} {}", state.word())));
+    match counts.is_empty() {
+        true => "no backend".to_owned(),
+        false => format!("no healthy backend ({})", counts.join(", ")),
+    }
+}
+
+pub fn count_states<'b>(backends: impl IntoIterator<Item = &'b Backend>) -> BTreeMap<State, usize> {
+    let mut counts = BTreeMap::new();
+    for backend in backends {
+        *counts.entry(backend.state).or_default() += 1;
+    }
+    counts
+}

@@ -1,0 +1,570 @@
+//! Resource usage of this host and its containers. All field names are stable.
+//!
+//! A rate needs two samples of a counter. If the previous command saved one, the second is taken
+//! while the engines are queried. Otherwise this command takes both.
+
+mod engines;
+mod host;
+mod last;
+mod spots;
+
+pub use host::{Disk, Host, Memory};
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::Serialize;
+
+use engines::EngineReport;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::lease::now;
+use netpipe_resolve::running::Shown;
+use netpipe_spec::Target;
+use netpipe_sys::counters::{Counters, Flow};
+use netpipe_sys::monitor::LinkEvents;
+use netpipe_sys::procfile::Files;
+use netpipe_sys::usage::{Controllers, Usage};
+use spots::{Look, Spot, Spots, Used, Wiring};
+
+/// The shortest interval for a rate: a busy processor accounts its time in steps of about 10 ms.
+const SHORTEST: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Serialize)]
+pub struct Stats {
+    /// Seconds since 1970.
+    pub time: u64,
+    /// The interval over which the rates were measured.
+    pub seconds: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<Host>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub images: Vec<ImageUse>,
+    pub containers: Vec<Container>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ImageUse {
+    pub engine: String,
+    pub id: String,
+    pub names: Vec<String>,
+    pub bytes: u64,
+    pub containers: Vec<String>,
+}
+
+/// A container, or a namespace that netpipe has connected.
+#[derive(Debug, Default, Serialize)]
+pub struct Container {
+    /// The name in the syntax of TARGET.
+    pub target: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The engine's socket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine: Option<String>,
+    pub state: String,
+    pub image: String,
+    pub command: String,
+    /// Seconds since 1970.
+    pub created: i64,
+    pub ports: Vec<String>,
+    /// The engine's networks that it is connected to.
+    pub engine_networks: Vec<String>,
+    /// The engine's networks whose links netpipe did not create.
+    #[serde(skip)]
+    pub other_networks: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub usage: Option<Load>,
+    pub interfaces: Vec<Interface>,
+    #[serde(skip)]
+    pub used: Option<Usage>,
+    /// Its cgroup, relative to the root of each hierarchy.
+    #[serde(skip)]
+    pub group: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize)]
+pub struct Load {
+    /// 100 is one whole processor.
+    pub cpu_percent: f64,
+    pub cpu_seconds: f64,
+    /// The working set: excludes memory that the kernel can reclaim at once.
+    pub memory_bytes: u64,
+    pub memory_limit_bytes: Option<u64>,
+    pub disk_read_bytes: u64,
+    pub disk_written_bytes: u64,
+    pub disk_bytes_per_second: f64,
+    pub tasks: u64,
+}
+
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Interface {
+    pub ifname: String,
+    /// The link that netpipe attached it to.
+    pub link: Option<String>,
+    pub vlan: Option<String>,
+    pub network: Option<String>,
+    /// The tenant of that network; on the host, the tenant whose router it leads to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Those that netpipe has given it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
+    pub received: Traffic,
+    pub sent: Traffic,
+}
+
+impl Interface {
+    fn new(now: &Counters, before: Option<&Counters>, seconds: f64) -> Self {
+        Self {
+            ifname: now.name.clone(),
+            received: Traffic::of(now.received, before.map(|before| before.received), seconds),
+            sent: Traffic::of(now.sent, before.map(|before| before.sent), seconds),
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct Traffic {
+    pub bytes: u64,
+    pub packets: u64,
+    pub errors: u64,
+    pub dropped: u64,
+    pub bytes_per_second: f64,
+    pub packets_per_second: f64,
+}
+
+impl Traffic {
+    fn of(now: Flow, before: Option<Flow>, seconds: f64) -> Self {
+        let before = before.unwrap_or(now);
+        Self {
+            bytes: now.bytes,
+            packets: now.packets,
+            errors: now.errors,
+            dropped: now.dropped,
+            bytes_per_second: rate(now.bytes, before.bytes, seconds),
+            packets_per_second: rate(now.packets, before.packets, seconds),
+        }
+    }
+}
+
+/// A counter's growth per second, to one decimal place; 0 if the counter was reset.
+fn rate(now: u64, before: u64, seconds: f64) -> f64 {
+    rounded(now.saturating_sub(before) as f64 / seconds.max(0.001))
+}
+
+fn rounded(value: f64) -> f64 {
+    (value * 10.0).round() / 10.0
+}
+
+/// The consumer of the samples, which determines what is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Stats,
+    /// Container rates, and only the host's processors and memory.
+    Screen,
+    /// Counters without rates, which need only one sample.
+    Metrics,
+}
+
+/// Takes repeated samples, each with the rates since the previous one.
+pub struct Sampler<'a> {
+    ctx: &'a Context,
+    /// The targets to report; empty means all.
+    targets: Vec<Target>,
+    controllers: Controllers,
+    files: Arc<Files>,
+    before: Option<Look>,
+    /// A sample taken while the engines were queried.
+    early: Option<Look>,
+    /// The containers whose counters are all read; for the others only processor time is read.
+    closely: Option<HashSet<String>>,
+    purpose: Purpose,
+    /// The cached container list, for callers that sample every second.
+    keeps: Option<Kept>,
+    has_asked: bool,
+}
+
+/// The last survey, and the link events that invalidate it.
+struct Kept {
+    events: LinkEvents,
+    known: Option<(Instant, Known)>,
+}
+
+/// The maximum age of a survey. A container without a network causes no link event, so it is
+/// noticed only then.
+const KEPT: Duration = Duration::from_secs(15);
+
+impl<'a> Sampler<'a> {
+    pub fn new(ctx: &'a Context, targets: Vec<Target>) -> Result<Self> {
+        let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
+        Ok(Self {
+            ctx,
+            targets,
+            controllers,
+            files: Arc::default(),
+            before: None,
+            early: None,
+            closely: None,
+            purpose: Purpose::Stats,
+            keeps: None,
+            has_asked: false,
+        })
+    }
+
+    /// A sampler for use every second: it queries engines and records again only after a change.
+    pub fn keeping(ctx: &'a Context) -> Result<Self> {
+        let events = LinkEvents::subscribe().or_failed(|| "cannot hear of links".into())?;
+        let keeps = Some(Kept {
+            events,
+            known: None,
+        });
+        Ok(Self {
+            keeps,
+            purpose: Purpose::Screen,
+            files: Arc::new(Files::keeping()),
+            ..Self::new(ctx, Vec::new())?
+        })
+    }
+
+    /// A sampler for counters only.
+    pub fn without_rates(ctx: &'a Context, files: &Arc<Files>) -> Result<Self> {
+        Ok(Self {
+            files: Arc::clone(files),
+            purpose: Purpose::Metrics,
+            ..Self::new(ctx, Vec::new())?
+        })
+    }
+
+    /// Limits full reads to these containers; the others report only processor time. `None` reads
+    /// all.
+    pub fn look_closely(&mut self, at: Option<HashSet<String>>) {
+        self.closely = at;
+    }
+
+    /// Whether the last sample queried the engines.
+    pub fn has_asked(&self) -> bool {
+        self.has_asked
+    }
+
+    pub fn take(&mut self) -> Result<Stats> {
+        let kept = self.kept()?;
+        self.has_asked = kept.is_none();
+        let (since, known) = match kept {
+            Some(known) => known,
+            None => (Instant::now(), self.survey()?),
+        };
+        let mut look = match self.early.take() {
+            Some(look) => look,
+            None => self.look(&known)?,
+        };
+        if let Some(before) = &self.before {
+            look.fill_up(before);
+        }
+        let stats = self.compare(&known, (self.before.as_ref().unwrap_or(&look), &look));
+        if self.purpose == Purpose::Stats {
+            last::write(self.ctx, &look);
+        }
+        self.before = Some(look);
+        if let Some(keeps) = &mut self.keeps {
+            keeps.known = Some((since, known));
+        }
+        stats
+    }
+
+    fn look(&self, known: &Known) -> Result<Look> {
+        let passed = self.before.as_ref().map(|before| before.at.elapsed());
+        if let Some(left) = passed.and_then(|passed| SHORTEST.checked_sub(passed)) {
+            self.ctx.interrupt.pause(left)?;
+        }
+        let wanted = self.closely.as_ref();
+        let before = self.before.as_ref();
+        let is_new = |key: &str| before.is_some_and(|before| !before.has(key));
+        let closely = |key: &str| {
+            let is_wanted = |all: &HashSet<String>| {
+                known.name_of(key).is_some_and(|name| all.contains(name)) || is_new(key)
+            };
+            wanted.is_none_or(is_wanted)
+        };
+        let from = (&self.controllers, self.purpose);
+        Ok(Look::at(&known.spots, from, &self.files, &closely))
+    }
+
+    /// The cached survey, if it is still valid.
+    fn kept(&mut self) -> Result<Option<(Instant, Known)>> {
+        let Some(keeps) = &mut self.keeps else {
+            return Ok(None);
+        };
+        let has_changed = keeps
+            .events
+            .any()
+            .or_failed(|| "cannot hear of links".into())?;
+        let known = keeps
+            .known
+            .take()
+            .filter(|(since, _)| !has_changed && since.elapsed() < KEPT);
+        Ok(known)
+    }
+
+    /// Only an unfiltered `netpipe stats` lists images.
+    fn lists_images(&self) -> bool {
+        self.targets.is_empty() && self.purpose == Purpose::Stats
+    }
+
+    /// Finds the running containers, and takes the first sample while the engines are queried.
+    fn survey(&mut self) -> Result<Known> {
+        std::thread::scope(|scope| {
+            let asked = engines::ask(self.ctx, scope, self.lists_images())?;
+            let wiring = Wiring::read(self.ctx);
+            let spots = spots::find(self.ctx, &self.files, &wiring)?;
+            let groups = spots
+                .values()
+                .filter_map(|spot| spot.group.as_ref()?.file_name());
+            let groups: HashSet<_> = groups.collect();
+            let is_there = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
+            self.files.keep_only(is_there);
+            let from = (&self.controllers, self.purpose);
+            let look = || Look::at(&spots, from, &self.files, &|_| true);
+            let passed = self.before.as_ref().map(|before| before.at.elapsed());
+            if self.before.is_none() && self.purpose != Purpose::Metrics {
+                let now = look();
+                match last::read(self.ctx).filter(|saved| now.follows(saved)) {
+                    Some(saved) => (self.before, self.early) = (Some(saved), Some(now)),
+                    None => self.before = Some(now),
+                }
+            } else if self.closely.is_none() && passed.is_none_or(|passed| passed >= SHORTEST) {
+                self.early = Some(look());
+            }
+            let told = engines::answers(self.ctx, asked);
+            let listed = told.iter().flat_map(|one| &one.containers);
+            let names = listed.map(|one| (one.id.clone(), one.name.clone()));
+            Ok(Known {
+                names: names.collect(),
+                told,
+                wiring,
+                spots,
+            })
+        })
+    }
+
+    /// Keeps the requested containers. Two engines may each have a container of the same name.
+    fn wanted(&self, mut all: Vec<Container>) -> Result<Vec<Container>> {
+        let texts: Vec<String> = self.targets.iter().map(ToString::to_string).collect();
+        // A name takes precedence over an id prefix.
+        let is_name = |text: &String| all.iter().any(|one| one.target == *text);
+        let (names, ids): (Vec<_>, Vec<_>) = texts.iter().partition(|text| is_name(text));
+        if let Some(id) = ids.iter().find(|id| !all.iter().any(|one| one.has_id(id))) {
+            let missing = Error::not_found(format!("nothing that runs here is `{id}`"));
+            return Err(missing.hint("see all: netpipe stats"));
+        }
+        all.retain(|one| names.contains(&&one.target) || ids.iter().any(|id| one.has_id(id)));
+        Ok(all)
+    }
+
+    fn compare(&self, known: &Known, looks: (&Look, &Look)) -> Result<Stats> {
+        let (before, look) = looks;
+        let seconds = (look.at - before.at).as_secs_f64();
+        let mut containers = known.containers(looks, seconds);
+        if !self.targets.is_empty() {
+            containers = self.wanted(containers)?;
+        }
+        let host = match self.targets.is_empty() {
+            false => None,
+            true => Some(Host::new(
+                self.ctx,
+                (&before.host, &look.host),
+                seconds,
+                self.purpose,
+            )?),
+        };
+        Ok(Stats {
+            time: now(),
+            seconds: (seconds * 1000.0).round() / 1000.0,
+            host,
+            images: known.told.iter().flat_map(EngineReport::images).collect(),
+            containers,
+        })
+    }
+}
+
+/// The running containers, the sources of their counters, and their attachments.
+struct Known {
+    told: Vec<EngineReport>,
+    /// Container names by id.
+    names: HashMap<String, String>,
+    wiring: Wiring,
+    spots: Spots,
+}
+
+impl Known {
+    fn name_of(&self, key: &str) -> Option<&String> {
+        let other = || self.spots.get(key)?.target.as_ref();
+        self.names.get(key).or_else(other)
+    }
+
+    /// All containers, sorted by name, including those and the namespaces that no engine lists.
+    fn containers(&self, (before, look): (&Look, &Look), seconds: f64) -> Vec<Container> {
+        let measured = |key: &str| Measured {
+            now: look.all.get(key),
+            before: before.all.get(key),
+            seconds,
+        };
+        let mut containers = Vec::new();
+        let mut listed = HashSet::new();
+        for one in &self.told {
+            for shown in &one.containers {
+                listed.insert(&shown.id);
+                let used = measured(&shown.id);
+                let mut container = Container::of(&one.engine, shown.clone(), &used, &self.wiring);
+                let spot = self.spots.get(&shown.id);
+                container.group = spot.and_then(|spot| spot.group.clone());
+                containers.push(container);
+            }
+        }
+        let others = self
+            .spots
+            .values()
+            .filter(|spot| !listed.contains(&spot.key));
+        containers.extend(
+            others.filter_map(|spot| Container::other(spot, &measured(&spot.key), &self.wiring)),
+        );
+        containers.sort_by(|one, other| one.target.cmp(&other.target));
+        containers
+    }
+}
+
+/// The usage of one container or namespace in two samples; none where it did not exist.
+struct Measured<'a> {
+    now: Option<&'a Used>,
+    before: Option<&'a Used>,
+    seconds: f64,
+}
+
+impl Measured<'_> {
+    /// Whether the earlier counters were carried over from an older sample, and so give no rate.
+    fn has_gap(&self) -> bool {
+        self.before.is_some_and(|before| !before.is_close)
+    }
+
+    fn load(&self) -> Option<Load> {
+        let now = self.now?.usage?;
+        let mut before = self.before.and_then(|before| before.usage);
+        if let Some(before) = before.as_mut().filter(|_| self.has_gap()) {
+            before.disk = now.disk;
+        }
+        Some(Load::new(&now, before.as_ref(), self.seconds))
+    }
+
+    fn interfaces(&self, target: &str, wiring: &Wiring) -> Vec<Interface> {
+        let before = self.before.filter(|_| !self.has_gap());
+        let before = before.map_or(&[][..], |before| &before.counters);
+        let now = self.now.map_or(&[][..], |now| &now.counters);
+        let all = now.iter().map(|one| {
+            let before = before.iter().find(|before| before.name == one.name);
+            let attached = wiring.of(target, &one.name);
+            Interface {
+                link: attached.map(|attached| attached.link.clone()),
+                vlan: attached.and_then(|attached| attached.vlan.clone()),
+                network: attached.and_then(|attached| attached.network.clone()),
+                tenant: attached.and_then(|attached| attached.tenant.clone()),
+                addresses: attached.map_or_else(Vec::new, |it| it.addresses.clone()),
+                ..Interface::new(one, before, self.seconds)
+            }
+        });
+        all.collect()
+    }
+}
+
+impl Container {
+    fn of(engine: &str, shown: Shown, used: &Measured<'_>, wiring: &Wiring) -> Self {
+        let mut other_networks = shown.networks.clone();
+        other_networks.retain(|network| !wiring.serves(&shown.name, network));
+        Self {
+            other_networks,
+            interfaces: used.interfaces(&shown.name, wiring),
+            ports: wiring.ports(&shown.name, shown.ports),
+            target: shown.name,
+            id: Some(shown.id),
+            engine: Some(engine.to_owned()),
+            state: shown.state,
+            image: shown.image,
+            command: shown.command,
+            created: shown.created,
+            engine_networks: shown.networks,
+            labels: shown.labels,
+            usage: used.load(),
+            used: used.now.and_then(|now| now.usage),
+            group: None,
+        }
+        .in_its_network()
+    }
+
+    /// Assigns the only interface that netpipe did not create to the engine's only other network.
+    fn in_its_network(mut self) -> Self {
+        let mut others = self.interfaces.iter_mut().filter(|one| one.link.is_none());
+        if let (Some(only), None, [network]) =
+            (others.next(), others.next(), &self.other_networks[..])
+        {
+            only.network = Some(network.clone());
+        }
+        self
+    }
+
+    /// A namespace, or a container that no engine lists.
+    fn other(spot: &Spot, used: &Measured<'_>, wiring: &Wiring) -> Option<Self> {
+        let target = spot.target.clone()?;
+        Some(Self {
+            interfaces: used.interfaces(&target, wiring),
+            ports: wiring.ports(&target, Vec::new()),
+            target,
+            state: "running".into(),
+            usage: used.load(),
+            used: used.now.and_then(|now| now.usage),
+            group: spot.group.clone(),
+            ..Self::default()
+        })
+    }
+
+    fn has_id(&self, start: &str) -> bool {
+        self.id.as_ref().is_some_and(|id| id.starts_with(start))
+    }
+}
+
+impl Load {
+    fn new(now: &Usage, before: Option<&Usage>, seconds: f64) -> Self {
+        let cpu = before.map_or(Duration::ZERO, |before| now.cpu.saturating_sub(before.cpu));
+        let moved = |used: &Usage| used.disk.read + used.disk.written;
+        Self {
+            cpu_percent: rounded(cpu.as_secs_f64() / seconds.max(0.001) * 100.0),
+            cpu_seconds: now.cpu.as_secs_f64(),
+            memory_bytes: now.memory.working_set(),
+            memory_limit_bytes: now.memory.limit,
+            disk_read_bytes: now.disk.read,
+            disk_written_bytes: now.disk.written,
+            disk_bytes_per_second: rate(moved(now), moved(before.unwrap_or(now)), seconds),
+            tasks: now.tasks,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Flow, Traffic};
+
+    #[test]
+    fn rates_are_of_what_came_since() {
+        let flow = |bytes| Flow {
+            bytes,
+            ..Flow::default()
+        };
+        let of = |now, before| Traffic::of(flow(now), before, 0.5).bytes_per_second;
+        assert_eq!(of(1500, Some(flow(1000))).to_string(), "1000");
+        assert_eq!(of(1500, None).to_string(), "0");
+        assert_eq!(of(10, Some(flow(1000))).to_string(), "0");
+    }
+}

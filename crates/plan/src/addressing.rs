@@ -1,0 +1,306 @@
+//! Addresses, routes and settings of a link inside the target.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use crate::{DevRoute, Side, Step};
+use netpipe_base::{Error, Result};
+use netpipe_registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK};
+use netpipe_resolve::Inside;
+use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, Mac, RouteSpec, Sysctl, same_value};
+use netpipe_sys::route::Route;
+
+/// The planned addresses, routes and settings of a link in the target.
+#[derive(Debug)]
+pub struct Wanted<'a> {
+    pub dev: &'a IfName,
+    pub mac: Mac,
+    pub mtu: u32,
+    pub addresses: &'a [IpNetwork],
+    pub families: Families,
+    /// The default routes it is to carry: a gateway, or none for the link itself.
+    pub defaults: &'a [DefaultRoute],
+    pub metric: Metrics,
+    /// Whether these stand beside other default routes, and replace none but of their metric.
+    pub beside: bool,
+    pub routes: &'a [RouteSpec],
+    pub sysctls: &'a [Sysctl],
+    pub announce: bool,
+}
+
+/// The metrics of default routes, by family; none for the kernel's usual one.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Metrics {
+    pub v4: Option<u32>,
+    pub v6: Option<u32>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DefaultRoute {
+    Via(IpAddr),
+    OnLinkV4,
+    OnLinkV6,
+}
+
+impl DefaultRoute {
+    fn is_v4(self) -> bool {
+        match self {
+            Self::Via(ip) => ip.is_ipv4(),
+            Self::OnLinkV4 => true,
+            Self::OnLinkV6 => false,
+        }
+    }
+
+    /// The route this stands for, on a link whose index is not known yet.
+    pub fn route(self, metrics: Metrics) -> Result<Route> {
+        let metric = if self.is_v4() { metrics.v4 } else { metrics.v6 };
+        let everywhere: IpAddr = match self.is_v4() {
+            true => Ipv4Addr::UNSPECIFIED.into(),
+            false => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let destination = IpNetwork::new(everywhere, 0)
+            .map_err(|error| Error::failed("cannot create a default route").because(error))?;
+        let gateway = match self {
+            Self::Via(ip) => Some(ip),
+            Self::OnLinkV4 | Self::OnLinkV6 => None,
+        };
+        Ok(Route::new(destination, gateway, 0, metric))
+    }
+}
+
+/// The families of addresses that a plan is about: each has settings of its own.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Families {
+    pub v4: bool,
+    pub v6: bool,
+}
+
+impl Families {
+    /// Those of the addresses that servers or routers give an attachment.
+    pub fn leased(record: &AttachmentRecord) -> Self {
+        Self {
+            v4: record.leasing.asks_v4(),
+            v6: record.leasing.asks_v6(),
+        }
+    }
+
+    pub fn of(addresses: impl Iterator<Item = IpNetwork>) -> Self {
+        addresses.fold(Self::default(), |seen, address| Self {
+            v4: seen.v4 || address.is_ipv4(),
+            v6: seen.v6 || address.is_ipv6(),
+        })
+    }
+}
+
+impl std::ops::BitOr for Families {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self {
+            v4: self.v4 || other.v4,
+            v6: self.v6 || other.v6,
+        }
+    }
+}
+
+/// The settings [`steps`] must know the values of.
+pub fn settings(
+    dev: &IfName,
+    families: Families,
+    sysctls: &[Sysctl],
+    inside: &Inside,
+    link_is_there: bool,
+) -> Vec<String> {
+    // A link that is not there yet will start with the namespace's defaults.
+    let of_link = if link_is_there {
+        dev.as_str()
+    } else {
+        "default"
+    };
+    let mut keys = Vec::new();
+    if link_is_there || !inside.has_ipv6() {
+        keys.push(format!("net/ipv6/conf/{of_link}/accept_ra"));
+    }
+    if families.v6 {
+        keys.push(format!("net/ipv6/conf/{of_link}/disable_ipv6"));
+        keys.push(IPV6_OF_LOOPBACK.into());
+    }
+    if families.v4 {
+        keys.push(format!("net/ipv4/conf/{of_link}/rp_filter"));
+        keys.push("net/ipv4/conf/all/rp_filter".into());
+    }
+    keys.extend(
+        sysctls
+            .iter()
+            .map(|setting| value_key(&setting.key, dev, link_is_there)),
+    );
+    keys
+}
+
+/// Where the value of `key` stands now: a setting of a link that is to be made has the
+/// value of the namespace's default.
+fn value_key(key: &str, dev: &IfName, link_is_there: bool) -> String {
+    if link_is_there {
+        return key.to_owned();
+    }
+    key.replace(&format!("/conf/{dev}/"), "/conf/default/")
+        .replace(&format!("/neigh/{dev}/"), "/neigh/default/")
+}
+
+/// The steps that configure a link: settings, addresses, up, routes, announcement. The
+/// default routes it replaces are deleted first; they are what a later detach restores.
+///
+/// # Errors
+/// A conflict if a default route cannot be replaced so that it could be restored, or a
+/// setting that the kernel does not have.
+pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
+    let link_is_there = inside.link(wanted.dev).is_some();
+    let mut steps = own_settings(wanted, inside, link_is_there);
+    steps.extend(asked_settings(wanted, inside, link_is_there)?);
+    let dev = || wanted.dev.clone();
+    let addresses = wanted.addresses.iter();
+    steps.extend(addresses.map(|ip| Step::add_address(Side::Target, wanted.dev, *ip)));
+    if !inside.link(wanted.dev).is_some_and(|link| link.up) {
+        steps.push(Step::up(Side::Target, wanted.dev));
+    }
+    // Routes on the link itself come first, because a gateway may need them.
+    let in_main = wanted.routes.iter().filter(|spec| spec.table.is_none());
+    let (on_link, beyond): (Vec<_>, Vec<_>) = in_main.partition(|spec| spec.via.is_none());
+    let add = |spec: &RouteSpec| {
+        let route = Route::from(*spec);
+        Step::AddRoute(DevRoute { dev: dev(), route })
+    };
+    steps.extend(on_link.into_iter().map(add));
+    for default in wanted.defaults {
+        let route = default.route(wanted.metric)?;
+        steps.extend(
+            replaced(&route, wanted, inside)?
+                .into_iter()
+                .map(Step::DelRoute),
+        );
+        steps.push(Step::AddRoute(DevRoute { dev: dev(), route }));
+    }
+    steps.extend(beyond.into_iter().map(add));
+    let addresses: Vec<IpAddr> = wanted.addresses.iter().map(|ip| ip.ip()).collect();
+    if wanted.announce && !addresses.is_empty() {
+        steps.push(Step::Announce {
+            dev: dev(),
+            port: None,
+            mac: wanted.mac,
+            addresses,
+        });
+    }
+    Ok(steps)
+}
+
+/// The steps that change the settings that the user named.
+fn asked_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    for setting in wanted.sysctls {
+        let key = value_key(&setting.key, wanted.dev, link_is_there);
+        let before = inside.sysctls.get(&key).ok_or_else(|| {
+            Error::not_found(format!("the kernel has no setting `{}`", setting.key))
+                .hint("see /proc/sys/net for those it has")
+        })?;
+        if !same_value(before, &setting.value) {
+            steps.push(Step::set(Side::Target, setting.clone(), before));
+        }
+    }
+    Ok(steps)
+}
+
+/// Settings that the kernel needs before a link can have its addresses.
+fn own_settings(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Vec<Step> {
+    let mut steps: Vec<Step> = ignore_ra(wanted, inside, link_is_there)
+        .into_iter()
+        .collect();
+    let dev = wanted.dev;
+    let mut want = |key: String, value: &str, bad: &dyn Fn(&str) -> bool| {
+        let now = inside.sysctls.get(&value_key(&key, dev, link_is_there));
+        if let Some(before) = now.filter(|now| bad(now)) {
+            steps.push(Step::set(Side::Target, Sysctl::new(key, value), before));
+        }
+    };
+    if wanted.families.v6 {
+        want(format!("net/ipv6/conf/{dev}/disable_ipv6"), "0", &|now| {
+            now != "0"
+        });
+        want(IPV6_OF_LOOPBACK.into(), "0", &|now| now != "0");
+    }
+    if wanted.families.v4 {
+        // The kernel takes the larger of `all` and the link's own: strict (1) drops what
+        // arrives on a link that is not the way back, loose (2) does not.
+        let all = inside.sysctls.get("net/ipv4/conf/all/rp_filter");
+        let all_strict = all.is_some_and(|all| all == "1");
+        want(format!("net/ipv4/conf/{dev}/rp_filter"), "2", &|now| {
+            now == "1" || (all_strict && now == "0")
+        });
+    }
+    steps
+}
+
+/// The step after which the link follows no router, whatever addresses it has: the kernel
+/// makes itself one of any prefix that somebody on the bridge advertises, and a default route
+/// through them. None if it follows none, or the user has a say in that.
+fn ignore_ra(wanted: &Wanted<'_>, inside: &Inside, link_is_there: bool) -> Option<Step> {
+    let key = format!("net/ipv6/conf/{}/accept_ra", wanted.dev);
+    let has_ipv6 = link_is_there || wanted.mtu >= LEAST_MTU_OF_IPV6;
+    if !has_ipv6 || wanted.sysctls.iter().any(|asked| asked.key == key) {
+        return None;
+    }
+    let before = match link_is_there || !inside.has_ipv6() {
+        true => {
+            let now = value_key(&key, wanted.dev, link_is_there);
+            inside.sysctls.get(&now).filter(|now| *now != "0")?
+        }
+        // The default, which a new link starts with, is 1 in every namespace unless it was changed;
+        // to make sure would cost more than to write a 0 over a 0. It need not be put back, for the
+        // link goes with the undo.
+        false => "0",
+    };
+    Some(Step::set(Side::Target, Sysctl::new(key, "0"), before))
+}
+
+/// The default routes that would win over `route`, or have its very metric.
+fn replaced(route: &Route, wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<DevRoute>> {
+    let rivals = inside.routes.iter().filter(|other| {
+        other.is_default()
+            && other.destination.is_ipv4() == route.destination.is_ipv4()
+            && if wanted.beside {
+                other.metric == route.metric
+            } else {
+                other.metric <= route.metric
+            }
+    });
+    rivals
+        .map(|rival| {
+            let dev = inside
+                .name_of(rival.link)
+                .and_then(|name| name.parse().ok());
+            match dev {
+                Some(dev) if !rival.multipath => Ok(DevRoute {
+                    dev,
+                    route: rival.clone(),
+                }),
+                _ => Err(Error::conflict(format!(
+                    "the default route `{rival}` has several next hops or a next-hop object, and could not be restored"
+                ))
+                .hint("pass --metric to add a default route beside it")),
+            }
+        })
+        .collect()
+}
+
+/// The settings that planning a recorded attachment must know.
+pub fn settings_of(record: &AttachmentRecord, inside: &Inside) -> Vec<String> {
+    let dev = &record.owner.ifname;
+    let families = Families::of(record.addresses.iter().copied()) | Families::leased(record);
+    let of = |is_there| settings(dev, families, &record.sysctls, inside, is_there);
+    let mut keys = of(false);
+    if inside.link(dev).is_some() {
+        // Mended in place it has its own; made anew it starts with the defaults.
+        keys.extend(of(true));
+    }
+    keys
+}

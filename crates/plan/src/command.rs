@@ -1,0 +1,187 @@
+//! Each step as the command it equals, for `--dry-run` and the log.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::step::VethPair;
+use crate::{DevRoute, Side, Step};
+use netpipe_spec::{BridgeFlag, IfName};
+
+impl Step {
+    /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
+    /// runs a program in the target: `nsenter --net=/run/netns/blue`.
+    pub fn command(&self, enter: &str) -> String {
+        match self {
+            Self::AddBridge {
+                name,
+                mac,
+                mtu,
+                stp,
+                ..
+            } => {
+                let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
+                let stp = if *stp { " stp_state 1" } else { "" };
+                format!("ip link add {name} address {mac}{mtu} type bridge{stp}")
+            }
+            Self::DelUnusedBridge { name, .. } => format!("ip link del {name}"),
+            Self::DelLink { side, name, .. } => {
+                format!("{}ip link del {name}", prefix(*side, enter))
+            }
+            Self::DelLinks { names } => {
+                lines(names.iter().map(|name| format!("ip link del {name}")))
+            }
+            Self::AddVeth(pair) => veth_command(pair, enter),
+            Self::AddLink(link) => link.command(enter),
+            Self::SetAlias {
+                side, name, alias, ..
+            } => format!("{}ip link set {name} alias '{alias}'", prefix(*side, enter)),
+            Self::SetUp { side, name } => format!("{}ip link set {name} up", prefix(*side, enter)),
+            Self::SetMaster { name, master, .. } => match master {
+                Some(master) => format!("ip link set {name} master {master}"),
+                None => format!("ip link set {name} nomaster"),
+            },
+            Self::SetMtu {
+                side, name, mtu, ..
+            } => {
+                format!("{}ip link set {name} mtu {mtu}", prefix(*side, enter))
+            }
+            Self::SetStp { name, on } => {
+                format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
+            }
+            Self::SetFlag { name, flag, on } => flag_command(name, *flag, *on),
+            Self::SetMac { name, mac, .. } => format!("{enter} ip link set {name} address {mac}"),
+            Self::Rename { name, before } => format!(
+                "{enter} ip link set {before} name {name} && \
+                 {enter} ip link property add dev {name} altname {before}"
+            ),
+            Self::SetSysctl { side, setting, .. } => {
+                format!("{}sysctl -w '{setting}'", prefix(*side, enter))
+            }
+            Self::AddAddress { side, dev, ip } => {
+                let (prefix, flags) = (prefix(*side, enter), address_flags(*ip));
+                format!("{prefix}ip address add {ip} {flags} dev {dev}")
+            }
+            Self::DelAddress { side, dev, ip } => {
+                format!("{}ip address del {ip} dev {dev}", prefix(*side, enter))
+            }
+            Self::AddRoute(route) => format!("{enter} {}", route_command("add", route)),
+            Self::DelRoute(route) => format!("{enter} {}", route_command("del", route)),
+            Self::AddRules(rules) => lines(rules),
+            Self::DelRules(rules) => del_rules_commands(rules),
+            Self::AwaitForwarding { port } => {
+                format!("# wait for state forwarding: bridge link show dev {port}")
+            }
+            Self::AddNetns { name } => format!("ip netns add {name}"),
+            Self::DelNetns { name } => format!("ip netns del {name}"),
+            Self::Router(within, step) => step.command(within, enter),
+            Self::Lan(step) => step.command(),
+            Self::Announce { dev, addresses, .. } => {
+                announce_commands(&format!("{enter} "), dev, addresses)
+            }
+            Self::Ovs(step) => step.command(enter),
+            Self::Vlan(step) => step.command(),
+            Self::Nic(step) => step.command(enter),
+            Self::Tunnel(step) => step.command(),
+            Self::Veth(step) => step.command(enter),
+            Self::Phys(step) => step.command(enter),
+            Self::Ipoib(step) => step.command(enter),
+            Self::Shape(step) => step.command(enter),
+            Self::Dhcp(step) => step.command(enter),
+            Self::Policy(step) => step.command(enter),
+        }
+    }
+}
+
+/// Commands, or what is written as one, each on a line of its own.
+pub(super) fn lines(commands: impl IntoIterator<Item = impl ToString>) -> String {
+    let lines: Vec<_> = commands.into_iter().map(|one| one.to_string()).collect();
+    lines.join("\n")
+}
+
+/// The prefix of a command that runs on that side.
+pub(super) fn prefix(side: Side, enter: &str) -> String {
+    match side {
+        Side::Host => String::new(),
+        Side::Target => format!("{enter} "),
+    }
+}
+
+/// The namespace of a target as `ip link` takes it: what `enter` enters.
+pub(super) fn netns_of(enter: &str) -> &str {
+    enter.rsplit('=').next().unwrap_or_default()
+}
+
+/// The option of `ip` for routes of that family.
+pub(super) fn family(destination: IpNetwork) -> &'static str {
+    if destination.is_ipv6() { "-6 " } else { "" }
+}
+
+/// The flags of `ip address` for an address that is used at once.
+pub(super) fn address_flags(ip: IpNetwork) -> &'static str {
+    if ip.is_ipv6() { "nodad" } else { "brd +" }
+}
+
+pub(super) fn announce_commands(prefix: &str, dev: &IfName, addresses: &[IpAddr]) -> String {
+    lines(addresses.iter().map(|ip| match ip {
+        IpAddr::V4(v4) => format!("{prefix}arping -q -c 3 -U -I {dev} {v4}"),
+        IpAddr::V6(v6) => format!("{prefix}ndsend {v6} {dev}"),
+    }))
+}
+
+/// The commands that delete firewall rules, which are written as those that add them.
+pub(super) fn del_rules_commands(rules: &[impl ToString]) -> String {
+    let added = rules.iter().map(ToString::to_string);
+    lines(added.map(|rule| rule.replacen(" -A ", " -D ", 1)))
+}
+
+fn flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
+    let of_port = if flag.is_of_port() {
+        " type bridge_slave"
+    } else {
+        ""
+    };
+    let state = if on { "on" } else { "off" };
+    format!("ip link set {name}{of_port} {flag} {state}")
+}
+
+fn veth_command(pair: &VethPair, enter: &str) -> String {
+    let VethPair {
+        host_ifname,
+        host_mac,
+        bridge,
+        master: _,
+        mtu,
+        ifname,
+        mac,
+    } = pair;
+    let netns = netns_of(enter);
+    let master = bridge.as_ref().map(|bridge| format!(" master {bridge}"));
+    let master = master.unwrap_or_default();
+    format!(
+        "ip link add {host_ifname} address {host_mac} mtu {mtu} numtxqueues 1 numrxqueues 1\
+         {master} up type veth peer name {ifname} address {mac} mtu {mtu} \
+         numtxqueues 1 numrxqueues 1 netns {netns}"
+    )
+}
+
+fn route_command(verb: &str, DevRoute { dev, route }: &DevRoute) -> String {
+    let family = family(route.destination);
+    let source = route.source.map(|ip| format!(" src {ip}"));
+    let onlink = if route.onlink { " onlink" } else { "" };
+    let tos = match route.tos {
+        0 => String::new(),
+        tos => format!(" tos {tos:#x}"),
+    };
+    // RTPROT_BOOT is what iproute2 gives by itself, RTPROT_STATIC what netpipe gives.
+    let protocol = match route.protocol {
+        3 => String::new(),
+        4 => " proto static".to_owned(),
+        other => format!(" proto {other}"),
+    };
+    format!(
+        "ip {family}route {verb} {route} dev {dev}{tos}{}{onlink}{protocol}{}",
+        source.unwrap_or_default(),
+        route.sizes()
+    )
+}

@@ -1,0 +1,126 @@
+//! Routes and gateways of the user's own that the link can have only with a lease: they are added
+//! once that is there, and go with it.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::addressing::DefaultRoute;
+use crate::lease::is_on;
+use netpipe_base::{Error, Result};
+use netpipe_registry::lease::Lease;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::{RouteSpec, check_gateway, is_on_link};
+
+/// Whether a link has addresses of IPv4 only while it has a lease: with its last one, the kernel
+/// drops all of its routes (`fib_inetaddr_event` in net/ipv4/fib_frontend.c).
+fn is_bare(record: &AttachmentRecord) -> bool {
+    record.leasing.asks_v4() && !record.addresses.iter().any(IpNetwork::is_ipv4)
+}
+
+/// Whether a gateway is reached by what servers or routers give, and by nothing else.
+fn is_leased(record: &AttachmentRecord, gateway: IpAddr) -> bool {
+    let asks = match gateway.is_ipv4() {
+        true => record.leasing.asks_v4(),
+        false => record.leasing.asks_v6(),
+    };
+    let mut fixed = record.addresses.iter();
+    let by_address = fixed.any(|ip| check_gateway(*ip, gateway).is_ok());
+    let is_lasting = gateway.is_ipv6() || !is_bare(record);
+    let by_route = is_lasting && is_on_link(&record.routes, gateway);
+    asks && !by_address && !by_route
+}
+
+/// Whether a route of the user's own comes and goes with leases.
+fn comes_with_lease(record: &AttachmentRecord, route: &RouteSpec) -> bool {
+    match route.via {
+        Some(via) => is_leased(record, via),
+        None => route.destination.is_ipv4() && is_bare(record),
+    }
+}
+
+/// The user's own routes and default routes that the link can have now: the others wait for a
+/// lease.
+pub fn reached_now(
+    record: &AttachmentRecord,
+    defaults: &[DefaultRoute],
+    inside: &Inside,
+) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+    let has_lease = |v4: bool| {
+        let mut leases = record.leasing.leases.iter();
+        leases.any(|lease| lease.kind.is_v4() == v4 && is_on(record, lease, inside))
+    };
+    let routes = record
+        .routes
+        .iter()
+        .filter(|route| has_lease(route.destination.is_ipv4()) || !comes_with_lease(record, route));
+    let defaults = defaults.iter().filter(|default| match default {
+        DefaultRoute::Via(via) => has_lease(via.is_ipv4()) || !is_leased(record, *via),
+        DefaultRoute::OnLinkV4 | DefaultRoute::OnLinkV6 => true,
+    });
+    (routes.copied().collect(), defaults.copied().collect())
+}
+
+/// The user's own routes and default routes that come with a lease of that family, those on the
+/// link first.
+pub(super) fn own(record: &AttachmentRecord, v4: bool) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+    let routes = record.routes.iter().copied();
+    let mut routes: Vec<_> = routes
+        .filter(|route| route.destination.is_ipv4() == v4 && comes_with_lease(record, route))
+        .collect();
+    routes.sort_by_key(|route| route.via.is_some());
+    let gateways = record.gateways.iter().copied();
+    let gateways = gateways.filter(|ip| ip.is_ipv4() == v4 && is_leased(record, *ip));
+    (routes, gateways.map(DefaultRoute::Via).collect())
+}
+
+/// Refuses a gateway that no new lease leads to. Only the kernel knows the subnets of IPv6
+/// addresses.
+fn check_reached(record: &AttachmentRecord, new: &[Lease], gateway: IpAddr) -> Result<()> {
+    let mut new = new.iter().filter(|lease| lease.kind.is_v4());
+    let Some(lease) = new.next().filter(|_| gateway.is_ipv4()) else {
+        return Ok(());
+    };
+    match is_on_link(&lease.routes, gateway) || is_on_link(&record.routes, gateway) {
+        true => Ok(()),
+        false => check_gateway(lease.address, gateway),
+    }
+}
+
+/// The errors in the user's own gateways, now that there are leases.
+pub fn unreached(record: &AttachmentRecord, new: &[Lease]) -> Vec<Error> {
+    let vias = record.routes.iter().filter_map(|route| route.via);
+    let all = record.gateways.iter().copied().chain(vias);
+    let leased = all.filter(|gateway| is_leased(record, *gateway));
+    leased
+        .filter_map(|gateway| check_reached(record, new, gateway).err())
+        .collect()
+}
+
+/// Those that are to be added along with new leases: all, unless one that stays leads there.
+pub(super) fn to_add(
+    record: &AttachmentRecord,
+    (old, new): (&[Lease], &[Lease]),
+    inside: &Inside,
+) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
+    let stays = |lease: &Lease| {
+        let is_kept = new.iter().any(|other| other.address == lease.address);
+        (!old.contains(lease) || is_kept) && is_on(record, lease, inside)
+    };
+    let mut all = (Vec::new(), Vec::new());
+    for v4 in [true, false] {
+        let of_family = |lease: &&Lease| lease.kind.is_v4() == v4;
+        let mut leases = record.leasing.leases.iter().filter(of_family);
+        if new.iter().any(|lease| of_family(&lease)) && !leases.any(stays) {
+            let (routes, defaults) = own(record, v4);
+            all.0.extend(routes);
+            all.1.extend(defaults);
+        }
+    }
+    let is_reached = |gateway| check_reached(record, new, gateway).is_ok();
+    all.0.retain(|route| route.via.is_none_or(is_reached));
+    all.1
+        .retain(|default| !matches!(default, DefaultRoute::Via(via) if !is_reached(*via)));
+    all
+}

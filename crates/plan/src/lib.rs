@@ -1,0 +1,43 @@
+//! Pure functions from what is wanted and what is there to the steps between them.
+//! Nothing here does I/O, so plans are tested without root and shown by `--dry-run`.
+
+pub mod addressing;
+mod command;
+pub mod default_routes;
+pub mod dhcp_step;
+pub mod exit_step;
+pub mod ipoib_step;
+pub mod kind;
+pub mod lan_step;
+pub mod lease;
+pub mod leased_routes;
+pub mod new_link;
+pub mod nic_step;
+pub mod ovs_step;
+pub mod phys_step;
+pub mod policy_step;
+pub mod port;
+pub mod router;
+pub mod router_step;
+pub mod shape;
+pub mod step;
+pub mod teardown;
+pub mod tunnel;
+pub mod tunnel_step;
+pub mod veth_step;
+pub mod vlan_step;
+
+pub use dhcp_step::DhcpStep;
+pub use exit_step::ExitStep;
+pub use lan_step::LanStep;
+pub use netpipe_registry::record::Side;
+pub use netpipe_sys::route::DevRoute;
+pub use ovs_step::OvsStep;
+pub use phys_step::{Nic, PhysStep};
+pub use policy_step::PolicyStep;
+pub use router_step::{RouterStep, Within};
+pub use shape::ShapeStep;
+pub use step::Step;
+pub use tunnel_step::TunnelStep;
+pub use veth_step::{VethPair, VethStep};
+pub use vlan_step::VlanStep;

@@ -1,0 +1,156 @@
+//! Routes of other tables than the main one, for packets from an attachment's own addresses.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::command::{family, prefix};
+use crate::{Side, Step};
+use netpipe_base::{Error, Result};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::{IfName, shown};
+use netpipe_sys::policy::{SourceRule, TableRoute};
+use netpipe_sys::route::Route;
+
+/// One change inside the target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PolicyStep {
+    AddRoute { dev: IfName, route: TableRoute },
+    DelRoute { dev: IfName, route: TableRoute },
+    AddRule(SourceRule),
+    DelRule(SourceRule),
+}
+
+impl PolicyStep {
+    #[must_use]
+    pub fn inverse(self) -> Self {
+        match self {
+            Self::AddRoute { dev, route } => Self::DelRoute { dev, route },
+            Self::DelRoute { dev, route } => Self::AddRoute { dev, route },
+            Self::AddRule(rule) => Self::DelRule(rule),
+            Self::DelRule(rule) => Self::AddRule(rule),
+        }
+    }
+
+    /// The equal command. `enter` is what runs a program in the target.
+    pub fn command(&self, enter: &str) -> String {
+        let enter = match enter.is_empty() {
+            true => String::new(),
+            false => prefix(Side::Target, enter),
+        };
+        let (verb, dev, TableRoute { table, route }) = match self {
+            Self::AddRoute { dev, route } => ("add", dev, route),
+            Self::DelRoute { dev, route } => ("del", dev, route),
+            Self::AddRule(rule) => return format!("{enter}{}", rule_command("add", *rule)),
+            Self::DelRule(rule) => return format!("{enter}{}", rule_command("del", *rule)),
+        };
+        let family = family(route.destination);
+        let sizes = route.sizes();
+        format!(
+            "{enter}ip {family}route {verb} {route} dev {dev} table {table} proto static{sizes}"
+        )
+    }
+}
+
+fn rule_command(verb: &str, SourceRule { source, table }: SourceRule) -> String {
+    let family = family(source.into());
+    format!("ip {family}rule {verb} from {source} table {table}")
+}
+
+/// The rules that the attachment needs for these of its addresses: one for each of its tables.
+fn rules(record: &AttachmentRecord, sources: impl Iterator<Item = IpAddr>) -> Vec<SourceRule> {
+    let mut all = Vec::new();
+    for source in sources {
+        let routes = record.routes.iter();
+        let of_family = routes.filter(|to| to.destination.is_ipv4() == source.is_ipv4());
+        for table in of_family.filter_map(|route| route.table) {
+            let rule = SourceRule { source, table };
+            if !all.contains(&rule) {
+                all.push(rule);
+            }
+        }
+    }
+    all
+}
+
+/// The routes of other tables: those that were asked for, and before them the subnets of the own
+/// addresses, or their neighbours would be sent to a gateway.
+fn routes(record: &AttachmentRecord) -> Vec<TableRoute> {
+    let asked = record.routes.iter().filter_map(|spec| {
+        let route = Route::from(*spec);
+        let table = spec.table?;
+        Some(TableRoute { table, route })
+    });
+    let asked: Vec<_> = asked.collect();
+    let mut all: Vec<TableRoute> = Vec::new();
+    for address in &record.addresses {
+        let own = std::iter::once(address.ip());
+        for SourceRule { table, .. } in rules(record, own) {
+            let Ok(subnet) = IpNetwork::new(address.network(), address.prefix()) else {
+                continue;
+            };
+            let same = |one: &TableRoute| one.table == table && one.route.destination == subnet;
+            if !asked.iter().chain(&all).any(same) {
+                let route = Route::new(subnet, None, 0, None);
+                all.push(TableRoute { table, route });
+            }
+        }
+    }
+    all.extend(asked);
+    all
+}
+
+/// Refuses a route whose place in its table another interface has: the kernel would keep that one,
+/// and have the packets of this interface leave by the other.
+pub fn refuse_clash(record: &AttachmentRecord, inside: &Inside) -> Result<()> {
+    let link = inside.link(&record.owner.ifname).map(|link| link.index);
+    for TableRoute { table, route } in routes(record) {
+        let is_in_place = |one: &&TableRoute| {
+            let place = |route: &Route| (route.destination, route.metric);
+            one.table == table && Some(one.route.link) != link && place(&one.route) == place(&route)
+        };
+        let Some(other) = inside.policy.routes.iter().find(is_in_place) else {
+            continue;
+        };
+        let holder = inside.name_of(other.route.link);
+        return Err(Error::conflict(format!(
+            "table {table} has the route `{} dev {}` already",
+            other.route,
+            shown(holder.unwrap_or("?"))
+        ))
+        .hint("use another table for this interface: `--route DST,table=N`"));
+    }
+    Ok(())
+}
+
+/// The steps for what the attachment lacks of its routes in other tables.
+pub fn missing(record: &AttachmentRecord, inside: &Inside) -> Vec<PolicyStep> {
+    let dev = &record.owner.ifname;
+    let link = inside.link(dev).map(|link| link.index);
+    let there = |wanted: &TableRoute| {
+        let key = |one: &TableRoute| (one.table, one.route.destination, one.route.gateway);
+        let mut all = inside.policy.routes.iter();
+        all.any(|one| Some(one.route.link) == link && key(one) == key(wanted))
+    };
+    let routes = routes(record).into_iter().filter(|route| !there(route));
+    let mut steps: Vec<_> = routes
+        .map(|route| PolicyStep::AddRoute {
+            dev: dev.clone(),
+            route,
+        })
+        .collect();
+    let own = record.addresses.iter().map(|address| address.ip());
+    let mut rules = rules(record, own);
+    rules.retain(|rule| !inside.policy.rules.contains(rule));
+    steps.extend(rules.into_iter().map(PolicyStep::AddRule));
+    steps
+}
+
+/// The steps that remove the rules for these addresses; the routes go with the link.
+pub fn forget(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
+    let sources = addresses.iter().map(|address| address.ip());
+    let gone = rules(record, sources).into_iter();
+    gone.map(|rule| Step::Policy(PolicyStep::DelRule(rule)))
+        .collect()
+}

@@ -1,0 +1,58 @@
+//! Fits the networks that a host brings, at a join or after a restore, among those of the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{choose, names};
+use netpipe_base::Result;
+use netpipe_registry::keys;
+use netpipe_registry::numbers::Numbers;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
+use netpipe_spec::{LinkKind, NetworkName};
+
+/// Gives a network numbers that clash with none of `all`. It keeps its own if it can.
+pub fn fitted(
+    (name, mut record): (&NetworkName, NetworkRecord),
+    all: &[(NetworkName, NetworkRecord)],
+    numbers: &Numbers,
+) -> Result<NetworkRecord> {
+    let Some(tenant) = &record.spec.tenant else {
+        return Ok(record);
+    };
+    let others = all.iter().map(|(_, other)| other);
+    let (siblings, strangers): (Vec<_>, Vec<_>) =
+        others.partition(|other| other.spec.tenant.as_ref() == Some(tenant));
+    let is_free = |number| strangers.iter().all(|other| other.router != Some(number));
+    if !siblings.is_empty() || !record.router.is_some_and(is_free) {
+        record.router = Some(choose::number(tenant, all, numbers)?);
+    }
+    let segments = BTreeSet::from_iter(siblings.iter().filter_map(|other| other.segment));
+    if record.segment.is_none_or(|own| segments.contains(&own)) {
+        record.segment = choose::segment(name, &record.spec, all);
+    }
+    Ok(record)
+}
+
+/// Updates the name of the tenant's uplink in a routed attachment or in its index entry. `numbers` has the new number
+/// of each tenant by its old one.
+pub fn renumbered(
+    key: &[u8],
+    value: &[u8],
+    numbers: &BTreeMap<u16, u16>,
+) -> Result<(Vec<u8>, Vec<u8>)> {
+    let changed = numbers.iter().filter(|(before, after)| before != after);
+    let changed = changed.map(|(before, after)| (names::uplink(*before), names::uplink(*after)));
+    if let Some(owner) = keys::parse_user(key)
+        && let Some((_, after)) = changed.clone().find(|(link, _)| keys::is_user(key, link))
+    {
+        return Ok((keys::user(&owner, &after), value.into()));
+    }
+    if keys::parse_attachment(key).is_some()
+        && let Ok(mut record) = decode::<AttachmentRecord>(key, value)
+        && record.kind == LinkKind::Routed
+        && let Some((_, after)) = changed.clone().find(|(link, _)| *link == record.link)
+    {
+        record.link = after;
+        return Ok((key.into(), encode(&record)?));
+    }
+    Ok((key.into(), value.into()))
+}

@@ -1,0 +1,353 @@
+//! One change to the system, its inverse, and the command it equals.
+
+use std::mem::swap;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::dhcp_step::DhcpStep;
+use crate::ipoib_step::IpoibStep;
+use crate::lan_step::LanStep;
+use crate::new_link::NewLink;
+use crate::nic_step::NicStep;
+use crate::ovs_step::OvsStep;
+use crate::phys_step::PhysStep;
+use crate::policy_step::PolicyStep;
+use crate::router_step::{RouterStep, Within};
+use crate::shape::ShapeStep;
+use crate::tunnel_step::TunnelStep;
+use crate::veth_step::VethStep;
+use crate::vlan_step::VlanStep;
+use netpipe_registry::record::Side;
+use netpipe_spec::{BridgeFlag, IfName, Mac, Sysctl};
+use netpipe_sys::firewall::BridgeRule;
+use netpipe_sys::route::DevRoute;
+
+/// A veth pair whose far end is in the target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VethPair {
+    pub host_ifname: IfName,
+    /// The host end's MAC: with the alias not set yet, it proves whose link this is.
+    pub host_mac: Mac,
+    /// The bridge the host's end is a port of; none if that is not for the kernel to know.
+    pub bridge: Option<IfName>,
+    /// That bridge's index when the plan was made, if it was there.
+    pub master: Option<u32>,
+    pub mtu: u32,
+    pub ifname: IfName,
+    pub mac: Mac,
+}
+
+/// One change. Each is one kernel message (or one file write) unless said.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    AddBridge {
+        name: IfName,
+        mac: Mac,
+        /// Its MTU in bytes, if not the kernel's default.
+        mtu: Option<u32>,
+        stp: bool,
+        /// Its later mark, if its MAC does not prove the owner.
+        birth: Option<String>,
+    },
+    /// Deletes a bridge that netpipe made, if it has no ports and no addresses left.
+    DelUnusedBridge {
+        name: IfName,
+        /// The MAC that proves it is netpipe's where the alias is not set yet.
+        mac: Option<Mac>,
+        mark: String,
+    },
+    /// Makes a veth pair between host and target, the host's end up in its bridge.
+    AddVeth(VethPair),
+    AddLink(NewLink),
+    /// Deletes a link if it is the one that was made: names alone are no proof, for
+    /// another attachment or another program may have the name by now.
+    DelLink {
+        side: Side,
+        name: IfName,
+        mac: Option<Mac>,
+        mark: Option<String>,
+    },
+    /// Deletes many links of the host in one go; each has been proved to be netpipe's.
+    DelLinks {
+        names: Vec<IfName>,
+    },
+    SetAlias {
+        side: Side,
+        name: IfName,
+        /// The mark; empty for none.
+        alias: String,
+        before: String,
+    },
+    SetUp {
+        side: Side,
+        name: IfName,
+    },
+    /// Makes a link of the host a port of a bridge, or of none.
+    SetMaster {
+        name: IfName,
+        master: Option<IfName>,
+        before: Option<IfName>,
+    },
+    SetMtu {
+        side: Side,
+        name: IfName,
+        mtu: u32,
+        before: u32,
+    },
+    /// Has a bridge run the spanning tree protocol, or not.
+    SetStp {
+        name: IfName,
+        on: bool,
+    },
+    /// Turns a switch of a bridge, or of its port, on or off.
+    SetFlag {
+        name: IfName,
+        flag: BridgeFlag,
+        on: bool,
+    },
+    SetMac {
+        name: IfName,
+        mac: Mac,
+        before: Mac,
+    },
+    /// Renames a link in the target. Its name `before` stays as an alternative one.
+    Rename {
+        name: IfName,
+        before: IfName,
+    },
+    SetSysctl {
+        side: Side,
+        setting: Sysctl,
+        before: String,
+    },
+    AddAddress {
+        side: Side,
+        dev: IfName,
+        ip: IpNetwork,
+    },
+    DelAddress {
+        side: Side,
+        dev: IfName,
+        ip: IpNetwork,
+    },
+    AddRoute(DevRoute),
+    DelRoute(DevRoute),
+    /// Lets a bridge's own traffic pass the host's firewall: one transaction.
+    AddRules(Vec<BridgeRule>),
+    DelRules(Vec<BridgeRule>),
+    /// Waits until a port of the host forwards: with the spanning tree it listens and
+    /// learns first, and what is announced meanwhile is lost.
+    AwaitForwarding {
+        port: IfName,
+    },
+    /// Makes a named network namespace on the host: several system calls.
+    AddNetns {
+        name: String,
+    },
+    DelNetns {
+        name: String,
+    },
+    /// Tells neighbours of the target's addresses, once the link is ready to send: several
+    /// frames.
+    Announce {
+        dev: IfName,
+        /// Its other end on the host, if that is the port of a bridge.
+        port: Option<IfName>,
+        mac: Mac,
+        addresses: Vec<IpAddr>,
+    },
+    Router(Within, Box<RouterStep>),
+    Lan(LanStep),
+    Ovs(OvsStep),
+    Tunnel(TunnelStep),
+    Vlan(VlanStep),
+    Nic(NicStep),
+    Veth(VethStep),
+    Phys(Box<PhysStep>),
+    Ipoib(IpoibStep),
+    /// A change to what is done to what a link of the target sends.
+    Shape(Box<ShapeStep>),
+    Dhcp(DhcpStep),
+    Policy(PolicyStep),
+}
+
+impl Step {
+    /// Sets a link up.
+    pub fn up(side: Side, name: &IfName) -> Self {
+        let name = name.clone();
+        Self::SetUp { side, name }
+    }
+
+    /// Marks a link that has no alias.
+    pub fn mark(side: Side, name: &IfName, mark: String) -> Self {
+        Self::SetAlias {
+            side,
+            name: name.clone(),
+            alias: mark,
+            before: String::new(),
+        }
+    }
+
+    /// Gives a setting a value in the place of `before`.
+    pub fn set(side: Side, setting: Sysctl, before: &str) -> Self {
+        let before = before.to_owned();
+        Self::SetSysctl {
+            side,
+            setting,
+            before,
+        }
+    }
+
+    /// Turns a switch on.
+    /// Marks a link that was created in the group of that mark.
+    pub fn mark_newborn(side: Side, name: &IfName, mark: String) -> Self {
+        let name = name.clone();
+        Self::Nic(NicStep::Mark { side, name, mark })
+    }
+
+    pub fn flag(name: &IfName, flag: BridgeFlag) -> Self {
+        let (name, on) = (name.clone(), true);
+        Self::SetFlag { name, flag, on }
+    }
+
+    pub fn add_address(side: Side, dev: &IfName, ip: IpNetwork) -> Self {
+        let dev = dev.clone();
+        Self::AddAddress { side, dev, ip }
+    }
+
+    pub fn del_address(side: Side, dev: &IfName, ip: IpNetwork) -> Self {
+        let dev = dev.clone();
+        Self::DelAddress { side, dev, ip }
+    }
+
+    /// The step that takes this one back, or none if there is nothing to take back.
+    /// A link or namespace that is deleted cannot be made again as it was: plans put
+    /// such steps last.
+    pub fn inverse(&self) -> Option<Self> {
+        let step = self.swapped();
+        Some(match step {
+            Self::SetAlias { .. }
+            | Self::SetMaster { .. }
+            | Self::SetMtu { .. }
+            | Self::SetMac { .. }
+            | Self::Rename { .. }
+            | Self::SetSysctl { .. } => step,
+            Self::SetStp { name, on } => Self::SetStp { name, on: !on },
+            Self::SetFlag { name, flag, on } => Self::SetFlag {
+                name,
+                flag,
+                on: !on,
+            },
+            // Its mark is taken back before it is.
+            Self::AddBridge { name, mac, .. } => Self::DelUnusedBridge {
+                name,
+                mac: Some(mac),
+                mark: String::new(),
+            },
+            // So is that of a link, if it ever had one.
+            Self::AddVeth(pair) => Self::DelLink {
+                side: Side::Host,
+                name: pair.host_ifname,
+                mac: Some(pair.host_mac),
+                mark: None,
+            },
+            Self::AddLink(link) => link.inverse(),
+            Self::AddAddress { side, dev, ip } => Self::DelAddress { side, dev, ip },
+            Self::DelAddress { side, dev, ip } => Self::AddAddress { side, dev, ip },
+            Self::AddRoute(route) => Self::DelRoute(route),
+            Self::DelRoute(route) => Self::AddRoute(route),
+            Self::AddRules(rules) => Self::DelRules(rules),
+            Self::DelRules(rules) => Self::AddRules(rules),
+            Self::AddNetns { name } => Self::DelNetns { name },
+            Self::Router(within, step) => within.step(step.inverse()?),
+            Self::Lan(step) => Self::Lan(step.inverse()?),
+            Self::Ovs(step) => Self::Ovs(step.inverse()?),
+            Self::Tunnel(step) => Self::Tunnel(step.inverse()?),
+            Self::Vlan(step) => Self::Vlan(step.inverse()),
+            Self::Nic(step) => step.inverse()?,
+            Self::Veth(step) => step.inverse()?,
+            Self::Phys(step) => Self::Phys(Box::new(step.inverse()?)),
+            Self::Ipoib(step) => Self::Ipoib(step.inverse()?),
+            Self::Shape(step) => Self::Shape(Box::new(step.inverse())),
+            Self::Dhcp(step) => step.inverse()?,
+            Self::Policy(step) => Self::Policy(step.inverse()),
+            Self::DelNetns { .. }
+            | Self::DelUnusedBridge { .. }
+            | Self::DelLink { .. }
+            | Self::DelLinks { .. }
+            | Self::SetUp { .. }
+            | Self::AwaitForwarding { .. }
+            | Self::Announce { .. } => return None,
+        })
+    }
+
+    /// The same with the value that is set and the one before in each other's place.
+    fn swapped(&self) -> Self {
+        let mut step = self.clone();
+        match &mut step {
+            Self::SetAlias { alias, before, .. } => swap(alias, before),
+            Self::SetMaster { master, before, .. } => swap(master, before),
+            Self::SetMtu { mtu, before, .. } => swap(mtu, before),
+            Self::SetMac { mac, before, .. } => swap(mac, before),
+            Self::Rename { name, before } => swap(name, before),
+            Self::SetSysctl {
+                setting, before, ..
+            } => swap(&mut setting.value, before),
+            _ => {}
+        }
+        step
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NicStep, Side, Step, VlanStep};
+    use crate::nic_step::{HostRoute, Manner};
+    use netpipe_spec::{IfName, PortVlans, Sysctl};
+
+    #[test]
+    fn what_is_undone_twice_is_done() {
+        let name: IfName = "eth1".parse().unwrap();
+        let manner = |mode: &str| Manner {
+            mode: mode.parse().unwrap(),
+            sources: Vec::new(),
+        };
+        let vlans = |text: &str| PortVlans::from(&text.parse().unwrap());
+        let steps = [
+            Step::add_address(Side::Target, &name, "10.0.0.5/24".parse().unwrap()),
+            Step::set(Side::Target, Sysctl::new("net/a/b", "1"), "0"),
+            Step::SetMtu {
+                side: Side::Host,
+                name: name.clone(),
+                mtu: 9000,
+                before: 1500,
+            },
+            Step::Nic(NicStep::Mark {
+                side: Side::Target,
+                name: name.clone(),
+                mark: "netpipe:x".into(),
+            }),
+            Step::Nic(NicStep::SetManner {
+                name: name.clone(),
+                wanted: manner("vepa"),
+                before: manner("private"),
+            }),
+            Step::Nic(NicStep::AddHostRoute(HostRoute {
+                dev: name.clone(),
+                ip: "10.0.0.5".parse().unwrap(),
+                source: None,
+                mac: None,
+            })),
+            Step::Vlan(VlanStep::SetPortVlans {
+                port: name,
+                own: false,
+                wanted: vlans("trunk:10"),
+                before: vlans("1"),
+            }),
+        ];
+        for step in steps {
+            assert_eq!(step.inverse().and_then(|undo| undo.inverse()), Some(step));
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! A tunnel from its record and what is there: what is missing is made, and all of it is
+//! taken away again.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::kind::bridge;
+use crate::tunnel_step::{NewTunnel, TunnelStep};
+use crate::vlan_step::VlanStep;
+use crate::{Side, Step};
+use netpipe_registry::record::auto_bridge;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_resolve::underlay::Have;
+use netpipe_spec::{LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
+use netpipe_sys::link::Link;
+use netpipe_sys::tunnel::Found;
+
+/// The MTU that a bridge has now, if a tunnel with that MTU has to lower it.
+pub fn lowered(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
+    let bridge = bridge.filter(|bridge| bridge::is_ours(bridge))?;
+    Some(bridge.mtu).filter(|now| *now > mtu)
+}
+
+/// Whether the link that is there is made as the record says; else it has to be made anew.
+pub fn is_as_recorded(record: &TunnelRecord, have: &Have) -> bool {
+    have.tunnel.as_ref().is_some_and(|found| {
+        let mac = record.mac.is_none() || found.link.mac == record.mac;
+        // For a multicast group the kernel reports its own choice; only named values count.
+        let dev = record.dev.is_none() || found.dev == have.dev;
+        found.encap.as_kept() == record.encap.as_kept() && mac && dev
+    })
+}
+
+/// The steps between what is there and what the record says; none if that is the same.
+pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let found = have
+        .tunnel
+        .as_ref()
+        .filter(|_| is_as_recorded(record, have));
+    let name = &record.name;
+    if found.is_none() && have.tunnel.is_some() {
+        steps.push(delete(record));
+    }
+    steps.extend(make_bridge(record, have));
+    if found.is_none() {
+        steps.push(add(record));
+    }
+    let alias = record.mark();
+    if found.and_then(|found| found.link.alias.as_ref()) != Some(&alias) {
+        let name = name.clone();
+        steps.push(Step::Tunnel(TunnelStep::Mark { name, alias }));
+    }
+    if let Some(found) = found.filter(|found| found.link.mtu != record.mtu) {
+        steps.push(Step::SetMtu {
+            side: Side::Host,
+            name: name.clone(),
+            mtu: record.mtu,
+            before: found.link.mtu,
+        });
+    }
+    steps.extend(join_bridge(record, have, found));
+    if record.bridge.is_none() && found.is_none() && record.mtu >= LEAST_MTU_OF_IPV6 {
+        // The far end may be a container's, which would pretend to be a router.
+        steps.extend(bridge::ignore_ra(name, have.accept_ra.as_deref()));
+    }
+    if !found.is_some_and(|found| found.link.up) {
+        steps.push(Step::up(Side::Host, name));
+    }
+    steps.extend(inside(record, have, found.is_some()));
+    steps
+}
+
+/// The steps that make its bridge, or finish one that a command was killed over.
+fn make_bridge(record: &TunnelRecord, have: &Have) -> Vec<Step> {
+    let accept_ra = have.accept_ra.as_deref();
+    match (&record.bridge, &have.bridge) {
+        (_, Some(found)) => {
+            bridge::finish(found, Some(record.store), accept_ra).unwrap_or_default()
+        }
+        (Some(name), None) => {
+            let owner = record.owner();
+            let whose = (Some(record.store), owner.as_str());
+            bridge::make(name, whose, Some(record.mtu), accept_ra)
+        }
+        (None, None) => Vec::new(),
+    }
+}
+
+fn add(record: &TunnelRecord) -> Step {
+    Step::Tunnel(TunnelStep::Add(NewTunnel {
+        name: record.name.clone(),
+        encap: record.encap.clone(),
+        dev: record.dev.clone(),
+        mac: record.mac,
+        mtu: record.mtu,
+        group: record.group(),
+    }))
+}
+
+/// The steps that make it a port of its bridge. It is still down then, so that nothing comes
+/// through in the bridge's default VLAN.
+fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&Found>) -> Vec<Step> {
+    let Some(name) = &record.bridge else {
+        return Vec::new();
+    };
+    let mut steps = Vec::new();
+    let bridge = have.bridge.as_ref();
+    if record.vlan.is_some() && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
+        steps.push(Step::Vlan(VlanStep::filter(name)));
+    }
+    let now = found.and_then(|found| found.link.master);
+    let is_port = now.is_some() && now == bridge.map(|bridge| bridge.index);
+    if !is_port {
+        steps.push(Step::SetMaster {
+            name: record.name.clone(),
+            master: Some(name.clone()),
+            before: None,
+        });
+    }
+    steps.extend(set_vlan(record, have, is_port));
+    // After it has joined: a bridge whose MTU nobody has set follows its ports by itself, and
+    // goes on doing so (`br_mtu_auto_adjust` in net/bridge/br_if.c).
+    if let Some(before) = lowered(have.bridge.as_ref(), record.mtu) {
+        steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
+            name: record.name.clone(),
+            bridge: name.clone(),
+            mtu: record.mtu,
+            before,
+        }));
+    }
+    steps
+}
+
+/// The step into its VLAN, if it has one and is not in just that.
+fn set_vlan(record: &TunnelRecord, have: &Have, is_port: bool) -> Option<Step> {
+    let wanted = PortVlans::access(record.vlan?);
+    let before = match (is_port, &have.bridge) {
+        (true, _) => have.vlans.clone(),
+        (false, Some(bridge)) => PortVlans::default_of(bridge.default_pvid),
+        // The kernel's own (`br_vlan_init` in net/bridge/br_vlan.c).
+        (false, None) => PortVlans::default_of(VlanId::new(1)),
+    };
+    (!is_port || before != wanted).then(|| {
+        Step::Vlan(VlanStep::SetPortVlans {
+            port: record.name.clone(),
+            own: false,
+            wanted,
+            before,
+        })
+    })
+}
+
+/// The steps that give it its addresses, routes and peers.
+fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
+    let name = &record.name;
+    let mut steps = Vec::new();
+    let lacks = |held: &[IpNetwork], one: &IpNetwork| !is_there || !held.contains(one);
+    for ip in record
+        .addresses
+        .iter()
+        .filter(|ip| lacks(&have.addresses, ip))
+    {
+        steps.push(Step::add_address(Side::Host, name, *ip));
+    }
+    for to in record.routes.iter().filter(|to| lacks(&have.routes, to)) {
+        let (name, to) = (name.clone(), *to);
+        steps.push(Step::Tunnel(TunnelStep::AddRoute { name, to }));
+    }
+    // The kernel keeps the other end of a VXLAN tunnel as a peer too, where it can be deleted.
+    let is_entry =
+        |ip: &&IpAddr| is_there && record.encap.kind == TunnelKind::Vxlan && !ip.is_multicast();
+    for host in record
+        .encap
+        .remote
+        .iter()
+        .filter(is_entry)
+        .chain(&record.peers)
+    {
+        if !is_there || !have.peers.contains(host) {
+            let (name, host) = (name.clone(), *host);
+            steps.push(Step::Tunnel(TunnelStep::AddPeer { name, host }));
+        }
+    }
+    steps
+}
+
+fn delete(record: &TunnelRecord) -> Step {
+    Step::Tunnel(TunnelStep::Del {
+        name: record.name.clone(),
+        mark: Some(record.mark()),
+        group: record.group(),
+    })
+}
+
+/// The steps that take a tunnel away. Its addresses, routes and peers go with it, and so
+/// does a bridge that was made for it and that nothing else uses.
+pub fn teardown(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
+    let mut steps = vec![delete(record)];
+    let Some(name) = &record.bridge else {
+        return steps;
+    };
+    if let Some(before) = record.bridge_mtu {
+        steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
+            name: record.name.clone(),
+            bridge: name.clone(),
+            mtu: before,
+            before: record.mtu,
+        }));
+    }
+    if !bridge_is_used {
+        steps.push(Step::DelUnusedBridge {
+            name: name.clone(),
+            mac: Some(bridge::pinned_mac(&record.owner(), name)),
+            mark: auto_bridge(Some(record.store)),
+        });
+    }
+    steps
+}

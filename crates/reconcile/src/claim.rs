@@ -1,0 +1,36 @@
+//! The claims of Compose services. The bridges and tunnels that they claim have records of their own.
+
+use serde_json::{Value, json};
+
+use crate::object::{Diff, Object, Objects, Remedy, Removal, objects};
+use netpipe_attach::check::Checker;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::compose::ComposeRecord;
+use netpipe_tenants::compose;
+
+pub(super) fn all(ctx: &Context) -> Result<Objects> {
+    Ok(objects(ctx.registry()?.each_compose()?))
+}
+
+impl Object for ComposeRecord {
+    fn label(&self) -> String {
+        format!("compose {}", ComposeRecord::name(self))
+    }
+
+    fn fields(&self) -> Value {
+        json!({ "compose": ComposeRecord::name(self) })
+    }
+
+    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
+        Ok(Diff::default().with(self.is_unfinished().then_some(Remedy::Prune)))
+    }
+
+    fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        compose::prune(ctx, self).map(drop)
+    }
+
+    fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
+        Ok(compose::prune(ctx, &self)?.then(|| Removal::Other("removed, it is down".into())))
+    }
+}

@@ -1,0 +1,454 @@
+//! Orphans: links, bridges, firewall rules and addresses that have netpipe's mark but no record. Each is checked
+//! twice, the second time under the lock that `attach` holds, so that nothing is removed that an `attach` is just
+//! creating.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet};
+
+use crate::object::Pruned;
+use netpipe_attach::stray;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::undo::done;
+use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
+use netpipe_host::bridge::host_bridge;
+use netpipe_host::tunnel;
+use netpipe_plan::nic_step::NicStep;
+use netpipe_plan::{Nic, PhysStep, Side, Step};
+use netpipe_registry::ends::{Home, WAS, moved_from};
+use netpipe_registry::host_address::HostAddress;
+use netpipe_registry::on_nic::{auto_vlan, shim_mark};
+use netpipe_registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
+use netpipe_registry::tunnel::of_mark;
+use netpipe_spec::{IfName, LinkKind, StoreId, Target, shown};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::lock::Lock;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::{elsewhere, firewall};
+
+/// The links that the current records claim.
+pub struct Known {
+    names: HashSet<IfName>,
+    /// The marks of attachments whose record cannot be read.
+    marks: HashSet<String>,
+}
+
+impl Known {
+    pub fn read(ctx: &Context, store: StoreId) -> Result<Self> {
+        let found = ctx.registry()?.attachments()?;
+        // A NIC is identified by its mark alone, because the host chose its name. So is a link that an engine is
+        // about to move, and the host's own link into a tenant.
+        let nics = found.records.iter();
+        let nics =
+            nics.filter(|one| one.kind == LinkKind::Phys || one.awaits_engine() || one.is_host());
+        let nics: Vec<String> = nics.map(AttachmentRecord::mark).collect();
+        let records = found.records.into_iter();
+        let names = records.filter_map(|record| record.host_ifname);
+        let owners = found.broken.into_iter().filter_map(|broken| broken.owner);
+        Ok(Self {
+            names: names.collect(),
+            marks: owners
+                .map(|owner| mark(Some(store), &owner.to_string()))
+                .chain(nics)
+                .collect(),
+        })
+    }
+
+    pub fn has(&self, name: &IfName, alias: &str) -> bool {
+        // If a NIC's record cannot be read, only the beginning of its mark is known.
+        let (mark, _) = alias.rsplit_once(WAS).unwrap_or((alias, ""));
+        self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
+    }
+}
+
+/// Sorts children before their parents, because a bridge or VLAN that is in use is not deleted. Bridges come last,
+/// and newer links first, because a link on a VLAN is newer than the VLAN.
+fn in_order(mut links: Vec<Link>) -> Vec<Link> {
+    links.sort_by_key(|link| (link.is_bridge(), Reverse(link.index)));
+    links
+}
+
+/// Removes links with netpipe's mark and without a record, and unused bridges.
+pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let links = in_order(links::list(&mut netlink)?);
+    let store = ctx.store_id()?;
+    let known = Known::read(ctx, store)?;
+    // Leave the links of other hosts in this namespace, and of other stores on this host, to their own `gc`.
+    let own = mark(Some(store), &format!("{}/", ctx.host));
+    let auto = auto_bridge(Some(store));
+    for found in &links {
+        ctx.interrupt.check()?;
+        // A killed command may have created one of these without marking it.
+        let newborn = found.is_bridge() && found.is_newborn_of(Some(&auto));
+        let alias = found.alias.as_ref().or(newborn.then_some(&auto));
+        let (Some(alias), Ok(name)) = (alias, found.name.parse::<IfName>()) else {
+            continue;
+        };
+        let removed = if let Some(removed) = unused(ctx, &mut netlink, (&name, alias), store) {
+            removed
+        } else if alias.starts_with(&own)
+            && !known.has(&name, alias)
+            && let Some(home) = moved_from(alias)
+        {
+            let sent = nic(ctx, &mut netlink, (found, alias), &home);
+            let what = format!("interface {home}: returned to the host, it has no record");
+            pruned.note(what, sent);
+            continue;
+        } else if let Some(owner) = alias.strip_prefix(&own)
+            && of_mark(owner).is_none()
+            && !known.has(&name, alias)
+        {
+            let master = links.iter().find(|link| Some(link.index) == found.master);
+            let target = target_of(&name, alias, owner);
+            let stays = stray::is_plugged(found) && !force;
+            let port = |target| port(ctx, &mut netlink, (&name, alias), (&target, stays), master);
+            target.and_then(port)
+        } else {
+            continue;
+        };
+        pruned.note(format!("link {name}: removed, it has no record"), removed);
+    }
+    Ok(())
+}
+
+/// The target that the rest of a mark names, `TARGET/IFNAME`; a target may be a path.
+pub fn target_of(name: &IfName, alias: &str, owner: &str) -> Result<Target> {
+    let target = owner
+        .rsplit_once('/')
+        .and_then(|(target, _)| target.parse().ok());
+    let target = target.filter(|_| !may_be_shortened(alias));
+    target.ok_or_else(|| {
+        Error::failed(format!(
+            "link `{name}` has no record, and its mark `{}` does not name its owner",
+            shown(alias)
+        ))
+        .hint(format!("if nothing needs it: ip link del {name}"))
+    })
+}
+
+/// Deletes the host's end of an attachment that has no record, unless it `stays`. Returns whether it did.
+fn port(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (name, alias): (&IfName, &str),
+    (target, stays): (&Target, bool),
+    master: Option<&Link>,
+) -> Result<bool> {
+    let _target = ctx.lock_target(target)?;
+    let _bridge = match master.and_then(|master| master.name.parse().ok()) {
+        Some(bridge) => Some(ctx.lock_bridge(&bridge)?),
+        None => None,
+    };
+    if stays || Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
+        return Ok(false);
+    }
+    delete(ctx, netlink, name, &marked(name, alias))
+}
+
+/// Restores the name of a NIC that returned from a target and has no record; its other properties
+/// are unknown. Returns whether it did.
+fn nic(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (found, alias): (&Link, &str),
+    home: &IfName,
+) -> Result<bool> {
+    let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
+    let owner = alias.strip_prefix(&own).unwrap_or_default();
+    let owner = owner.rsplit_once(WAS).map_or(owner, |(owner, _)| owner);
+    let name: IfName = found.name.parse()?;
+    let _target = ctx.lock_target(&target_of(&name, alias, owner)?)?;
+    if Known::read(ctx, ctx.store_id()?)?.has(&name, alias) {
+        return Ok(false);
+    }
+    let Some(mac) = found.mac else {
+        return Ok(false);
+    };
+    let nic = Nic {
+        name: home.clone(),
+        ifname: name,
+        mark: alias.to_owned(),
+        home: Home {
+            alias: String::new(),
+            kind: found.kind.clone(),
+            mac,
+            mtu: found.mtu,
+            up: found.up,
+            addresses: Vec::new(),
+            routes: Vec::new(),
+            beside: Vec::new(),
+            settings: Vec::new(),
+            radio: None,
+        },
+    };
+    for step in [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)] {
+        run(ctx, netlink, Step::Phys(Box::new(step)))?;
+    }
+    Ok(true)
+}
+
+/// Locks a link if it is unused, checking both before and after taking the lock.
+pub(crate) fn lock_unused(
+    ctx: &Context,
+    name: &IfName,
+    mut is_used: impl FnMut() -> Result<bool>,
+) -> Result<Option<Lock>> {
+    if is_used()? {
+        return Ok(None);
+    }
+    let lock = ctx.lock_bridge(name)?;
+    Ok((!is_used()?).then_some(lock))
+}
+
+/// Removes a link that attachments share, if none uses it. `None` if the link is of another kind.
+fn unused(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    (name, alias): (&IfName, &str),
+    store: StoreId,
+) -> Option<Result<bool>> {
+    let store = Some(store);
+    if alias == auto_bridge(store) {
+        Some(unused_bridge(ctx, netlink, name, alias))
+    } else if alias == auto_vlan(store) {
+        Some(unused_vlan(ctx, netlink, name, alias))
+    } else if alias == shim_mark(store, &ctx.host) {
+        Some(unused_shim(ctx, netlink, name, alias))
+    } else {
+        None
+    }
+}
+
+/// Deletes an unused bridge that an attachment created. Returns whether it did.
+fn unused_bridge(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    auto: &str,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
+        return Ok(false);
+    };
+    let step = Step::DelUnusedBridge {
+        name: name.clone(),
+        mac: None,
+        mark: auto.to_owned(),
+    };
+    delete(ctx, netlink, name, &step)
+}
+
+/// Deletes an unused VLAN interface that an attachment created. Returns whether it did.
+fn unused_vlan(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mark: &str,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    if may_be_renamed(ctx, netlink)? {
+        return Ok(false);
+    }
+    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
+        return Ok(false);
+    };
+    if !stray::all(ctx)?.is_empty() {
+        return Ok(false);
+    }
+    let step = Step::Nic(NicStep::DelUnusedVlan {
+        name: name.clone(),
+        mark: mark.to_owned(),
+    });
+    delete(ctx, netlink, name, &step)
+}
+
+/// Whether an attachment's NIC or VLAN is missing under its recorded name. A VLAN that looks unused may then be
+/// that link, renamed.
+fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
+    let found = ctx.registry()?.attachments()?;
+    let links = links::list(netlink)?;
+    let is_there = |name: &IfName| links.iter().any(|link| link.name == name.as_str());
+    let on_nics = found.records.iter().filter(|record| record.nic.is_some());
+    let missing = on_nics
+        .map(AttachmentRecord::uplink)
+        .any(|name| !is_there(name));
+    Ok(missing || !found.broken.is_empty())
+}
+
+/// Deletes the host's shim to the containers on a NIC if no attachment needs it. Returns whether it did.
+fn unused_shim(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mark: &str,
+) -> Result<bool> {
+    let is_needed = || -> Result<bool> {
+        let found = ctx.registry()?.attachments()?;
+        let needs = |record: &AttachmentRecord| matches!(record.shim(), Ok(Some(shim)) if shim.name == *name);
+        // A record that cannot be read may need it.
+        Ok(!found.broken.is_empty() || found.records.iter().any(needs))
+    };
+    if is_needed()? || !stray::all(ctx)?.is_empty() {
+        return Ok(false);
+    }
+    let parent = links::find(netlink, name)?.and_then(|link| link.peer);
+    let parent = match parent {
+        Some(parent) => link::get_by_index(netlink, parent)
+            .or_failed(|| format!("cannot look up the link `{name}`"))?,
+        None => None,
+    };
+    let _lock = match parent.and_then(|parent| parent.name.parse().ok()) {
+        Some(parent) => Some(ctx.lock_bridge(&parent)?),
+        None => None,
+    };
+    if is_needed()? {
+        return Ok(false);
+    }
+    delete(ctx, netlink, name, &marked(name, mark))
+}
+
+/// The step that deletes a link of the host if it has that mark.
+fn marked(name: &IfName, mark: &str) -> Step {
+    Step::DelLink {
+        side: Side::Host,
+        name: name.clone(),
+        mac: None,
+        mark: Some(mark.to_owned()),
+    }
+}
+
+/// Runs a step that deletes a link if it has the expected mark. Returns whether the link is gone.
+fn delete(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName, step: &Step) -> Result<bool> {
+    let deletes = Executor::new(netlink, None, &ctx.interrupt).run_one(step)?;
+    // Another process may have deleted it first.
+    Ok(deletes || links::find(netlink, name)?.is_none())
+}
+
+pub fn run(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Result<()> {
+    done(Executor::new(netlink, None, &ctx.interrupt).run_all(&[step]))
+}
+
+fn tell_kept(ctx: &Context, label: &str) {
+    ctx.warn(format!(
+        "{label} has no record, and stays because it is in use: `netpipe check --repair` records it"
+    ));
+}
+
+/// Whether containers are on a link of the host, or on its bridge.
+fn carries_containers(ctx: &Context, name: &str) -> Result<bool> {
+    let all = links::list(&mut ctx.host_netlink()?)?;
+    let Some(own) = all.iter().find(|link| link.name == name) else {
+        return Ok(false);
+    };
+    let mut beside = all.iter().filter(|link| link.master == own.master);
+    let has_neighbour = own.master.is_some() && beside.any(stray::is_plugged);
+    Ok(has_neighbour || !elsewhere::links_on(own.index)?.is_empty())
+}
+
+/// Removes tunnels with netpipe's mark and without a record.
+pub fn tunnels(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
+    for name in tunnel::unrecorded(ctx)? {
+        ctx.interrupt.check()?;
+        if !force && carries_containers(ctx, &name)? {
+            tell_kept(ctx, &format!("tunnel {}", shown(&name)));
+            continue;
+        }
+        let removed = name
+            .parse()
+            .and_then(|name| tunnel::remove_unrecorded(ctx, &name));
+        pruned.note(format!("link {name}: removed, it has no record"), removed);
+    }
+    Ok(())
+}
+
+/// Removes firewall rules of bridges that no attachment uses.
+pub fn rules(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let rules = firewall::owned(None)?;
+    let bridges: BTreeSet<_> = rules.into_iter().map(|rule| rule.bridge).collect();
+    for bridge in bridges {
+        ctx.interrupt.check()?;
+        let removed = rules_of(ctx, &mut netlink, bridge.as_str());
+        for _ in 0..*removed.as_ref().unwrap_or(&0) {
+            pruned.done.push(format!("rule for {bridge}: removed"));
+        }
+        pruned.errors.extend(removed.err());
+    }
+    Ok(())
+}
+
+/// Removes the rules of a bridge that no attachment uses, and returns their number.
+fn rules_of(ctx: &Context, netlink: &mut NetlinkSocket, bridge: &str) -> Result<usize> {
+    let name: IfName = bridge.parse()?;
+    let Some(_lock) = lock_unused(ctx, &name, || has_users(ctx, netlink, &name))? else {
+        return Ok(0);
+    };
+    let rules = firewall::owned(Some(bridge))?;
+    let count = rules.len();
+    run(ctx, netlink, Step::DelRules(rules)).map(|()| count)
+}
+
+/// Whether an attachment needs the bridge's rules. Their mark names no store, so the bridge's ports show whether
+/// another store needs them.
+fn has_users(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<bool> {
+    Ok(ctx.registry()?.link_is_used_on_machine(name)?
+        || host_bridge::has_attachments(netlink, name.as_str())?)
+}
+
+/// Frees addresses of this host whose attachment has no record. Those of attachments whose
+/// record is unreadable stay, and so do those of links that are in use.
+pub fn addresses(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
+    let registry = ctx.registry()?;
+    let broken = registry.attachments()?.broken.into_iter();
+    let mut kept: HashSet<Owner> = broken.filter_map(|one| one.owner).collect();
+    for stray in stray::all(ctx)? {
+        tell_kept(ctx, &stray.label());
+        kept.extend(stray.owner);
+    }
+    for taken in registry.each_taken(None)? {
+        ctx.interrupt.check()?;
+        let (network, ip, held) = match taken {
+            Ok(taken) => taken,
+            Err(error) => {
+                pruned.errors.push(error);
+                continue;
+            }
+        };
+        if let Some(holder) = held.holder.clone().filter(|link| link.host == ctx.host) {
+            let what = format!("address {ip} of {}: freed, no record has it", holder.name);
+            pruned.note(
+                what,
+                registry.is_left_over(&HostAddress { holder, ip }, true),
+            );
+        }
+        let judged = |owner: &Owner| owner.host == ctx.host && !kept.contains(owner);
+        let Some(owner) = held.owner.filter(judged) else {
+            continue;
+        };
+        let freed = ctx
+            .lock_target(&owner.target)
+            .and_then(|_lock| registry.free_orphan(&network, ip, &owner));
+        pruned.note(
+            format!("address {ip} of {network}: freed, its attachment no longer exists"),
+            freed,
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::target_of;
+
+    #[test]
+    fn a_mark_tells_its_target() {
+        let name = "np0123456789ab".parse().unwrap();
+        for target in ["web", "netns:blue", "/proc/1/ns/net"] {
+            let found = target_of(&name, "short", &format!("{target}/eth1")).unwrap();
+            assert_eq!(found.to_string(), target);
+        }
+        assert!(target_of(&name, "short", "eth1").is_err());
+        assert!(target_of(&name, &"x".repeat(255), "web/eth1").is_err());
+    }
+}

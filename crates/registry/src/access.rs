@@ -1,0 +1,66 @@
+//! The access lists that apply to an attachment, and the names by which the lists of others know it.
+
+use std::collections::BTreeSet;
+
+use crate::record::AttachmentRecord;
+use netpipe_spec::{HOST_WORD, IfName, InList, Lists, NetworkSpec, OutList, Target};
+
+impl AttachmentRecord {
+    /// The far end of a link in a tenant's network: its port in the router, or on the bridge of its VLAN.
+    pub fn port_in_tenant(&self) -> Option<&IfName> {
+        let on_bridge = self.host_ifname.as_ref().filter(|_| self.tenant.is_some());
+        self.router_port.as_ref().or(on_bridge)
+    }
+
+    /// Its own lists, without its network's.
+    pub fn lists(&self) -> Lists {
+        Lists {
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
+        }
+    }
+
+    /// Its own list `in`, or else its network's. None allows everything.
+    pub fn inbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r InList> {
+        self.inbound.as_ref().or(network.inbound.as_ref())
+    }
+
+    /// The same for the list `out`.
+    pub fn outbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r OutList> {
+        self.outbound.as_ref().or(network.outbound.as_ref())
+    }
+
+    /// Its target's DNS name. A process and a file have none, and the target is a placeholder until Docker has
+    /// reported the container.
+    pub fn own_name(&self) -> Option<&str> {
+        match &self.owner.target {
+            _ if self.awaits_engine() => None,
+            Target::Container(name) | Target::Netns(name) => Some(name.as_str()),
+            Target::Cgroup(path) => path.rsplit('/').next(),
+            Target::Pid(_) | Target::Path(_) | Target::Host => None,
+        }
+    }
+
+    /// Its Compose service, by whichever way it was connected.
+    pub fn compose_service(&self) -> Option<&str> {
+        let of_docker = self.dns.as_ref().and_then(|dns| dns.service.as_ref());
+        Some(self.service.as_ref().or(of_docker)?.as_str())
+    }
+
+    /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
+    pub fn names(&self) -> BTreeSet<String> {
+        let mut names = self.dns_names();
+        names.extend(self.services().map(|service| service.name.to_string()));
+        names.remove(HOST_WORD);
+        names.extend(self.is_host().then(|| HOST_WORD.to_owned()));
+        names
+    }
+
+    /// All its names in lower case, which DNS answers.
+    pub fn dns_names(&self) -> BTreeSet<String> {
+        let automatic = self.dns.iter().flat_map(|dns| &dns.names);
+        let aliases = self.aliases.iter().chain(&self.service).chain(automatic);
+        let all = aliases.map(|alias| alias.as_str()).chain(self.own_name());
+        all.map(str::to_ascii_lowercase).collect()
+    }
+}

@@ -1,0 +1,110 @@
+//! Changes that are made only while records still say what they said when they were read.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Registry;
+use crate::record::{decode, encode};
+use netpipe_base::Result;
+use netpipe_store::{Compare, KeyValue, Txn};
+
+/// A record that a change was planned by.
+pub(super) struct AsRead {
+    key: Vec<u8>,
+    /// Its text, as this release writes it.
+    value: Vec<u8>,
+    /// The text of what is there, as this release would write that.
+    rewritten: fn(&KeyValue) -> Result<Vec<u8>>,
+}
+
+impl AsRead {
+    pub fn new<T: Serialize + DeserializeOwned>(key: Vec<u8>, record: &T) -> Result<Self> {
+        Ok(Self {
+            key,
+            value: encode(record)?,
+            rewritten: |there| encode(&decode::<T>(&there.key, &there.value)?),
+        })
+    }
+}
+
+/// Whether a change may be lost with the power, until the next one is made.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disk {
+    Now,
+    Later,
+}
+
+impl Registry<'_> {
+    pub(super) fn run(&self, txn: &Txn, disk: Disk) -> Result<bool> {
+        let answer = match disk {
+            Disk::Now => self.kv.txn(txn),
+            Disk::Later => self.kv.txn_later(txn),
+        };
+        Ok(answer?.succeeded)
+    }
+
+    /// Runs a transaction if these records still say the same; whether it did.
+    ///
+    /// Mostly the text tells, without another question to the store. Another release writes a
+    /// field more or less, and its text never matches: then the record is read again, and the
+    /// revision that says the same is compared.
+    pub(super) fn change(&self, read: &[AsRead], mut txn: Txn, disk: Disk) -> Result<bool> {
+        let others = txn.compares.len();
+        let text = |one: &AsRead| Compare::value(one.key.clone(), one.value.clone());
+        txn.compares.extend(read.iter().map(text));
+        if self.run(&txn, disk)? {
+            return Ok(true);
+        }
+        txn.compares.truncate(others);
+        let mut is_of_others = false;
+        for one in read {
+            let Some(there) = self.kv.get(&one.key)? else {
+                return Ok(false);
+            };
+            if there.value != one.value {
+                if (one.rewritten)(&there)? != one.value {
+                    return Ok(false);
+                }
+                is_of_others = true;
+            }
+            let unchanged = Compare::mod_revision(there.key, there.mod_revision);
+            txn.compares.push(unchanged);
+        }
+        Ok(is_of_others && self.run(&txn, disk)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::Registry;
+    use crate::record::{NetworkRecord, decode, encode};
+    use netpipe_store::{Kv, LocalKv};
+
+    const KEY: &[u8] = b"/netpipe/v1/networks/lab";
+
+    fn written(text: &str) -> NetworkRecord {
+        decode(KEY, text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn only_what_says_the_same_is_changed_whoever_wrote_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let kv = LocalKv::open(dir.path()).unwrap();
+        let registry = Registry::new(&kv, "h");
+        let name = "lab".parse().unwrap();
+        let later = r#"{"later":true,"version":1,"bridge":"br0","subnets":["10.0.0.0/24"]}"#;
+        let other = r#"{"later":true,"version":1,"bridge":"br9","subnets":["10.0.0.0/24"]}"#;
+        let (before, mut after) = (written(later), written(later));
+        assert_ne!(encode(&before).unwrap(), later.as_bytes());
+        after.spec.vlan = Some("7".parse().unwrap());
+        let change = || registry.change_network(&name, &before, &after);
+        kv.put(KEY, other.as_bytes()).unwrap();
+        assert!(change().is_err());
+        kv.put(KEY, later.as_bytes()).unwrap();
+        change().unwrap();
+        let now = kv.get(KEY).unwrap().unwrap();
+        assert_eq!(now.value, encode(&after).unwrap());
+        // It is another one by now.
+        assert!(change().is_err());
+    }
+}

@@ -1,0 +1,445 @@
+//! The record of an attachment, and its conversion from and to the options of a request.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::ends::{Home, PeerEnd, moved_mark};
+use crate::lease::Leasing;
+use crate::lifecycle::{self, Phase};
+use crate::on_nic::OnNic;
+use crate::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
+use crate::service::Backend;
+use crate::stored;
+use netpipe_base::{Error, Result};
+use netpipe_spec::{
+    Alias, Attachment, BridgeFlag, IfName, InList, Ipoib, LinkConfig, LinkKind, LinkMode, Mac,
+    MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish, RouteSpec, Shape,
+    StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+};
+use netpipe_sys::firewall::BridgeRule;
+use netpipe_sys::route::DevRoute;
+use netpipe_sys::verbatim::VerbatimRoute;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// Default routes of other links in the target.
+    #[serde(default, with = "stored")]
+    pub routes: Vec<DevRoute>,
+    /// Settings of the whole namespace with their values before.
+    #[serde(default, deserialize_with = "stored::found")]
+    pub sysctls: Vec<Sysctl>,
+}
+
+/// What a container's engine says about its DNS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerDns {
+    /// The names that the engine gives it automatically: its short id and its hostname.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<Alias>,
+    /// The alias that is its Compose service, on a network of Docker's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<Alias>,
+    /// Its own servers (`--dns`).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<IpAddr>,
+    /// Whether it has the label `netpipe.dns=false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// The priority of this link among its others (`gw_priority`), if that is not 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<i64>,
+    /// Its process, if it has Docker's server and nothing else leads the agent to its namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub process: Option<u32>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachmentRecord {
+    pub version: u32,
+    #[serde(flatten)]
+    pub owner: Owner,
+    /// Whether the user chose the interface's name; earlier releases did not say.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub named: Option<bool>,
+    pub state: State,
+    pub boot_id: String,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub container: Option<String>,
+    /// The container's namespace, as given in the engine's call. netpipe does not query that engine.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub sandbox: Option<Target>,
+    /// The engine's network that owns this link. That engine asks for its removal.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub engine_network: Option<EngineNetwork>,
+    /// The socket of the container's engine. Only this engine can confirm that the container was removed.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub engine: Option<String>,
+    /// Where the engine stores its containers' metadata. The container exists while it is listed there.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub described_in: Option<PathBuf>,
+    /// The resolv.conf of a container that was attached while it ran, if the agent is listed there.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub resolv_conf: Option<PathBuf>,
+    /// Set on Docker's networks once the container runs, and elsewhere if it has DNS servers of its own.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub dns: Option<Box<ContainerDns>>,
+    pub netns_cookie: u64,
+    /// The cookie of the host's own namespace, where its links are; zero if not known.
+    #[serde(default)]
+    pub host_cookie: u64,
+    /// The store's id in the link's mark; none in records that are older than these ids.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub store: Option<StoreId>,
+    pub kind: LinkKind,
+    pub link: IfName,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub ovs_db: Option<OvsdbRemote>,
+    /// The VLANs of its port, or of the NIC that it is on.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub vlan: Option<PortVlan>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(rename = "card")]
+    pub nic: Option<OnNic>,
+    /// Whether the bridge is foreign and has VLAN filtering only for netpipe's attachments.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub filters: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub bridge_flags: Vec<BridgeFlag>,
+    #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
+    pub ipoib: Ipoib,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub peer: Option<PeerEnd>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub home: Option<Box<Home>>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub host_ifname: Option<IfName>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub host_mac: Option<Mac>,
+    pub mac: Mac,
+    pub mtu: u32,
+    /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub asked_mtu: Option<u32>,
+    /// The network its addresses belong to, unless they are not registered.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub network: Option<NetworkName>,
+    /// The tenant of that network.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tenant: Option<TenantName>,
+    /// The other end of a routed link, in the tenant's router.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub router_port: Option<IfName>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub publish: Vec<Publish>,
+    /// On a network of Docker's, the ports of the label `netpipe.publish`. They stay when Docker revokes its own.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub labelled_ports: Vec<Publish>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub aliases: Vec<Alias>,
+    /// Its own list of who may connect to it, which replaces its network's.
+    #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
+    pub inbound: Option<InList>,
+    /// The same for where it may connect outside its tenant.
+    #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
+    pub outbound: Option<OutList>,
+    /// The container's Compose service, which is automatically a DNS name.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub service: Option<Alias>,
+    /// The services that it is a backend of, and its health.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub backend: Option<Box<Backend>>,
+    #[serde(default)]
+    pub addresses: Vec<IpNetwork>,
+    /// The addresses that may be reservations, which it borrows and returns when it is detached.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub reserved: Vec<IpAddr>,
+    /// The entries of `addresses` that are still being added. Crash recovery removes them.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub adding: Vec<IpNetwork>,
+    #[serde(skip_serializing_if = "Leasing::is_none", default)]
+    pub leasing: Leasing,
+    #[serde(default)]
+    pub auto: bool,
+    /// Whether another interface of the target may be in the same subnet.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub same_subnet: bool,
+    /// The default routes it carries, by their gateway.
+    #[serde(default)]
+    pub gateways: Vec<IpAddr>,
+    /// Whether it carries default routes to the link itself, where no gateway says so.
+    #[serde(default)]
+    pub default_route: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub metric: Option<u32>,
+    #[serde(default)]
+    pub routes: Vec<RouteSpec>,
+    #[serde(default)]
+    pub sysctls: Vec<Sysctl>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub shape: Option<Shape>,
+    #[serde(default)]
+    pub firewall: bool,
+    #[serde(default, with = "stored")]
+    pub rules: Vec<BridgeRule>,
+    #[serde(default)]
+    pub announce: bool,
+    /// Set while a repair recreates the link. Crash recovery keeps the record.
+    #[serde(default)]
+    pub restoring: bool,
+    /// Set while the link is being removed. Crash recovery finishes the removal.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub detaching: bool,
+    /// The previous attachment: it returns unless this one is completed, and holds its addresses
+    /// until then.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub replaces: Option<Box<AttachmentRecord>>,
+    #[serde(default)]
+    pub saved: Saved,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
+    /// The request made at the container's start. The link is removed when a start no longer makes it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub at_start: Option<String>,
+}
+
+/// Without it the kernel gives no link of the namespace an IPv6 address that works.
+pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
+
+impl AttachmentRecord {
+    /// A pending record with everything that is stored as requested. The caller fills in what
+    /// depends on the host and the target.
+    pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
+        Self {
+            named: Some(request.ifname.is_some()),
+            link: request.link.name.clone(),
+            vlan: request.port_vlan(),
+            bridge_flags: request.bridge_flags.clone(),
+            ipoib: request.ipoib(),
+            publish: request.publish.clone(),
+            aliases: request.aliases.clone(),
+            inbound: request.lists().of_target(&request.target).inbound,
+            outbound: request.outbound.clone(),
+            backend: Backend::of_services(&request.services).map(Box::new),
+            reserved: request.may_be_reserved(),
+            auto: request.wants_auto(),
+            same_subnet: request.same_subnet,
+            gateways: request.all_gateways(),
+            default_route: request.default_route,
+            metric: request.metric,
+            routes: request.routes.clone(),
+            sysctls: request.sysctls.clone(),
+            shape: request.shape,
+            firewall: !request.no_firewall,
+            // netpipe can only send Ethernet frames.
+            announce: !request.no_announce && kind != LinkKind::Ipoib,
+            at_start: request.at_start.clone(),
+
+            // Chosen or found for this request.
+            owner,
+            kind,
+            mac,
+            mtu,
+            boot_id: String::new(),
+            container: None,
+            sandbox: None,
+            engine_network: None,
+            engine: None,
+            described_in: None,
+            resolv_conf: None,
+            dns: None,
+            netns_cookie: 0,
+            host_cookie: 0,
+            store: None,
+            ovs_db: None,
+            nic: None,
+            filters: false,
+            peer: None,
+            home: None,
+            host_ifname: None,
+            host_mac: None,
+            asked_mtu: None,
+            network: None,
+            tenant: None,
+            router_port: None,
+            labelled_ports: Vec::new(),
+            service: None,
+            addresses: Vec::new(),
+            leasing: Leasing::default(),
+            rules: Vec::new(),
+            topology: None,
+
+            // The progress of the change.
+            version: VERSION,
+            state: State::Pending,
+            adding: Vec::new(),
+            restoring: false,
+            detaching: false,
+            replaces: None,
+            saved: Saved::default(),
+        }
+    }
+
+    /// The options that describe the attachment, with the values that netpipe chose for it.
+    pub fn config(&self) -> LinkConfig {
+        let (nic, peer, dhcp) = (self.nic.as_ref(), self.peer.as_ref(), &self.leasing.told);
+        let far = peer.iter().flat_map(|peer| &peer.addresses);
+        let far = far.map(|&ip| StaticAddress { ip, gateway: None });
+        let home = self.home.iter();
+        let mut moved = home.flat_map(|home| home.routes.iter().chain(&home.beside));
+        let ipoib_mode = self.ipoib.mode.map(LinkMode::Ipoib);
+        LinkConfig {
+            reserved: !self.reserved.is_empty(),
+            ifname: Some(self.owner.ifname.clone()),
+            host_ifname: self.host_ifname.clone(),
+            vlan: self.access_vlan(),
+            trunk: match &self.vlan {
+                Some(PortVlan::Trunk(trunk)) => Some(trunk.clone()),
+                _ => None,
+            },
+            svlan: nic.and_then(|nic| nic.svlan),
+            mode: self.mode().map(LinkMode::Nic).or(ipoib_mode),
+            source_macs: nic.map(|nic| nic.sources.clone()).unwrap_or_default(),
+            host_shim: nic.is_some_and(|nic| nic.host_shim),
+            vlan_filtering: self.filters,
+            peer_ifname: peer.map(|peer| peer.ifname.clone()),
+            peer_addresses: far.collect(),
+            peer_mac: peer.map(|peer| MacSpec(peer.mac)),
+            take_default_route: moved.any(VerbatimRoute::is_default),
+            pkey: self.ipoib.pkey,
+            dhcp_client_id: dhcp.client_id.clone(),
+            dhcp_hostname: dhcp.hostname.clone(),
+            dhcp_timeout: dhcp.timeout,
+            mac: Some(MacSpec(self.mac)),
+            mtu: Some(Mtu(self.mtu)),
+            gateways: self.gateways.clone(),
+            default_route: self.default_route,
+            metric: self.metric,
+            routes: self.routes.clone(),
+            sysctls: self.sysctls.clone(),
+            publish: self.publish.clone(),
+            aliases: self.aliases.clone(),
+            services: self.service_names(),
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
+            network: self.network.clone(),
+            no_register: self.network.is_none(),
+            same_subnet: self.same_subnet,
+            no_announce: !self.announce && self.kind != LinkKind::Ipoib,
+            no_firewall: !self.firewall,
+            // These only steer the command.
+            subnets: Vec::new(),
+            no_probe: false,
+            replace: false,
+        }
+    }
+
+    /// Whether it was made in the namespace that has this cookie under this boot. A kernel
+    /// that gives no cookie cannot tell, and another boot gives the same ones again.
+    pub fn is_of(&self, boot_id: &str, cookie: u64) -> bool {
+        cookie != 0 && self.netns_cookie == cookie && self.boot_id == boot_id
+    }
+
+    /// Whether it makes the host itself a member of a network.
+    pub fn is_host(&self) -> bool {
+        self.owner.target == Target::Host
+    }
+
+    /// Whether its link is left on the host, for an engine that moves it into the container.
+    pub fn awaits_engine(&self) -> bool {
+        self.engine_network.is_some() && self.sandbox.is_none()
+    }
+
+    pub fn host_end(&self) -> Result<(&IfName, Mac)> {
+        match (&self.host_ifname, self.host_mac) {
+            (Some(name), Some(mac)) => Ok((name, mac)),
+            _ => Err(Error::failed(format!(
+                "the record of `{}` names no end on the host",
+                self.owner
+            ))),
+        }
+    }
+
+    /// The one VLAN that it is in without a tag, if it has one of its own.
+    pub fn access_vlan(&self) -> Option<VlanId> {
+        self.vlan.as_ref()?.access()
+    }
+
+    /// The end by which its link is found and deleted: the name, the MAC it was made with
+    /// if that is its own, and the side it is on. That is the host's end of a pair, and else
+    /// the link inside the target.
+    pub fn handle(&self) -> (Side, &IfName, Option<Mac>) {
+        match self.host_end() {
+            Ok((name, mac)) => (Side::Host, name, Some(mac)),
+            Err(_) => {
+                let own = Some(self.mac).filter(|_| !self.shares_mac());
+                (Side::Target, &self.owner.ifname, own)
+            }
+        }
+    }
+
+    /// The mark of ownership, stored as the alias of the end that [`AttachmentRecord::handle`] names.
+    pub fn mark(&self) -> String {
+        let mark = mark(self.store, &self.owner.to_string());
+        match self.kind {
+            LinkKind::Phys => moved_mark(&mark, &self.link),
+            _ => mark,
+        }
+    }
+
+    /// The phase of its lifecycle, derived from the state and the progress fields.
+    pub fn phase(&self) -> Phase {
+        match self.state {
+            _ if self.detaching => Phase::Leaving,
+            State::Active => Phase::Active,
+            State::Pending if self.replaces.is_some() => Phase::Replacing,
+            State::Pending if self.restoring => Phase::Restoring,
+            State::Pending if self.is_being_extended() => Phase::Extending,
+            State::Pending => Phase::Pending,
+        }
+    }
+
+    /// A copy in the state `Active`, with the progress fields cleared.
+    #[must_use]
+    pub fn activated(&self) -> Self {
+        let mut active = self.clone();
+        active.state = State::Active;
+        active.adding.clear();
+        active.leasing.adding.clear();
+        active.restoring = false;
+        active.detaching = false;
+        active.replaces = None;
+        active
+    }
+
+    pub fn state_word(&self) -> &'static str {
+        self.phase().word("detaching")
+    }
+
+    pub fn is_unfinished(&self) -> bool {
+        self.phase() != Phase::Active
+    }
+
+    pub fn holds(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
+        self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
+    }
+
+    /// Whether it was created in this boot from another host namespace, whose links are not visible here.
+    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> bool {
+        lifecycle::is_elsewhere((&self.boot_id, self.host_cookie), (boot_id, host_cookie))
+    }
+
+    /// The value this attachment needs a setting of the whole namespace to have: what the
+    /// user asked for, or what its own addresses need.
+    pub fn needs(&self, key: &str) -> Option<&str> {
+        let asked = self.sysctls.iter().find(|setting| setting.key == key);
+        let has_ipv6 = self.addresses.iter().any(IpNetwork::is_ipv6) || self.leasing.asks_v6();
+        let own = key == IPV6_OF_LOOPBACK && has_ipv6;
+        asked
+            .map(|setting| setting.value.as_str())
+            .or(own.then_some("0"))
+    }
+}

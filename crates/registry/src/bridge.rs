@@ -1,0 +1,102 @@
+//! Bridges that stay until they are removed.
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::host_address::{HostAddress, HostLink, Role};
+use crate::keys;
+use crate::record::VERSION;
+use crate::single::Single;
+use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanProtocol};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeRecord {
+    pub version: u32,
+    pub host: String,
+    pub name: IfName,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
+    /// The properties with which a repair recreates it. Records of earlier releases have none, and
+    /// neither has a tunnel of Open vSwitch, of which only the topology is recorded.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub made: Option<MadeBridge>,
+}
+
+/// A bridge as it was asked for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MadeBridge {
+    /// Where it was made last: in which boot, and by its cookie in which namespace.
+    pub boot_id: String,
+    #[serde(default)]
+    pub host_cookie: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub ovs: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub datapath: Option<Datapath>,
+    #[serde(default)]
+    pub addresses: Vec<IpNetwork>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub mtu: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub mac: Option<Mac>,
+    #[serde(default)]
+    pub stp: bool,
+    /// How it expects VLANs to be marked, if it tells them apart.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub vlans: Option<VlanProtocol>,
+    #[serde(default)]
+    pub ports: Vec<IfName>,
+    /// Whether a service of Compose had it made, with which it goes.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub compose: bool,
+}
+
+impl BridgeRecord {
+    pub fn new(host: &str, name: &IfName) -> Self {
+        Self {
+            version: VERSION,
+            host: host.to_owned(),
+            name: name.clone(),
+            topology: None,
+            made: None,
+        }
+    }
+}
+
+impl MadeBridge {
+    /// The record after more properties are requested for an existing bridge.
+    #[must_use]
+    pub fn and(mut self, more: Self) -> Self {
+        for ip in more.addresses {
+            if !self.addresses.contains(&ip) {
+                self.addresses.push(ip);
+            }
+        }
+        for port in more.ports {
+            if !self.ports.contains(&port) {
+                self.ports.push(port);
+            }
+        }
+        Self {
+            boot_id: more.boot_id,
+            host_cookie: more.host_cookie,
+            datapath: more.datapath.or(self.datapath),
+            mtu: more.mtu.or(self.mtu),
+            mac: more.mac.or(self.mac),
+            stp: more.stp || self.stp,
+            vlans: more.vlans.or(self.vlans),
+            ..self
+        }
+    }
+}
+
+impl Single for BridgeRecord {
+    fn key(&self) -> Vec<u8> {
+        keys::bridge(&self.host, &self.name)
+    }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let all = self.made.iter().flat_map(|made| &made.addresses);
+        HostLink::new(&self.host, Role::Bridge, &self.name).with(all.copied())
+    }
+}

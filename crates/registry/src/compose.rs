@@ -1,0 +1,243 @@
+//! Records of the objects created for projects of Compose.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::as_read::{AsRead, Disk};
+use crate::record::{AddressRecord, State, encode};
+use crate::reservation::Seen;
+use crate::single::Single;
+use crate::{Registry, keys, was_faster};
+use netpipe_base::Result;
+use netpipe_spec::{ComposeName, Encap, IfName, MARK, NetworkName, NetworkSpec};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, Op, Txn};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeClaim {
+    pub name: IfName,
+    #[serde(default)]
+    pub ovs: bool,
+    #[serde(default)]
+    pub made: bool,
+    /// Its index on the host, which no other link of this boot has; zero while it is not known.
+    #[serde(default)]
+    pub index: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkClaim {
+    pub name: NetworkName,
+    /// Its properties: a network with others belongs to somebody else.
+    pub spec: NetworkSpec,
+    #[serde(default)]
+    pub made: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelClaim {
+    pub name: IfName,
+    #[serde(default)]
+    pub made: bool,
+    /// Its encapsulation: a tunnel with another one belongs to somebody else. None while it is not
+    /// known.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    #[serde(rename = "wire")]
+    pub encap: Option<Encap>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ComposeRecord {
+    pub version: u32,
+    pub host: String,
+    pub project: ComposeName,
+    pub service: ComposeName,
+    /// How far it has come: pending until all of it was there once.
+    pub state: State,
+    /// Whether its project is down, and what is left is in use by others.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub leaving: bool,
+    pub boot_id: String,
+    /// The cookie of the host's namespace; zero if not known.
+    #[serde(default)]
+    pub host_cookie: u64,
+    #[serde(default)]
+    pub asked: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub bridge: Option<BridgeClaim>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub network: Option<NetworkClaim>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub tunnel: Option<TunnelClaim>,
+}
+
+impl Single for ComposeRecord {
+    fn key(&self) -> Vec<u8> {
+        keys::compose_service(&self.host, &self.project, &self.service)
+    }
+}
+
+impl ComposeRecord {
+    /// Whether the service is down, or not yet up.
+    pub fn is_unfinished(&self) -> bool {
+        self.leaving || self.state == State::Pending
+    }
+
+    pub fn state_word(&self) -> &'static str {
+        match self.state {
+            _ if self.leaving => "leaving",
+            State::Pending => "pending",
+            State::Active => "active",
+        }
+    }
+
+    /// The service as people name it: `PROJECT/SERVICE`.
+    pub fn name(&self) -> String {
+        format!("{}/{}", self.project, self.service)
+    }
+
+    /// The note on a service's reserved address, which names the service. No other note may start
+    /// with netpipe's mark.
+    pub fn note(&self, label: Option<&str>) -> String {
+        let name = self.name();
+        match label {
+            Some(label) => format!("{MARK}compose {}/{name} {label}", self.host),
+            None => format!("{MARK}compose {}/{name}", self.host),
+        }
+    }
+
+    /// The label in such a note; none if the address is another's. An address that was left to an
+    /// attachment still has the note.
+    pub fn label_in<'a>(&self, held: &'a AddressRecord) -> Option<Option<&'a str>> {
+        let note = held.note.as_deref()?;
+        match note.strip_prefix(&self.note(None))? {
+            "" => Some(None),
+            rest => rest.strip_prefix(' ').map(Some),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AddressKey {
+    pub network: NetworkName,
+    pub ip: IpAddr,
+}
+
+impl AddressKey {
+    pub fn new(network: &NetworkName, ip: IpAddr) -> Self {
+        Self {
+            network: network.clone(),
+            ip,
+        }
+    }
+
+    fn key(&self) -> Vec<u8> {
+        keys::address(&self.network, self.ip)
+    }
+}
+
+impl std::fmt::Display for AddressKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {}", self.ip, self.network)
+    }
+}
+
+impl Registry<'_> {
+    /// The services of projects on this host; each unreadable record is an error of its own.
+    pub fn each_compose(&self) -> Result<Vec<Result<ComposeRecord>>> {
+        self.singles(&keys::compose(self.host))
+    }
+
+    pub fn reservations_for(
+        &self,
+        record: &ComposeRecord,
+        network: &NetworkName,
+    ) -> Result<Vec<(IpAddr, Option<String>)>> {
+        let taken = self.taken(Some(network))?;
+        let reservation = taken.iter().filter(|(_, _, held)| held.is_reservation());
+        let own = reservation.filter_map(|(_, ip, held)| {
+            let label = record.label_in(held)?;
+            Some((*ip, label.map(Into::into)))
+        });
+        Ok(own.collect())
+    }
+
+    /// Frees a service's reserved address, and returns its record. One that is in use is left to
+    /// its attachment, and freed with it.
+    pub fn free_for(
+        &self,
+        record: &ComposeRecord,
+        network: &NetworkName,
+        ip: IpAddr,
+    ) -> Result<Option<AddressRecord>> {
+        let key = keys::address(network, ip);
+        let own = |held: &AddressRecord| held.is_reservation() && record.label_in(held).is_some();
+        self.change_if(&key, own, Seen::given_up)
+    }
+
+    /// Replaces a record, reserves the `new` addresses with their notes and frees others, in one
+    /// transaction. Returns false if another process took one of them first.
+    ///
+    /// # Errors
+    /// If the record is not as the caller saw it, or the store fails.
+    pub fn commit_compose(
+        &self,
+        (before, after): (&ComposeRecord, &ComposeRecord),
+        new: &[(AddressKey, String)],
+        free: &[AddressKey],
+    ) -> Result<bool> {
+        let read = AsRead::new(before.key(), before)?;
+        let (mut compares, mut fresh) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut ops = vec![Op::put(after.key(), encode(after)?)];
+        for (address, note) in new {
+            let key = address.key();
+            let seen = self.own(after, &key)?;
+            ops.push(Op::put(key.clone(), encode(&noted(note, seen.as_ref()))?));
+            compares.push(match seen {
+                Some(seen) => seen.unchanged(),
+                None => {
+                    fresh.entry(&address.network).or_default().push(address.ip);
+                    Compare::missing(key)
+                }
+            });
+        }
+        for address in free {
+            if let Some(seen) = self.own(after, &address.key())? {
+                compares.push(seen.unchanged());
+                ops.push(seen.given_up()?);
+            }
+        }
+        for (network, ips) in fresh {
+            // Leaves room for the condition that bars a change without an answer.
+            let room = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
+            compares.extend(self.absent_from(&self.spaces_beside(network)?, &ips, room)?);
+        }
+        if self.change(&[read], Txn::when(compares).then(ops), Disk::Now)? {
+            return Ok(true);
+        }
+        match self.single(&before.key())?.as_ref() == Some(before) {
+            true => Ok(false),
+            false => Err(was_faster()),
+        }
+    }
+
+    fn own(&self, record: &ComposeRecord, key: &[u8]) -> Result<Option<Seen>> {
+        let seen = self.seen(key)?;
+        Ok(seen.filter(|seen| record.label_in(&seen.held).is_some()))
+    }
+
+    pub fn holder(&self, network: &NetworkName, ip: IpAddr) -> Result<Option<AddressRecord>> {
+        self.get(&keys::address(network, ip))
+    }
+}
+
+/// The record of a reserved address. An existing reservation gets the new note and keeps its owner.
+fn noted(note: &str, seen: Option<&Seen>) -> AddressRecord {
+    let held = AddressRecord::reservation(Some(note.to_owned()));
+    match seen.and_then(|seen| seen.held.owner.as_ref()) {
+        Some(owner) => held.used_by(owner),
+        None => held,
+    }
+}

@@ -1,0 +1,93 @@
+//! The names and default VLANs of this host's links, by which two spellings are one segment.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use crate::networks::Decoded;
+use crate::segment::Segment;
+use netpipe_spec::{IfName, NetworkName, VlanId};
+use netpipe_sys::link::Link;
+
+/// The alternative names of this host's links, as far as they were looked up, and the networks that
+/// may belong to their segments.
+#[derive(Debug, Default)]
+pub struct Names {
+    links: RefCell<Links>,
+    pub(super) networks: Decoded,
+}
+
+#[derive(Debug, Default)]
+struct Links {
+    /// By the kernel's name.
+    known: HashMap<IfName, Known>,
+    /// The kernel's name by each other one.
+    others: HashMap<IfName, IfName>,
+}
+
+#[derive(Debug)]
+struct Known {
+    others: Vec<IfName>,
+    /// The VLAN that ports of the bridge are in unless they are put into another.
+    pvid: Option<VlanId>,
+}
+
+impl Names {
+    pub fn learn(&self, link: &Link) {
+        let Ok(name) = link.name.parse::<IfName>() else {
+            return;
+        };
+        let others = link.other_names.iter().filter_map(|name| name.parse().ok());
+        let others: Vec<IfName> = others.collect();
+        let links = &mut *self.links.borrow_mut();
+        let named = others.iter().map(|other| (other.clone(), name.clone()));
+        links.others.extend(named);
+        let pvid = link.default_pvid;
+        links.known.insert(name, Known { others, pvid });
+    }
+
+    /// Whether it is the kernel's name of a link that was looked up.
+    pub fn is_kernels(&self, name: &IfName) -> bool {
+        self.links.borrow().known.contains_key(name)
+    }
+
+    /// Whether it is another name of a link that was looked up.
+    pub fn is_other(&self, name: &IfName) -> bool {
+        self.links.borrow().others.contains_key(name)
+    }
+
+    /// All names of a link, the kernel's first.
+    pub fn all_of(&self, name: &IfName) -> Vec<IfName> {
+        let links = self.links.borrow();
+        let known = links.known.get(name);
+        let others = known.into_iter().flat_map(|known| &known.others);
+        std::iter::once(name).chain(others).cloned().collect()
+    }
+
+    /// The VLAN of a link's untagged ports. A link that is not there will be a new bridge.
+    fn pvid(&self, name: &IfName) -> Option<VlanId> {
+        let links = self.links.borrow();
+        let known = links.known.get(name);
+        known.map_or(VlanId::new(1), |known| known.pvid)
+    }
+
+    /// A segment by the kernel's name of its link, and without the VLAN if that is the ports' default.
+    pub(super) fn canonical(&self, segment: &Segment) -> Segment {
+        let links = self.links.borrow();
+        let link = links.others.get(&segment.link).unwrap_or(&segment.link);
+        Segment::new(link, segment.vlan.filter(|id| Some(*id) != self.pvid(link)))
+    }
+
+    /// The address spaces that are named after the link of a canonical segment.
+    pub(super) fn spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
+        let mut all = Vec::new();
+        for name in self.all_of(&segment.link) {
+            let own = NetworkName::of_link(&name, segment.vlan);
+            all.extend([own.on_host(host), own]);
+            if segment.vlan.is_none() {
+                all.push(NetworkName::of_hosts(&name));
+                all.push(NetworkName::of_link(&name, self.pvid(&segment.link)));
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,197 @@
+//! The part of a shared store that a host needs to restore its own links.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cache::note_start;
+use crate::record::{AddressRecord, AttachmentRecord, decode};
+use crate::release::held;
+use crate::{host_address, keys};
+use netpipe_base::Result;
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{KeyValue, Kv, Op, OpResponse, RangeRequest, RangeResponse, Revision, Txn};
+
+/// The values of keys.
+pub type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A local copy of a host's part of a shared store.
+pub trait LocalCopy {
+    /// Its attachments, which have all changes up to the revision; `None` if it cannot be used.
+    fn attachments(&self) -> Option<(Revision, Vec<KeyValue>)>;
+}
+
+/// The ranges of a host's records, of all networks and services, of the host's own entry, and of the last restore.
+fn ranges(host: &str) -> Vec<RangeRequest> {
+    let shared = [keys::networks(), keys::of_services()];
+    let prefixes = keys::of_host(host).into_iter().chain(shared);
+    let ranges = prefixes.map(RangeRequest::prefix);
+    let single = [keys::host(host), keys::restored()].map(RangeRequest::key);
+    ranges.chain(single).collect()
+}
+
+/// The same request for the keys that were written after a revision. It still counts all keys.
+pub(super) fn after(request: RangeRequest, revision: Revision) -> RangeRequest {
+    RangeRequest {
+        min_mod_revision: revision + 1,
+        ..request
+    }
+}
+
+/// Makes up to [`MAX_TXN_OPS`] reads at one revision, which it returns too.
+pub(super) fn read_all(
+    kv: &dyn Kv,
+    requests: impl IntoIterator<Item = RangeRequest>,
+) -> Result<(Revision, Vec<RangeResponse>)> {
+    let answer = kv.txn(&Txn::all(requests.into_iter().map(Op::Range)))?;
+    let ranges = answer.responses.into_iter().map(|response| match response {
+        OpResponse::Range(range) => range,
+        _ => RangeResponse::default(),
+    });
+    Ok((answer.revision, ranges.collect()))
+}
+
+/// Those of the keys that exist.
+pub fn get_all(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
+    let mut pairs = Vec::new();
+    for keys in keys.chunks(MAX_TXN_OPS) {
+        let (_, found) = read_all(kv, keys.iter().cloned().map(RangeRequest::key))?;
+        pairs.extend(found.into_iter().flat_map(|range| range.kvs));
+    }
+    Ok(pairs)
+}
+
+/// The records of a host with its addresses, all networks and services, and the revision that they are of. No
+/// record leads to the addresses that its engines have reserved: they are looked for among `others`.
+pub fn read(kv: &dyn Kv, host: &str, others: &BTreeSet<Vec<u8>>) -> Result<(Revision, Pairs)> {
+    let (revision, found) = read_all(kv, ranges(host))?;
+    let mut pairs: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
+    // An address space has the addresses of all hosts, which may be very many.
+    let held = addresses(&pairs);
+    let reserved = addresses_among(kv, host, &(others - &held))?;
+    pairs.extend(get_all(kv, &Vec::from_iter(held))?);
+    let pairs = pairs.into_iter().map(|pair| (pair.key, pair.value));
+    Ok((revision, pairs.chain(reserved).collect()))
+}
+
+/// Those of the keys that are addresses of a host.
+pub fn addresses_among(kv: &dyn Kv, host: &str, all: &BTreeSet<Vec<u8>>) -> Result<Pairs> {
+    let addresses: Vec<_> = all.iter().filter(|key| is_address(key)).cloned().collect();
+    let found = get_all(kv, &addresses)?.into_iter();
+    let own = found.filter(|pair| is_of(host, pair));
+    Ok(own.map(|pair| (pair.key, pair.value)).collect())
+}
+
+fn is_address(key: &[u8]) -> bool {
+    keys::parse_address(key).is_some()
+}
+
+/// Whether an attachment or a link of this host has an address, or one of its engines has reserved it.
+fn is_of(host: &str, address: &KeyValue) -> bool {
+    let held = decode::<AddressRecord>(&address.key, &address.value);
+    held.is_ok_and(|held| held.involves(host))
+}
+
+/// Whether a key is an address that an engine of this host has reserved.
+pub fn is_reserved_by(host: &str, key: &[u8], value: &[u8]) -> bool {
+    let note = || decode::<AddressRecord>(key, value).ok()?.note;
+    is_address(key) && note().is_some_and(|note| note.starts_with(&note_start(host)))
+}
+
+/// What [`read`] would give differently from a copy, as far as that can be found cheaply.
+pub struct Update {
+    pub revision: Revision,
+    /// The new value of each key; `None` if it goes.
+    pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The number of keys in each range of the shared store.
+    counts: Vec<(RangeRequest, i64)>,
+}
+
+impl Update {
+    /// Reads what was written after the revision `since` of a copy. A revision shows no deletion, and
+    /// a host's addresses lie among those of all others: `touched` are the keys to look at for these.
+    /// `None` if only [`read`] can bring the copy up to date.
+    pub fn read(
+        shared: &dyn Kv,
+        copy: &dyn Kv,
+        host: &str,
+        since: Revision,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<Self>> {
+        let in_copy = |key: &Vec<u8>| copy.get(key).ok().flatten();
+        let is_new = |key: &&Vec<u8>| is_address(key) && in_copy(key).is_none();
+        let new: BTreeSet<_> = touched.iter().filter(is_new).cloned().collect();
+        let touched: Vec<_> = touched.iter().filter_map(in_copy).collect();
+        let ranges = ranges(host);
+        let newer = ranges.iter().map(|range| after(range.clone(), since));
+        let again = touched
+            .iter()
+            .map(|pair| RangeRequest::key(pair.key.clone()));
+        let requests: Vec<_> = newer.chain(again).collect();
+        if requests.len() > MAX_TXN_OPS {
+            return Ok(None);
+        }
+        let (revision, found) = read_all(shared, requests)?;
+        let counts = found.iter().map(|range| range.count);
+        let counts = ranges.into_iter().zip(counts).collect();
+        let now: Vec<_> = found.into_iter().flat_map(|range| range.kvs).collect();
+
+        let mut before: Vec<_> = now.iter().filter_map(|pair| in_copy(&pair.key)).collect();
+        before.extend(touched);
+        let (held_before, held_now) = (addresses(&before), addresses(&now));
+        let held: Vec<_> = (&(&held_before | &held_now) | &new).into_iter().collect();
+        // Another attachment of this host may have taken an address that one has given up.
+        let is_own = |pair: &KeyValue| held_now.contains(&pair.key) || is_of(host, pair);
+        let mut now: Vec<_> = now.into_iter().chain(get_all(shared, &held)?).collect();
+        now.retain(|pair| !is_address(&pair.key) || is_own(pair));
+
+        let old = before.into_iter().map(|pair| pair.key).chain(held);
+        let mut pairs: BTreeMap<_, _> = old.map(|key| (key, None)).collect();
+        pairs.extend(now.into_iter().map(|pair| (pair.key, Some(pair.value))));
+        // An older revision is that of a store from a backup.
+        Ok((revision >= since).then_some(Self {
+            revision,
+            pairs,
+            counts,
+        }))
+    }
+
+    /// Whether a copy with this update has as many records as the shared store. If not, somebody else
+    /// has deleted one.
+    pub fn completes(&self, copy: &dyn Kv) -> Result<bool> {
+        for (range, count) in &self.counts {
+            let request = RangeRequest {
+                count_only: true,
+                ..range.clone()
+            };
+            if copy.range(&request)?.count != *count {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The keys of the addresses that these records hold.
+fn addresses(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
+    let attachments = pairs
+        .iter()
+        .filter(|pair| keys::parse_attachment(&pair.key).is_some());
+    let records = attachments.map(|pair| decode::<AttachmentRecord>(&pair.key, &pair.value));
+    let of_links = pairs.iter().flat_map(host_address::listed_in);
+    let of_attachments = records.flatten().flat_map(|record| held(&record));
+    let all = of_attachments.chain(of_links.map(|one| one.key()));
+    all.collect()
+}
+
+/// The key of the record that a key belongs to: an attachment changes together with its addresses
+/// and with its entries in the indices.
+pub fn whole(key: &[u8], value: &[u8]) -> Vec<u8> {
+    if let Ok(AddressRecord {
+        holder: Some(link), ..
+    }) = decode(key, value)
+    {
+        return link.record_key();
+    }
+    let owner = keys::parse_attachment(key).or_else(|| keys::parse_user(key));
+    let owner = owner.or_else(|| decode::<AddressRecord>(key, value).ok()?.owner);
+    owner.map_or_else(|| key.to_vec(), |owner| keys::attachment(&owner))
+}

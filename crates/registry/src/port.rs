@@ -1,0 +1,117 @@
+//! Interfaces of the host that are ports of its bridges, and what the bridges took of them.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use crate::host_address::{HostAddress, HostLink, Role};
+use crate::lifecycle::Lifecycle;
+use crate::single::Single;
+use crate::{keys, stored};
+use netpipe_spec::{IfName, Mac, Sysctl};
+use netpipe_sys::firewall::RouteRule;
+use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortRecord {
+    pub version: u32,
+    pub host: String,
+    pub bridge: IfName,
+    pub nic: IfName,
+    #[serde(flatten)]
+    pub lifecycle: Lifecycle,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub nic_mac: Option<Mac>,
+    pub nic_up: bool,
+    #[serde(default)]
+    pub was_port: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub moved: Option<Moved>,
+}
+
+/// The objects that a bridge took from its port, and their previous state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moved {
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub bridge_mac: Option<Mac>,
+    pub bridge_mtu: u32,
+    pub bridge_up: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub nic_mtu: Option<u32>,
+    #[serde(default)]
+    pub settings: Vec<Sysctl>,
+    /// The same settings as the bridge had them.
+    #[serde(default)]
+    pub saved: Vec<Sysctl>,
+    /// The addresses, in the kernel's order.
+    #[serde(default, with = "stored")]
+    pub addresses: Vec<VerbatimAddress>,
+    /// The addresses of fe80::/10 that both have.
+    #[serde(default, with = "stored")]
+    pub copied: Vec<VerbatimAddress>,
+    /// The routes in the order in which they are made: those without a next hop first, for
+    /// they make the others' next hops reachable, and of those alike the first one last, for
+    /// each comes before those that are there.
+    #[serde(default, with = "stored")]
+    pub routes: Vec<VerbatimRoute>,
+    /// The routes to subnets that the kernel makes with addresses.
+    #[serde(default, with = "stored")]
+    pub connected: Vec<VerbatimRoute>,
+}
+
+impl Single for PortRecord {
+    fn key(&self) -> Vec<u8> {
+        keys::port(&self.host, &self.bridge, &self.nic)
+    }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let holder = HostLink {
+            link: self.bridge.clone(),
+            ..HostLink::new(&self.host, Role::Port, &self.nic)
+        };
+        let all = self.moved.iter().flat_map(|moved| &moved.addresses);
+        holder.with(all.map(|address| address.ip))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectRouteRecord {
+    pub version: u32,
+    pub host: String,
+    pub subnet: IpNetwork,
+    pub via: IpAddr,
+    pub dev: IfName,
+    /// Whether the user named that interface.
+    #[serde(default)]
+    pub pinned: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub metric: Option<u32>,
+    #[serde(flatten)]
+    pub lifecycle: Lifecycle,
+    /// Whether the route was there before, and stays.
+    #[serde(default)]
+    pub adopted: bool,
+    /// The sysctls that earlier releases keep set. This one derives them from the interfaces.
+    #[serde(default, deserialize_with = "stored::found")]
+    pub settings: Vec<Sysctl>,
+    /// The values of settings before the first route, in the order in which they are restored.
+    #[serde(default, deserialize_with = "stored::found")]
+    pub saved: Vec<Sysctl>,
+    #[serde(default)]
+    pub firewall: bool,
+    #[serde(default, with = "stored")]
+    pub rules: Vec<RouteRule>,
+}
+
+impl DirectRouteRecord {
+    pub fn route(&self) -> VerbatimRoute {
+        VerbatimRoute::new(self.subnet, self.via, self.metric)
+    }
+}
+
+impl Single for DirectRouteRecord {
+    fn key(&self) -> Vec<u8> {
+        keys::direct_route(&self.host, self.subnet)
+    }
+}

@@ -1,0 +1,174 @@
+//! Reserved addresses, and the attachments that may use them.
+//!
+//! An address has one record throughout. While an attachment uses it, the record has the owner, the
+//! flag `reserved` and the note. A detach removes only the owner. If the reservation ends first,
+//! only the flag is removed, and the address is freed with its owner.
+
+use std::net::IpAddr;
+
+use crate::as_read::Disk;
+use crate::note::Note;
+use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode};
+use crate::{Registry, TRIES, rival, was_faster};
+use netpipe_base::Result;
+use netpipe_spec::MARK;
+use netpipe_store::{Compare, Op, Revision, Txn};
+
+impl AddressRecord {
+    pub fn reservation(note: Option<String>) -> Self {
+        Self {
+            version: VERSION,
+            owner: None,
+            reserved: false,
+            note,
+            of: None,
+            rival: None,
+            holder: None,
+        }
+    }
+
+    pub fn owned_by(owner: &Owner) -> Self {
+        Self {
+            owner: Some(owner.clone()),
+            ..Self::reservation(None)
+        }
+    }
+
+    pub fn is_reservation(&self) -> bool {
+        self.owner.is_none() && self.holder.is_none() || self.reserved
+    }
+
+    /// Whether it is an unused reservation of `ip reserve`, which only keeps containers from the address.
+    pub fn is_users(&self) -> bool {
+        let is_own = self.note.as_deref().is_some_and(|it| it.starts_with(MARK));
+        self.owner.is_none() && self.holder.is_none() && !is_own
+    }
+
+    /// Whether an engine has reserved it for a container.
+    pub fn is_engines(&self) -> bool {
+        let note = self.note.as_deref().filter(|note| note.starts_with(MARK));
+        note.is_some_and(|note| !matches!(Note::from(note), Note::Compose(_) | Note::Service(_)))
+    }
+
+    #[must_use]
+    pub fn used_by(mut self, owner: &Owner) -> Self {
+        self.owner = Some(owner.clone());
+        self.reserved = true;
+        self
+    }
+
+    /// The record after its owner has gone.
+    fn without_owner(self) -> Option<Self> {
+        let left = Self {
+            owner: None,
+            reserved: false,
+            of: None,
+            ..self
+        };
+        self.reserved.then_some(left)
+    }
+
+    /// The record after its reservation has ended: an owner keeps it. The note stays, so that
+    /// whoever reserved the address finds it again.
+    fn without_reservation(self) -> Option<Self> {
+        let left = Self {
+            reserved: false,
+            ..self
+        };
+        left.owner.is_some().then_some(left)
+    }
+}
+
+pub(super) struct Seen {
+    pub key: Vec<u8>,
+    pub revision: Revision,
+    pub held: AddressRecord,
+}
+
+impl Seen {
+    pub fn unchanged(&self) -> Compare {
+        Compare::mod_revision(self.key.clone(), self.revision)
+    }
+
+    /// The change by which one of its holders, who may be a rival, leaves the address.
+    pub fn given_back_by(self, owner: &Owner) -> Result<Op> {
+        let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
+            true => one.without_owner(),
+            false => Some(one),
+        };
+        let holders = self.held.holders().into_iter().filter_map(left);
+        rival::written(&self.key, holders.collect())
+    }
+
+    /// Ends the holder's reservation. If nothing is left of it, its rival has the address.
+    pub fn given_up(self) -> Result<Op> {
+        let mut holders = self.held.holders().into_iter();
+        let first = holders.next().and_then(AddressRecord::without_reservation);
+        rival::written(&self.key, first.into_iter().chain(holders).collect())
+    }
+}
+
+impl Registry<'_> {
+    pub(super) fn seen(&self, key: &[u8]) -> Result<Option<Seen>> {
+        let pair = self.kv.get(key)?;
+        let seen = pair.map(|pair| {
+            Ok(Seen {
+                held: decode(&pair.key, &pair.value)?,
+                revision: pair.mod_revision,
+                key: pair.key,
+            })
+        });
+        seen.transpose()
+    }
+
+    /// The reservation of an address, if there is one and the attachment may use it.
+    pub(super) fn lendable(
+        &self,
+        record: &AttachmentRecord,
+        ip: IpAddr,
+        key: &[u8],
+    ) -> Result<Option<Seen>> {
+        if !record.reserved.contains(&ip) {
+            return Ok(None);
+        }
+        // An engine's reservation is a container's address, whose link only an engine asks for.
+        let may_lend = |held: &AddressRecord| {
+            held.owner.is_none()
+                && held.service().is_none()
+                && (!held.is_engines() || record.engine_network.is_some())
+        };
+        Ok(self.seen(key)?.filter(|seen| may_lend(&seen.held)))
+    }
+
+    /// Changes an address record to what `change` makes of it, if `mine` says so of the one that
+    /// is there; gives what it was. Between look and change nobody else can change it.
+    pub(super) fn change_if(
+        &self,
+        key: &[u8],
+        mine: impl Fn(&AddressRecord) -> bool,
+        change: impl Fn(Seen) -> Result<Op>,
+    ) -> Result<Option<AddressRecord>> {
+        self.change_by(key, mine, change, Disk::Now)
+    }
+
+    /// The same, on disk at once or later.
+    pub(super) fn change_by(
+        &self,
+        key: &[u8],
+        mine: impl Fn(&AddressRecord) -> bool,
+        change: impl Fn(Seen) -> Result<Op>,
+        disk: Disk,
+    ) -> Result<Option<AddressRecord>> {
+        for _ in 0..TRIES {
+            let Some(seen) = self.seen(key)?.filter(|seen| mine(&seen.held)) else {
+                return Ok(None);
+            };
+            let was = seen.held.clone();
+            let txn = Txn::when([seen.unchanged()]).then([change(seen)?]);
+            if self.run(&txn, disk)? {
+                return Ok(Some(was));
+            }
+        }
+        Err(was_faster())
+    }
+}

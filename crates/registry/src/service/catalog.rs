@@ -1,0 +1,140 @@
+//! All services with their backends, and the decision which backends get new connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::{BACKEND_FIELD, DrainRecord, FabricPort, FabricPorts, ServiceId, ServiceRecord};
+use crate::lifecycle::Phase;
+use crate::record::{AttachmentRecord, decode};
+use crate::{found, keys};
+use netpipe_base::Result;
+use netpipe_spec::Health;
+use netpipe_store::Kv;
+
+/// Whether a backend gets new connections from this host, or else why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    Healthy,
+    Starting,
+    Unhealthy,
+    Paused,
+    Stopping,
+    Stopped,
+    Drained,
+    Unreachable,
+}
+
+impl State {
+    /// The state of an attachment whose host may be drained or unreachable; none if it is no backend.
+    pub fn of(record: &AttachmentRecord, is_drained: bool, is_unreachable: bool) -> Option<Self> {
+        Some(match (record.backend.as_ref()?.health, record.phase()) {
+            _ if is_unreachable => Self::Unreachable,
+            (Health::Stopped, _) => Self::Stopped,
+            (Health::Stopping, _) | (_, Phase::Leaving) => Self::Stopping,
+            (Health::Paused, _) => Self::Paused,
+            (Health::Unhealthy, _) => Self::Unhealthy,
+            (Health::Starting, _) | (_, Phase::Pending | Phase::Restoring | Phase::Replacing) => {
+                Self::Starting
+            }
+            _ if is_drained => Self::Drained,
+            (Health::Healthy, Phase::Active | Phase::Extending) => Self::Healthy,
+        })
+    }
+
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Starting => "starting",
+            Self::Unhealthy => "unhealthy",
+            Self::Paused => "paused",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+            Self::Drained => "drained",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}
+
+/// One service with its backends on all hosts.
+#[derive(Debug, Clone, Default)]
+pub struct Entry {
+    /// None if the store has lost it, until a backend's host gives it back.
+    pub record: Option<ServiceRecord>,
+    pub backends: Vec<AttachmentRecord>,
+}
+
+/// All that a store has about services. Reading it costs as much as all attachments, so no start of a container does.
+#[derive(Debug, Clone, Default)]
+pub struct Catalog {
+    pub services: BTreeMap<ServiceId, Entry>,
+    pub ports: Vec<FabricPort>,
+    pub drained: BTreeMap<String, DrainRecord>,
+}
+
+impl Catalog {
+    /// A store without services costs one small read.
+    pub fn read(kv: &dyn Kv) -> Result<Self> {
+        let mut pairs = kv.prefix(&keys::of_services())?;
+        if !pairs.is_empty() {
+            pairs.extend(kv.prefix(&keys::all_attachments())?);
+        }
+        Ok(Self::of(pairs.iter().map(|it| (&it.key[..], &it.value))))
+    }
+
+    /// From the keys behind [`keys::of_services`] and [`keys::all_attachments`]. Unreadable records are left out.
+    pub fn of<'k>(pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>) -> Self {
+        let (mut all, attachments) = (Self::default(), keys::all_attachments());
+        for (key, value) in pairs {
+            let value = value.as_ref();
+            if key.starts_with(&attachments) {
+                all.add_backend(key, value);
+            } else if let Some(name) = keys::parse_service(key) {
+                if let Ok(record) = decode(key, value) {
+                    all.services.entry(name).or_default().record = Some(record);
+                }
+            } else if let Some(host) = keys::parse_drain(key) {
+                all.drained.extend(decode(key, value).map(|it| (host, it)));
+            } else if key == keys::fabric_ports() {
+                all.ports = decode::<FabricPorts>(key, value).unwrap_or_default().ports;
+            }
+        }
+        all
+    }
+
+    fn add_backend(&mut self, key: &[u8], value: &[u8]) {
+        let Some(record) = AttachmentRecord::backend_at(key, value) else {
+            return;
+        };
+        for id in record.service_ids() {
+            let entry = self.services.entry(id).or_default();
+            entry.backends.push(record.clone());
+        }
+    }
+
+    /// The state of a backend, as a host sees it that does not reach these other hosts.
+    pub fn state(&self, backend: &AttachmentRecord, unreachable: &BTreeSet<String>) -> State {
+        let host = &backend.owner.host;
+        let is_drained = self.drained.contains_key(host);
+        State::of(backend, is_drained, unreachable.contains(host)).unwrap_or(State::Stopped)
+    }
+}
+
+/// Tells without decoding that most attachments are no backends.
+pub fn may_be_backend(value: &[u8]) -> bool {
+    std::str::from_utf8(value).is_ok_and(|text| text.contains(BACKEND_FIELD))
+}
+
+impl AttachmentRecord {
+    /// The attachment in a key and its value, if it is a backend. Other attachments are not decoded.
+    pub fn backend_at(key: &[u8], value: &[u8]) -> Option<Self> {
+        let record = may_be_backend(value).then(|| found::read(key, value));
+        record?.ok().filter(|record| record.backend.is_some())
+    }
+
+    /// Whether its record lets it have new connections. Its host may still be drained or unreachable.
+    pub fn is_healthy_backend(&self) -> bool {
+        State::of(self, false, false) == Some(State::Healthy)
+    }
+}

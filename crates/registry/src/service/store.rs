@@ -1,0 +1,378 @@
+//! Creates and removes services. A service's record and the reservations of its addresses change together.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::{BACKEND_FIELD, ServiceRecord};
+use crate::as_read::Disk;
+use crate::note::Note;
+use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
+use crate::restore::Known;
+use crate::segment::Networks;
+use crate::{Registry, TRIES, keys, was_faster};
+use netpipe_base::Result;
+use netpipe_spec::{NetworkName, ServiceName, TenantName};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, CompareOp, CompareTarget, Op, RangeRequest, Revision, Txn};
+
+/// A service's tenant and name.
+pub type ServiceId = (TenantName, ServiceName);
+
+/// The services that one transaction removes. Each has a record and two addresses.
+const AT_ONCE: usize = MAX_TXN_OPS / 4;
+
+/// A readable service, and the revision of its key.
+struct Stored {
+    id: ServiceId,
+    record: ServiceRecord,
+    revision: Revision,
+}
+
+/// The backends of all hosts at one revision of the store.
+pub struct Backends {
+    revision: Revision,
+    by_service: BTreeMap<ServiceId, Vec<Owner>>,
+}
+
+impl Backends {
+    pub fn of(&self, id: &ServiceId) -> &[Owner] {
+        self.by_service.get(id).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl ServiceRecord {
+    /// The record of a service with these addresses, if one of the tenant's networks has them all.
+    pub fn among(networks: &Networks, tenant: &TenantName, addresses: &[IpAddr]) -> Option<Self> {
+        let (network, _) = networks.iter().find(|(_, spec)| {
+            let has = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
+            spec.tenant.as_ref() == Some(tenant)
+                && spec.why_unrouted().is_none()
+                && addresses.iter().all(has)
+        })?;
+        (!addresses.is_empty()).then(|| Self {
+            version: VERSION,
+            network: network.clone(),
+            addresses: addresses.to_vec(),
+        })
+    }
+}
+
+impl AddressRecord {
+    pub fn of_service(name: &ServiceName) -> Self {
+        Self::reservation(Some(Note::of_service(name)))
+    }
+
+    /// The name of the service that has this address.
+    pub fn service(&self) -> Option<&str> {
+        match Note::from(self.note.as_deref()?) {
+            Note::Service(name) if self.owner.is_none() => Some(name),
+            _ => None,
+        }
+    }
+}
+
+/// The condition that no key with a prefix was written after a revision.
+fn unchanged_since(prefix: Vec<u8>, revision: Revision) -> Compare {
+    let end = netpipe_store::prefix_end(&prefix);
+    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).over(end)
+}
+
+impl Registry<'_> {
+    pub fn service(
+        &self,
+        tenant: &TenantName,
+        name: &ServiceName,
+    ) -> Result<Option<ServiceRecord>> {
+        self.get(&keys::service(tenant, name))
+    }
+
+    /// The readable services of all tenants.
+    pub fn services(&self) -> Result<BTreeMap<ServiceId, ServiceRecord>> {
+        let all = self.stored_services()?.into_iter();
+        Ok(all.map(|stored| (stored.id, stored.record)).collect())
+    }
+
+    fn stored_services(&self) -> Result<Vec<Stored>> {
+        let pairs = self.kv.prefix(&keys::of_services())?.into_iter();
+        let all = pairs.filter_map(|pair| {
+            Some(Stored {
+                id: keys::parse_service(&pair.key)?,
+                record: decode(&pair.key, &pair.value).ok()?,
+                revision: pair.mod_revision,
+            })
+        });
+        Ok(all.collect())
+    }
+
+    /// This host's readable attachments that are backends, or that replace one.
+    pub fn own_backends(&self) -> Result<Vec<AttachmentRecord>> {
+        self.attachments_naming(&[BACKEND_FIELD])
+    }
+
+    /// Reads the attachments of all hosts. One that is being replaced still counts, because it may come back.
+    pub fn backends(&self) -> Result<Backends> {
+        let read = self
+            .kv
+            .range(&RangeRequest::prefix(keys::all_attachments()))?;
+        let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for pair in &read.kvs {
+            let text = String::from_utf8_lossy(&pair.value);
+            let record = text.contains(BACKEND_FIELD);
+            let record = record.then(|| decode::<AttachmentRecord>(&pair.key, &pair.value));
+            let Some(Ok(record)) = record else { continue };
+            let both = [&record].into_iter().chain(record.replaces.as_deref());
+            for id in both.flat_map(AttachmentRecord::service_ids) {
+                by_service.entry(id).or_default().push(record.owner.clone());
+            }
+        }
+        Ok(Backends {
+            revision: read.revision,
+            by_service,
+        })
+    }
+
+    /// Writes a new service and reserves its addresses. Returns false if the service exists, an address is taken, or
+    /// the network is gone.
+    pub fn add_service(&self, (tenant, name): &ServiceId, record: &ServiceRecord) -> Result<bool> {
+        let key = keys::service(tenant, name);
+        let network = Compare::exists(keys::network(&record.network));
+        let mut txn = Txn::when([Compare::missing(key.clone()), network]);
+        txn.success.push(Op::put(key, encode(record)?));
+        for ip in &record.addresses {
+            let key = keys::address(&record.network, *ip);
+            match self.seen(&key)? {
+                // The reservation has outlived the record.
+                Some(seen) if seen.held.service() == Some(name.as_str()) => {
+                    txn.compares.push(seen.unchanged());
+                }
+                Some(_) => return Ok(false),
+                None => txn.compares.push(Compare::missing(key.clone())),
+            }
+            txn.success
+                .push(Op::put(key, encode(&AddressRecord::of_service(name))?));
+        }
+        self.run(&txn, Disk::Now)
+    }
+
+    /// Removes the chosen services that have no backends but `gone`, and returns them.
+    ///
+    /// The removal fails and is decided again if any attachment was written meanwhile. An attachment that is written
+    /// after it finds its service missing, and gives it back.
+    pub fn remove_unused_services(
+        &self,
+        is_meant: impl Fn(&ServiceId, &ServiceRecord) -> bool,
+        gone: &[Owner],
+    ) -> Result<Vec<(ServiceId, ServiceRecord)>> {
+        let mut removed = Vec::new();
+        'again: for _ in 0..TRIES {
+            let mut all = self.stored_services()?;
+            all.retain(|one| is_meant(&one.id, &one.record));
+            if all.is_empty() {
+                return Ok(removed);
+            }
+            let backends = self.backends()?;
+            all.retain(|one| backends.of(&one.id).iter().all(|it| gone.contains(it)));
+            for part in all.chunks(AT_ONCE) {
+                let no_new = unchanged_since(keys::all_attachments(), backends.revision);
+                if !self.delete_services(part, Txn::when([no_new]))? {
+                    continue 'again;
+                }
+                removed.extend(part.iter().map(|one| (one.id.clone(), one.record.clone())));
+            }
+            return Ok(removed);
+        }
+        Err(was_faster())
+    }
+
+    /// Adds the removal of services to a transaction, and runs it.
+    fn delete_services(&self, all: &[Stored], mut txn: Txn) -> Result<bool> {
+        for one in all {
+            let (tenant, name) = &one.id;
+            let key = keys::service(tenant, name);
+            txn.compares
+                .push(Compare::mod_revision(key.clone(), one.revision));
+            txn.success.push(Op::delete(key));
+            for ip in &one.record.addresses {
+                let seen = self.seen(&keys::address(&one.record.network, *ip))?;
+                if let Some(seen) = seen.filter(|it| it.held.service() == Some(name.as_str())) {
+                    txn.compares.push(seen.unchanged());
+                    txn.success.push(seen.given_up()?);
+                }
+            }
+        }
+        self.run(&txn, Disk::Now)
+    }
+
+    /// Frees the addresses that are reserved for a service which does not have them, and returns them.
+    pub fn free_stray_service_addresses(&self) -> Result<Vec<(NetworkName, IpAddr)>> {
+        let read = self.kv.range(&RangeRequest::prefix(keys::of_services()))?;
+        let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for pair in &read.kvs {
+            if let Some((_, name)) = keys::parse_service(&pair.key) {
+                let record = decode::<ServiceRecord>(&pair.key, &pair.value).ok();
+                by_name.entry(name.to_string()).or_default().push(record);
+            }
+        }
+        let mut freed = Vec::new();
+        for (network, ip, held) in self.each_taken(None)?.into_iter().flatten() {
+            let Some(name) = held.service() else { continue };
+            // An unreadable record may have any address.
+            let may_have = |record: &Option<ServiceRecord>| {
+                let has = |it: &ServiceRecord| it.network == network && it.addresses.contains(&ip);
+                record.as_ref().is_none_or(has)
+            };
+            if by_name.get(name).into_iter().flatten().any(may_have) {
+                continue;
+            }
+            let seen = self.seen(&keys::address(&network, ip))?;
+            if let Some(seen) = seen.filter(|seen| seen.held == held) {
+                let no_new = unchanged_since(keys::of_services(), read.revision);
+                let txn = Txn::when([no_new, seen.unchanged()]).then([seen.given_up()?]);
+                freed.extend(self.run(&txn, Disk::Now)?.then_some((network, ip)));
+            }
+        }
+        Ok(freed)
+    }
+
+    /// Gives a store that has lost changes the services of a host's backends back, where their addresses are free.
+    /// If the host knows the lost state, its other services follow: their backends may be on a host that has not
+    /// returned yet, and no container may get their addresses meanwhile. Returns the number of changes.
+    pub fn give_back_services(&self, known: &Known<'_>) -> Result<usize> {
+        let knows_all = known.restored.map_or(known.is_whole, |it| it.is_outdated);
+        let (mut own, mut others) = (BTreeMap::new(), BTreeMap::new());
+        for (key, value) in known.pairs {
+            if let Some(id) = keys::parse_service(key).filter(|_| knows_all) {
+                others.extend(decode(key, value).map(|it: ServiceRecord| (id, it.addresses)));
+            } else if let Some(record) = AttachmentRecord::backend_at(key, value) {
+                let addresses = record.services().map(|service| service.addresses.clone());
+                own.extend(record.service_ids().zip(addresses));
+            }
+        }
+        let is_superseded = |old: &Stored| {
+            let differs = |(id, addresses): (&ServiceId, &Vec<IpAddr>)| match *id == old.id {
+                true => *addresses != old.record.addresses,
+                false => {
+                    id.0 == old.id.0 && addresses.iter().any(|ip| old.record.addresses.contains(ip))
+                }
+            };
+            knows_all && old.revision <= known.position && own.iter().any(differs)
+        };
+        let mut count = self.remove_displaced_services(is_superseded)?;
+        if own.is_empty() && others.is_empty() {
+            return Ok(count);
+        }
+        let (networks, stored) = (self.readable_networks()?, self.services()?);
+        let wanted = own.into_iter().chain(others);
+        for (id, addresses) in wanted.filter(|(id, _)| !stored.contains_key(id)) {
+            if let Some(record) = ServiceRecord::among(&networks, &id.0, &addresses) {
+                count += usize::from(self.add_service(&id, &record)?);
+            }
+        }
+        Ok(count)
+    }
+
+    /// Removes the services of a backup whose address or network another has got since. They would take its packets.
+    fn remove_displaced_services(&self, is_superseded: impl Fn(&Stored) -> bool) -> Result<usize> {
+        let all = self.stored_services()?;
+        if all.is_empty() {
+            return Ok(0);
+        }
+        let networks = self.readable_networks()?;
+        let taken = self.each_taken(None)?.into_iter().flatten();
+        let taken: BTreeMap<_, _> = taken.map(|(name, ip, held)| ((name, ip), held)).collect();
+        let mut count = 0;
+        for one in all {
+            let ((tenant, name), record) = (&one.id, &one.record);
+            let is_its = |ip: &IpAddr| {
+                let held = taken.get(&(record.network.clone(), *ip));
+                held.is_some_and(|it| it.service() == Some(name.as_str()) && it.rival.is_none())
+            };
+            let place = ServiceRecord::among(&networks, tenant, &record.addresses);
+            let is_whole = place.as_ref() == Some(record) && record.addresses.iter().all(is_its);
+            if !is_whole || is_superseded(&one) {
+                count += usize::from(self.delete_services(&[one], Txn::default())?);
+            }
+        }
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use netpipe_store::{Kv as _, LocalKv};
+
+    const IP: [u8; 4] = [10, 1, 0, 254];
+
+    fn store() -> (tempfile::TempDir, LocalKv) {
+        let directory = tempfile::tempdir().unwrap();
+        let kv = LocalKv::open(directory.path()).unwrap();
+        let network = json!({ "version": 1, "subnets": ["10.1.0.0/24"], "tenant": "acme" });
+        let key = keys::network(&service().network);
+        kv.put(&key, network.to_string().as_bytes()).unwrap();
+        (directory, kv)
+    }
+
+    fn id(name: &str) -> ServiceId {
+        ("acme".parse().unwrap(), name.parse().unwrap())
+    }
+
+    fn service() -> ServiceRecord {
+        ServiceRecord {
+            version: VERSION,
+            network: "shop".parse().unwrap(),
+            addresses: vec![IP.into()],
+        }
+    }
+
+    fn backend() -> AttachmentRecord {
+        let services = json!([{ "name": "api", "addresses": [IpAddr::from(IP)] }]);
+        let record = json!({
+            "version": 1, "host": "h", "target": "netns:web", "ifname": "eth1", "state": "active",
+            "boot_id": "b", "netns_cookie": 1, "kind": "bridge", "link": "br0", "tenant": "acme",
+            "mac": "02:00:00:00:00:02", "mtu": 1500,
+            "backend": { "services": services, "health": "healthy" },
+        });
+        serde_json::from_value(record).unwrap()
+    }
+
+    #[test]
+    fn a_backend_that_is_written_during_a_removal_keeps_its_service() {
+        let (_directory, kv) = store();
+        let (registry, backend) = (Registry::new(&kv, "h"), backend());
+        assert!(registry.add_service(&id("api"), &service()).unwrap());
+        assert!(!registry.add_service(&id("web"), &service()).unwrap());
+        let stored = registry.stored_services().unwrap();
+        let revision = registry.backends().unwrap().revision;
+        assert!(registry.reserve_all(&[&backend]).unwrap());
+        let no_new = Txn::when([unchanged_since(keys::all_attachments(), revision)]);
+        assert!(!registry.delete_services(&stored, no_new).unwrap());
+        let removed = |gone: &[Owner]| registry.remove_unused_services(|_, _| true, gone);
+        assert_eq!(removed(&[]).unwrap(), []);
+        assert_eq!(removed(&[backend.owner]).unwrap(), [(id("api"), service())]);
+        assert_eq!(kv.prefix(&keys::all_addresses()).unwrap(), []);
+    }
+
+    #[test]
+    fn a_service_of_a_backup_makes_way_for_the_later_holder_of_its_address() {
+        let (_directory, kv) = store();
+        let registry = Registry::new(&kv, "h");
+        assert!(registry.add_service(&id("old"), &service()).unwrap());
+        let key = keys::attachment(&backend().owner);
+        let known = Known {
+            host: "h",
+            pairs: &[(key, encode(&backend()).unwrap())].into(),
+            is_whole: true,
+            position: 0,
+            restored: None,
+        };
+        assert_eq!(registry.give_back_services(&known).unwrap(), 0);
+        kv.delete(&keys::address(&service().network, IP.into()))
+            .unwrap();
+        assert_eq!(registry.give_back_services(&known).unwrap(), 2);
+        let all = registry.services().unwrap();
+        assert_eq!(all, [(id("api"), service())].into());
+    }
+}

@@ -1,0 +1,187 @@
+//! The tunnels of a host: their records, and the store's part of making and removing them.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use md5::{Digest, Md5};
+use serde::{Deserialize, Serialize};
+
+use crate::as_read::{AsRead, Disk};
+use crate::host_address::{HostAddress, HostLink, Role};
+use crate::lifecycle::{Lifecycle, State};
+use crate::record::{encode, mark};
+use crate::single::{Single, entries, read};
+use crate::{Registry, keys};
+use netpipe_base::{Error, Result};
+use netpipe_spec::{Encap, IfName, Mac, StoreId, TopologyName, VlanId};
+use netpipe_store::{KeyValue, Op, Txn};
+
+/// The text between host and name in a tunnel's mark. No attachment's mark has it: those end with a
+/// slash and the name of an interface.
+const IN_MARK: &str = "tunnel:";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TunnelRecord {
+    pub version: u32,
+    pub host: String,
+    pub name: IfName,
+    pub state: State,
+    pub boot_id: String,
+    /// The cookie of the host's own namespace; zero if not known.
+    #[serde(default)]
+    pub host_cookie: u64,
+    pub store: StoreId,
+    #[serde(flatten)]
+    #[serde(rename = "wire")]
+    pub encap: Encap,
+    /// The local address that netpipe chose at first, if none was given: the tunnel then follows the
+    /// host's address. Earlier releases did not record this, and their tunnels keep theirs.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub chosen_local: Option<IpAddr>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub dev: Option<IfName>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub mac: Option<Mac>,
+    pub mtu: u32,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub bridge: Option<IfName>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub vlan: Option<VlanId>,
+    /// That bridge's MTU before it was lowered to the tunnel's.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub bridge_mtu: Option<u32>,
+    #[serde(default)]
+    pub addresses: Vec<IpNetwork>,
+    #[serde(default)]
+    pub routes: Vec<IpNetwork>,
+    #[serde(default)]
+    pub peers: Vec<IpAddr>,
+    /// Whether it is being removed: a crash then leaves it to be finished.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub removing: bool,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
+}
+
+impl TunnelRecord {
+    pub fn owner(&self) -> String {
+        format!("{}/{IN_MARK}{}", self.host, self.name)
+    }
+
+    pub fn mark(&self) -> String {
+        mark(Some(self.store), &self.owner())
+    }
+
+    /// The group that its link is made in, and leaves when it is marked: what proves before
+    /// whose it is. The kernel takes no alias in the message that makes a link
+    /// (`rtnl_create_link` in net/core/rtnetlink.c), and layer 3 tunnels have no MAC to choose.
+    pub fn group(&self) -> u32 {
+        let digest = Md5::digest(self.mark().as_bytes());
+        // Away from the groups of `link::unused_group`, which are deleted as a whole.
+        0x6e74_0000 | u32::from(u16::from_ne_bytes([digest[0], digest[1]]))
+    }
+
+    /// The life cycle in its fields, as for ports and routes.
+    pub fn as_lifecycle(&self) -> Lifecycle {
+        Lifecycle {
+            state: self.state,
+            leaving: self.removing,
+            restoring: false,
+            boot_id: self.boot_id.clone(),
+            host_cookie: self.host_cookie,
+        }
+    }
+
+    pub fn state_word(&self) -> &'static str {
+        self.as_lifecycle().phase().word("removing")
+    }
+
+    pub fn is_unfinished(&self) -> bool {
+        !self.as_lifecycle().is_active()
+    }
+}
+
+impl Single for TunnelRecord {
+    fn key(&self) -> Vec<u8> {
+        keys::tunnel(&self.host, &self.name)
+    }
+
+    fn host_addresses(&self) -> Vec<HostAddress> {
+        let holder = HostLink::new(&self.host, Role::Tunnel, &self.name);
+        holder.with(self.addresses.iter().copied())
+    }
+}
+
+/// The tunnel that the rest of a mark, behind the host, names.
+pub fn of_mark(owner: &str) -> Option<&str> {
+    owner
+        .strip_prefix(IN_MARK)
+        .filter(|name| !name.contains('/'))
+}
+
+/// Whether a mark is a tunnel's, of any host and store: no interface has such a name.
+pub fn is_tunnels(mark: &str) -> bool {
+    mark.rsplit('/').next().and_then(of_mark).is_some()
+}
+
+impl Registry<'_> {
+    /// The tunnels of this host, each that cannot be read with its name for itself.
+    pub fn each_tunnel(&self) -> Result<Vec<Result<TunnelRecord, (String, Error)>>> {
+        let prefix = keys::tunnels(self.host);
+        let named = |pair: &KeyValue| {
+            let name = pair.key.get(prefix.len()..).unwrap_or_default();
+            String::from_utf8_lossy(name).into_owned()
+        };
+        let pairs = self.kv.prefix(&prefix)?;
+        let each = pairs.iter();
+        let each = each.map(|pair| read(pair).map_err(|error| (named(pair), error)));
+        Ok(each.collect())
+    }
+
+    pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
+        Ok(self.each_tunnel()?.into_iter().flatten().collect())
+    }
+
+    pub fn tunnel(&self, name: &IfName) -> Result<Option<TunnelRecord>> {
+        self.single(&keys::tunnel(self.host, name))
+    }
+
+    /// Forgets a tunnel; the caller holds its lock and the bridge's. Another one that found the
+    /// bridge's MTU as this one had lowered it inherits what the MTU was before.
+    pub fn forget_tunnel(&self, record: &TunnelRecord) -> Result<()> {
+        let heir = |other: &TunnelRecord| {
+            other.name != record.name
+                && other.bridge == record.bridge
+                // One that had nothing to lower found it lowered already.
+                && other.bridge_mtu.is_none_or(|mtu| mtu == record.mtu)
+        };
+        let others = match record.bridge_mtu {
+            Some(_) => self.tunnels()?,
+            None => Vec::new(),
+        };
+        let heirs = others.into_iter().filter(heir);
+        let mut txn = Txn::all([Op::delete(record.key())]);
+        let mut read = Vec::new();
+        if let Some(other) = heirs.max_by_key(|other| other.bridge_mtu) {
+            read.push(AsRead::new(other.key(), &other)?);
+            let after = TunnelRecord {
+                bridge_mtu: record.bridge_mtu,
+                ..other
+            };
+            txn.success.push(Op::put(after.key(), encode(&after)?));
+        }
+        self.write(&read, txn, entries(Some(record), None)?, Disk::Now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::of_mark;
+
+    #[test]
+    fn a_mark_of_a_tunnel_is_no_attachments() {
+        assert_eq!(of_mark("tunnel:gre1"), Some("gre1"));
+        assert_eq!(of_mark("tunnel:web/eth1"), None);
+        assert_eq!(of_mark("web/eth1"), None);
+    }
+}

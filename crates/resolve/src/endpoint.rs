@@ -1,0 +1,168 @@
+//! Where the container engine listens, found as its own tools find it.
+
+use std::env;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use crate::awake;
+use netpipe_base::{Error, Result};
+use netpipe_spec::shown;
+
+pub(super) const DOCKER: &str = "/var/run/docker.sock";
+pub(super) const PODMAN: &str = "/run/podman/podman.sock";
+
+/// Sockets tried when nothing names one.
+const USUAL: [&str; 2] = [DOCKER, PODMAN];
+
+/// The socket that the user's settings of Docker name, if it is not a usual one.
+pub fn chosen() -> Option<PathBuf> {
+    let found = find(None).ok()?;
+    (!USUAL.iter().any(|usual| found == Path::new(usual))).then_some(found)
+}
+
+/// Whether netpipe finds the engine at this URL without being told.
+pub fn is_usual(url: &str) -> bool {
+    USUAL.contains(&url.trim_start_matches("unix://"))
+}
+
+/// Whether this is Podman's usual socket.
+pub fn is_podmans(socket: &Path) -> bool {
+    socket == Path::new(PODMAN)
+}
+
+/// Whether Docker's variables name an engine.
+pub fn is_named_by_variable() -> bool {
+    let mut values = ["DOCKER_HOST", "DOCKER_CONTEXT"]
+        .into_iter()
+        .filter_map(env::var_os);
+    values.any(|value| !value.is_empty())
+}
+
+/// The sockets to follow: the one that was named, or those that engines usually have.
+pub fn all(given: Option<&str>) -> Result<Vec<PathBuf>> {
+    match given {
+        Some(_) => find(given).map(|socket| vec![socket]),
+        None => Ok(USUAL.map(PathBuf::from).to_vec()),
+    }
+}
+
+/// The engine's socket: `given` (`--engine`), else DOCKER_HOST, else the active
+/// docker context's, else the first usual one that exists. A socket that Docker has left behind does not hide
+/// Podman's.
+pub fn find(given: Option<&str>) -> Result<PathBuf> {
+    if let Some(url) = given {
+        return socket_of(url);
+    }
+    if let Some(url) = env::var("DOCKER_HOST").ok().filter(|url| !url.is_empty()) {
+        return socket_of(&url);
+    }
+    if let Some(url) = context_url()? {
+        return socket_of(&url);
+    }
+    let is_socket =
+        |path: &str| fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket());
+    if USUAL.into_iter().all(is_socket) && awake::is_dead(Path::new(DOCKER)) {
+        return Ok(PODMAN.into());
+    }
+    USUAL
+        .iter()
+        .find(|path| is_socket(path))
+        .map(PathBuf::from)
+        .ok_or_else(|| {
+            Error::unreachable(format!(
+                "no container engine: there is no socket at {}",
+                USUAL.join(" or ")
+            ))
+            .hint("start Docker or Podman, or pass its socket with --engine unix:///PATH")
+            .hint("a namespace needs no engine: use `pid:N`, `netns:NAME` or a path as TARGET")
+        })
+}
+
+/// The path in `unix:///path`. Engines of other hosts are refused: the namespaces of
+/// their containers cannot be reached from here.
+fn socket_of(url: &str) -> Result<PathBuf> {
+    let path = url.strip_prefix("unix://").unwrap_or(url);
+    if path.starts_with('/') && path.len() <= 4095 && !path.contains('\0') {
+        return Ok(path.into());
+    }
+    Err(Error::usage(format!(
+        "engine `{}` is not a unix socket of this host",
+        shown(url)
+    ))
+    .hint("netpipe enters namespaces, so it runs where the engine runs: unix:///PATH"))
+}
+
+/// A file of docker's in JSON.
+fn read_json(path: &Path) -> Option<Value> {
+    serde_json::from_str(&fs::read_to_string(path).ok()?).ok()
+}
+
+fn context_url() -> Result<Option<String>> {
+    // As Docker's own tools take it, an empty one is none (docker/cli, cli/config).
+    let Some(config) = env::var_os("DOCKER_CONFIG")
+        .filter(|directory| !directory.is_empty())
+        .map(PathBuf::from)
+        .or_else(|| Some(Path::new(&env::var_os("HOME")?).join(".docker")))
+    else {
+        return Ok(None);
+    };
+    let chosen = env::var("DOCKER_CONTEXT")
+        .ok()
+        .filter(|name| !name.is_empty())
+        .or_else(|| {
+            let config = read_json(&config.join("config.json"))?;
+            config["currentContext"].as_str().map(ToOwned::to_owned)
+        });
+    match chosen.as_deref() {
+        None | Some("default") => Ok(None),
+        Some(name) => url_of_context(&config, name).map(Some).ok_or_else(|| {
+            Error::not_found(format!(
+                "docker context `{}` has no docker endpoint",
+                shown(name)
+            ))
+            .hint("see `docker context ls`, or give the socket with --engine")
+        }),
+    }
+}
+
+fn url_of_context(config: &Path, name: &str) -> Option<String> {
+    let entries = fs::read_dir(config.join("contexts/meta")).ok()?.flatten();
+    let mut contexts = entries.filter_map(|entry| read_json(&entry.path().join("meta.json")));
+    let context = contexts.find(|context| context["Name"] == name)?;
+    let host = context["Endpoints"]["docker"]["Host"].as_str();
+    host.map(ToOwned::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{find, url_of_context};
+
+    #[test]
+    fn only_unix_sockets_will_do() {
+        assert_eq!(
+            find(Some("unix:///x/y.sock")).unwrap().to_str(),
+            Some("/x/y.sock")
+        );
+        for bad in ["tcp://10.0.0.1:2375", "ssh://host", "unix://", "x", ""] {
+            assert!(find(Some(bad)).is_err(), "{bad:?} was accepted");
+        }
+    }
+
+    #[test]
+    fn a_context_names_its_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let meta = dir.path().join("contexts/meta/0abc");
+        std::fs::create_dir_all(&meta).unwrap();
+        let text =
+            r#"{"Name":"lab","Metadata":{},"Endpoints":{"docker":{"Host":"unix:///lab.sock"}}}"#;
+        std::fs::write(meta.join("meta.json"), text).unwrap();
+        assert_eq!(
+            url_of_context(dir.path(), "lab").as_deref(),
+            Some("unix:///lab.sock")
+        );
+        assert_eq!(url_of_context(dir.path(), "other"), None);
+    }
+}

@@ -1,0 +1,244 @@
+//! The events of an engine's containers.
+
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bollard::models::{EventMessage, EventMessageTypeEnum};
+use bollard::query_parameters::EventsOptions;
+use futures_util::StreamExt;
+
+use crate::api::{Answer, Api, Fault, filters, timestamp};
+use crate::awake;
+use crate::docker::{Container, bare};
+use crate::health::verdict;
+use netpipe_base::{Context, Result};
+use netpipe_spec::Health;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::watch;
+
+/// Podman says `died` and `remove` where Docker says `die` and `destroy`.
+const ACTIONS: [&str; 13] = [
+    "create",
+    "start",
+    "pause",
+    "unpause",
+    "kill",
+    "health_status",
+    "die",
+    "died",
+    "destroy",
+    "remove",
+    "rename",
+    "connect",
+    "disconnect",
+];
+
+/// An event of a container, or of the engine itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
+    /// [`Event::Gone`].
+    Connected,
+    Started {
+        id: String,
+        name: String,
+        /// Whether it only continues after a pause.
+        was_paused: bool,
+    },
+    /// Something has happened to a running container that may change its health.
+    Health {
+        id: String,
+        sign: Sign,
+    },
+    /// A container has ended; it may start again.
+    Stopped {
+        id: String,
+    },
+    /// The stream of events has ended. The containers may run on.
+    Gone,
+    Removed {
+        id: String,
+    },
+    /// A container was renamed, or connected to a network of netpipe's or disconnected from one.
+    Changed {
+        id: String,
+    },
+    /// A container was connected to a network of another driver, perhaps with an address of netpipe's.
+    Joined {
+        id: String,
+    },
+    /// A container has left a network of another driver, so one of netpipe's may have its default route now.
+    Left {
+        id: String,
+    },
+    /// A network with the driver netpipe was created.
+    NetworkCreated,
+    NetworkRemoved {
+        name: String,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sign {
+    /// The engine has sent it this signal.
+    Signal(i32),
+    Paused,
+    /// Its health check has a new result.
+    Checked(Health),
+    /// Only the engine can tell. Podman's events have no signal, and no result in a field that Docker's API has.
+    Unclear,
+}
+
+/// Passes the events of the engine at a socket to `tell`, until that returns false. Waits for an engine
+/// that is not there, and never starts one that systemd keeps a socket for.
+pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> {
+    loop {
+        // From here on no new socket is missed.
+        let directory = existing_parent(socket);
+        let cannot = || format!("cannot watch `{}`", directory.display());
+        let watch = watch::directory(&directory).or_failed(cannot)?;
+        let mut left = ATTEMPTS;
+        while left > 0 && socket.exists() && !awake::is_asleep(socket) {
+            left -= 1;
+            let mut was_connected = false;
+            let mut forward = |event| {
+                (left, was_connected) = (ATTEMPTS, true);
+                tell(event)
+            };
+            // The connection is a task, which ends only with its runtime.
+            let streamed = watch::runtime()?.block_on(stream(socket, &mut forward));
+            match streamed {
+                Ok(()) => return Ok(()),
+                Err(fault) => tracing::debug!(?fault, "no events"),
+            }
+            if was_connected && !tell(Event::Gone) {
+                return Ok(());
+            }
+            // The engine is about to listen, or to remove its socket.
+            std::thread::sleep(PAUSE);
+        }
+        let slept = Interrupt::default().sleep(&[watch.as_fd()], None);
+        slept.or_failed(cannot)?;
+    }
+}
+
+/// How often a socket that does not answer is tried, and the pause in between. After that, only a change
+/// in its directory causes another try.
+const ATTEMPTS: u32 = 50;
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The nearest directory above a socket that exists.
+fn existing_parent(socket: &Path) -> PathBuf {
+    let mut above = socket.ancestors().skip(1);
+    let found = above.find(|directory| directory.is_dir());
+    found.unwrap_or(Path::new("/")).to_owned()
+}
+
+/// Asks for events from now on. Docker and Podman send the head of their answer before they subscribe;
+/// `since` makes them repeat what falls in between.
+fn from_now(types: &[&str], actions: &[&str]) -> EventsOptions {
+    EventsOptions {
+        since: UNIX_EPOCH.elapsed().ok().map(timestamp),
+        until: None,
+        filters: filters(&[("type", types), ("event", actions)]),
+    }
+}
+
+/// Follows one connection. Returns `Ok` when `tell` wants no more.
+async fn stream(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Answer<()> {
+    let mut api = Api::new(socket);
+    let is_podman = api.is_podman().await?;
+    // Podman applies `since` to new events too: after the clock is set back, it would drop them.
+    let clock = watch::clock().map_err(Fault::broken)?;
+    let clock = watch::readable(clock.as_fd()).map_err(Fault::broken)?;
+    // Other types, such as Podman's `pod`, are not in bollard's model and would end the stream.
+    let options = from_now(&["container", "network"], &ACTIONS);
+    let mut messages = api.events(options).await?;
+    let mut event = Some(Event::Connected);
+    let mut stops = pin!(awake::falls_asleep(socket));
+    while event.is_none_or(&mut *tell) {
+        event = tokio::select! {
+            message = messages.next() => Event::of(message.ok_or(Fault::Silent)??),
+            () = &mut stops => return Err(Fault::Silent),
+            _ = clock.readable(), if is_podman => {
+                return Err(Fault::broken(anyhow::anyhow!("the clock was set")));
+            }
+        };
+    }
+    Ok(())
+}
+
+/// Waits until the container of that name, id or id prefix runs.
+pub(super) async fn until_running(api: &mut Api, name: &str) -> Answer<Container> {
+    // Taken before the first look, so that a start between it and the subscription is repeated.
+    let options = from_now(&["container"], &["start", "unpause"]);
+    let mut messages = None;
+    loop {
+        match api.inspect(name).await.map(Container::from) {
+            Ok(container) if container.pid.is_some() => return Ok(container),
+            Err(fault) if !fault.is_missing() => return Err(fault),
+            _ => {}
+        }
+        let messages = match &mut messages {
+            Some(messages) => messages,
+            none => none.insert(api.events(options.clone()).await?),
+        };
+        while !may_concern(messages.next().await.ok_or(Fault::Silent)??, name) {}
+    }
+}
+
+/// False only if the message names another container.
+fn may_concern(message: EventMessage, name: &str) -> bool {
+    let actor = message.actor.unwrap_or_default();
+    let named = actor.attributes.and_then(|mut all| all.remove("name"));
+    actor.id.is_some_and(|id| id.starts_with(name))
+        || named.is_none_or(|named| bare(&named) == name)
+}
+
+impl Event {
+    fn of(message: EventMessage) -> Option<Self> {
+        let (action, actor) = (message.action?, message.actor?);
+        let mut attributes = actor.attributes.unwrap_or_default();
+        if message.typ == Some(EventMessageTypeEnum::NETWORK) {
+            if action == "destroy" {
+                let name = attributes.remove("name")?;
+                return Some(Self::NetworkRemoved { name });
+            }
+            if action == "create" {
+                return (attributes.get("type")? == "netpipe").then_some(Self::NetworkCreated);
+            }
+            let id = attributes.remove("container")?;
+            let driver = attributes.get("type")?;
+            return match (action.as_str(), driver.as_str()) {
+                ("connect" | "disconnect", "netpipe") => Some(Self::Changed { id }),
+                ("connect", _) => Some(Self::Joined { id }),
+                ("disconnect", _) => Some(Self::Left { id }),
+                _ => None,
+            };
+        }
+        let id = actor.id.unwrap_or_default();
+        let name = bare(attributes.get("name").map_or("", String::as_str));
+        let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
+        let sign = match action {
+            "start" | "unpause" => {
+                let was_paused = action == "unpause";
+                return Some(Self::Started {
+                    id,
+                    name,
+                    was_paused,
+                });
+            }
+            "die" | "died" => return Some(Self::Stopped { id }),
+            "destroy" | "remove" => return Some(Self::Removed { id }),
+            "rename" => return Some(Self::Changed { id }),
+            "pause" => Some(Sign::Paused),
+            "kill" => (attributes.get("signal")).and_then(|it| it.parse().ok().map(Sign::Signal)),
+            "health_status" => verdict(result).map(Sign::Checked),
+            _ => return None,
+        };
+        let sign = sign.unwrap_or(Sign::Unclear);
+        Some(Self::Health { id, sign })
+    }
+}

@@ -1,0 +1,215 @@
+//! The one question that every command on a container asks the engine, without a runtime:
+//! a client that can do more takes longer to start than the engine to answer.
+
+use std::collections::HashMap;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use serde::Deserialize;
+
+use crate::connected::NetworkSettings;
+use crate::docker::{self, Container};
+use crate::health::verdict;
+use crate::labels::LinkLabels;
+use netpipe_base::Result;
+use netpipe_spec::shown;
+use netpipe_sys::connect::to_listener;
+use netpipe_sys::patience;
+use netpipe_sys::signal::Interrupt;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Answer {
+    id: String,
+    name: String,
+    state: State,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+    #[serde(default)]
+    config: Config,
+    image: Option<String>,
+    host_config: Option<Options>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Options {
+    annotations: Option<HashMap<String, String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    labels: Option<HashMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    running: bool,
+    #[serde(default)]
+    restarting: bool,
+    pid: i64,
+    health: Option<Checked>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Checked {
+    status: Option<String>,
+}
+
+impl Answer {
+    fn container(self) -> Container {
+        let state = self.state;
+        let runs = state.running && !state.restarting;
+        let annotations = self.host_config.and_then(|options| options.annotations);
+        let (labels, image) = (self.config.labels.as_ref(), self.image.as_deref());
+        Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
+            .with_networks(self.network_settings.count())
+            .with_labels(|name| labels?.get(name))
+            .with_check(state.health.and_then(|it| verdict(&it.status?)))
+            .with_link_labels(LinkLabels::new(labels, annotations.as_ref(), image))
+    }
+}
+
+/// The most bytes of an answer that are read; a container's own is some 10 KiB.
+const LONGEST: u64 = 16 << 20;
+
+/// The container of that name, id or id prefix, if the engine simply says which it is. None
+/// means nothing but that [`crate::docker`]'s client must be asked, which knows all answers.
+/// While the engine thinks about it, `meanwhile` is called.
+pub(super) fn container(
+    socket: &Path,
+    name: &str,
+    patience: Duration,
+    interrupt: &Interrupt,
+    meanwhile: &dyn Fn(),
+) -> Result<Option<Container>> {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if name.is_empty() || !name.bytes().all(plain) {
+        return Ok(None);
+    }
+    let deadline = Instant::now() + patience;
+    let asked = to_listener(socket, deadline, interrupt)?.and_then(|stream| ask(stream, name));
+    let stream = match asked {
+        Ok(stream) => stream,
+        // Its queue was full all the while.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            return Err(docker::silent(socket));
+        }
+        Err(_) => return Ok(None),
+    };
+    meanwhile();
+    answer(socket, stream, deadline, interrupt)
+}
+
+/// The container in the engine's answer, if that is plain.
+fn answer(
+    socket: &Path,
+    mut stream: UnixStream,
+    deadline: Instant,
+    interrupt: &Interrupt,
+) -> Result<Option<Container>> {
+    let mut answer = Vec::with_capacity(16 << 10);
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let quiet = left.min(patience::SILENCE);
+        if !interrupt.wait_for(&stream, quiet)? {
+            let engine = shown(&socket.to_string_lossy());
+            patience::tell(&format!("waiting for the container engine at {engine}"));
+            if !interrupt.wait_for(&stream, left.saturating_sub(quiet))? {
+                return Err(docker::silent(socket));
+            }
+        }
+        match (&mut stream).take(LONGEST).read_to_end(&mut answer) {
+            Ok(_) => return Ok(parse(&answer)),
+            // A proxy in between may keep the connection open all the same.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock && is_whole(&answer) => {
+                return Ok(parse(&answer));
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(_) => return Ok(None),
+        }
+        if answer.len() as u64 >= LONGEST {
+            return Ok(None);
+        }
+    }
+}
+
+fn ask(mut stream: UnixStream, name: &str) -> io::Result<UnixStream> {
+    // In HTTP/1.0 an answer comes in one piece, and ends with the connection.
+    let question = format!("GET /containers/{name}/json HTTP/1.0\r\nHost: docker\r\n\r\n");
+    stream.write_all(question.as_bytes())?;
+    Ok(stream)
+}
+
+fn parts(answer: &[u8]) -> Option<(&str, &[u8])> {
+    let end = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
+    let head = std::str::from_utf8(answer.get(..end)?).ok()?;
+    Some((head, answer.get(end + 4..)?))
+}
+
+fn is_whole(answer: &[u8]) -> bool {
+    let told = parts(answer).and_then(|(head, body)| {
+        let mut fields = head.split("\r\n").filter_map(|line| line.split_once(':'));
+        let (_, length) = fields.find(|(name, _)| name.eq_ignore_ascii_case("content-length"))?;
+        Some(body.len() >= length.trim().parse().ok()?)
+    });
+    told.unwrap_or(false)
+}
+
+fn parse(answer: &[u8]) -> Option<Container> {
+    let (head, body) = parts(answer)?;
+    let mut lines = head.split("\r\n");
+    let status = lines.next()?.split(' ').nth(1)?;
+    let chunked = lines.any(|line| line.to_ascii_lowercase().starts_with("transfer-encoding:"));
+    if status != "200" || chunked {
+        return None;
+    }
+    let answer: Answer = serde_json::from_slice(body).ok()?;
+    Some(answer.container())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{is_whole, parse};
+
+    const BODY: &str =
+        r#"{"Id":"4f","Created":"x","State":{"Running":true,"Pid":42,"OOM":[]},"Name":"/web"}"#;
+
+    #[test]
+    fn a_plain_answer_is_read() {
+        let answer = format!("HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n{BODY}");
+        let found = parse(answer.as_bytes()).unwrap();
+        assert_eq!((found.name.as_str(), found.pid), ("web", Some(42)));
+        let stopped = answer.replace("true", "false");
+        assert_eq!(parse(stopped.as_bytes()).unwrap().pid, None);
+    }
+
+    #[test]
+    fn an_answer_is_whole_when_its_length_is_there() {
+        let head = format!("HTTP/1.0 200 OK\r\nContent-length: {}\r\n\r\n", BODY.len());
+        assert!(is_whole(format!("{head}{BODY}").as_bytes()));
+        assert!(!is_whole(format!("{head}{}", &BODY[1..]).as_bytes()));
+        assert!(!is_whole(head.trim_end().as_bytes()));
+        assert!(!is_whole(
+            format!("HTTP/1.0 200 OK\r\n\r\n{BODY}").as_bytes()
+        ));
+    }
+
+    #[test]
+    fn every_other_answer_is_left_to_the_client() {
+        for answer in [
+            String::new(),
+            format!("HTTP/1.1 404 Not Found\r\n\r\n{BODY}"),
+            format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{BODY}"),
+            format!("HTTP/1.1 200 OK\r\n\r\n{}", &BODY[..40]),
+            format!("HTTP/1.1 200 OK\r\n{BODY}"),
+        ] {
+            assert!(parse(answer.as_bytes()).is_none(), "{answer}");
+        }
+    }
+}

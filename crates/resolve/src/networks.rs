@@ -1,0 +1,288 @@
+//! The networks of an engine.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use bollard::models::{
+    ContainerSummary, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest,
+};
+use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
+use ipnetwork::IpNetwork;
+
+use crate::Engine;
+use crate::api::{Answer, Api, Fault, filters, within};
+use crate::connected::given_gateways;
+use crate::docker::SOON;
+use netpipe_base::{Error, Result};
+use netpipe_spec::{NetworkName, NetworkSpec};
+use netpipe_sys::signal::Interrupt;
+
+/// The name of netpipe's drivers for networks and addresses.
+pub const DRIVER: &str = "netpipe";
+
+/// The option of both drivers that names a registered network.
+const NETWORK: &str = "network";
+
+/// The option by which a Docker network leads to the tenant's network of its own name.
+pub const TENANT: &str = "tenant";
+
+/// A network in an engine's list.
+#[derive(Debug)]
+pub struct ListedNetwork {
+    pub id: String,
+    pub name: String,
+    pub labels: HashMap<String, String>,
+    /// The registered network that it leads to, if its driver is netpipe.
+    pub leads_to: Option<String>,
+    pub subnets: Vec<IpNetwork>,
+}
+
+/// The gateways that Docker lists for a network.
+#[derive(Debug)]
+pub struct Gateways {
+    pub listed: Vec<IpAddr>,
+    /// Whether those that Docker has made up are among them, as from Docker 29 on (`buildIPAMResources` in
+    /// moby's daemon/network.go).
+    pub may_be_made_up: bool,
+}
+
+impl ListedNetwork {
+    fn of(found: Network) -> Option<Self> {
+        let is_own = found.driver.as_deref() == Some(DRIVER);
+        let mut options = found.options.filter(|_| is_own).unwrap_or_default();
+        let name = found.name?;
+        let own = options.contains_key(TENANT).then(|| name.clone());
+        let pools = found
+            .ipam
+            .and_then(|ipam| ipam.config)
+            .into_iter()
+            .flatten();
+        Some(Self {
+            id: found.id?,
+            name,
+            labels: found.labels.unwrap_or_default(),
+            leads_to: options.remove(NETWORK).or(own),
+            subnets: pools.filter_map(|pool| pool.subnet?.parse().ok()).collect(),
+        })
+    }
+}
+
+async fn list(api: &mut Api, only: &[(&str, &[&str])]) -> Answer<Vec<Network>> {
+    let options = ListNetworksOptions {
+        filters: filters(only),
+    };
+    api.get(async |client| client.list_networks(Some(options)).await)
+        .await
+}
+
+/// Separates the engine's refusal, which it words for people, from a failure to talk to it.
+fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
+    match answer {
+        Err(Fault::Refused { message, .. }) => {
+            let plain = message.chars().filter(|c| !c.is_control());
+            Ok(Err(Error::failed(plain.take(500).collect::<String>())))
+        }
+        answer => answer.map(|_| Ok(())),
+    }
+}
+
+async fn containers(api: &mut Api) -> Answer<Vec<ContainerSummary>> {
+    let options = ListContainersOptions {
+        all: true,
+        ..ListContainersOptions::default()
+    };
+    let all = api.containers(options).await?.into_iter();
+    Ok(all.map(|(container, _)| container).collect())
+}
+
+fn request(
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    labels: &[(&str, &str)],
+) -> NetworkCreateRequest {
+    let only = |(key, value): (&str, &str)| Some(HashMap::from([(key.into(), value.into())]));
+    let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
+        subnet: Some(subnet.to_string()),
+        gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
+        ..IpamConfig::default()
+    });
+    let has = |v4: bool| Some(spec.subnets.iter().any(|one| one.is_ipv4() == v4));
+    NetworkCreateRequest {
+        name: name.to_string(),
+        driver: Some(DRIVER.into()),
+        options: only((NETWORK, name.as_str())),
+        labels: Some(
+            labels
+                .iter()
+                .map(|&(key, value)| (key.into(), value.into()))
+                .collect(),
+        ),
+        internal: Some(spec.internal),
+        enable_ipv4: has(true),
+        enable_ipv6: has(false),
+        ipam: Some(Ipam {
+            driver: Some(DRIVER.into()),
+            config: Some(subnets.collect()),
+            options: only((NETWORK, name.as_str())),
+        }),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+impl Engine {
+    /// The names of the networks that have their links or addresses from a plugin.
+    pub fn networks_of(&mut self, plugin: &str, interrupt: &Interrupt) -> Option<Vec<String>> {
+        let all = self.ask("", interrupt, async |api| list(api, &[]).await);
+        let mut all = all.ok()?;
+        all.retain(|one| {
+            let ipam = one.ipam.as_ref().and_then(|ipam| ipam.driver.as_deref());
+            [one.driver.as_deref(), ipam].contains(&Some(plugin))
+        });
+        Some(all.into_iter().filter_map(|one| one.name).collect())
+    }
+
+    /// The gateways of the network with this id, if the engine says them soon.
+    pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Gateways> {
+        let answer = self.ask("", interrupt, async |api| {
+            let all = within(3 * SOON, list(api, &[])).await?;
+            Ok((all, api.version().await?.version.clone()))
+        });
+        let (all, version) = answer.ok()?;
+        let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
+        let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
+        Some(Gateways {
+            listed: given_gateways(&found.ipam?.config?),
+            may_be_made_up: major.is_none_or(|major| major >= 29),
+        })
+    }
+
+    /// Whether a network with IPv6 and outbound access is among those of the container with this id, or among
+    /// all. None unless the engine says so soon. Docker answers both requests while it starts the container.
+    pub fn has_ipv6_network(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Option<bool> {
+        let question = async |api: &mut Api| {
+            let mut all = list(api, &[]).await?;
+            all.retain(|one| one.enable_ipv6 == Some(true) && one.internal != Some(true));
+            let Some(id) = id.filter(|_| !all.is_empty()) else {
+                return Ok(!all.is_empty());
+            };
+            let options = ListContainersOptions {
+                all: true,
+                filters: filters(&[("id", &[id])]),
+                ..Default::default()
+            };
+            let found = api.containers(options).await?.into_iter();
+            let own = found.filter_map(|(one, _)| one.network_settings?.networks);
+            // A network that was named by its id has that id here until it is connected.
+            let is_it = |one: &Network, name: &str| {
+                one.name.as_deref() == Some(name)
+                    || one.id.as_ref().is_some_and(|id| id.starts_with(name))
+            };
+            let mut names = own.flat_map(HashMap::into_keys);
+            Ok(names.any(|name| all.iter().any(|one| is_it(one, &name))))
+        };
+        let answer = self.ask("", interrupt, async |api| {
+            within(3 * SOON, question(api)).await
+        });
+        answer.ok()
+    }
+
+    /// The addresses that containers have asked for in a network, if the engine says them soon.
+    pub fn fixed_addresses(
+        &mut self,
+        name: &NetworkName,
+        interrupt: &Interrupt,
+    ) -> Option<Vec<IpAddr>> {
+        let all = self.ask("", interrupt, async |api| {
+            within(3 * SOON, containers(api)).await
+        });
+        let asked = all.ok()?.into_iter().filter_map(|container| {
+            container
+                .network_settings?
+                .networks?
+                .remove(name.as_str())?
+                .ipam_config
+        });
+        let texts = asked.flat_map(|asked| [asked.ipv4_address, asked.ipv6_address]);
+        Some(texts.filter_map(|text| text?.parse().ok()).collect())
+    }
+
+    /// Docker's networks of that name, or all of them; none if the engine is Podman.
+    pub fn docker_networks(
+        &mut self,
+        name: Option<&NetworkName>,
+        interrupt: &Interrupt,
+    ) -> Result<Option<Vec<ListedNetwork>>> {
+        // The filter is a regular expression, and no name has a backslash.
+        let exactly = name.map_or_else(String::new, |name| format!("^\\Q{name}\\E$"));
+        self.ask("networks", interrupt, async |api| {
+            if api.is_podman().await? {
+                return Ok(None);
+            }
+            let all = list(api, &[("name", &[exactly.as_str()])]).await?;
+            Ok(Some(
+                all.into_iter().filter_map(ListedNetwork::of).collect(),
+            ))
+        })
+    }
+
+    /// Has Docker create a network that leads to the registered one of the same name.
+    pub fn create_network(
+        &mut self,
+        (name, spec): (&NetworkName, &NetworkSpec),
+        labels: &[(&str, &str)],
+        interrupt: &Interrupt,
+    ) -> Result<()> {
+        let request = request(name, spec, labels);
+        self.ask("", interrupt, async |api| {
+            let made = api.get(async |client| client.create_network(request).await);
+            verdict(made.await)
+        })?
+    }
+
+    /// The names of a network's containers, also of the stopped ones.
+    pub fn containers_in(&mut self, network: &str, interrupt: &Interrupt) -> Result<Vec<String>> {
+        let all = self.ask("containers", interrupt, async |api| containers(api).await)?;
+        let names = all.into_iter().filter_map(|container| {
+            container.network_settings?.networks?.get(network)?;
+            // Legacy links add names with a second slash.
+            let mut names = container.names?.into_iter();
+            names.find_map(|name| {
+                Some(
+                    name.strip_prefix('/')
+                        .filter(|it| !it.contains('/'))?
+                        .to_owned(),
+                )
+            })
+        });
+        Ok(names.collect())
+    }
+
+    pub fn disconnect(
+        &mut self,
+        network: &str,
+        container: &str,
+        interrupt: &Interrupt,
+    ) -> Result<()> {
+        let request = NetworkDisconnectRequest {
+            container: container.into(),
+            force: Some(true),
+        };
+        self.ask("", interrupt, async |api| {
+            let done = api.get(async |client| client.disconnect_network(network, request).await);
+            verdict(done.await)
+        })?
+    }
+
+    /// Has Docker remove a network, and succeeds if it has none of that id.
+    pub fn remove_network(&mut self, id: &str, interrupt: &Interrupt) -> Result<()> {
+        self.ask("", interrupt, async |api| {
+            match api
+                .get(async |client| client.remove_network(id).await)
+                .await
+            {
+                Err(fault) if fault.is_missing() => Ok(Ok(())),
+                answer => verdict(answer),
+            }
+        })?
+    }
+}

@@ -1,0 +1,303 @@
+//! A starting container's labels and `--dns`, from Podman's database.
+//!
+//! Podman passes neither on to a plugin, and cannot be asked, because it keeps the container locked until the
+//! plugin has answered. Both of its databases hold each container's configuration as one JSON document.
+
+mod sqlite;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use crate::health::Check;
+use netpipe_base::{Error, Result};
+use netpipe_spec::access::labels::{IN, OUT, is_list};
+use netpipe_spec::{Health, Offer, ServiceLabel, shown};
+use netpipe_sys::procfile;
+
+const SQLITE: &str = "db.sql";
+
+/// The places of a database below Podman's storage. Before Podman 4.8, it was the last of these.
+const FILES: [&str; 3] = [SQLITE, "libpod/db.sql", "libpod/bolt_state.db"];
+
+/// The bytes that are read of a database, which hold several thousand containers.
+const LONGEST: u64 = 128 << 20;
+
+/// The start of a container's document (`ContainerConfig` in libpod/container_config.go).
+const BEGIN: &str = r#"{"spec":"#;
+
+const INSTEAD: &str = "pass the lists as options instead: --network NETWORK:in=LIST,out=LIST";
+
+type Labels = BTreeMap<String, String>;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Config {
+    id: String,
+    name: String,
+    pod: String,
+    #[serde(rename = "dnsServer")]
+    dns_servers: Vec<IpAddr>,
+    labels: Option<Labels>,
+    spec: Spec,
+    #[serde(rename = "rootfsImageID")]
+    image: String,
+    /// Whether it holds the namespaces of its pod.
+    #[serde(rename = "pause")]
+    is_infra: bool,
+    /// The container whose network it uses.
+    #[serde(rename = "netNsCtr")]
+    network_of: String,
+    healthcheck: Option<Check>,
+    /// Only the SQLite database has them here.
+    #[serde(rename = "newNetworks")]
+    networks: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    annotations: Labels,
+}
+
+/// What Podman's database says of one container.
+#[derive(Default)]
+pub struct Found {
+    own: Option<Config>,
+    /// The containers that use its network, such as those of its pod.
+    guests: Vec<Config>,
+    /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
+    pub is_read: bool,
+    /// Whether any container in it has access lists or services.
+    has_labels: bool,
+    /// The directories that may be Podman's storage.
+    roots: Vec<PathBuf>,
+}
+
+impl Found {
+    /// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
+    pub fn of_caller(id: &str) -> Option<Self> {
+        let parent = std::os::unix::process::parent_id();
+        let stat = procfile::read(format!("/proc/{parent}/stat")).ok()?;
+        let above = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+        let is_podman = |pid: &u32| {
+            let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+            let name = program.file_name().and_then(|name| name.to_str());
+            // Nix calls it `.podman-wrapped`.
+            name.is_some_and(|name| name.contains("podman"))
+        };
+        // netavark stands between Podman and its plugins.
+        let podman = [parent, above].into_iter().find(is_podman)?;
+        Some(Self::in_storage(roots_of(podman), id))
+    }
+
+    /// The container of this id, in the first of these directories that has it.
+    pub(super) fn in_storage(roots: Vec<PathBuf>, id: &str) -> Self {
+        let mut found = Self {
+            roots,
+            ..Self::default()
+        };
+        // Another Podman may be writing to the file.
+        for pause in [0, 20, 200] {
+            std::thread::sleep(Duration::from_millis(pause));
+            let roots = found.roots.iter();
+            let files = roots.flat_map(|root| FILES.map(|file| root.join(file)));
+            for file in Vec::from_iter(files) {
+                if found.own.is_none() {
+                    found.read(&file, id);
+                }
+            }
+            if found.own.is_some() || !found.has_labels || is_of_build(id) {
+                break;
+            }
+        }
+        found.has_labels &= !is_of_build(id);
+        found.is_read &= found.own.is_some() || is_of_build(id);
+        found
+    }
+
+    fn read(&mut self, file: &Path, id: &str) {
+        let mut bytes = Vec::new();
+        let read = File::open(file).and_then(|file| file.take(LONGEST).read_to_end(&mut bytes));
+        if read.is_err() {
+            return;
+        }
+        self.is_read = true;
+        // SQLite spreads a long row over several pages. The other database has each value in one piece.
+        let rows = match sqlite::Database::new(&bytes).filter(|_| file.ends_with(SQLITE)) {
+            Some(database) => database.rows().collect(),
+            None => vec![bytes],
+        };
+        for row in &rows {
+            let text = String::from_utf8_lossy(row);
+            self.has_labels |= [IN, OUT, ServiceLabel::NAME]
+                .iter()
+                .any(|it| text.contains(it));
+            for config in naming(&text, id) {
+                if config.id == id {
+                    self.own = Some(config);
+                } else if config.network_of == id && file.ends_with(SQLITE) {
+                    // The other database keeps removed containers in its free pages.
+                    self.guests.push(config);
+                }
+            }
+        }
+    }
+
+    pub fn dns_servers(&self) -> &[IpAddr] {
+        self.own.as_ref().map_or(&[][..], |own| &own.dns_servers)
+    }
+
+    /// The result of its health check at its start; none if it has no check.
+    pub fn check(&self) -> Option<Health> {
+        self.own.as_ref()?.healthcheck.as_ref()?.at_start()
+    }
+
+    /// The number of links that it is known to get at its start. Those of the hook count as one.
+    pub fn links(&self) -> usize {
+        self.own.as_ref().map_or(0, |own| {
+            let has_hook = own.spec.annotations.contains_key("netpipe.attach");
+            own.networks.as_ref().map_or(0, BTreeMap::len) + usize::from(has_hook)
+        })
+    }
+
+    /// The container's labels and annotations that give access lists or were meant to, and those of a backend. Those
+    /// of its image are left out.
+    pub fn link_labels(&self) -> Result<Labels> {
+        let Some(own) = &self.own else {
+            let error = Error::failed("cannot read the container's labels in Podman's database");
+            return match self.has_labels {
+                true => Err(error.hint("try again")),
+                false => Ok(Labels::new()),
+            };
+        };
+        let labels = self.labels_of(own)?;
+        let is_member = |guest: &&Config| own.is_infra && guest.pod == own.pod;
+        for member in self.guests.iter().filter(is_member) {
+            let wanted = self.labels_of(member)?;
+            let differs = |(name, list): &(&String, &String)| {
+                is_list(name) && labels.get(*name) != Some(*list)
+            };
+            if let Some((label, _)) = wanted.iter().find(differs) {
+                let (label, name) = (shown(label), shown(&member.name));
+                return Err(Error::usage(format!(
+                    "the label `{label}` of `{name}` cannot be enforced, because the containers of a pod share one link"
+                ))
+                .hint("give the label to the pod: podman pod create --label"));
+            }
+        }
+        Ok(labels)
+    }
+
+    fn labels_of(&self, config: &Config) -> Result<Labels> {
+        let mut labels = config.labels.clone().unwrap_or_default();
+        let mut annotations = config.spec.annotations.clone();
+        let is_backend = Offer::is_backend(&labels) || Offer::is_backend(&annotations);
+        let is_meant = |name: &str| is_list(name) || is_backend && Offer::is_label(name);
+        labels.retain(|name, _| is_meant(name));
+        annotations.retain(|name, _| is_meant(name));
+        // A container of `--rootfs` has no image.
+        if !(config.image.is_empty() || labels.is_empty() && annotations.is_empty()) {
+            let files = self.files_of(&config.image)?;
+            for (given, at) in [
+                (&mut labels, "/config/Labels"),
+                (&mut annotations, "/annotations"),
+            ] {
+                given.retain(|name, list| {
+                    let mut own = files.iter().filter_map(|file| file.pointer(at)?.get(name));
+                    !own.any(|own| own.as_str() == Some(list.as_str()))
+                });
+            }
+        }
+        labels.append(&mut annotations);
+        if !Offer::is_backend(&labels) {
+            labels.retain(|name, _| is_list(name));
+        }
+        Ok(labels)
+    }
+
+    /// The manifests and the configuration of an image.
+    fn files_of(&self, image: &str) -> Result<Vec<Value>> {
+        let entries = |directory: &Path| {
+            let all = fs::read_dir(directory).into_iter().flatten().flatten();
+            Vec::from_iter(all.map(|entry| entry.path()))
+        };
+        let stores = self.roots.iter().flat_map(|root| entries(root));
+        let stores = stores.filter(|store| store.to_string_lossy().ends_with("-images"));
+        let found = stores.map(|store| store.join(image)).find(|it| it.is_dir());
+        let found = found.ok_or_else(|| {
+            let why = "cannot distinguish the container's labels from those of its image, which is \
+                       not in Podman's own store";
+            Error::not_found(why).hint(INSTEAD)
+        })?;
+        let read = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
+        Ok(entries(&found).into_iter().filter_map(read).collect())
+    }
+}
+
+/// Whether an id is that of a step of `podman build`, which no database has.
+fn is_of_build(id: &str) -> bool {
+    id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// The documents in a text that are of the container with this id, or of one that uses its network.
+fn naming(text: &str, id: &str) -> Vec<Config> {
+    let mut found = Vec::new();
+    for key in ["id", "netNsCtr"] {
+        for (at, _) in text.match_indices(&format!(r#""{key}":"{id}""#)) {
+            let begin = text[..at].rfind(BEGIN).unwrap_or(at);
+            let mut documents =
+                serde_json::Deserializer::from_str(&text[begin..]).into_iter::<Config>();
+            found.extend(documents.next().and_then(std::result::Result::ok));
+        }
+    }
+    found
+}
+
+/// Where a Podman may have its storage. Options and settings can put it anywhere.
+fn roots_of(podman: u32) -> Vec<PathBuf> {
+    let open = fs::read_dir(format!("/proc/{podman}/fd"));
+    let open = open.into_iter().flatten().flatten();
+    let open = open.filter_map(|entry| fs::read_link(entry.path()).ok());
+    let mut open = open.filter(|path| path.ends_with(SQLITE));
+    let open = open.find_map(|path| Some(path.parent()?.to_owned()));
+    let line = fs::read(format!("/proc/{podman}/cmdline")).unwrap_or_default();
+    let line = String::from_utf8_lossy(&line).replace("\0--root=", "\0--root\0");
+    let given = line.split('\0').skip_while(|word| *word != "--root").nth(1);
+    let given = given.map(|path| Path::new(&format!("/proc/{podman}/cwd")).join(path));
+    let settings = fs::read_to_string("/etc/containers/storage.conf").unwrap_or_default();
+    let set = settings.lines().find_map(|line| {
+        let (key, value) = line.split_once('=')?;
+        value
+            .split('"')
+            .nth(1)
+            .filter(|_| key.trim() == "graphroot")
+    });
+    let usual = set.filter(|path| !path.is_empty());
+    let usual = PathBuf::from(usual.unwrap_or("/var/lib/containers/storage"));
+    let mut roots = Vec::from_iter(open.into_iter().chain([given.unwrap_or(usual)]));
+    roots.dedup();
+    roots
+}
+
+#[cfg(test)]
+mod tests {
+    use super::naming;
+
+    #[test]
+    fn documents_are_found_among_other_bytes() {
+        let text = r#"x{"spec":{},"id":"ab","dnsServer":["10.1.0.53"]}config{"spec":{},"id":"cd","netNsCtr":"ab"}{"#;
+        let found = naming(text, "ab");
+        let ids = Vec::from_iter(found.iter().map(|config| config.id.as_str()));
+        assert_eq!(ids, ["ab", "cd"]);
+        assert_eq!(found[0].dns_servers.len(), 1);
+        assert!(naming(text, "a").is_empty() && naming(&text[..30], "ab").is_empty());
+    }
+}

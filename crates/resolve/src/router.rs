@@ -1,0 +1,100 @@
+//! Finds a tenant's router, and reads what it has.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::path::Path;
+
+use netpipe_base::{Context as _, Kind, Result};
+use netpipe_spec::{Encap, IfName, Mac, NETNS_DIR};
+use netpipe_sys::addr::{self, Address};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+use netpipe_sys::static_route::{self, StaticRoute};
+use netpipe_sys::{fdb, marked_route, neigh, tunnel};
+
+/// The router of a routed network, as an attachment needs it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Gateway {
+    pub netns: String,
+    /// The network's gateways.
+    pub addresses: Vec<IpAddr>,
+    /// The router's bridge, if the network is of layer 2.
+    pub bridge: Option<IfName>,
+    /// The MTU of the fabric, or of a narrow default route.
+    pub mtu: Option<u32>,
+}
+
+#[derive(Debug)]
+pub struct OpenRouter {
+    pub netns: Netns,
+    pub netlink: NetlinkSocket,
+}
+
+/// The links of a router, with their addresses and its static routes.
+#[derive(Debug, Default)]
+pub struct Contents {
+    pub links: HashMap<u32, Link>,
+    pub addresses: Vec<Address>,
+    pub routes: BTreeSet<StaticRoute<u32>>,
+    /// The settings of its tunnels, by their indices.
+    pub encaps: HashMap<u32, Encap>,
+    pub fdb: Vec<(u32, Mac, IpAddr)>,
+    pub neighbours: Vec<(u32, IpAddr, Mac)>,
+    /// The routes for packets with a mark.
+    pub marked: Vec<(u32, StaticRoute<u32>)>,
+}
+
+impl Contents {
+    pub fn named(&self, name: &IfName) -> Option<&Link> {
+        self.links.values().find(|link| link.name == name.as_str())
+    }
+}
+
+/// The namespace of this name; none if it is missing, or its file is left from a crash.
+///
+/// An engine may call netpipe in a mount namespace that later mounts do not reach, so the first process's
+/// is asked too.
+pub fn find(name: &str) -> Result<Option<Netns>> {
+    let path = Path::new(NETNS_DIR).join(name);
+    match Netns::open(&path) {
+        Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
+            Ok(Netns::open(Path::new(&format!("/proc/1/root{}", path.display()))).ok())
+        }
+        found => found.map(Some),
+    }
+}
+
+impl OpenRouter {
+    pub fn open(name: &str) -> Result<Option<Self>> {
+        let Some(netns) = find(name)? else {
+            return Ok(None);
+        };
+        let netlink = netns.run(NetlinkSocket::open)?;
+        let netlink = netlink.or_failed(|| format!("cannot open netlink in `{name}`"))?;
+        Ok(Some(Self { netns, netlink }))
+    }
+
+    pub fn contents(&mut self) -> Result<Contents> {
+        let cannot = || "cannot read the router".to_owned();
+        let links = link::list(&mut self.netlink).or_failed(cannot)?.into_iter();
+        let mut all = Contents {
+            links: links.map(|link| (link.index, link)).collect(),
+            addresses: addr::list(&mut self.netlink).or_failed(cannot)?,
+            routes: BTreeSet::from_iter(static_route::list(&mut self.netlink).or_failed(cannot)?),
+            ..Contents::default()
+        };
+        let is_tunnel =
+            |link: &Link| !matches!(link.kind.as_deref(), None | Some("veth" | "bridge"));
+        if all.links.values().any(is_tunnel) {
+            let tunnels = tunnel::list(&mut self.netlink)
+                .or_failed(cannot)?
+                .into_iter();
+            all.encaps = tunnels.map(|one| (one.link.index, one.encap)).collect();
+            all.fdb = fdb::get_permanent(&mut self.netlink).or_failed(cannot)?;
+            all.marked = marked_route::list(&mut self.netlink).or_failed(cannot)?;
+        }
+        all.neighbours = neigh::get_permanent(&mut self.netlink).or_failed(cannot)?;
+        Ok(all)
+    }
+}

@@ -1,0 +1,222 @@
+//! Docker's description of its containers: a directory each, with `config.v2.json`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::naming::Naming;
+use super::{
+    Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, is_own_label, read_json,
+};
+use crate::connected::{NetworkSettings, dns_servers};
+use crate::docker::{COMPOSE_HASH, Container};
+use crate::health::Check;
+use netpipe_base::{Context, Error, Result};
+
+const FILE: &str = "config.v2.json";
+
+/// netpipe's copy of the image's labels that matter to it. It is in the container's directory, so Docker removes
+/// it with the container.
+const OF_IMAGE: &str = "netpipe-image-labels.json";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Described {
+    /// `sha256:HEX`
+    #[serde(default)]
+    image: String,
+    /// In containerd's store of images.
+    #[serde(default)]
+    image_manifest: Option<Digest>,
+    #[serde(default)]
+    has_been_started_before: bool,
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    #[serde(default)]
+    state: Process,
+    #[serde(default)]
+    config: Config,
+    #[serde(default)]
+    network_settings: NetworkSettings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Process {
+    running: bool,
+    pid: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Config {
+    hostname: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+    healthcheck: Option<Check>,
+}
+
+/// The options of a container, in `hostconfig.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Options {
+    dns: Option<Vec<String>>,
+}
+
+/// The directory of a container. Docker has its root file system and the files that it mounts into
+/// it, such as /etc/hostname, below the same data root.
+pub(super) fn directory(id: &str, bundle: &Bundle) -> Option<PathBuf> {
+    let above = bundle.directories();
+    let mut all = above.flat_map(|path| [path.join("containers").join(id), path.join(id)]);
+    all.find(|directory| directory.join(FILE).exists())
+}
+
+/// The labels of a container, with those of its image.
+pub(super) fn labels(directory: &Path) -> Option<BTreeMap<String, String>> {
+    read_json::<Described>(&directory.join(FILE))
+        .ok()?
+        .config
+        .labels
+}
+
+/// An image, as far as it matters here.
+#[derive(Default, Deserialize)]
+struct Image {
+    #[serde(default)]
+    config: Config,
+}
+
+/// `sha256:HEX`, the name of a file.
+#[derive(Deserialize)]
+struct Digest {
+    digest: String,
+}
+
+/// The manifest of an image: where its settings are.
+#[derive(Deserialize)]
+struct Manifest {
+    config: Digest,
+}
+
+/// The labels that an image brings, which Docker adds to those of its containers. They are copied at the
+/// container's first start, because the image may be removed later: in containerd's store, a rebuild does that.
+fn of_image(described: &Described, all: &Path, bundle: &Path) -> Result<BTreeMap<String, String>> {
+    let copy = all.join(&described.id).join(OF_IMAGE);
+    if let Ok(labels) = read_json(&copy) {
+        return Ok(labels);
+    }
+    let image: Image = match &described.image_manifest {
+        Some(manifest) => in_containerd(bundle, &manifest.digest)?,
+        None => read_json(&in_docker(all, &described.image)?)?,
+    };
+    let mut labels = image.config.labels.unwrap_or_default();
+    labels.retain(|name, _| is_own_label(name) || name == COMPOSE_HASH);
+    // A missing or partial copy is written again at the next start.
+    if let Ok(text) = serde_json::to_vec(&labels) {
+        let _ = fs::write(copy, text);
+    }
+    Ok(labels)
+}
+
+/// The file of an image in Docker's own store, one directory for each storage driver.
+fn in_docker(all: &Path, image: &str) -> Result<PathBuf> {
+    let stores = fs::read_dir(all.with_file_name("image"));
+    let stores = stores.into_iter().flatten().flatten();
+    let hex = hex(image)?;
+    let mut files = stores.map(|store| store.path().join("imagedb/content/sha256").join(hex));
+    let found = files.find(|file| file.exists());
+    found.ok_or_else(|| Error::not_found("its image is not there any more"))
+}
+
+/// An image in containerd's store, whose directory is found by the bundle's link into it.
+fn in_containerd(bundle: &Path, manifest: &str) -> Result<Image> {
+    let cannot = || "cannot find containerd's images".to_owned();
+    let work = fs::read_link(bundle.join("work")).or_failed(cannot)?;
+    let is_own = |path: &&Path| path.join(CONTENT).is_dir();
+    let root = work
+        .ancestors()
+        .find(is_own)
+        .ok_or_else(|| Error::not_found(cannot()))?;
+    let blob = |digest: &str| Ok::<_, Error>(root.join(CONTENT).join(hex(digest)?));
+    let manifest: Manifest = read_json(&blob(manifest)?)?;
+    read_json(&blob(&manifest.config.digest)?)
+}
+
+const CONTENT: &str = "io.containerd.content.v1.content/blobs/sha256";
+
+fn hex(digest: &str) -> Result<&str> {
+    let hex = digest.strip_prefix("sha256:").filter(|hex| is_id(hex));
+    hex.ok_or_else(|| Error::failed("its image has an unknown name"))
+}
+
+pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Result<Starting> {
+    let described: Described = read_json(&directory.join(FILE))?;
+    let all = directory.parent().unwrap_or(directory);
+    let mut labels = described.config.labels.clone().unwrap_or_default();
+    let check = described.config.healthcheck.as_ref();
+    let mut container = Container::new(described.id.clone(), &described.name, state.pid.into())
+        .with_networks(described.network_settings.count())
+        .with_check(check.and_then(Check::at_start))
+        .with_labels(|name| labels.get(name));
+    // An image that `docker commit` has made of a service's container has all of its labels.
+    container.service.take_if(|_| {
+        let image = of_image(&described, all, &state.bundle);
+        !image.is_ok_and(|image| image.get(COMPOSE_HASH) != labels.get(COMPOSE_HASH))
+    });
+    if labels.keys().any(|name| is_own_label(name)) {
+        // The builder of an image does not decide which links its containers get on this host.
+        let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
+            error
+                .while_doing("cannot distinguish the container's labels from those of its image")
+                .hint("create the container again, or use `--annotation` instead of the labels")
+        })?;
+        labels.retain(|name, value| of_image.get(name) != Some(value));
+    }
+    // Annotations come from `docker run --annotation` alone; Docker takes none from images.
+    labels.extend(state.annotations.clone());
+    let own = dockers_resolv_conf(all, &state.id);
+    let options = read_json::<Options>(&directory.join("hostconfig.json"));
+    let dns = dns_servers(options.ok().and_then(|options| options.dns));
+    let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && dns.is_empty();
+    Ok(Starting {
+        container,
+        labels,
+        devices: Vec::new(),
+        is_new: !described.has_been_started_before,
+        resolv_conf: is_in_use.then_some(own),
+        dns,
+        gets_dockers_server: described.network_settings.has_users(),
+        shares_network: bundle.joins_network(),
+        naming: Naming {
+            hostname: described.config.hostname,
+            networks: described.network_settings.networks.unwrap_or_default(),
+        },
+        siblings: Siblings::Docker(all.to_owned()),
+    })
+}
+
+/// The container of that name or id; none if Docker has none. Those that are being removed have no
+/// description any more.
+pub(super) fn find(all: &Path, name: &str) -> Result<Option<Container>> {
+    if is_id(name) {
+        let file = all.join(name).join(FILE);
+        return file.exists().then(|| described(&file)).transpose();
+    }
+    let cannot = || format!("cannot look into `{}`", all.display());
+    let directories = fs::read_dir(all).or_failed(cannot)?.flatten();
+    let files = directories.map(|entry| entry.path().join(FILE));
+    let mut containers = files.filter_map(|file| described(&file).ok());
+    Ok(containers.find(|container| container.name == name))
+}
+
+fn described(file: &Path) -> Result<Container> {
+    let described: Described = read_json(file)?;
+    let pid = if described.state.running {
+        described.state.pid
+    } else {
+        0
+    };
+    Ok(Container::new(described.id, &described.name, pid))
+}

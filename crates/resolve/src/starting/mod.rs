@@ -1,0 +1,335 @@
+//! A container that its engine is just starting, as the engine's files tell of it. The engine itself
+//! cannot be asked: it keeps the container locked until the hook has ended.
+
+mod docker;
+mod naming;
+mod podman;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::docker::Container;
+use crate::endpoint;
+use crate::labels::LinkLabels;
+use netpipe_base::{Context, Error, Result};
+use netpipe_spec::access::labels::is_list;
+use netpipe_spec::shown;
+use netpipe_sys::netns::Netns;
+use netpipe_sys::procfile;
+
+/// The most bytes of a file that describes a container, and of the state that a runtime tells.
+pub const LONGEST: u64 = 16 << 20;
+
+/// A container on its way, and where its engine keeps the others.
+#[derive(Debug, Clone)]
+pub struct Starting {
+    pub container: Container,
+    /// Its labels (Docker) or annotations (Podman).
+    pub labels: BTreeMap<String, String>,
+    /// The networks whose devices it has.
+    pub devices: Vec<String>,
+    /// Whether it has never run, so that nobody can have attached it, under whatever name.
+    pub is_new: bool,
+    /// The resolv.conf(5) that the engine has made for it. None if it has a user's file or another
+    /// container's there, or was given servers by Docker's `--dns`.
+    pub resolv_conf: Option<PathBuf>,
+    /// The servers of Docker's `--dns`.
+    pub dns: Vec<IpAddr>,
+    /// Whether it is on a network with Docker's own DNS server.
+    pub gets_dockers_server: bool,
+    /// Whether Docker gives it the network of another container.
+    pub shares_network: bool,
+    pub naming: naming::Naming,
+    siblings: Siblings,
+}
+
+/// Where an engine describes all of its containers.
+#[derive(Debug, Clone)]
+enum Siblings {
+    Docker(PathBuf),
+    Podman(PathBuf),
+}
+
+/// The state that an OCI runtime writes to a hook (runtime-spec, runtime.md).
+#[derive(Debug, Deserialize)]
+struct State {
+    id: String,
+    #[serde(default)]
+    pid: u32,
+    bundle: PathBuf,
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
+}
+
+/// The configuration of a container for its runtime (runtime-spec, config.md).
+#[derive(Debug, Deserialize)]
+struct Bundle {
+    #[serde(default)]
+    mounts: Vec<Mount>,
+    #[serde(default)]
+    hooks: Hooks,
+    #[serde(default)]
+    root: Root,
+    #[serde(default)]
+    annotations: BTreeMap<String, String>,
+    #[serde(default)]
+    linux: Linux,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Linux {
+    namespaces: Vec<Namespace>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Namespace {
+    #[serde(rename = "type")]
+    kind: String,
+    /// Empty for a new one.
+    path: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Root {
+    path: PathBuf,
+}
+
+impl Bundle {
+    /// The directories above the container's files. The engine's own is among them, whatever the user
+    /// has mounted.
+    fn directories(&self) -> impl Iterator<Item = &Path> {
+        let sources = self.mounts.iter().map(|mount| &mount.source);
+        let all = std::iter::once(&self.root.path).chain(sources);
+        all.filter(|path| path.is_absolute())
+            .flat_map(|path| path.ancestors())
+    }
+
+    /// Whether the container enters a network namespace that exists already.
+    fn joins_network(&self) -> bool {
+        let mut all = self.linux.namespaces.iter();
+        all.any(|one| one.kind == "network" && !one.path.is_empty())
+    }
+
+    /// The file that is mounted as /etc/resolv.conf.
+    fn resolv_conf(&self) -> Option<&Path> {
+        let mut mounts = self.mounts.iter();
+        let last = mounts.rfind(|mount| mount.destination == Path::new("/etc/resolv.conf"));
+        last.map(|mount| mount.source.as_path())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct Mount {
+    #[serde(default)]
+    source: PathBuf,
+    #[serde(default)]
+    destination: PathBuf,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Hooks {
+    create_runtime: Vec<Hook>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Hook {
+    args: Vec<String>,
+    env: Vec<String>,
+}
+
+impl Starting {
+    /// Reads the state that a runtime has written, and what the engine has on disk.
+    pub fn read(state: &[u8]) -> Result<Self> {
+        let state: State = serde_json::from_slice(state)
+            .or_failed(|| "this is not the state of a container".into())
+            .map_err(|error| error.hint(CALLED_BY_ENGINES))?;
+        if state.pid == 0 || !is_id(&state.id) {
+            let id = shown(&state.id);
+            return Err(
+                Error::failed(format!("container `{id}` has no process")).hint(CALLED_BY_ENGINES)
+            );
+        }
+        let bundle: Bundle = read_json(&state.bundle.join("config.json"))?;
+        Self::of(&state, bundle)
+    }
+
+    /// [`Self::identify`] for a caller that can do without the container.
+    pub fn in_namespace(netns: &Netns) -> Option<Self> {
+        Self::identify(netns).ok().flatten()
+    }
+
+    /// The container of Docker's for which this network namespace was created; none if no container is in it.
+    pub fn identify(netns: &Netns) -> Result<Option<Self>> {
+        let names = std::fs::read_dir("/proc").or_failed(|| "cannot read /proc".into())?;
+        let names = names.flatten().map(|entry| entry.file_name());
+        let mut pids: Vec<u32> = names
+            .filter_map(|name| name.to_str()?.parse().ok())
+            .collect();
+        pids.sort_unstable();
+        let host = Netns::here()?;
+        // A starting container is among the newest processes. A running one may have children and sidecars there.
+        for pid in pids.into_iter().rev() {
+            let is_inside = netns.is_at(&of_process(pid, "ns/net"));
+            let Some((id, path)) = is_inside.then(|| bundle_of(pid, &host)).flatten() else {
+                continue;
+            };
+            let bundle: Bundle = read_json(&path.join("config.json"))?;
+            if bundle.joins_network() {
+                continue;
+            }
+            // The processes of `docker exec` have the same parent.
+            let first = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
+            let state = State {
+                id,
+                pid: first.trim().parse().unwrap_or(pid),
+                bundle: path,
+                annotations: bundle.annotations.clone(),
+            };
+            return Self::of(&state, bundle).map(Some);
+        }
+        Ok(None)
+    }
+
+    fn of(state: &State, bundle: Bundle) -> Result<Self> {
+        let mut starting = match docker::directory(&state.id, &bundle) {
+            Some(directory) => docker::starting(state, &bundle, &directory)?,
+            None => podman::starting(state, &bundle)?,
+        };
+        starting.container.link_labels = LinkLabels::of_own(&starting.labels);
+        let hooks = bundle.hooks.create_runtime.into_iter();
+        starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
+        Ok(starting)
+    }
+
+    /// The file that Docker mounts as /etc/hosts, unless the user mounts another.
+    pub fn dockers_hosts_file(&self) -> PathBuf {
+        self.directory().join(&self.container.id).join("hosts")
+    }
+
+    pub fn is_dockers(&self) -> bool {
+        matches!(self.siblings, Siblings::Docker(_))
+    }
+
+    /// The address of its engine. Docker and Podman read the same file of devices, and so the same
+    /// options: a socket that is named there is Docker's, unless its name says otherwise.
+    pub fn engine(&self, given: Option<String>) -> String {
+        let (usual, is_podman) = match self.siblings {
+            Siblings::Docker(_) => (endpoint::DOCKER, false),
+            Siblings::Podman(_) => (endpoint::PODMAN, true),
+        };
+        let given = given.filter(|url| url.contains("podman") == is_podman);
+        given.unwrap_or_else(|| format!("unix://{usual}"))
+    }
+
+    /// Where its engine describes its containers.
+    pub(super) fn directory(&self) -> &Path {
+        let (Siblings::Docker(directory) | Siblings::Podman(directory)) = &self.siblings;
+        directory
+    }
+
+    /// The container of that name or id, of the same engine.
+    pub fn container(&self, name: &str) -> Result<Container> {
+        if name == self.container.name || name == self.container.id {
+            return Ok(self.container.clone());
+        }
+        let found = described(self.directory(), name)?;
+        let missing = || Error::not_found(format!("there is no container `{}`", shown(name)));
+        found.ok_or_else(missing)
+    }
+}
+
+fn of_process(pid: u32, name: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/{pid}/{name}"))
+}
+
+/// The id and the bundle of a container, if the parent of this process is containerd's shim, which works in the
+/// bundle (containerd, core/runtime/v2/README.md).
+fn bundle_of(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
+    let stat = procfile::read(of_process(pid, "stat")).ok()?;
+    let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+    // A process of the container would choose its directory itself.
+    let is_hosts = host.is_at(&of_process(parent, "ns/net"));
+    let path = std::fs::read_link(of_process(parent, "cwd")).ok()?;
+    let id = path.file_name()?.to_str()?.to_owned();
+    (is_hosts && is_id(&id)).then_some((id, path))
+}
+
+/// The container of that name or id as its engine describes it in that directory; none if there is
+/// none.
+pub fn described(directory: &Path, name: &str) -> Result<Option<Container>> {
+    match podman::is_storage(directory) {
+        true => podman::find(directory, name),
+        false => docker::find(directory, name),
+    }
+}
+
+/// The resolv.conf that an engine has made for the container with this id.
+pub fn resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
+    match podman::is_storage(directory) {
+        true => podman::resolv_conf(id, &podman::bundle(directory, id).ok()?),
+        false => Some(dockers_resolv_conf(directory, id)),
+    }
+}
+
+fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
+    directory.join(id).join("resolv.conf")
+}
+
+/// Whether a label or an annotation is for netpipe.
+pub fn is_own_label(name: &str) -> bool {
+    name.starts_with("netpipe.") || is_list(name)
+}
+
+/// Whether the container of a bundle is known to have a label or an annotation for netpipe.
+pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
+    read_json::<Bundle>(&bundle.join("config.json")).is_ok_and(|bundle| {
+        let directory = docker::directory(id, &bundle);
+        let labels = directory.and_then(|directory| docker::labels(&directory));
+        let labels = labels.unwrap_or_default();
+        let mut names = bundle.annotations.keys().chain(labels.keys());
+        names.any(|name| is_own_label(name))
+    })
+}
+
+/// The hint for a hook that was called by hand.
+pub const CALLED_BY_ENGINES: &str =
+    "container engines call this: see `netpipe setup`; by hand, use `netpipe attach`";
+
+/// The network that a hook of netpipe's is for, as `netpipe setup` writes it:
+/// `netpipe hook NETWORK OPTION…`.
+fn device(hook: &Hook) -> Option<String> {
+    let [program, word, network, ..] = hook.args.as_slice() else {
+        return None;
+    };
+    let is_own = program == "netpipe" && word == "hook" && !network.starts_with('-');
+    is_own.then(|| network.clone())
+}
+
+fn is_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Reads a file that an engine wrote. One that is longer than any is refused.
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    let cannot = || format!("cannot read `{}`", shown(&path.to_string_lossy()));
+    let mut text = Vec::new();
+    let file = File::open(path).or_failed(cannot)?;
+    file.take(LONGEST + 1)
+        .read_to_end(&mut text)
+        .or_failed(cannot)?;
+    if text.len() as u64 > LONGEST {
+        return Err(Error::failed(cannot()).hint("it is longer than 16 MiB"));
+    }
+    serde_json::from_slice(&text).or_failed(cannot)
+}

@@ -1,0 +1,188 @@
+//! Podman's description of its containers: lists that all of them are in, and a directory each.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::naming::Naming;
+use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_json};
+use crate::docker::Container;
+use crate::podman_database::Found;
+use netpipe_base::{Error, Result};
+use netpipe_spec::shown;
+use netpipe_sys::syslog;
+
+/// The lists: of containers that stay, and of those that go with the boot.
+const LISTS: [&str; 2] = ["containers.json", "volatile-containers.json"];
+
+#[derive(Deserialize)]
+struct Listed {
+    id: String,
+    #[serde(default)]
+    names: Vec<String>,
+    #[serde(default)]
+    image: String,
+}
+
+/// An image, as far as it matters here.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Manifest {
+    annotations: BTreeMap<String, String>,
+}
+
+pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
+    // DIRECTORY/overlay-containers/ID/userdata
+    let storage = state.bundle.ancestors().nth(2);
+    let storage = storage.unwrap_or(&state.bundle).to_owned();
+    let Some(listed) = listed(&storage, &state.id)? else {
+        let id = shown(&state.id);
+        return Err(
+            Error::not_found(format!("no engine describes the container `{id}`"))
+                .hint("netpipe's hook works with Docker and Podman"),
+        );
+    };
+    let mut labels = state.annotations.clone();
+    let asks = labels.keys().any(|name| is_own_label(name));
+    if !asks && bundle.hooks.create_runtime.iter().any(is_label) {
+        return Err(Error::usage(format!(
+            "`{}` has netpipe's device `label`, but no annotation says what to connect",
+            shown(name(&listed))
+        ))
+        .hint(
+            "Podman keeps its labels to itself: write `--annotation netpipe.attach=…` instead of \
+             `--label netpipe.attach=…`",
+        ));
+    }
+    // A container of `--rootfs` has no image.
+    if asks && !listed.image.is_empty() {
+        // The builder of an image does not decide which links its containers get on this host.
+        let of_image = of_image(&storage, bundle, &listed.image)?;
+        labels.retain(|name, value| of_image.get(name) != Some(value));
+    }
+    // Podman gives a hook no labels, and a list or a service among them must not be lost.
+    let roots = storage
+        .parent()
+        .into_iter()
+        .chain(bundle.root.path.ancestors().nth(3));
+    let mut roots = Vec::from_iter(roots.map(Path::to_owned));
+    roots.dedup();
+    let found = Found::in_storage(roots, &listed.id);
+    labels.append(&mut found.link_labels()?);
+    if !found.is_read {
+        let name = shown(name(&listed));
+        syslog::warn(&format!(
+            "container {name}: Podman's database was not found, so only annotations can set access lists"
+        ));
+    }
+    Ok(Starting {
+        container: Container::new(listed.id.clone(), name(&listed), state.pid.into())
+            .with_check(found.check())
+            .with_networks(connected(state.pid)),
+        labels,
+        devices: Vec::new(),
+        is_new: false,
+        resolv_conf: resolv_conf(&listed.id, bundle),
+        dns: Vec::new(),
+        gets_dockers_server: false,
+        shares_network: false,
+        naming: Naming::default(),
+        siblings: Siblings::Podman(storage),
+    })
+}
+
+/// Whether a hook is that of the device for containers that say what they want. The one that
+/// `netpipe-runc` adds has the same words, and an environment.
+fn is_label(hook: &Hook) -> bool {
+    let own = hook
+        .args
+        .first()
+        .is_some_and(|program| program == "netpipe");
+    own && hook.env.is_empty() && device(hook).is_none()
+}
+
+/// How many interfaces a process has beside its loopback: those of Podman's networks are there before
+/// the hooks run.
+fn connected(pid: u32) -> u32 {
+    let text = netpipe_sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    let names = text
+        .lines()
+        .filter_map(|line| Some(line.split_once(':')?.0.trim()));
+    u32::try_from(names.filter(|name| *name != "lo").count()).unwrap_or(u32::MAX)
+}
+
+/// The annotations that an image brings, which Podman adds to those of its containers. With
+/// `--transient-store`, the images are beside the root file systems, and not beside the lists.
+fn of_image(storage: &Path, bundle: &Bundle, image: &str) -> Result<BTreeMap<String, String>> {
+    let directory = storage.file_name().and_then(|name| name.to_str());
+    let images = directory.map(|name| name.replace("-containers", "-images"));
+    let file = Path::new(&images.unwrap_or_default())
+        .join(image)
+        .join("manifest");
+    let stores = storage.parent().into_iter().chain(bundle.directories());
+    let found = stores
+        .map(|store| store.join(&file))
+        .find(|file| file.exists());
+    let found = found.ok_or_else(|| {
+        Error::not_found("its image is not in Podman's own store, so the image's annotations are not known")
+            .hint("pull the image into that store, or pass `--device netpipe/net=NETWORK` without annotations")
+    })?;
+    Ok(read_json::<Manifest>(&found)?.annotations)
+}
+
+/// The resolv.conf of a container, if it is the one that Podman has made for it.
+pub(super) fn resolv_conf(id: &str, bundle: &Bundle) -> Option<PathBuf> {
+    let own = Path::new(id).join("userdata/resolv.conf");
+    let mounted = bundle.resolv_conf().filter(|path| path.ends_with(own));
+    mounted.map(Path::to_owned)
+}
+
+/// One that has never run has none yet.
+pub(super) fn bundle(storage: &Path, id: &str) -> Result<Bundle> {
+    read_json(&storage.join(id).join("userdata/config.json"))
+}
+
+pub(super) fn is_storage(directory: &Path) -> bool {
+    LISTS.iter().any(|list| directory.join(list).exists())
+}
+
+/// The container of that name or id; none if Podman has none.
+pub(super) fn find(storage: &Path, wanted: &str) -> Result<Option<Container>> {
+    let Some(found) = listed(storage, wanted)? else {
+        return Ok(None);
+    };
+    let pid = bundle(storage, &found.id).map_or(0, |bundle| pid(&found.id, &bundle));
+    Ok(Some(Container::new(found.id.clone(), name(&found), pid)))
+}
+
+fn listed(storage: &Path, wanted: &str) -> Result<Option<Listed>> {
+    for list in LISTS {
+        let path = storage.join(list);
+        if !path.exists() {
+            continue;
+        }
+        let all: Vec<Listed> = read_json(&path)?;
+        let is_it = |one: &Listed| one.id == wanted || one.names.iter().any(|own| own == wanted);
+        if let Some(one) = all.into_iter().find(is_it) {
+            return Ok(Some(one));
+        }
+    }
+    Ok(None)
+}
+
+fn name(listed: &Listed) -> &str {
+    listed.names.first().unwrap_or(&listed.id)
+}
+
+/// The process of a container, if it runs: its id is beside the files that Podman mounts into the
+/// container, such as /etc/hostname.
+fn pid(id: &str, bundle: &Bundle) -> i64 {
+    let mut sources = bundle.mounts.iter().map(|mount| mount.source.as_path());
+    let own = Path::new(id).join("userdata/hostname");
+    let hostname = sources.find(|path| path.ends_with(&own));
+    let file = hostname.map(|path| path.with_file_name("pidfile"));
+    let text = file.and_then(|file| fs::read_to_string(file).ok());
+    text.and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+}

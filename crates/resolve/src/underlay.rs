@@ -1,0 +1,262 @@
+//! The underlay of a tunnel: the route to the other host, the source address, and the largest
+//! packet that passes; and the tunnel's state in the kernel.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use netpipe_base::{Context, Error, Result};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
+use netpipe_sys::addr::{self, Address};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::tunnel::Found;
+use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel, way};
+
+/// The state of a tunnel in the kernel.
+#[derive(Debug, Clone, Default)]
+pub struct Have {
+    /// The tunnel, marked as this one or still in the group it is made in.
+    pub tunnel: Option<Found>,
+    /// The index of the device that packets are to leave by.
+    pub dev: Option<u32>,
+    pub bridge: Option<Link>,
+    pub addresses: Vec<IpNetwork>,
+    pub routes: Vec<IpNetwork>,
+    /// The further hosts that get what is for everybody.
+    pub peers: Vec<IpAddr>,
+    pub vlans: PortVlans,
+    /// The host's `accept_ra` for a link that is made now, if it has IPv6.
+    pub accept_ra: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Underlay {
+    pub local: Option<IpAddr>,
+    pub link: String,
+    pub mtu: u32,
+}
+
+/// The underlay of a requested tunnel.
+pub fn find(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> {
+    let cannot = || "cannot look up the underlay".to_owned();
+    let dev = spec.dev.as_ref().map(|dev| named(netlink, dev));
+    let dev = dev.transpose()?;
+    let addresses = addr::list(netlink).or_failed(cannot)?;
+    let holder = |ip: IpAddr| addresses.iter().find(|held| held.ip.ip() == ip);
+    if let Some(local) = spec.local
+        && holder(local).is_none()
+    {
+        return Err(
+            Error::not_found(format!("--local `{local}` is no address of this host"))
+                .hint("see `ip address`"),
+        );
+    }
+    let dev_index = dev.as_ref().map(|dev| dev.index);
+    let way = match (spec.remote, spec.group) {
+        (Some(remote), _) => Some(way_to(netlink, remote, dev.as_ref())?),
+        // A group is reached by the device; the way tells the address it is sent from.
+        (None, Some(group)) => way::get(netlink, group, dev_index).ok(),
+        (None, None) => None,
+    };
+    let by_local = spec.local.and_then(holder).map(|held: &Address| held.link);
+    let index = dev_index.or(way.map(|way| way.link)).or(by_local);
+    let link = match (dev, index) {
+        (Some(dev), _) => Some(dev),
+        (None, Some(index)) => link::get_by_index(netlink, index).or_failed(cannot)?,
+        (None, None) => None,
+    };
+    let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
+    let source = way.and_then(|way| way.source);
+    check_geneve(spec, source)?;
+    let of_way = way.and_then(|way| way.mtu).unwrap_or(u32::MAX);
+    Ok(Underlay {
+        local: spec.local.or(source),
+        link: link.name,
+        mtu: link.mtu.min(of_way),
+    })
+}
+
+fn named(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
+    link::find(netlink, dev.as_str())
+        .or_failed(|| format!("cannot look up the link `{dev}`"))?
+        .ok_or_else(|| {
+            Error::not_found(format!("there is no link `{dev}` on this host"))
+                .hint("--dev specifies the outgoing link of the tunnel's packets; see `ip link`")
+        })
+}
+
+fn way_to(netlink: &mut NetlinkSocket, remote: IpAddr, dev: Option<&Link>) -> Result<way::Way> {
+    let by = dev.map(|dev| format!(" dev {}", dev.name));
+    let by = by.unwrap_or_default();
+    let found = way::get(netlink, remote, dev.map(|dev| dev.index))
+        .or_failed(|| format!("there is no route to {remote}{by}"))
+        .map_err(|error| error.hint(format!("see `ip route get {remote}{by}`")))?;
+    match found.is_own {
+        true => Err(
+            Error::usage(format!("--remote `{remote}` is an address of this host"))
+                .hint("specify the other host's address"),
+        ),
+        false => Ok(found),
+    }
+}
+
+/// The kernel lets the route choose the address that Geneve is sent from.
+fn check_geneve(spec: &TunnelSpec, source: Option<IpAddr>) -> Result<()> {
+    match (spec.local, source) {
+        (Some(local), Some(source)) if spec.kind == TunnelKind::Geneve && local != source => {
+            Err(Error::usage(format!(
+                "a geneve tunnel to this remote is sent from {source}, not from {local}"
+            ))
+            .hint("the route decides: leave --local out, or give the route another `src`"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether a link was made for the record.
+fn is_its(record: &TunnelRecord, link: &Link) -> bool {
+    match link.alias.as_deref() {
+        Some(alias) => alias == record.mark(),
+        None => link.group == record.group(),
+    }
+}
+
+/// The state of a recorded tunnel in the kernel.
+pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> {
+    let name = &record.name;
+    let cannot = || format!("cannot look up the tunnel `{name}`");
+    let mut have = Have {
+        accept_ra: sysctl::get("net/ipv6/conf/default/accept_ra"),
+        ..Have::default()
+    };
+    if let Some(dev) = &record.dev {
+        let found = link::find(netlink, dev.as_str()).or_failed(cannot)?;
+        have.dev = found.map(|found| found.index);
+    }
+    if let Some(bridge) = &record.bridge {
+        let found = link::find(netlink, bridge.as_str()).or_failed(cannot)?;
+        have.bridge = found.map(|found| checked(bridge, found)).transpose()?;
+    }
+    let Some(link) = link::find(netlink, name.as_str()).or_failed(cannot)? else {
+        return Ok(have);
+    };
+    if !is_its(record, &link) {
+        return Err(foreign(&link));
+    }
+    have.tunnel = tunnel::find(netlink, name.as_str()).or_failed(cannot)?;
+    let addresses = addr::list(netlink).or_failed(cannot)?;
+    let own = addresses.iter().filter(|held| held.link == link.index);
+    have.addresses = own.map(|held| held.ip).collect();
+    if !record.routes.is_empty() {
+        let routes = route::list(netlink).or_failed(cannot)?;
+        let own = routes.iter().filter(|route| route.link == link.index);
+        have.routes = own.map(|route| route.destination).collect();
+    }
+    if record.vlan.is_some() {
+        have.vlans = bridge_vlan::get(netlink, link.index).or_failed(cannot)?;
+    }
+    if record.encap.kind == TunnelKind::Vxlan {
+        have.peers = fdb::list(netlink, link.index).or_failed(cannot)?;
+    }
+    Ok(have)
+}
+
+fn checked(bridge: &IfName, found: Link) -> Result<Link> {
+    if found.is_bridge() {
+        return Ok(found);
+    }
+    let kind = found.kind.as_deref().unwrap_or("network interface");
+    let other = Error::conflict(format!("`{bridge}` is a {kind}, not a bridge"));
+    Err(other.hint("see `netpipe bridge list`"))
+}
+
+pub fn foreign(link: &Link) -> Error {
+    let kind = link.kind.as_deref().unwrap_or("network interface");
+    Error::conflict(format!(
+        "there is a link `{}`, a {kind}, and it is not this tunnel",
+        link.name
+    ))
+    .hint("specify another name, or remove that link if nothing needs it")
+}
+
+/// How a tunnel's local address stands to the host's addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Recorded,
+    /// The tunnel follows the host, and is to send from another address.
+    Moved {
+        from: IpAddr,
+        to: IpAddr,
+    },
+    /// The host lacks the address, and no other one may take its place.
+    Lost(IpAddr),
+}
+
+pub fn source(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Source> {
+    let Some(local) = record
+        .encap
+        .as_kept()
+        .local
+        .filter(|ip| !ip.is_unspecified())
+    else {
+        return Ok(Source::Recorded);
+    };
+    let cannot = || "cannot look up the underlay".to_owned();
+    let held = addr::list(netlink).or_failed(cannot)?;
+    let held: Vec<IpAddr> = held.iter().map(|one| one.ip.ip()).collect();
+    let mut index = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
+    let (dev, own) = (
+        record.dev.as_ref().and_then(&mut index),
+        index(&record.name),
+    );
+    let way = record
+        .encap
+        .remote
+        .and_then(|to| way::get(netlink, to, dev).ok());
+    let way = way.filter(|way| !way.is_own && Some(way.link) != own);
+    let routed = way.and_then(|way| way.source);
+    Ok(choose_source(local, record.chosen_local, &held, routed))
+}
+
+/// Peers send to the address that the tunnel had at first, so it returns to that one when it can,
+/// and leaves any other only when it must.
+fn choose_source(
+    local: IpAddr,
+    chosen: Option<IpAddr>,
+    held: &[IpAddr],
+    routed: Option<IpAddr>,
+) -> Source {
+    let candidates = [chosen, Some(local), chosen.and(routed)];
+    match candidates
+        .into_iter()
+        .flatten()
+        .find(|ip| held.contains(ip))
+    {
+        Some(to) if to == local => Source::Recorded,
+        Some(to) => Source::Moved { from: local, to },
+        None => Source::Lost(local),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use super::{Source, choose_source};
+
+    #[test]
+    fn a_tunnel_follows_the_host_unless_its_address_was_given() {
+        let [a, b] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
+        let moved = |from, to| Source::Moved { from, to };
+        assert_eq!(
+            choose_source(a, Some(a), &[a, b], Some(b)),
+            Source::Recorded
+        );
+        assert_eq!(choose_source(a, Some(a), &[b], Some(b)), moved(a, b));
+        assert_eq!(choose_source(b, Some(a), &[a, b], Some(b)), moved(b, a));
+        assert_eq!(choose_source(a, Some(a), &[b], None), Source::Lost(a));
+        assert_eq!(choose_source(a, None, &[b], Some(b)), Source::Lost(a));
+    }
+}

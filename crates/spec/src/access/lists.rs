@@ -1,0 +1,196 @@
+//! Both lists of an attachment or a network, and the networks on which they can hold.
+
+use std::fmt::Display;
+
+use serde::{Deserialize, Serialize};
+
+use super::{InList, OutList};
+use crate::{LinkConfig, NetworkName, NetworkSpec, Target};
+use netpipe_base::{Error, Result};
+
+/// An attachment's own lists, or a network's defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lists {
+    #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
+    pub inbound: Option<InList>,
+    #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
+    pub outbound: Option<OutList>,
+}
+
+impl Lists {
+    pub fn is_empty(&self) -> bool {
+        self.inbound.is_none() && self.outbound.is_none()
+    }
+
+    /// These lists, with those of `other` for the directions that have none.
+    #[must_use]
+    pub fn or(self, other: Self) -> Self {
+        Self {
+            inbound: self.inbound.or(other.inbound),
+            outbound: self.outbound.or(other.outbound),
+        }
+    }
+
+    /// These lists as those of a target. The host has `in: none` unless it is given another, whatever its network's
+    /// default is.
+    #[must_use]
+    pub fn of_target(mut self, target: &Target) -> Self {
+        if *target == Target::Host {
+            self.inbound.get_or_insert(InList::NONE);
+        }
+        self
+    }
+
+    /// The key of each direction, with the text of its list.
+    pub fn texts(&self) -> [(&'static str, Option<String>); 2] {
+        [
+            ("in", self.inbound.as_ref().map(ToString::to_string)),
+            ("out", self.outbound.as_ref().map(ToString::to_string)),
+        ]
+    }
+
+    /// The lists as options for a shell. No list contains a quote.
+    pub fn options(&self) -> Vec<String> {
+        let option = |(key, text): (_, Option<String>)| Some(format!("--{key} '{}'", text?));
+        self.texts().into_iter().filter_map(option).collect()
+    }
+
+    /// How these lists differ from the wanted ones, in words.
+    pub fn differences(&self, wanted: &Self) -> Vec<String> {
+        let both = self.texts().into_iter().zip(wanted.texts());
+        both.filter_map(|((key, is), (_, wanted))| match (is, wanted) {
+            (Some(is), Some(wanted)) if is != wanted => {
+                Some(format!("its list `{key}` is `{is}`, not `{wanted}`"))
+            }
+            (Some(is), None) => Some(format!("it has the list `{key}`: {is}")),
+            (None, Some(wanted)) => Some(format!("it does not have the list `{key}`: {wanted}")),
+            _ => None,
+        })
+        .collect()
+    }
+
+    /// Refuses lists unless each packet of the network passes its tenant's router.
+    pub fn check_network(&self, network: Option<(&NetworkName, &NetworkSpec)>) -> Result<()> {
+        match network {
+            Some((name, spec)) => self.check(&format_args!("network `{name}`"), spec),
+            None => self.check(&"this link", &NetworkSpec::default()),
+        }
+    }
+
+    pub fn check(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
+        let lists = match (&self.inbound, &self.outbound) {
+            (None, None) => return Ok(()),
+            (Some(_), None) => "the list `in`",
+            (None, Some(_)) => "the list `out`",
+            (Some(_), Some(_)) => "the lists `in` and `out`",
+        };
+        let Some(why) = spec.why_unrouted() else {
+            return Ok(());
+        };
+        Err(
+            Error::usage(format!("{lists} cannot be enforced: {subject} {why}")).hint(
+                "access lists need a tenant's network without --bridge and --layer2: \
+                 netpipe network add NAME --tenant TENANT",
+            ),
+        )
+    }
+}
+
+impl LinkConfig {
+    pub fn lists(&self) -> Lists {
+        Lists {
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
+        }
+    }
+}
+
+impl NetworkSpec {
+    /// Says why packets of its containers may not pass a tenant's router; none if they all do.
+    pub fn why_unrouted(&self) -> Option<&'static str> {
+        match (&self.tenant, &self.bridge) {
+            (None, _) => Some("belongs to no tenant"),
+            (_, Some(_)) => {
+                Some("is a VLAN of a bridge, where containers reach each other directly")
+            }
+            _ if self.layer2 => Some("is on layer 2, where containers reach each other directly"),
+            _ => None,
+        }
+    }
+
+    /// The defaults for its containers.
+    pub fn lists(&self) -> Lists {
+        Lists {
+            inbound: self.inbound.clone(),
+            outbound: self.outbound.clone(),
+        }
+    }
+
+    pub fn has_lists(&self) -> bool {
+        self.inbound.is_some() || self.outbound.is_some()
+    }
+
+    /// The same network with exactly these defaults.
+    #[must_use]
+    pub fn with_lists(&self, Lists { inbound, outbound }: Lists) -> Self {
+        Self {
+            inbound,
+            outbound,
+            ..self.clone()
+        }
+    }
+
+    /// Whether two networks differ at most in their defaults and their exit, which change while containers run.
+    pub fn is_like(&self, other: &Self) -> bool {
+        let exit = other.exit.clone();
+        Self {
+            exit,
+            ..self.with_lists(other.lists())
+        } == *other
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{Lists, NetworkSpec};
+
+    fn lists(value: Value) -> Lists {
+        serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn lists_hold_only_on_routed_networks_of_tenants() {
+        for (network, cause) in [
+            (json!({ "tenant": "acme" }), ""),
+            (json!({ "tenant": "acme", "internal": true }), ""),
+            (json!({ "tenant": "acme", "layer2": true }), "layer 2"),
+            (json!({ "tenant": "a", "bridge": "br0" }), "a VLAN"),
+            (json!({ "bridge": "br0", "nat": true }), "no tenant"),
+        ] {
+            let spec: NetworkSpec = serde_json::from_value(network).unwrap();
+            assert!(Lists::default().check(&"it", &spec).is_ok());
+            for given in [json!({ "in": "any" }), json!({ "out": "none" })] {
+                let found = lists(given).check(&"it", &spec).err();
+                let found = found.map(|error| error.to_string()).unwrap_or_default();
+                assert!(found.contains(cause) && found.is_empty() == cause.is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn each_direction_is_kept_and_compared_by_itself() {
+        let has = lists(json!({ "in": "web", "out": "none" }));
+        let wanted = lists(json!({ "in": "80 from api" }));
+        assert_eq!(
+            has.differences(&wanted),
+            [
+                "its list `in` is `web`, not `80 from api`",
+                "it has the list `out`: none"
+            ]
+        );
+        let options = wanted.or(has).options();
+        assert_eq!(options, ["--in '80 from api'", "--out 'none'"]);
+    }
+}

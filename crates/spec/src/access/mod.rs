@@ -1,0 +1,178 @@
+//! Access lists: who may connect to a container (`in`), and where it may connect outside its tenant (`out`).
+//!
+//! A list only allows, and its entries have no order. docs/access.md describes the grammar.
+
+mod correct;
+mod extend;
+mod inbound;
+mod judge;
+pub mod labels;
+mod lists;
+mod names;
+mod outbound;
+mod ports;
+
+pub use extend::{ECHO_PORT, Fit};
+pub use inbound::{InEntry, InList, Who};
+pub use judge::{Client, Destination, Traffic};
+pub use lists::Lists;
+pub use outbound::{Domain, OutEntry, OutList, Where};
+pub use ports::Ports;
+
+use std::fmt::{self, Display};
+
+use ipnetwork::IpNetwork;
+
+use crate::{refused, shown};
+use netpipe_base::{Error, Result};
+
+/// The most entries of a list. A packet may pass one rule for each.
+pub const MOST_ENTRIES: usize = 64;
+
+/// The most bytes of a list.
+const LONGEST: usize = 4096;
+
+/// The most bytes of a corrected list that a hint repeats.
+const LONGEST_HINT: usize = 1024;
+
+/// The entries of a list in either direction.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct List<E> {
+    /// Empty for `none`.
+    pub entries: Vec<E>,
+    /// Whether all other traffic passes too, and is only noted.
+    pub watch: bool,
+}
+
+impl<E> List<E> {
+    /// The list `none`.
+    pub const NONE: Self = Self {
+        entries: Vec::new(),
+        watch: false,
+    };
+}
+
+impl<E: Display> Display for List<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut parts = Vec::from_iter(self.entries.iter().map(E::to_string));
+        parts.extend(self.watch.then(|| "watch".to_owned()));
+        match parts.is_empty() {
+            true => f.write_str("none"),
+            false => f.write_str(&parts.join(", ")),
+        }
+    }
+}
+
+/// The grammar of one direction.
+trait Entry: Display + PartialEq + Sized {
+    /// The texts of a list's entries.
+    fn split(list: &str) -> Vec<&str>;
+
+    /// Reads an entry in lower case; `written` is the same entry as the user wrote it.
+    fn read(text: &str, written: &str) -> Result<Self>;
+
+    /// How many entries it counts as.
+    fn weight(&self) -> usize;
+
+    /// The list that the user probably meant. It need not be valid.
+    fn guess(list: &str) -> String;
+}
+
+/// Reads a list. The error has the corrected list, if the mistake is a common one.
+fn parse<E: Entry>(text: &str) -> Result<List<E>> {
+    if text.len() > LONGEST {
+        return Err(too_long());
+    }
+    read(text).map_err(|error| {
+        let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
+        match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
+            Some(list) => error.hint(format!("did you mean `{list}`?")),
+            None => error,
+        }
+    })
+}
+
+fn read<E: Entry>(text: &str) -> Result<List<E>> {
+    let (mut list, mut has_none) = (List::NONE, false);
+    for written in E::split(text) {
+        match written.to_ascii_lowercase().as_str() {
+            "watch" => list.watch = true,
+            "none" => has_none = true,
+            text => {
+                let entry = E::read(text, written)?;
+                if !list.entries.contains(&entry) {
+                    list.entries.push(entry);
+                }
+            }
+        }
+    }
+    let count: usize = list.entries.iter().map(E::weight).sum();
+    if has_none && count > 0 {
+        return Err(Error::usage("`none` cannot be combined with other entries")
+            .hint("leave it out: a list denies everything that it does not allow"));
+    }
+    if !has_none && !list.watch && count == 0 {
+        // An unset variable in a Compose file must not open a container.
+        return Err(Error::usage("the access list is empty")
+            .hint("write `none` to allow nothing, or `any` to allow everything"));
+    }
+    if count > MOST_ENTRIES {
+        return Err(Error::usage(format!(
+            "the access list has {count} entries, and the limit is {MOST_ENTRIES}"
+        ))
+        .hint("each port counts once for each client; use a range of ports, a subnet or a shared alias"));
+    }
+    // A record holds the list as it is printed, and has to be read again.
+    match list.to_string().len() > LONGEST {
+        true => Err(too_long()),
+        false => Ok(list),
+    }
+}
+
+fn too_long() -> Error {
+    Error::usage(format!("the access list is longer than {LONGEST} bytes"))
+        .hint("use a range of ports, a subnet, a shared alias or a wildcard")
+}
+
+/// Whether a word is meant as an address or a subnet, and not as a name.
+fn looks_like_address(word: &str) -> bool {
+    let address = word.split('/').next().unwrap_or(word);
+    let is_ipv4 = address.contains('.') && address.chars().all(|c| c == '.' || c.is_ascii_digit());
+    is_ipv4 || address.matches(':').count() > 1
+}
+
+/// Reads an address, or a subnet without host bits.
+fn subnet(word: &str) -> Result<IpNetwork> {
+    let hint = "write one such as 192.0.2.7, 192.168.1.0/24 or 2001:db8::/48";
+    let subnet =
+        lenient_subnet(word).ok_or_else(|| refused(word, "an address or a subnet", hint))?;
+    if subnet.ip() != subnet.network() {
+        return Err(
+            Error::usage(format!("subnet `{}` has host bits set", shown(word)))
+                .hint("for one address, leave the prefix length out"),
+        );
+    }
+    if subnet.ip().to_canonical() != subnet.ip() {
+        let hint = "write an IPv4 address without `::ffff:`";
+        return Err(refused(word, "a usable address", hint));
+    }
+    Ok(subnet)
+}
+
+fn lenient_subnet(word: &str) -> Option<IpNetwork> {
+    match word.split_once('/') {
+        Some((ip, prefix)) => IpNetwork::new(ip.parse().ok()?, crate::digits(prefix)?).ok(),
+        None => word.parse::<std::net::IpAddr>().ok().map(Into::into),
+    }
+}
+
+/// A subnet as it is written in a list: one address has no prefix length.
+fn subnet_text(subnet: IpNetwork) -> String {
+    match subnet == IpNetwork::from(subnet.ip()) {
+        true => subnet.ip().to_string(),
+        false => subnet.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! The list `out`: entries of the form `WHERE[:PORT]`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use ipnetwork::IpNetwork;
+
+use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
+use crate::{Alias, refused, serde_as_text};
+use netpipe_base::{Error, Result};
+
+const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
+                            with :PORT for one port";
+
+const INSIDE: &str = "`out` is for connections that leave the tenant; to reach a container or the \
+                      host, add this client to the destination's list `in`";
+
+/// Where a container may connect outside its tenant.
+pub type OutList = List<OutEntry>;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OutEntry {
+    pub to: Where,
+    /// None for all ports and protocols.
+    pub ports: Option<Ports>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Where {
+    Any,
+    /// The private ranges, and the host's subnets.
+    Lan,
+    /// All other addresses.
+    Internet,
+    Subnet(IpNetwork),
+    /// The addresses that DNS has given the container for these names.
+    Domain(Domain),
+}
+
+/// A DNS name, or all names below one.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Domain {
+    /// In lower case, without a final dot.
+    pub name: Alias,
+    /// Whether it is written `*.NAME`.
+    pub is_wildcard: bool,
+}
+
+impl Domain {
+    /// Whether it covers a name in lower case and without a final dot. A wildcard covers names of any depth below
+    /// its domain, but not the domain itself.
+    pub fn covers(&self, name: &str) -> bool {
+        match name.strip_suffix(self.name.as_str()) {
+            Some(start) if self.is_wildcard => start.len() > 1 && start.ends_with('.'),
+            start => start == Some(""),
+        }
+    }
+}
+
+impl Where {
+    fn read(word: &str) -> Result<Self> {
+        let refuse = |hint| Err(refused(word, "a destination", hint));
+        match word {
+            "any" => return Ok(Self::Any),
+            "lan" => return Ok(Self::Lan),
+            "internet" => return Ok(Self::Internet),
+            _ if looks_like_address(word) => return subnet(word).map(Self::Subnet),
+            _ if Ports::are_meant(word) || correct::keyword(word).is_some() => {
+                return refuse(DESTINATIONS);
+            }
+            _ => {}
+        }
+        let name = word.strip_suffix('.').unwrap_or(word);
+        let below = name.strip_prefix("*.");
+        match below.unwrap_or(name).parse::<Alias>() {
+            Ok(name) if below.is_none() && !name.as_str().contains('.') => refuse(INSIDE),
+            Ok(name) if is_inside(name.as_str()) => refuse(INSIDE),
+            Ok(name) => Ok(Self::Domain(Domain {
+                name,
+                is_wildcard: below.is_some(),
+            })),
+            Err(_) => refuse(DESTINATIONS),
+        }
+    }
+}
+
+/// Whether the agent answers a name with an address of the tenant.
+fn is_inside(name: &str) -> bool {
+    matches!(name, "host.docker.internal" | "netpipe.internal")
+        || name.ends_with(".netpipe.internal")
+}
+
+/// The destination of an entry, and its ports. An IPv6 address with ports stands in brackets.
+pub(super) fn split_ports(text: &str) -> (&str, Option<&str>) {
+    let bracketed = text.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+    match (bracketed, text.split_once(':')) {
+        (Some((address, "")), _) if address.contains(':') => (address, None),
+        (Some((address, rest)), _) if address.contains(':') && rest.starts_with(':') => {
+            (address, Some(&rest[1..]))
+        }
+        (_, Some((to, ports))) if !ports.contains(':') => (to, Some(ports)),
+        _ => (text, None),
+    }
+}
+
+impl Entry for OutEntry {
+    fn split(list: &str) -> Vec<&str> {
+        let all = list.split(|c: char| c == ',' || c.is_ascii_whitespace());
+        all.filter(|entry| !entry.is_empty()).collect()
+    }
+
+    fn read(text: &str, written: &str) -> Result<Self> {
+        if text.contains("://") {
+            return Err(refused(written, "a destination", DESTINATIONS));
+        }
+        let (to, ports) = split_ports(text);
+        Ok(Self {
+            to: Where::read(to)?,
+            ports: ports.map(str::parse).transpose()?,
+        })
+    }
+
+    fn weight(&self) -> usize {
+        1
+    }
+
+    fn guess(list: &str) -> String {
+        correct::outbound(&Self::split(list))
+    }
+}
+
+impl FromStr for OutList {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        super::parse(text)
+    }
+}
+
+serde_as_text!(OutList);
+
+impl fmt::Display for OutEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.to, self.ports) {
+            (to @ Where::Subnet(IpNetwork::V6(_)), Some(ports)) => write!(f, "[{to}]:{ports}"),
+            (to, Some(ports)) => write!(f, "{to}:{ports}"),
+            (to, None) => to.fmt(f),
+        }
+    }
+}
+
+impl fmt::Display for Where {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Any => f.write_str("any"),
+            Self::Lan => f.write_str("lan"),
+            Self::Internet => f.write_str("internet"),
+            Self::Subnet(subnet) => f.write_str(&subnet_text(*subnet)),
+            Self::Domain(domain) => domain.fmt(f),
+        }
+    }
+}
+
+impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let star = if self.is_wildcard { "*." } else { "" };
+        write!(f, "{star}{}", self.name)
+    }
+}

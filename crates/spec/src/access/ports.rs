@@ -1,0 +1,68 @@
+//! The ports of an entry.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::{Protocol, digits, refused};
+use netpipe_base::{Error, Result};
+
+/// `80`, `53/udp` or `8000-8099`. Without a protocol, they are TCP's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ports {
+    pub first: u16,
+    pub last: u16,
+    pub protocol: Protocol,
+}
+
+impl Ports {
+    pub fn one(protocol: Protocol, port: u16) -> Self {
+        Self {
+            first: port,
+            last: port,
+            protocol,
+        }
+    }
+
+    pub fn contains(self, protocol: Protocol, port: u16) -> bool {
+        self.protocol == protocol && (self.first..=self.last).contains(&port)
+    }
+
+    /// Whether a word is meant as ports, and not as a name or an address.
+    pub(super) fn are_meant(word: &str) -> bool {
+        let numbers = word.split('/').next().unwrap_or(word);
+        numbers.starts_with(|c: char| c.is_ascii_digit())
+            && numbers.chars().all(|c| c == '-' || c.is_ascii_digit())
+    }
+}
+
+impl FromStr for Ports {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let read = || {
+            let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
+            let ports = Self {
+                first: digits(first)?,
+                last: digits(last)?,
+                protocol: protocol.parse().ok()?,
+            };
+            (1..=ports.last).contains(&ports.first).then_some(ports)
+        };
+        let hint = "write a number from 1 to 65535, such as 443, 53/udp or 8000-8099";
+        read().ok_or_else(|| refused(text, "a port", hint))
+    }
+}
+
+impl fmt::Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.first)?;
+        if self.last != self.first {
+            write!(f, "-{}", self.last)?;
+        }
+        match self.protocol {
+            Protocol::Tcp => Ok(()),
+            Protocol::Udp => f.write_str("/udp"),
+        }
+    }
+}

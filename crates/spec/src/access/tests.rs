@@ -1,0 +1,223 @@
+use std::fmt::{Debug, Display};
+use std::str::FromStr;
+
+use super::*;
+use crate::Protocol;
+use netpipe_base::Kind;
+use netpipe_fuzz::{Draw, assert_told};
+
+/// A list as it is written | as it is printed.
+const INBOUND: &str = "\
+443 from any, 8080 from lan host | 443 from any, 8080 from lan host
+80/TCP  53/udp 8000-8099 FROM Api net:Shop | 80 53/udp 8000-8099 from api net:Shop
+from proxy,proxy, | proxy
+22 from 192.0.2.7/32 10.0.0.0/8 2001:DB8::/48 ::1 | 22 from 192.0.2.7 10.0.0.0/8 2001:db8::/48 ::1
+watch, 80 from 2fa | 80 from 2fa, watch
+none, watch | watch
+None | none";
+
+const OUTBOUND: &str = "\
+API.Stripe.com.:443, *.amazonaws.com:443 | api.stripe.com:443, *.amazonaws.com:443
+internet lan:53/udp any:123/udp | internet, lan:53/udp, any:123/udp
+192.0.2.0/24:8000-8099,[2001:db8::/32]:443,[::1] | 192.0.2.0/24:8000-8099, [2001:db8::/32]:443, ::1
+watch | watch
+none | none";
+
+/// A mistyped list | the corrected one.
+const INBOUND_MISTAKES: &str = "\
+80, 443 from any | 80 443 from any
+5432 form api | 5432 from api
+5432 api | 5432 from api
+api:5432 | 5432 from api
+8080:80 from lan | 80 from lan
+udp/53 from all | 53/udp from any
+443 | 443 from any
+443 from interent | 443 from internet
+22 from 192.168.1.7/24 | 22 from 192.168.1.0/24
+80 from api watch | 80 from api, watch
+80 from api; 81 from localhost | 80 from api, 81 from host
+none, 80 from api | 80 from api
+\"80 from api\" | 80 from api";
+
+const OUTBOUND_MISTAKES: &str = "\
+https://api.stripe.com/v1/charges | api.stripe.com:443
+api.stripe.com:80,443 | api.stripe.com:80, api.stripe.com:443
+443 to api.stripe.com, 25 to mail.example | api.stripe.com:443, mail.example:25
+to api.stripe.com 443 | api.stripe.com:443
+.amazonaws.com *github.com | *.amazonaws.com, *.github.com
+interent | internet
+* | any
+10.1.2.3/8:53 | 10.0.0.0/8:53";
+
+fn rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
+    table.lines().map(|row| row.split_once(" | ").unwrap())
+}
+
+fn hints<T: FromStr<Err = Error> + Debug>(text: &str) -> String {
+    text.parse::<T>().unwrap_err().hints().join("\n")
+}
+
+#[test]
+fn lists_are_printed_in_one_spelling() {
+    for (written, printed) in rows(INBOUND) {
+        assert_eq!(written.parse::<InList>().unwrap().to_string(), printed);
+    }
+    for (written, printed) in rows(OUTBOUND) {
+        assert_eq!(written.parse::<OutList>().unwrap().to_string(), printed);
+    }
+    let lines: InList = "80 from a\r\n81 from b\n".parse().unwrap();
+    assert_eq!(lines.to_string(), "80 from a, 81 from b");
+}
+
+#[test]
+fn a_mistake_is_answered_with_the_corrected_list() {
+    for (written, meant) in rows(INBOUND_MISTAKES) {
+        let hints = hints::<InList>(written);
+        assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
+    }
+    for (written, meant) in rows(OUTBOUND_MISTAKES) {
+        let hints = hints::<OutList>(written);
+        assert!(hints.contains(&format!("mean `{meant}`?")), "{hints}");
+    }
+    for inside in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
+        assert!(hints::<OutList>(inside).contains("`in`"), "{inside}");
+    }
+    for bad in [
+        "",
+        " , ",
+        "0 from a",
+        "9-8 from a",
+        "80/sctp from a",
+        "80 from",
+        "10.0.0.300",
+    ] {
+        assert!(bad.parse::<InList>().is_err(), "{bad}");
+    }
+    for bad in [
+        "",
+        "a.*.com",
+        "a.com:",
+        "a.com:70000",
+        "[a.com]:1",
+        "::ffff:1.2.3.4",
+    ] {
+        assert!(bad.parse::<OutList>().is_err(), "{bad}");
+    }
+}
+
+#[test]
+fn a_list_past_the_limits_is_refused() {
+    let many = |count, entry: fn(usize) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
+    let pair = |nth| format!("{nth} from a b");
+    assert!(many(32, pair).parse::<InList>().is_ok());
+    assert!(many(33, pair).parse::<InList>().is_err());
+    let name = |nth| format!("n{nth}.example");
+    assert!(many(64, name).parse::<OutList>().is_ok());
+    assert!(many(65, name).parse::<OutList>().is_err());
+    // This text fits, but its print has a space after each comma.
+    let long = many(64, |nth| format!("n{nth:058}.com"));
+    assert!(long.len() <= LONGEST && long.parse::<OutList>().is_err());
+}
+
+#[test]
+fn a_wildcard_covers_only_names_below_its_domain() {
+    let list: OutList = "example.com *.example.com".parse().unwrap();
+    let covers = |name| {
+        let covers = |it: &OutEntry| matches!(&it.to, Where::Domain(own) if own.covers(name));
+        Vec::from_iter(list.entries.iter().map(covers))
+    };
+    assert_eq!(covers("example.com"), [true, false]);
+    assert_eq!(covers("a.b.example.com"), [false, true]);
+    for other in ["badexample.com", "example.com.evil", ".example.com", "com"] {
+        assert_eq!(covers(other), [false, false], "{other}");
+    }
+}
+
+/// A text is a list whose print means the same, or gets a short error whose correction is a list.
+fn holds<E: Entry + Debug>(text: &str)
+where
+    List<E>: FromStr<Err = Error> + Display,
+{
+    match text.parse::<List<E>>() {
+        Ok(list) => {
+            assert!(list.entries.iter().map(E::weight).sum::<usize>() <= MOST_ENTRIES);
+            netpipe_fuzz::assert_plain(&list.to_string());
+            assert_eq!(list.to_string().parse::<List<E>>().unwrap(), list);
+        }
+        Err(error) => {
+            assert_eq!(error.kind(), Kind::Usage);
+            assert_told(&error);
+            assert!(error.to_string().len() + error.hints().concat().len() < 2048);
+            let last = error.hints().last().unwrap();
+            if let Some(meant) = last.strip_prefix("did you mean `") {
+                meant
+                    .strip_suffix("`?")
+                    .unwrap()
+                    .parse::<List<E>>()
+                    .unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn any_text_is_a_list_or_a_plain_error() {
+    let tables = [INBOUND, OUTBOUND, INBOUND_MISTAKES, OUTBOUND_MISTAKES];
+    let samples = Vec::from_iter(tables.into_iter().flat_map(rows).map(|(text, _)| text));
+    netpipe_fuzz::texts(4000, &samples, &|text| {
+        holds::<InEntry>(text);
+        holds::<OutEntry>(text);
+    });
+}
+
+fn ports(draw: &mut Draw<'_>) -> Ports {
+    let [one, other] = [(); 2].map(|()| u16::from_le_bytes(draw.array()).max(1));
+    Ports {
+        first: one.min(other),
+        last: if draw.flag() {
+            one.max(other)
+        } else {
+            one.min(other)
+        },
+        protocol: draw.pick(&Protocol::ALL),
+    }
+}
+
+fn any_subnet(draw: &mut Draw<'_>) -> IpNetwork {
+    let is_ipv4 = draw.flag();
+    let ip = draw.ip(is_ipv4).to_canonical();
+    draw.subnet_of(ip)
+}
+
+#[test]
+fn each_entry_is_read_back_from_its_print() {
+    netpipe_fuzz::choices(1000, &|draw| {
+        let name = |draw: &mut Draw<'_>| format!("x{}", draw.text(20, "abc019_-"));
+        let who = |draw: &mut Draw<'_>| match draw.below(7) {
+            0 => Who::Subnet(any_subnet(draw)),
+            1 => Who::Network(name(draw).parse().unwrap()),
+            2 => Who::Name(name(draw).parse().unwrap()),
+            nth => [Who::Any, Who::Lan, Who::Internet, Who::Host][nth - 3].clone(),
+        };
+        let entries = vec![InEntry {
+            ports: draw.up_to(4, ports),
+            from: [vec![who(draw)], draw.up_to(4, who)].concat(),
+        }];
+        let watch = draw.flag();
+        let list = InList { entries, watch };
+        assert_eq!(list.to_string().parse::<InList>().unwrap(), list);
+
+        let to = match draw.below(5) {
+            0 => Where::Subnet(any_subnet(draw)),
+            1 => Where::Domain(Domain {
+                name: format!("{}.com", name(draw)).parse().unwrap(),
+                is_wildcard: draw.flag(),
+            }),
+            nth => [Where::Any, Where::Lan, Where::Internet][nth - 2].clone(),
+        };
+        let ports = draw.maybe(ports);
+        let entries = vec![OutEntry { to, ports }];
+        let list = OutList { entries, watch };
+        assert_eq!(list.to_string().parse::<OutList>().unwrap(), list);
+    });
+}

@@ -1,0 +1,245 @@
+//! Addresses as the user gives them.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnetwork::IpNetwork;
+
+use crate::ip::{is_link_local, longest_prefix, prefix_length};
+use crate::{near_miss, refused, serde_as_text, shown};
+use netpipe_base::{Error, Result};
+
+/// The next hop of a default route.
+pub type Gateway = IpAddr;
+
+/// An address with its prefix length, and the default gateway given with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StaticAddress {
+    /// The host's address and the length of its subnet's prefix.
+    pub ip: IpNetwork,
+    /// The gateway behind `@`.
+    pub gateway: Option<Gateway>,
+}
+
+/// One ADDRESS of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressSpec {
+    /// `10.0.0.5/24` or `fd00::5/64@fd00::1`.
+    Static(StaticAddress),
+    /// `auto`: the next free address of each of the network's subnets.
+    Auto,
+    /// `dhcp`: what a DHCPv4 server gives (RFC 2131).
+    Dhcp,
+    /// `dhcp6`: what a DHCPv6 server gives (RFC 8415).
+    Dhcp6,
+    /// `slaac`: IPv6 addresses of the prefixes that a router advertises (RFC 4862).
+    Slaac,
+    /// `none` (pipework's `0/0`): a link without addresses.
+    None,
+}
+
+impl FromStr for StaticAddress {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (address, gateway) = match text.split_once('@') {
+            Some((address, gateway)) => (address, Some(gateway)),
+            None => (text, None),
+        };
+        let ip = host_address(address)?;
+        let gateway = gateway.map(|text| parse_ip(text, "gateway")).transpose()?;
+        if let Some(gateway) = gateway {
+            check_router(ip, gateway)?;
+        }
+        Ok(Self { ip, gateway })
+    }
+}
+
+/// An address literal without a prefix; `role` names it in the error.
+fn parse_ip(text: &str, role: &str) -> Result<IpAddr> {
+    let what = format_args!("an IP address, so not a {role}");
+    let hint = "write it as 10.0.0.1 or fd00::1";
+    text.parse().map_err(|_| refused(text, what, hint))
+}
+
+/// The address a host may have, with its prefix length.
+fn host_address(text: &str) -> Result<IpNetwork> {
+    let Some((ip, length)) = text.split_once('/') else {
+        let ip = parse_ip(text, "host address")?;
+        let usual = if ip.is_ipv4() { 24 } else { 64 };
+        return Err(Error::usage(format!("`{ip}` has no prefix length"))
+            .hint(format!("write `{ip}/{usual}` if its subnet is a /{usual}")));
+    };
+    let ip = parse_ip(ip, "host address")?;
+    let network = prefix_length(ip, length).filter(|length| *length > 0);
+    let network = network.and_then(|length| IpNetwork::new(ip, length).ok());
+    let network = network.ok_or_else(|| {
+        let masks = if ip.is_ipv4() { ", or a netmask" } else { "" };
+        let longest = longest_prefix(ip);
+        Error::usage(format!("`/{}` is not a prefix length", shown(length))).hint(format!(
+            "for this family it is a number from 1 to {longest}{masks}"
+        ))
+    })?;
+    check_host_address(network)?;
+    Ok(network)
+}
+
+/// Refuses addresses that no host can have: multicast, broadcast, loopback, the
+/// unspecified one, and a subnet's own (RFC 1122 section 3.2.1.3, RFC 4291 2.6.1).
+///
+/// # Errors
+/// A usage error that names the reason.
+pub fn check_host_address(address: IpNetwork) -> Result<()> {
+    let ip = address.ip();
+    let refuse = |why: &str, hint: String| {
+        Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).hint(hint))
+    };
+    let unicast = || "pick a unicast address".to_owned();
+    if ip.is_unspecified() {
+        let hint = "use `none` for a link without one";
+        return refuse("it is the unspecified address", hint.into());
+    }
+    if ip.is_multicast() {
+        return refuse("it is a multicast address", unicast());
+    }
+    if ip.is_loopback() {
+        return refuse("it is a loopback address", unicast());
+    }
+    if matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0) {
+        return refuse("it is reserved", unicast());
+    }
+    // A /31 (RFC 3021), /127 (RFC 6164) or host prefix has no address to spare.
+    if address.prefix() >= longest_prefix(ip) - 1 {
+        return Ok(());
+    }
+    let (network, length) = (address.network(), address.prefix());
+    let pick = || format!("pick a host address inside {network}/{length}");
+    if ip == network {
+        return refuse("it is the subnet's own address", pick());
+    }
+    if ip.is_ipv4() && ip == address.broadcast() {
+        return refuse("it is the subnet's broadcast address", pick());
+    }
+    Ok(())
+}
+
+/// Refuses a gateway that `address` could not reach on its own link.
+///
+/// # Errors
+/// A usage error that names the subnet.
+pub fn check_gateway(address: IpNetwork, gateway: Gateway) -> Result<()> {
+    if address.is_ipv4() != gateway.is_ipv4() {
+        return Err(Error::usage(format!(
+            "gateway `{gateway}` is not of the family of `{address}`"
+        ))
+        .hint("give each family its own gateway"));
+    }
+    if gateway == address.ip() {
+        return Err(
+            Error::usage(format!("gateway `{gateway}` is the address itself"))
+                .hint("specify the address of the router"),
+        );
+    }
+    if is_link_local(gateway) {
+        return Ok(());
+    }
+    if !address.contains(gateway) {
+        let (network, length) = (address.network(), address.prefix());
+        return Err(
+            Error::usage(format!("gateway `{gateway}` is outside {network}/{length}")).hint(
+                format!(
+                    "a gateway must be in the subnet of the address; if it is on the link anyway, \
+                     pass --gateway {gateway} --route {}",
+                    IpNetwork::from(gateway)
+                ),
+            ),
+        );
+    }
+    check_as_host(gateway, address.prefix())
+}
+
+/// Whether a gateway is on the link without being in the subnet of the address: one that has no
+/// neighbours there, such as a hosted server's, has its router elsewhere.
+pub fn is_gateway_apart(address: IpNetwork, gateway: Gateway) -> bool {
+    address.prefix() == longest_prefix(address.ip())
+        && address.is_ipv4() == gateway.is_ipv4()
+        && address.ip() != gateway
+        && !is_link_local(gateway)
+}
+
+/// Refuses a gateway that no route of the link could make reachable either.
+///
+/// # Errors
+/// A usage error that says why.
+pub fn check_router(address: IpNetwork, gateway: Gateway) -> Result<()> {
+    if !is_gateway_apart(address, gateway) {
+        return check_gateway(address, gateway);
+    }
+    // Its subnet is not known. Almost none is longer than these, so their first and last
+    // addresses are hardly ever a router's.
+    let usual = if gateway.is_ipv4() { 24 } else { 64 };
+    check_as_host(gateway, usual)
+}
+
+/// Refuses a gateway that is no host's address in a subnet of that length.
+pub(super) fn check_as_host(gateway: Gateway, length: u8) -> Result<()> {
+    let as_host = IpNetwork::new(gateway, length)
+        .map_err(|_| Error::usage(format!("gateway `{gateway}` is not usable")))?;
+    check_host_address(as_host).map_err(|error| error.while_doing("bad gateway"))
+}
+
+impl fmt::Display for StaticAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.gateway {
+            Some(gateway) => write!(f, "{}@{gateway}", self.ip),
+            None => write!(f, "{}", self.ip),
+        }
+    }
+}
+
+serde_as_text!(StaticAddress);
+
+impl FromStr for AddressSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            "dhcp" => Ok(Self::Dhcp),
+            "dhcp6" => Ok(Self::Dhcp6),
+            "slaac" => Ok(Self::Slaac),
+            "none" | "0/0" => Ok(Self::None),
+            _ => text.parse().map(Self::Static).map_err(|error: Error| {
+                let words = ["auto", "dhcp", "dhcp6", "slaac", "none"];
+                let is_word = text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+                match near_miss(text, words).filter(|_| is_word) {
+                    Some(near) => error.hint_instead(format!("did you mean `{near}`?")),
+                    None => error,
+                }
+            }),
+        }
+    }
+}
+
+impl fmt::Display for AddressSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Static(address) => address.fmt(f),
+            Self::Auto => f.write_str("auto"),
+            Self::Dhcp => f.write_str("dhcp"),
+            Self::Dhcp6 => f.write_str("dhcp6"),
+            Self::Slaac => f.write_str("slaac"),
+            Self::None => f.write_str("none"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_missing_prefix_length_is_answered_with_the_fix() {
+        let error = "10.0.0.5".parse::<super::AddressSpec>().unwrap_err();
+        assert!(error.hints()[0].contains("10.0.0.5/24"));
+    }
+}

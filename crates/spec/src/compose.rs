@@ -1,0 +1,241 @@
+//! The request of a Compose project to netpipe as its provider: a segment of network.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnetwork::IpNetwork;
+
+use crate::{
+    Datapath, IfName, LinkKind, LinkSpec, Mtu, NetworkName, NetworkSpec, StaticAddress, TunnelSpec,
+    VlanId, is_name, is_ovs_name, name, refused, shown,
+};
+use netpipe_base::{Error, Result};
+
+/// The most addresses that one service may reserve. All of them may be exchanged in one
+/// transaction, for which etcd allows 128 operations.
+const MOST_ADDRESSES: usize = 60;
+
+name! {
+    /// The name of a project or of a service: 1 to 64 of letters, digits, `.`, `_` and `-`, the
+    /// first a letter, a digit or `_`. Compose itself allows less in a project's name
+    /// (`loader.NormalizeProjectName` of compose-go) and as much in a service's.
+    ComposeName, |text| is_name(text, 64, "_", "._-"),
+    "the name of a project or service of Compose",
+    "use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit"
+}
+
+/// `[LABEL=]IP` or `[LABEL=]auto`: an address reserved for a project.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reservation {
+    /// Its label in the project.
+    pub label: Option<String>,
+    /// The address; the next free one of the network if none.
+    pub ip: Option<IpAddr>,
+}
+
+impl FromStr for Reservation {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (label, rest) = match text.split_once('=') {
+            Some((label, rest)) => (Some(label), rest),
+            None => (None, text),
+        };
+        let is_label = |label: &&str| {
+            is_name(label, 32, "", "_-") && label.starts_with(|c: char| c.is_ascii_alphabetic())
+        };
+        if let Some(label) = label.filter(|label| !is_label(label)) {
+            return Err(
+                Error::usage(format!("`{}` cannot label an address", shown(label)))
+                    .hint("use 1 to 32 letters, digits, '_' or '-', starting with a letter"),
+            );
+        }
+        let ip = match rest {
+            "auto" => None,
+            _ => Some(rest.parse().map_err(|_| {
+                let hint = "write IP, LABEL=IP or LABEL=auto; no prefix length";
+                refused(rest, "an address to reserve", hint)
+            })?),
+        };
+        Ok(Self {
+            label: label.map(Into::into),
+            ip,
+        })
+    }
+}
+
+impl fmt::Display for Reservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(label) = &self.label {
+            write!(f, "{label}=")?;
+        }
+        match self.ip {
+            Some(ip) => write!(f, "{ip}"),
+            None => f.write_str("auto"),
+        }
+    }
+}
+
+/// The bridge of a segment.
+#[derive(Debug, Clone)]
+pub struct SegmentBridge {
+    /// The bridge; its name says whose it is if it has no kind.
+    pub link: LinkSpec,
+    /// Addresses of the host on it.
+    pub addresses: Vec<StaticAddress>,
+    pub mtu: Option<Mtu>,
+    /// Links of the host that become its ports.
+    pub ports: Vec<IfName>,
+    pub stp: bool,
+    /// Whether it has VLAN filtering from the start.
+    pub vlan_filtering: bool,
+    /// Where Open vSwitch switches.
+    pub datapath: Option<Datapath>,
+}
+
+impl SegmentBridge {
+    pub fn is_ovs(&self) -> bool {
+        match self.link.kind {
+            None => is_ovs_name(&self.link.name),
+            kind => kind == Some(LinkKind::Ovs),
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        if let Some(kind) = self.link.kind
+            && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
+        {
+            return Err(Error::usage(format!("`{kind}` is not a kind of bridge"))
+                .hint("specify a bare name, `bridge:NAME` or `ovs:NAME`"));
+        }
+        if self.datapath.is_some() && !self.is_ovs() {
+            return Err(
+                Error::usage("option `datapath` is for an Open vSwitch bridge")
+                    .hint("write `bridge: ovs:NAME`, or leave it out"),
+            );
+        }
+        let mut addresses = self.addresses.iter();
+        match addresses.find(|address| address.gateway.is_some()) {
+            Some(address) => Err(Error::usage(format!("`{address}` names a gateway"))
+                .hint("the address of a bridge has no gateway")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Everything that one service of a project asks for, each part well-formed by itself.
+#[derive(Debug, Clone)]
+pub struct Segment {
+    pub bridge: Option<SegmentBridge>,
+    pub network: Option<(NetworkName, NetworkSpec)>,
+    /// The VLAN of the bridge that the network and the tunnel are in.
+    pub vlan: Option<VlanId>,
+    pub tunnel: Option<TunnelSpec>,
+    /// The addresses to reserve.
+    pub addresses: Vec<Reservation>,
+    /// All of it as it was written, `option=value`, sorted: what tells whether it changed.
+    pub asked: Vec<String>,
+}
+
+impl Segment {
+    /// The same if its parts agree.
+    ///
+    /// # Errors
+    /// A usage error that says which do not.
+    pub fn validated(mut self) -> Result<Self> {
+        if self.bridge.is_none() && self.network.is_none() && self.tunnel.is_none() {
+            return Err(Error::usage("the service has no options")
+                .hint("specify one of the options bridge, network and tunnel"));
+        }
+        self.bridge.as_ref().map_or(Ok(()), SegmentBridge::check)?;
+        if self.vlan.is_some() && self.bridge.is_none() {
+            return Err(Error::usage("option `vlan` needs a bridge")
+                .hint("specify the option `bridge` as well"));
+        }
+        self.network = match self.network.take() {
+            Some((name, spec)) if spec.subnets.is_empty() => {
+                return Err(Error::usage(format!("network `{name}` has no subnet"))
+                    .hint("specify the option `subnet`, such as 10.1.0.0/24"));
+            }
+            Some((name, spec)) => Some((name, spec.validated()?)),
+            None => None,
+        };
+        self.tunnel = self.tunnel.take().map(TunnelSpec::validated).transpose()?;
+        self.check_addresses()?;
+        self.asked.sort();
+        Ok(self)
+    }
+
+    fn check_addresses(&self) -> Result<()> {
+        if self.addresses.len() > MOST_ADDRESSES {
+            return Err(Error::usage(format!(
+                "{} addresses are more than the {MOST_ADDRESSES} that a service can reserve",
+                self.addresses.len()
+            ))
+            .hint("exclude a range instead"));
+        }
+        let Some((name, spec)) = &self.network else {
+            return match self.addresses.first() {
+                None => Ok(()),
+                Some(first) => Err(Error::usage(format!(
+                    "there is no network in which to reserve `{first}`"
+                ))
+                .hint("specify the options `network` and `subnet` as well")),
+            };
+        };
+        self.check_in(name, spec)
+    }
+
+    /// Checks that the network has each address, and that nothing is asked for twice.
+    fn check_in(&self, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+        let (mut ips, mut labels) = (BTreeSet::new(), BTreeSet::new());
+        for one in &self.addresses {
+            let fits = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));
+            match one.ip {
+                Some(ip) if !fits(&ip) => {
+                    return Err(
+                        Error::usage(format!("{ip} is in no subnet of network `{name}`"))
+                            .hint("add its subnet, or specify another address"),
+                    );
+                }
+                Some(ip) if !ips.insert(ip) => {
+                    return Err(Error::usage(format!("address {ip} is given twice")));
+                }
+                _ => {}
+            }
+            // As it is in the name of a variable.
+            if let Some(label) = one.label.as_deref().map(variable_of)
+                && !labels.insert(label.clone())
+            {
+                return Err(Error::usage(format!("label `{label}` is given twice"))
+                    .hint("labels differ in more than case, '-' and '_'"));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn bridge_name(&self) -> Option<&IfName> {
+        self.bridge.as_ref().map(|bridge| &bridge.link.name)
+    }
+
+    pub fn subnets(&self) -> &[IpNetwork] {
+        self.network
+            .as_ref()
+            .map_or(&[], |(_, spec)| spec.subnets.as_slice())
+    }
+}
+
+/// A label as it is in the name of an environment variable.
+pub fn variable_of(label: &str) -> String {
+    label.to_ascii_uppercase().replace('-', "_")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_label_is_part_of_a_variable() {
+        assert_eq!(super::variable_of("db-2"), "DB_2");
+    }
+}

@@ -1,0 +1,102 @@
+//! The transports of a fabric, and the keys and digests in its records.
+
+use std::fmt;
+use std::str::FromStr;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::{TunnelKind, listed, refused, serde_as_text, words};
+use netpipe_base::{Error, Result};
+
+words! {
+    /// How the packets of tenants get from host to host.
+    Transport, "a transport", format!("the transports are: {}", listed(Self::ALL)),
+    {
+        /// VXLAN between the hosts' addresses.
+        Vxlan = "vxlan",
+        /// The same inside GRE.
+        Gre = "gre",
+        /// The same inside the kernel's WireGuard.
+        Wireguard = "wireguard",
+    }
+}
+
+impl Transport {
+    /// Its UDP port, unless another is chosen; none for GRE.
+    pub fn usual_port(self) -> Option<u16> {
+        match self {
+            Self::Vxlan => TunnelKind::Vxlan.usual_port(),
+            Self::Gre => None,
+            Self::Wireguard => Some(51820),
+        }
+    }
+
+    /// The bytes that the link which carries VXLAN adds to a packet.
+    pub fn carrier_overhead(self, over_ipv6: bool) -> u32 {
+        match self {
+            Self::Vxlan => 0,
+            Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
+            // IP, UDP, and a header and a tag of 16 bytes each.
+            Self::Wireguard => (if over_ipv6 { 40 } else { 20 }) + 8 + 32,
+        }
+    }
+
+    /// The bytes that a container's packet grows by. Inside a carrier, VXLAN is always over IPv4.
+    pub fn overhead(self, over_ipv6: bool) -> u32 {
+        let vxlan = TunnelKind::Vxlan.overhead(over_ipv6 && self == Self::Vxlan, false);
+        vxlan + self.carrier_overhead(over_ipv6)
+    }
+}
+
+/// A key, a secret or a SHA-256 digest, written as 64 hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hex32(pub [u8; 32]);
+
+impl Hex32 {
+    pub fn digest(bytes: &[u8]) -> Self {
+        Self(Sha256::digest(bytes).into())
+    }
+}
+
+impl fmt::Display for Hex32 {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl FromStr for Hex32 {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let digits: Option<Vec<u32>> = text.chars().map(|c| c.to_digit(16)).collect();
+        let digits = digits.filter(|all| all.len() == 64);
+        let digits =
+            digits.ok_or_else(|| refused(text, "a key", "it has 64 hexadecimal digits"))?;
+        let byte = |nth: usize| (digits[2 * nth] << 4 | digits[2 * nth + 1]) as u8;
+        Ok(Self(std::array::from_fn(byte)))
+    }
+}
+
+serde_as_text!(Hex32);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_transport_leaves_its_mtu() {
+        let left = |ipv6| Transport::ALL.map(|one| 1500 - one.overhead(ipv6));
+        assert_eq!(left(false), [1450, 1422, 1390]);
+        assert_eq!(left(true), [1430, 1402, 1370]);
+    }
+
+    #[test]
+    fn a_key_takes_back_what_it_prints() {
+        let key = Hex32::digest(b"");
+        assert!(key.to_string().starts_with("e3b0c442"));
+        assert_eq!(key.to_string().parse::<Hex32>().unwrap(), key);
+        for wrong in ["", "e3", &"+1".repeat(32), &"é".repeat(32)] {
+            assert!(wrong.parse::<Hex32>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Names of network interfaces.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::{refused, serde_as_text};
+use netpipe_base::{Error, Result};
+
+/// The name of a network interface: 1 to 15 printable ASCII bytes that the kernel
+/// accepts (`dev_valid_name` in net/core/dev.c) and no tool mistakes for an option,
+/// a template (`%`) or a path.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct IfName(String);
+
+impl IfName {
+    /// IFNAMSIZ less the terminating NUL, in bytes.
+    pub const LONGEST: usize = 15;
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// A name that is written in netpipe's code.
+    pub fn known(name: &'static str) -> Self {
+        Self(name.to_owned())
+    }
+
+    /// A name of netpipe's own: up to five letters, and a number.
+    pub fn numbered(stem: &'static str, n: u32) -> Self {
+        Self(format!("{stem}{n}"))
+    }
+
+    /// A name of netpipe's own: up to four letters, and a number of 44 bits in 11 hexadecimal digits.
+    pub fn hexadecimal(stem: &'static str, n: u128) -> Self {
+        Self(format!("{stem}{n:011x}"))
+    }
+
+    /// `eth<n>`, the pattern of default names inside a container.
+    pub fn eth(n: u32) -> Self {
+        Self(format!("eth{n}"))
+    }
+
+    /// `np<n>`, the same where a container engine connects networks of its own: it calls their
+    /// interfaces `eth<n>`, whatever else has that name by then.
+    pub fn np(n: u32) -> Self {
+        Self(format!("np{n}"))
+    }
+}
+
+impl FromStr for IfName {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let refuse = |why: &str| {
+            let hint = "use 1 to 15 letters, digits, '-', '_' or '.', such as `eth1`";
+            Err(refused(
+                text,
+                format_args!("an interface name: {why}"),
+                hint,
+            ))
+        };
+        if text.is_empty() {
+            return refuse("it is empty");
+        }
+        if text.len() > Self::LONGEST {
+            return refuse(&format!("{} bytes, at most {}", text.len(), Self::LONGEST));
+        }
+        if text == "." || text == ".." {
+            return refuse("the kernel reserves it");
+        }
+        if text.starts_with('-') {
+            return refuse("it starts with '-'");
+        }
+        if let Some(bad) = text
+            .chars()
+            .find(|c| !c.is_ascii_graphic() || "/:%*'\"\\`$".contains(*c))
+        {
+            return refuse(&format!("'{}' is not allowed", bad.escape_debug()));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl fmt::Display for IfName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+serde_as_text!(IfName);

@@ -1,0 +1,104 @@
+//! IP over InfiniBand (RFC 4391): the partition and the mode of a child link.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{digits, refused, serde_as_text, words};
+use netpipe_base::{Error, Result};
+
+/// The bit of a partition key that says full membership; the kernel's IPoIB joins its
+/// multicast groups with it (`ipoib_intf_alloc` and `create_child` in
+/// drivers/infiniband/ulp/ipoib).
+const FULL_MEMBER: u16 = 0x8000;
+
+/// A partition key with the full-membership bit set, as the kernel wants it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pkey(u16);
+
+impl Pkey {
+    /// The number, for the kernel.
+    pub fn number(self) -> u16 {
+        self.0
+    }
+}
+
+impl FromStr for Pkey {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let hex = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X"));
+        let number = match hex {
+            Some(hex) if hex.bytes().all(|b| b.is_ascii_hexdigit()) => {
+                u16::from_str_radix(hex, 16).ok()
+            }
+            Some(_) => None,
+            None => digits(text),
+        };
+        let number = number.filter(|number| number & !FULL_MEMBER != 0);
+        number.map(|number| Self(number | FULL_MEMBER)).ok_or_else(|| {
+            let hint = "it is a number from 1 to 0x7fff, with or without the bit 0x8000 of full \
+                        membership, such as 0x8001";
+            refused(text, "a partition key", hint)
+        })
+    }
+}
+
+impl fmt::Display for Pkey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:#06x}", self.0)
+    }
+}
+
+serde_as_text!(Pkey);
+
+words! {
+    /// How a child sends: `IPOIB_MODE_DATAGRAM` and `IPOIB_MODE_CONNECTED` in linux/if_link.h.
+    IpoibMode, "a mode of IPoIB", "the modes are: datagram, connected",
+    {
+        /// One packet, one datagram: MTUs up to 4092 (RFC 4391).
+        Datagram = "datagram",
+        /// A connection to each neighbour: MTUs up to 65520 (RFC 4755).
+        Connected = "connected",
+    }
+}
+
+impl IpoibMode {
+    /// The number, for the kernel.
+    pub fn number(self) -> u16 {
+        match self {
+            Self::Datagram => 0,
+            Self::Connected => 1,
+        }
+    }
+}
+
+/// The options of a child of an InfiniBand NIC; the parent's are the defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ipoib {
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub pkey: Option<Pkey>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub mode: Option<IpoibMode>,
+}
+
+impl Ipoib {
+    /// Whether it is told nothing.
+    pub fn is_plain(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl fmt::Display for Ipoib {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("type ipoib")?;
+        if let Some(pkey) = self.pkey {
+            write!(f, " pkey {pkey}")?;
+        }
+        match self.mode {
+            Some(mode) => write!(f, " mode {mode}"),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The validated nouns and their grammars. No I/O happens here: what has one of
+//! these types is well-formed, and everything that changes the system takes these.
+
+pub mod access;
+mod address;
+mod attachment;
+mod compose;
+mod dhcp;
+mod exit;
+mod fabric;
+mod grammar;
+mod ifname;
+pub mod ip;
+mod ipoib;
+mod link;
+mod link_config;
+mod mac;
+mod network;
+mod nic;
+mod number;
+mod offer;
+pub mod options;
+mod ovsdb;
+pub mod pipework;
+mod publish;
+pub mod released;
+mod route;
+mod served;
+mod service;
+mod shape;
+mod shape_value;
+mod store_id;
+mod sysctl;
+mod target;
+pub mod topology;
+mod tunnel;
+mod tunnel_request;
+mod vlan;
+
+pub use access::{InList, Lists, OutList};
+pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
+pub use attachment::{Attachment, PeerSpec, is_on_link};
+pub use compose::{ComposeName, Reservation, Segment, SegmentBridge, variable_of};
+pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
+pub use exit::Exit;
+pub use fabric::{Hex32, Transport};
+pub use ifname::IfName;
+pub use ip::{destination, ip, subnet};
+pub use ipoib::{Ipoib, IpoibMode, Pkey};
+pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};
+pub use link_config::{AttachArgs, Diff, LinkConfig, samples};
+pub use mac::{Mac, MacSpec};
+pub use netpipe_base::shown;
+pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};
+pub use nic::{LinkMode, NicMode};
+pub use number::{LEAST_MTU_OF_IPV6, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
+pub use offer::Offer;
+pub use ovsdb::{Datapath, OvsdbRemote};
+pub use publish::{Protocol, Publish};
+pub use route::RouteSpec;
+pub use served::{Alias, NetworkRequest, TenantName, VlanChoice};
+pub use service::{Announced, Health, ServiceLabel, ServiceName};
+pub use shape::Shape;
+pub use shape_value::{Percent, Rate, Size, Time};
+pub use store_id::{MARK, StoreId, birth_group};
+pub use sysctl::{Sysctl, same_value};
+pub use target::{HOST_PATH, HOST_WORD, NETNS_DIR, Target, TargetArg};
+pub use topology::{Topology, TopologyName};
+pub use tunnel::{Encap, TunnelKind};
+pub use tunnel_request::{TunnelOptions, TunnelSpec, check_end};
+pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
+
+pub use grammar::{digits, is_name, listed, near_miss, refused, repeated, seconds};
+use grammar::{name, number, serde_as_text, words};
+
+#[cfg(test)]
+mod properties;
+#[cfg(test)]
+mod tests;

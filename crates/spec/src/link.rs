@@ -1,0 +1,183 @@
+//! The LINK argument of a command, and the flags that an attachment needs on a bridge.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::{IfName, Mac, NetworkName, Target, listed, serde_as_text, shown, words};
+use netpipe_base::{Error, Result};
+
+words! {
+    /// The kinds of link a target can be plugged into. The word is what stands in front of the
+    /// colon: `bridge` in `bridge:lan`.
+    LinkKind, "a kind of link",
+    format!(
+        "the kinds are: {}, `net:` for a registered network, and `mac:` for the network interface \
+         with that MAC",
+        listed(Self::ALL.iter().filter(|kind| **kind != Self::Routed))
+    ),
+    {
+        /// A Linux bridge; the target gets one end of a veth pair.
+        Bridge = "bridge",
+        /// An Open vSwitch bridge; the target gets one end of a veth pair.
+        Ovs = "ovs",
+        /// A link with a MAC of its own on a NIC of the host.
+        Macvlan = "macvlan",
+        /// A link that shares the MAC of a NIC of the host.
+        Ipvlan = "ipvlan",
+        /// A NIC of the host itself, which moves into the target.
+        Phys = "phys",
+        /// A veth pair whose other end is in another target.
+        Veth = "veth",
+        /// A link that leads nowhere.
+        Dummy = "dummy",
+        /// A child of an IP-over-InfiniBand NIC of the host.
+        Ipoib = "ipoib",
+        /// A veth pair whose other end is in a tenant's router. Only `net:NAME` asks for one.
+        Routed = "routed",
+    }
+}
+
+impl LinkKind {
+    /// Whether the target's link is one end of a pair whose other end is on the host, and
+    /// goes when that one does. Any other is marked, looked for and deleted in the target.
+    pub fn has_host_end(self) -> bool {
+        matches!(self, Self::Bridge | Self::Ovs)
+    }
+}
+
+/// The prefix of a NIC's address.
+const MAC: &str = "mac:";
+
+/// Whether a name that nothing has yet means a bridge of Open vSwitch, as with pipework.
+pub fn is_ovs_name(name: &IfName) -> bool {
+    name.as_str().starts_with("ovs")
+}
+
+/// The LINK of a command: a link, or the network that says which.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkArg {
+    /// `br0` or `bridge:lan`.
+    Link(LinkSpec),
+    /// `net:acme`: the bridge of a registered network, and its addresses.
+    Network(NetworkName),
+    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that address.
+    Nic(Option<LinkKind>, Mac),
+    /// `veth:db`: a veth pair to another target.
+    Veth(Target),
+}
+
+impl FromStr for LinkArg {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if let Some(target) = text.strip_prefix("veth:") {
+            return target.parse().map(Self::Veth);
+        }
+        if let Some(name) = text.strip_prefix("net:") {
+            return name.parse().map(Self::Network);
+        }
+        if let Some(mac) = text.strip_prefix(MAC) {
+            return Ok(Self::Nic(None, mac.parse()?));
+        }
+        if let Some((word, rest)) = text.split_once(':')
+            && let Some(mac) = rest.strip_prefix(MAC)
+        {
+            return Ok(Self::Nic(Some(word.parse()?), mac.parse()?));
+        }
+        // Before the colon of a target there is no kind of link either.
+        if text.starts_with('/') || text.contains(':') && text.parse::<Target>().is_ok() {
+            let target = shown(text);
+            return Err(
+                Error::usage(format!("`{target}` is a target, and not a link")).hint(format!(
+                    "the target comes before the link, as in: netpipe attach {target} br0 …"
+                )),
+            );
+        }
+        // As pipework has it: a link that leads nowhere needs no name.
+        if text == LinkKind::Dummy.word() {
+            return Ok(Self::Link(LinkSpec {
+                kind: Some(LinkKind::Dummy),
+                name: text.parse()?,
+            }));
+        }
+        text.parse().map(Self::Link)
+    }
+}
+
+/// A link by name, with its kind if the user gave it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkSpec {
+    /// The explicit kind; without one it is read off the host.
+    pub kind: Option<LinkKind>,
+    /// The name on the host.
+    pub name: IfName,
+}
+
+impl FromStr for LinkSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (kind, name) = match text.split_once(':') {
+            Some((word, name)) => (Some(word.parse()?), name),
+            None => (None, text),
+        };
+        let name = name.parse()?;
+        Ok(Self { kind, name })
+    }
+}
+
+impl fmt::Display for LinkSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            Some(kind) => write!(f, "{kind}:{}", self.name),
+            None => write!(f, "{}", self.name),
+        }
+    }
+}
+
+serde_as_text!(LinkSpec);
+
+words! {
+    /// A switch of a bridge's port, or of the bridge itself, in the words of iproute2.
+    BridgeFlag, "a flag of a bridge", format!("the flags are: {}", listed(Self::ALL)),
+    {
+        /// The port sends frames back out that came in by it.
+        Hairpin = "hairpin",
+        /// The port exchanges no frames with other isolated ports.
+        Isolated = "isolated",
+        /// The bridge hands all frames to the host too.
+        Promiscuous = "promisc",
+    }
+}
+
+impl BridgeFlag {
+    /// Whether the port has it, and not the bridge.
+    pub fn is_of_port(self) -> bool {
+        self != Self::Promiscuous
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{LinkArg, LinkKind};
+
+    #[test]
+    fn a_nic_is_known_by_its_address() {
+        let mac = "26:2e:71:98:60:8f".parse().unwrap();
+        for (text, kind) in [
+            ("mac:26:2e:71:98:60:8f", None),
+            ("macvlan:mac:26:2e:71:98:60:8F", Some(LinkKind::Macvlan)),
+            ("phys:mac:26:2e:71:98:60:8f", Some(LinkKind::Phys)),
+        ] {
+            assert_eq!(text.parse::<LinkArg>().unwrap(), LinkArg::Nic(kind, mac));
+        }
+    }
+
+    #[test]
+    fn a_link_that_leads_nowhere_needs_no_name() {
+        let LinkArg::Link(link) = "dummy".parse().unwrap() else {
+            panic!("not a link");
+        };
+        assert_eq!(link.to_string(), "dummy:dummy");
+    }
+}

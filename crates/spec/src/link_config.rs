@@ -1,0 +1,414 @@
+//! What an attachment is asked to be: the table of its options, and their comparison.
+//!
+//! Each field of [`LinkConfig`] is an option of `netpipe attach`, of a label and of an engine's
+//! network, a key of topology files, and a line of `export`.
+
+// The doc comments are help texts, in which brackets mark what is optional.
+#![allow(rustdoc::broken_intra_doc_links)]
+
+use std::fmt::Display;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::options;
+use crate::{
+    AddressSpec, Alias, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
+    InList, Ipoib, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList, Pkey,
+    PortVlan, Publish, RouteSpec, ServiceName, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
+};
+use netpipe_base::{Error, Result};
+
+// What follows TARGET in `netpipe attach`. The comments of the fields are its help.
+#[derive(Debug, Clone, clap::Args)]
+pub struct AttachArgs {
+    /// The bridge (br0, bridge:lan), network interface (eth0, ipvlan:eth0, phys:eth1), container
+    /// (veth:db), registered network (net:acme) or `dummy` to connect to
+    pub link: LinkArg,
+    /// The addresses: 10.0.0.5/24, 10.0.0.5/24@10.0.0.1 with a default gateway, fd00::5/64, auto,
+    /// dhcp, dhcp6, slaac or none [default for net:NAME: auto]
+    #[arg(value_name = "ADDRESS")]
+    #[arg(num_args = 0.., allow_hyphen_values = false, value_delimiter = ',')]
+    pub addresses: Vec<AddressSpec>,
+    #[command(flatten)]
+    pub options: LinkConfig,
+}
+
+options! {
+    #[derive(Default, PartialEq, Eq, serde::Serialize)]
+    pub struct LinkConfig {
+        /// Use addresses that `ip reserve` or a Compose service reserved; after `detach`, they are
+        /// reserved again
+        #[arg(long)]
+        reserved: bool,
+        /// The name of the interface in the container [default: the first free name of np0, np1… if
+        /// the container also has networks of its engine, and of eth1, eth2… otherwise]
+        #[arg(short = 'i', long, value_name = "NAME")]
+        ifname: Option<IfName>,
+        /// The name of the host's end of the veth pair [default: derived from the target and the
+        /// interface]
+        #[arg(long, value_name = "NAME")]
+        host_ifname: Option<IfName>,
+        /// The VLAN on the bridge port or the network interface, untagged in the container
+        #[arg(long, value_name = "N", conflicts_with = "trunk")]
+        vlan: Option<VlanId>,
+        /// The tagged VLANs of the bridge port, such as 10,20-29 or 10,20,native=5
+        #[arg(long, value_name = "LIST")]
+        trunk: Option<Trunk>,
+        /// The outer VLAN tag (802.1ad) on the network interface; --vlan is the inner tag
+        #[arg(long, value_name = "N")]
+        svlan: Option<VlanId>,
+        /// The mode of macvlan (bridge, private, vepa, passthru, source), ipvlan (l2, l3, l3s) or IPoIB
+        /// (datagram, connected) [default: bridge, l2]
+        #[arg(long)]
+        mode: Option<LinkMode>,
+        /// A MAC address whose frames a macvlan in mode `source` accepts; repeatable
+        #[arg(long = "source-mac", value_name = "MAC")]
+        #[arg(value_delimiter = ',')]
+        source_macs: Vec<Mac>,
+        /// Add a host interface on the same network interface, so that the host can reach the
+        /// container
+        #[arg(long)]
+        host_shim: bool,
+        /// Enable VLAN filtering on a bridge that netpipe did not create, until its last VLAN port
+        /// is removed
+        #[arg(long)]
+        vlan_filtering: bool,
+        /// The interface in the other container [default: the first free ethN, from eth1]
+        #[arg(long, value_name = "NAME")]
+        peer_ifname: Option<IfName>,
+        /// An address of the other container's end, such as 10.0.0.2/30; repeatable
+        #[arg(long = "peer-address", value_name = "ADDRESS")]
+        #[arg(value_delimiter = ',')]
+        peer_addresses: Vec<StaticAddress>,
+        /// The MAC address of the other container's end, or U:STRING
+        #[arg(long, value_name = "MAC")]
+        peer_mac: Option<MacSpec>,
+        /// Move the network interface even if the host's default route uses it
+        #[arg(long)]
+        take_default_route: bool,
+        /// The partition key of an InfiniBand child interface [default: the parent's key]
+        #[arg(long, value_name = "KEY")]
+        pkey: Option<Pkey>,
+        /// The DHCP client ID, as text or as octets such as 01:02:… [default: derived from the
+        /// host, target and interface]
+        #[arg(long, value_name = "ID")]
+        dhcp_client_id: Option<DhcpClientId>,
+        /// The host name to send to DHCP servers [default: the container's name]
+        #[arg(long, value_name = "NAME")]
+        dhcp_hostname: Option<DhcpHostname>,
+        /// The time to wait for a DHCP server or a router [default: 20]
+        #[arg(long, value_name = "SECONDS")]
+        dhcp_timeout: Option<DhcpTimeout>,
+        /// The MAC address in the container; U:STRING derives a stable address from STRING
+        #[arg(long, value_name = "MAC")]
+        mac: Option<MacSpec>,
+        /// The MTU of both ends in bytes [default: the bridge's]
+        #[arg(long)]
+        mtu: Option<Mtu>,
+        /// The default gateway, one per address family; replaces an existing default route
+        #[arg(long = "gateway", value_name = "IP", value_delimiter = ',')]
+        gateways: Vec<IpAddr> = ip,
+        /// Add a default route through this link: to the network's gateway, to the bridge's own
+        /// address, or directly to the link if no gateway is needed
+        #[arg(long)]
+        default_route: bool,
+        /// The metric of the default route; existing default routes are kept, except one with the
+        /// same metric
+        #[arg(long, value_name = "N")]
+        metric: Option<u32>,
+        /// An additional route, DST[,via=GATEWAY][,metric=N][,table=N][,mtu=N][,advmss=N];
+        /// repeatable
+        #[arg(long = "route", value_name = "ROUTE")]
+        routes: Vec<RouteSpec>,
+        /// A kernel setting in the container, such as net.ipv4.ip_forward=1; repeatable
+        #[arg(long = "sysctl", value_name = "KEY=VALUE")]
+        sysctls: Vec<Sysctl>,
+        /// Publish a container port on the host, as [ADDRESS:]HOST-PORT:PORT[/udp], on a network
+        /// with --tenant or --nat; repeatable
+        #[arg(short = 'p', long, value_name = "PORT")]
+        #[arg(value_delimiter = ',')]
+        publish: Vec<Publish>,
+        /// An additional DNS name for the container; repeatable
+        #[arg(long = "alias", value_name = "NAME")]
+        #[arg(value_delimiter = ',')]
+        aliases: Vec<Alias>,
+        /// Make the container a backend of this service, which balances connections to one address
+        /// across its backends in the tenant; repeatable
+        #[arg(long = "service", value_name = "NAME")]
+        #[arg(value_delimiter = ',')]
+        services: Vec<ServiceName>,
+        /// The inbound access list: the clients that may connect to the container, such as '5432
+        /// from api, 22 from lan' [default: the network's list, or any]
+        #[arg(long = "in", value_name = "LIST")]
+        inbound: Option<InList>,
+        /// The outbound access list: the destinations outside the tenant that the container may
+        /// connect to, such as 'api.example.com:443' or none [default: the network's list, or any]
+        #[arg(long = "out", value_name = "LIST")]
+        outbound: Option<OutList>,
+        /// The network in which the addresses are registered [default: the link's network]
+        #[arg(long, value_name = "NAME")]
+        network: Option<NetworkName>,
+        /// A subnet from which `auto` assigns addresses; repeatable
+        #[arg(long = "subnet", value_name = "SUBNET")]
+        #[arg(value_delimiter = ',')]
+        subnets: Vec<IpNetwork> = subnet,
+        /// Do not register the addresses
+        #[arg(long)]
+        no_register: bool,
+        /// Do not probe the network to check whether an IP address or the MAC address is in use
+        #[arg(long)]
+        no_probe: bool,
+        /// Accept an address in the subnet of another interface of the container
+        #[arg(long)]
+        same_subnet: bool,
+        /// Do not announce the addresses (gratuitous ARP, unsolicited neighbour advertisement)
+        #[arg(long)]
+        no_announce: bool,
+        /// Do not add a firewall rule, even if the host drops the bridge's traffic
+        #[arg(long)]
+        no_firewall: bool,
+        /// Recreate the interface if it differs by more than additional addresses. The new
+        /// interface has only the options of this command, but keeps its access lists, services and
+        /// shaping; its other addresses are freed
+        #[arg(long)]
+        replace: bool,
+    }
+}
+
+impl LinkConfig {
+    /// The VLANs of the port or on the NIC, from `vlan` or `trunk`.
+    pub fn port_vlan(&self) -> Option<PortVlan> {
+        let trunk = || self.trunk.clone().map(PortVlan::Trunk);
+        self.vlan.map(PortVlan::Access).or_else(trunk)
+    }
+
+    /// Takes the VLAN of the requested network. Other VLANs are an error.
+    pub fn join_vlan(&mut self, network: Option<VlanId>) -> Result<()> {
+        if let (Some(given), Some(own)) = (self.port_vlan(), network)
+            && given.access() != network
+        {
+            let why = format!("the network is in VLAN {own}, not in `{given}`");
+            let hint = "leave --vlan and --trunk out, or specify the bridge itself";
+            return Err(Error::usage(why).hint(hint));
+        }
+        self.vlan = self.vlan.or(network);
+        Ok(())
+    }
+
+    pub fn nic_mode(&self) -> Option<NicMode> {
+        self.mode.and_then(LinkMode::of_nic)
+    }
+
+    pub fn ipoib(&self) -> Ipoib {
+        Ipoib {
+            pkey: self.pkey,
+            mode: self.mode.and_then(LinkMode::of_ipoib),
+        }
+    }
+
+    pub fn dhcp(&self) -> DhcpOptions {
+        DhcpOptions {
+            client_id: self.dhcp_client_id.clone(),
+            hostname: self.dhcp_hostname.clone(),
+            timeout: self.dhcp_timeout,
+        }
+    }
+}
+
+/// How an attachment differs from a request.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Diff {
+    /// What contradicts the request or is missing, such as `its MTU is 1500, not 9000`.
+    pub conflicts: Vec<String>,
+    /// What the attachment has beyond the request. Only `apply --prune` objects to these.
+    pub extras: Vec<String>,
+}
+
+impl Diff {
+    /// Compares a request's options with those that an attachment `has`.
+    #[rustfmt::skip] // One line for each comparison.
+    pub fn options(&mut self, asked: &Attachment, has: &LinkConfig) {
+        let (vlan, has_vlan) = (asked.port_vlan(), has.port_vlan());
+        let gateways = asked.all_gateways();
+        // If only one of the two is a veth pair, the links differ, and that is the whole difference.
+        let are_pairs = asked.peer.is_some() && has.peer_ifname.is_some();
+
+        self.value("MAC", &asked.mac, &has.mac, "none");
+        self.value("MTU", &asked.mtu, &has.mtu, "none");
+        self.value("partition", &asked.pkey, &has.pkey, "the parent's");
+        self.value("mode", &asked.ipoib().mode, &has.ipoib().mode, "the parent's");
+        if are_pairs {
+            self.value("other end", &asked.peer_ifname, &has.peer_ifname, "none");
+            self.value("other end's MAC", &asked.peer_mac, &has.peer_mac, "none");
+        }
+        self.value("DHCP client id", &asked.dhcp_client_id, &has.dhcp_client_id, "the owner's");
+        self.value("DHCP host name", &asked.dhcp_hostname, &has.dhcp_hostname, "the owner's");
+        self.value("host interface", &asked.host_ifname, &has.host_ifname, "none");
+        self.value("network", &asked.network, &has.network, "none");
+        self.value("metric", &asked.metric, &has.metric, "the default");
+        self.value("VLAN", &vlan, &has_vlan, "none");
+        self.value("mode", &asked.nic_mode(), &has.nic_mode(), "none");
+        self.value("provider's VLAN", &asked.svlan, &has.svlan, "none");
+        // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
+        if let (Some(_), None, Some(outer)) = (&vlan, asked.svlan, has.svlan) {
+            self.conflicts.push(format!("its provider's VLAN is {outer}, not none"));
+        }
+        self.conflict(asked.no_register && !has.no_register, "its addresses are registered");
+        self.conflict(has.no_register && !asked.no_register, "its addresses are not registered");
+        if are_pairs {
+            self.missing(&asked.peer_addresses, &has.peer_addresses, "its other end has no address {}");
+        }
+        self.missing(&gateways, &has.gateways, "it has no default route via {}");
+        let has_default = has.default_route || !has.gateways.is_empty();
+        self.conflict(asked.default_route && !has_default, "it has no default route");
+        self.conflict(asked.host_shim && !has.host_shim, "it has no host shim");
+        self.missing(&asked.source_macs, &has.source_macs, "it does not accept frames from {}");
+        self.missing(&asked.publish, &has.publish, "it does not publish {}");
+        self.missing(&asked.aliases, &has.aliases, "it has no alias `{}`");
+        self.missing(&asked.routes, &has.routes, "it has no route {}");
+        self.missing(&asked.sysctls, &has.sysctls, "it lacks the sysctl {}");
+
+        self.surplus(&asked.routes, &has.routes, "it has the route {}");
+        self.surplus(&asked.publish, &has.publish, "it publishes {}");
+        self.surplus(&asked.aliases, &has.aliases, "it has the alias `{}`");
+        self.surplus(&asked.sysctls, &has.sysctls, "it has the sysctl {}");
+        // A lease may bring its own default route.
+        if !asked.wants_lease() {
+            if !asked.default_route {
+                self.surplus(&gateways, &has.gateways, "it has a default route via {}");
+                self.extra(has.default_route, "it has a default route");
+            }
+            self.extra(has.metric.is_some() && asked.metric.is_none(), "its default route has a metric");
+        }
+        if vlan.is_none() {
+            self.surplus(&[], has_vlan.as_slice(), "it is in VLAN {}");
+        }
+        self.extra(has.host_shim && !asked.host_shim, "it has a host shim");
+        self.surplus(&asked.source_macs, &has.source_macs, "it accepts frames from {}");
+        if are_pairs {
+            self.surplus(&asked.peer_addresses, &has.peer_addresses, "its other end has the address {}");
+        }
+    }
+
+    /// Adds a conflict if the requested value differs. `unset` is the text for a missing value.
+    pub fn value<T>(&mut self, name: &str, asked: &Option<T>, has: &Option<T>, unset: &str)
+    where
+        T: PartialEq + Display,
+    {
+        if let Some(asked) = asked.as_ref().filter(|_| asked != has) {
+            let has = has.as_ref().map_or_else(|| unset.into(), T::to_string);
+            let conflict = format!("its {name} is {has}, not {asked}");
+            self.conflicts.push(conflict);
+        }
+    }
+
+    fn conflict(&mut self, applies: bool, message: &str) {
+        self.conflicts.extend(applies.then(|| message.into()));
+    }
+
+    fn extra(&mut self, applies: bool, message: &str) {
+        self.extras.extend(applies.then(|| message.into()));
+    }
+
+    /// A conflict for each item that is only asked for. The item replaces `{}` in the message.
+    fn missing<T: PartialEq + Display>(&mut self, asked: &[T], has: &[T], message: &str) {
+        self.conflicts.extend(only_in(asked, has, message));
+    }
+
+    /// An extra for each item that only the attachment has.
+    pub fn surplus<T: PartialEq + Display>(&mut self, asked: &[T], has: &[T], message: &str) {
+        self.extras.extend(only_in(has, asked, message));
+    }
+}
+
+fn only_in<T: PartialEq + Display>(
+    items: &[T],
+    others: &[T],
+    message: &str,
+) -> impl Iterator<Item = String> {
+    let only = items.iter().filter(|item| !others.contains(item));
+    only.map(|item| message.replace("{}", &item.to_string()))
+}
+
+/// One example of each option, for the tests of engines, topology files, records and comparison.
+#[doc(hidden)]
+#[allow(clippy::unwrap_used, reason = "only tests call it")]
+pub mod samples {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::AttachArgs;
+
+    /// The arguments that the option needs | the option | the conflict with an attachment that was
+    /// made without the option | the extra of one that was made with it.
+    const TABLE: &str = "\
+br0 10.0.0.5/24 | --reserved | |
+br0 none | --ifname=lan0 | |
+br0 none | --host-ifname=end | its host interface is np |
+br0 none | --vlan=10 | its VLAN is none, not 10 | it is in VLAN 10
+br0 none | --trunk=10,20-29 | its VLAN is none, not trunk:10,20-29 | it is in VLAN trunk:10,20-29
+macvlan:eth0 none --vlan=10 | --svlan=100 | its provider's VLAN is none, not 100 |
+macvlan:eth0 none | --mode=vepa | its mode is bridge, not vepa |
+ipoib:ib0 none | --mode=datagram | its mode is the parent's, not datagram |
+macvlan:eth0 none --mode=source --source-mac=02:00:00:00:00:01 | --source-mac=02:00:00:00:00:02 \
+    | it does not accept frames from 02:00:00:00:00:02 | it accepts frames from 02:00:00:00:00:02
+macvlan:eth0 none | --host-shim | it has no host shim | it has a host shim
+br0 none --vlan=10 | --vlan-filtering | |
+veth:db none | --peer-ifname=far | its other end is eth1, not far |
+veth:db none | --peer-address=10.0.0.2/30 | its other end has no address 10.0.0.2/30 \
+    | its other end has the address 10.0.0.2/30
+veth:db none | --peer-mac=U:db | its other end's MAC is 02: |
+phys:eth0 none | --take-default-route | |
+ipoib:ib0 none | --pkey=0x8001 | its partition is the parent's, not 0x8001 |
+br0 dhcp | --dhcp-client-id=id | its DHCP client id is the owner's, not id |
+br0 dhcp | --dhcp-hostname=true | its DHCP host name is the owner's, not true |
+br0 dhcp | --dhcp-timeout=5 | |
+br0 none | --mac=U:web | its MAC is 02: |
+br0 none | --mtu=1400 | its MTU is 1500, not 1400 |
+br0 10.0.0.5/24 fd00::5/64 | --gateway=10.0.0.1,fd00::1 | it has no default route via 10.0.0.1 \
+    | it has a default route via 10.0.0.1
+dummy 10.0.0.5/32 | --default-route | it has no default route | it has a default route
+br0 10.0.0.5/24@10.0.0.1 | --metric=7 | its metric is the default, not 7 \
+    | its default route has a metric
+br0 10.0.0.5/24 --route=10.8.0.0/16 | --route=10.9.0.0/16,via=10.0.0.9 \
+    | it has no route 10.9.0.0/16,via=10.0.0.9 | it has the route 10.9.0.0/16,via=10.0.0.9
+br0 none | --sysctl=net.ipv4.ip_forward=1 | it lacks the sysctl net/ipv4/ip_forward=1 \
+    | it has the sysctl net/ipv4/ip_forward=1
+br0 10.0.0.5/24 | --publish=8080:80,53:53/udp | it does not publish 8080:80 | it publishes 8080:80
+br0 none | --alias=www | it has no alias `www` | it has the alias `www`
+br0 none | --service=api,web | |
+br0 none | --in=proxy,lan | |
+br0 none | --out=api.example.com:443,lan | |
+br0 none | --network=lan | its network is br0, not lan |
+br0 auto | --subnet=10.0.0.0/24,fd00::/64 | |
+br0 none | --no-register | its addresses are registered |
+br0 none | --no-probe | |
+br0 none | --same-subnet | |
+br0 none | --no-announce | |
+br0 none | --no-firewall | |
+br0 none | --replace | |";
+
+    /// The rows, each with its four columns.
+    pub fn all() -> impl Iterator<Item = [&'static str; 4]> {
+        let columns = |row: &'static str| row.split('|').map(str::trim).collect::<Vec<_>>();
+        TABLE
+            .lines()
+            .map(move |row| columns(row).try_into().unwrap())
+    }
+
+    /// Parses what follows TARGET in `netpipe attach`.
+    pub fn parse(line: &str) -> AttachArgs {
+        let command = AttachArgs::augment_args(Command::new("attach")).no_binary_name(true);
+        let matches = command.try_get_matches_from(line.split_whitespace());
+        AttachArgs::from_arg_matches(&matches.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn every_option_has_a_sample() {
+        let command = AttachArgs::augment_args(Command::new("attach"));
+        for long in command.get_arguments().filter_map(clap::Arg::get_long) {
+            let is_sample = |row: [&str; 4]| row[1][2..].split('=').next() == Some(long);
+            assert!(all().any(is_sample), "--{long} has no sample");
+        }
+    }
+}

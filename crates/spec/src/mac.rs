@@ -1,0 +1,154 @@
+//! Hardware addresses.
+
+use std::fmt;
+use std::str::FromStr;
+
+use md5::{Digest, Md5};
+
+use crate::{refused, serde_as_text};
+use netpipe_base::{Error, Result};
+
+/// A unicast Ethernet address, six bytes (IEEE 802).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Mac(pub [u8; 6]);
+
+impl Mac {
+    /// A locally administered unicast address that depends on `seed` alone.
+    ///
+    /// The first byte is `02`: bit 1 (locally administered) set, bit 0 (group) clear.
+    pub fn derived(seed: &[u8]) -> Self {
+        let digest = Md5::digest(seed);
+        Self([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
+    }
+
+    /// pipework's `U:string`: the first ten hex digits of `echo $string | md5sum` behind
+    /// `02` (the MACADDR case of the pipework script). The shell leaves one blank between
+    /// words, and echo ends the line.
+    pub fn from_unique_string(text: &str) -> Self {
+        let words: Vec<_> = text.split_ascii_whitespace().collect();
+        Self::derived(format!("{}\n", words.join(" ")).as_bytes())
+    }
+}
+
+/// The bytes of an address as systems print it: with colons or dashes between them, in groups of
+/// two with dots, or without any sign.
+fn octets(text: &str) -> std::result::Result<[u8; 6], &'static str> {
+    let sign = text.chars().find(|sign| ":-.".contains(*sign));
+    let (groups, digits): (Vec<&str>, usize) = match sign {
+        Some('.') => (text.split('.').collect(), 4),
+        Some(sign) => (text.split(sign).collect(), 2),
+        None => (vec![text], 12),
+    };
+    let is_hex = |group: &&str| {
+        group.len() == digits && group.bytes().all(|digit| digit.is_ascii_hexdigit())
+    };
+    let number = u64::from_str_radix(&groups.concat(), 16).ok();
+    match (
+        number.filter(|_| groups.iter().all(is_hex)),
+        groups.len() * digits,
+    ) {
+        (Some(number), 12) => {
+            let [_, _, bytes @ ..] = number.to_be_bytes();
+            Ok(bytes)
+        }
+        (_, 13..) => Err("it has more than six bytes"),
+        _ => Err("it takes six bytes of two hex digits"),
+    }
+}
+
+impl FromStr for Mac {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let refuse = |why: &str| {
+            let hint = "write six hex bytes such as 02:42:ac:11:00:02, or `U:some-string`";
+            refused(text, format_args!("a MAC address: {why}"), hint)
+        };
+        let bytes = octets(text).map_err(refuse)?;
+        if bytes[0] & 1 == 1 {
+            return Err(refuse("the group bit is set, so it is a multicast address"));
+        }
+        if bytes == [0; 6] {
+            return Err(refuse("it is all zeros"));
+        }
+        Ok(Self(bytes))
+    }
+}
+
+impl fmt::Display for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [a, b, c, d, e, g] = self.0;
+        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
+    }
+}
+
+impl fmt::Debug for Mac {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+serde_as_text!(Mac);
+
+/// A MAC address as the user gives it: literal, or `U:string` for a stable one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MacSpec(pub Mac);
+
+impl FromStr for MacSpec {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text.strip_prefix("U:") {
+            Some("") => Err(Error::usage("`U:` needs a string after the colon")
+                .hint("as in `--mac U:web`, which gives the same address each time")),
+            Some(unique) if unique.len() > 4096 => Err(Error::usage(
+                "the string after `U:` is longer than 4096 bytes",
+            )),
+            Some(unique) => Ok(Self(Mac::from_unique_string(unique))),
+            None => text.parse().map(Self),
+        }
+    }
+}
+
+impl fmt::Display for MacSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+serde_as_text!(MacSpec);
+
+#[cfg(test)]
+mod tests {
+    use super::{Mac, MacSpec};
+
+    #[test]
+    fn the_forms_of_other_systems_are_read() {
+        let mac: Mac = "02:a1:00:00:00:07".parse().unwrap();
+        for text in [
+            "02:A1:00:00:00:07",
+            "02-A1-00-00-00-07",
+            "02a1.0000.0007",
+            "02A100000007",
+        ] {
+            assert_eq!(text.parse::<Mac>().unwrap(), mac, "{text}");
+        }
+        for bad in [
+            "02:a1-00:00:00:07",
+            "02a1.0000.00.07",
+            "02a1:0000:0007",
+            "02.a1.00.00.00.07",
+            "02a10000000",
+            "0x02a1000007",
+        ] {
+            assert!(bad.parse::<Mac>().is_err(), "{bad} was accepted");
+        }
+    }
+
+    #[test]
+    fn unique_strings_give_pipeworks_addresses() {
+        // echo hello | md5sum = b1946ac92492d2347c6235b4d2611184
+        let MacSpec(mac) = "U:hello".parse().unwrap();
+        assert_eq!(mac.to_string(), "02:b1:94:6a:c9:24");
+    }
+}

@@ -1,0 +1,382 @@
+//! Options that the command line, engines and topology files share. [`options!`] defines each one
+//! once: clap reads it from words, and [`Options::set`] from any other [`Source`], by the same grammar.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::num::ParseIntError;
+use std::str::FromStr;
+
+use clap::builder::ValueParserFactory;
+use clap::{Arg, Args, Command};
+use serde_json::Value;
+
+use crate::{near_miss, shown};
+use netpipe_base::{Error, Result};
+
+/// The longest value, in bytes.
+const LONGEST: usize = 4096;
+
+/// Parses an argument for clap by the grammar of its type; hints go below the message.
+pub fn grammar<T: FromStr<Err = Error> + 'static>(text: &str) -> Result<T, String> {
+    by(str::parse)(text)
+}
+
+/// The same for a grammar that is a function.
+pub fn by<T: 'static>(
+    grammar: fn(&str) -> Result<T>,
+) -> impl Fn(&str) -> Result<T, String> + Clone {
+    move |text| {
+        grammar(text).map_err(|error| {
+            let hints = error.hints().iter();
+            let hints: String = hints.map(|hint| format!("\nhint: {hint}")).collect();
+            format!("{error}{hints}")
+        })
+    }
+}
+
+/// clap's error in one line, without the usage.
+pub fn mistake(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let lines = text.lines().map(str::trim);
+    let lines: Vec<&str> = lines.take_while(|line| !line.is_empty()).collect();
+    // clap quotes a wrong word as it is, and engines pass the line on to a terminal.
+    let line = lines.join(" ").replace(char::is_control, "\u{fffd}");
+    line.trim_start_matches("error: ").to_owned()
+}
+
+/// Makes clap parse arguments of these types by their own grammars.
+macro_rules! arguments {
+    ($($type:ident)*) => {$(
+        impl ValueParserFactory for super::$type {
+            type Parser = fn(&str) -> Result<Self, String>;
+
+            fn value_parser() -> Self::Parser {
+                grammar
+            }
+        }
+    )*};
+}
+
+arguments! {
+    AddressRange AddressSpec ComposeName Datapath DhcpClientId DhcpHostname DhcpTimeout IfName
+    LinkArg LinkMode LinkSpec Mac MacSpec Mtu NetworkName OvsdbRemote Percent Pkey Rate Reservation
+    RouteSpec Size StaticAddress Sysctl Target Time TopologyName Tos Trunk Ttl TunnelKey TunnelKind
+    Alias InList OutList Publish TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
+    TargetArg
+}
+
+/// Defines a struct of options as `#[derive(Args)]` does, and implements [`Options`] for it.
+/// `= grammar` after a type replaces its `FromStr`; `..field: Type` at the end adds other options.
+#[macro_export]
+macro_rules! options {
+    (
+        $(#[$meta:meta])*
+        pub struct $name:ident {
+            $($(#[$attribute:meta])* $field:ident: $type:ident $(<$inner:ident>)? $(= $by:path)?,)*
+            $(..$more:ident: $others:ty,)?
+        }
+    ) => {
+        #[derive(Debug, Clone, clap::Args)]
+        $(#[$meta])*
+        pub struct $name {
+            $(
+                $(#[$attribute])*
+                #[arg($(value_parser = $crate::options::by($by))?)]
+                pub $field: $type $(<$inner>)?,
+            )*
+            $(#[command(flatten)] pub $more: $others,)?
+        }
+
+        impl $crate::options::Options for $name {
+            fn set<S: $crate::options::Source>(
+                &mut self,
+                arg: &clap::Arg,
+                source: &mut S,
+            ) -> ::std::result::Result<(), S::Error> {
+                $(if arg.get_id() == stringify!($field) {
+                    self.$field = options!(@read source, $type $(<$inner>)? $(, $by)?);
+                })*
+                $(self.$more.set(arg, source)?;)?
+                Ok(())
+            }
+        }
+    };
+    (@read $given:ident, bool) => { $given.switch()? };
+    (@read $given:ident, Vec<$inner:ident>, $by:path) => { $given.all($by)? };
+    (@read $given:ident, Option<$inner:ident>, $by:path) => { Some($given.one($by)?) };
+    (@read $given:ident, $type:ident, $by:path) => { $given.one($by)? };
+    (@read $given:ident, $type:ident $(<$inner:ident>)?) => {
+        options!(@read $given, $type $(<$inner>)?, $crate::options::parse)
+    };
+}
+
+pub trait Options: Args {
+    /// Sets the field of `arg` to the value that `source` has for it.
+    fn set<S: Source>(&mut self, arg: &Arg, source: &mut S) -> Result<(), S::Error>;
+}
+
+/// The value of one option, which is read as a switch, a list or a single value.
+pub trait Source {
+    type Error;
+
+    fn switch(&mut self) -> Result<bool, Self::Error>;
+    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, Self::Error>;
+    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, Self::Error>;
+}
+
+/// The error of a `FromStr`.
+pub trait Refusal: Display + Sized {
+    fn into_error(self) -> Error {
+        Error::usage(self.to_string())
+    }
+}
+
+impl Refusal for Infallible {}
+impl Refusal for ParseIntError {}
+impl Refusal for Error {
+    fn into_error(self) -> Error {
+        self
+    }
+}
+
+pub fn parse<T: FromStr<Err: Refusal>>(text: &str) -> Result<T> {
+    text.parse().map_err(Refusal::into_error)
+}
+
+/// An engine's option with its value: a text, a number, a list of these, or a switch.
+pub struct Entry<'a> {
+    pub arg: &'a Arg,
+    pub key: &'a str,
+    pub value: &'a Value,
+}
+
+impl Source for Entry<'_> {
+    type Error = Error;
+
+    fn switch(&mut self) -> Result<bool> {
+        switch(self.key, self.value)
+    }
+
+    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>> {
+        let texts = texts(self.key, self.value)?;
+        let delimiter = self.arg.get_value_delimiter();
+        let parts = texts
+            .iter()
+            .flat_map(|text| text.split(|c| Some(c) == delimiter));
+        let all: Result<_> = parts.map(grammar).collect();
+        all.map_err(|error| error.while_doing(&format!("option `{}`", self.key)))
+    }
+
+    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T> {
+        match <[T; 1]>::try_from(self.all(grammar)?) {
+            Ok([value]) => Ok(value),
+            Err(_) => Err(Error::usage(format!(
+                "the option `{}` takes one value",
+                self.key
+            ))),
+        }
+    }
+}
+
+/// Options by name, as an engine has them. Readers take theirs out, and [`Given::finish`] refuses
+/// the rest.
+#[derive(Debug, Default)]
+pub struct Given {
+    values: BTreeMap<String, Value>,
+    /// The names that readers have looked for.
+    known: Vec<String>,
+}
+
+impl Given {
+    pub fn new(values: BTreeMap<String, Value>) -> Self {
+        let known = Vec::new();
+        Self { values, known }
+    }
+
+    /// Reads what [`Given::words`] wrote.
+    pub fn of_words(words: &[String]) -> Self {
+        let mut values = BTreeMap::new();
+        for word in words.iter().map(|word| word.trim_start_matches('-')) {
+            let Some((key, text)) = word.split_once('=') else {
+                values.insert(word.to_owned(), true.into());
+                continue;
+            };
+            if let Value::Array(all) = values.entry(key.into()).or_insert(Value::Array(Vec::new()))
+            {
+                all.push(text.into());
+            }
+        }
+        Self::new(values)
+    }
+
+    /// The options of `T` as records store them: `--KEY=VALUE` or `--KEY`, sorted by key.
+    pub fn words<T: Options>(&self) -> Result<Vec<String>> {
+        let command = T::augment_args(Command::new("netpipe"));
+        let mut words = Vec::new();
+        for (key, value) in &self.values {
+            let arg = command
+                .get_arguments()
+                .find(|arg| arg.get_long() == Some(key));
+            match arg.map(|arg| arg.get_action().takes_values()) {
+                Some(true) => {
+                    words.extend(
+                        texts(key, value)?
+                            .iter()
+                            .map(|text| format!("--{key}={text}")),
+                    );
+                }
+                Some(false) if switch(key, value)? => words.push(format!("--{key}")),
+                _ => {}
+            }
+        }
+        Ok(words)
+    }
+
+    pub fn has(&self, key: &str) -> bool {
+        self.values.contains_key(key)
+    }
+
+    /// An option's text, which stays for its reader.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        self.values.get(key)?.as_str()
+    }
+
+    /// The name of one given option of `T`.
+    pub fn any_of<T: Options>(&self) -> Option<String> {
+        let command = T::augment_args(Command::new("netpipe"));
+        let mut keys = command.get_arguments().filter_map(Arg::get_long);
+        keys.find(|key| self.has(key)).map(Into::into)
+    }
+
+    /// Takes the options of `T`. Those not given have their variable's value or their default.
+    pub fn take<T: Options>(&mut self) -> Result<T> {
+        let is_given = |arg: &Arg| arg.get_long().is_some_and(|key| self.has(key));
+        let command = T::augment_args(Command::new("netpipe"));
+        let command = command.mut_args(|arg| match is_given(&arg) {
+            true => arg.env(None::<&str>),
+            false => arg,
+        });
+        for arg in command.get_arguments().filter(|arg| is_given(arg)) {
+            let mut others = command.get_arg_conflicts_with(arg).into_iter();
+            if let Some(other) = others.find(|other| is_given(other)) {
+                let [one, other] = [arg, other].map(|arg| arg.get_long().unwrap_or_default());
+                let why = format!("the option `{one}` cannot be used with `{other}`");
+                return Err(Error::usage(why).hint("leave one of the two out"));
+            }
+        }
+        let defaults = command.clone().try_get_matches_from(["netpipe"]);
+        let defaults = defaults.and_then(|found| T::from_arg_matches(&found));
+        let mut options = defaults.map_err(|error| Error::usage(mistake(&error)))?;
+        for arg in command.get_arguments() {
+            let key = arg.get_long().unwrap_or_default();
+            let value = self
+                .remove(key)
+                .filter(|value| *value != Value::Array(Vec::new()));
+            if let Some(value) = &value {
+                options.set(arg, &mut Entry { arg, key, value })?;
+            }
+        }
+        Ok(options)
+    }
+
+    pub fn take_text(&mut self, key: &str) -> Result<Option<String>> {
+        self.remove(key).map(|value| text(key, &value)).transpose()
+    }
+
+    pub fn take_switch(&mut self, key: &str) -> Result<bool> {
+        self.remove(key)
+            .map_or(Ok(false), |value| switch(key, &value))
+    }
+
+    fn remove(&mut self, key: &str) -> Option<Value> {
+        self.known.push(key.to_owned());
+        self.values.remove(key)
+    }
+
+    /// Refuses an option that no reader took.
+    pub fn finish(self) -> Result<()> {
+        let Some(key) = self.values.keys().next() else {
+            return Ok(());
+        };
+        let error = Error::usage(format!("there is no option `{}`", shown(key)));
+        Err(
+            match near_miss(key, self.known.iter().map(String::as_str)) {
+                Some(near) => error.hint(format!("did you mean `{near}`?")),
+                None => error.hint("the options are those of `netpipe attach`, without the dashes"),
+            },
+        )
+    }
+}
+
+fn texts(key: &str, value: &Value) -> Result<Vec<String>> {
+    let all = value
+        .as_array()
+        .map_or(std::slice::from_ref(value), Vec::as_slice);
+    all.iter().map(|value| text(key, value)).collect()
+}
+
+fn text(key: &str, value: &Value) -> Result<String> {
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Number(number) => number.to_string(),
+        _ => String::new(),
+    };
+    match text.is_empty() || text.len() > LONGEST {
+        true => Err(Error::usage(format!(
+            "the option `{key}` needs a text or a number"
+        ))),
+        false => Ok(text),
+    }
+}
+
+/// Docker and Podman pass switches as texts.
+fn switch(key: &str, value: &Value) -> Result<bool> {
+    match value {
+        Value::Bool(is_set) => Ok(*is_set),
+        Value::String(text) if ["", "true"].contains(&text.as_str()) => Ok(true),
+        Value::String(text) if text == "false" => Ok(false),
+        _ => Err(Error::usage(format!("the option `{key}` is true or false"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, Command, FromArgMatches};
+
+    use super::{Given, Options};
+    use crate::{LinkConfig, TunnelOptions, samples};
+
+    /// Checks that both ways read the same.
+    fn read_alike<T: Options + std::fmt::Debug>(line: &str) {
+        let words: Vec<String> = line.split_whitespace().map(Into::into).collect();
+        let command = <T as Args>::augment_args(Command::new("netpipe")).no_binary_name(true);
+        let mut given = Given::of_words(&words);
+        let found = command.try_get_matches_from(&words).unwrap();
+        let typed = <T as FromArgMatches>::from_arg_matches(&found).unwrap();
+        let mut sorted = words;
+        sorted.sort_by_key(|word| word.split('=').next().unwrap().to_owned());
+        assert_eq!(given.words::<T>().unwrap(), sorted);
+        let taken: T = given.take().unwrap();
+        assert_eq!(format!("{taken:?}"), format!("{typed:?}"));
+        given.finish().unwrap();
+    }
+
+    #[test]
+    fn engines_and_the_command_line_read_every_option_alike() {
+        for [needed, option, ..] in samples::all() {
+            let options = needed.find("--").map_or("", |at| &needed[at..]);
+            read_alike::<LinkConfig>(&format!("{options} {option}"));
+        }
+        let line = "--local=10.0.0.1 --remote=10.0.0.2 --group=239.1.1.1 --key=7 --vni=8 --dev=eth0
+            --ttl=inherit --port=4790 --mtu=1400";
+        let command = TunnelOptions::augment_args(Command::new("netpipe"));
+        for key in command.get_arguments().filter_map(|arg| arg.get_long()) {
+            assert!(
+                line.contains(&format!("--{key}=")) || key == "tos",
+                "no --{key}"
+            );
+        }
+        read_alike::<TunnelOptions>(line);
+    }
+}

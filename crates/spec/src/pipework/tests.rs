@@ -1,0 +1,250 @@
+use super::{Found, HostLink, Line, Meaning, Parsed, Plug, parse};
+use crate::IfName;
+use netpipe_base::Result;
+
+fn read(line: &str) -> Result<Parsed> {
+    parse(line.split(' ').map(Into::into).collect())
+}
+
+fn plug(line: &str) -> Plug {
+    let Line::Plug(plug) = read(line).unwrap().line else {
+        panic!("{line} plugs nothing in");
+    };
+    *plug
+}
+
+/// The meaning of a line if the first word's link is `there`, and there is no other.
+fn meant(line: &str, there: Found) -> Result<Meaning> {
+    let plug = plug(line);
+    let name: IfName = match &plug.link {
+        HostLink::Name(name) => name.clone(),
+        HostLink::Nic(_) => "eth7".parse().unwrap(),
+    };
+    plug.meaning(&name, |asked| {
+        Ok(if *asked == name {
+            there
+        } else {
+            Found::Missing
+        })
+    })
+}
+
+fn some(thing: Option<impl ToString>) -> String {
+    thing.map_or_else(|| "-".into(), |thing| thing.to_string())
+}
+
+fn all(things: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<_> = things.into_iter().map(|one| one.to_string()).collect();
+    texts.join(",")
+}
+
+fn shown(meaning: &Meaning) -> String {
+    let request = &meaning.request;
+    [
+        request.target.to_string(),
+        request.link.to_string(),
+        some(request.ifname.as_ref()),
+        some(request.host_ifname.as_ref()),
+        all(&request.addresses),
+        all(&request.gateways),
+        all(request.routes.iter().map(|route| route.destination)),
+        some(request.mac.as_ref().map(|mac| mac.0)),
+        some(request.port_vlan()),
+    ]
+    .join(" ")
+}
+
+use Found::{Bridge, Infiniband, Missing, Nic, Ovs};
+
+/// The state of the first word's link, and lines with their meaning then.
+const FORMS: &[(Found, &str)] = &[
+    (
+        Missing,
+        "br1 web 10.0.0.1/24 => web br1 eth1 - 10.0.0.1/24   - -
+         dummy web 10.0.0.1/24 => web dummy:dummy eth1 - 10.0.0.1/24   - -
+         dummy3 web 10.0.0.1/24 => web dummy:dummy3 eth1 - 10.0.0.1/24   - -
+         ovs0 web dhcp @10 => web ovs0 eth1 - dhcp   - 10
+         br1 web dhclient:-6 => web br1 eth1 - dhcp6   - -
+         br1 netns:blue 10.0.0.1/24 => netns:blue br1 eth1 - 10.0.0.1/24   - -",
+    ),
+    (
+        Bridge,
+        "br1 -i eth2 -l app1 web 10.0.0.1/24 => web br1 eth2 app1 10.0.0.1/24   - -
+         br1 -a 4 web 10.0.0.1/24 => web br1 eth1 - 10.0.0.1/24   - -
+         br1 -a inet6 web fd00::5/64@fd00::1 => web br1 eth1 - fd00::5/64 fd00::1  - -
+         br1 web fd00::5/64@fe80::1 => web br1 eth1 - fd00::5/64 fe80::1  - -
+         br1 web 10.0.0.5/255.255.0.0 => web br1 eth1 - 10.0.0.5/16   - -
+         br1 web 10.0.0.5/24@10.9.0.1 => web br1 eth1 - 10.0.0.5/24 10.9.0.1 10.9.0.1/32 - -
+         br1 web 0/0 => web br1 eth1 - none   - -
+         br1 web 0/0@10.9.0.1 => web br1 eth1 - none 10.9.0.1 10.9.0.1/32 - -",
+    ),
+    (
+        Ovs,
+        "br1 -l app1 -i eth2 web 10.0.0.1/24 => web br1 eth2 app1 10.0.0.1/24   - -",
+    ),
+    (
+        Nic,
+        "eth0 web 10.0.0.1/24 => web eth0 eth1 - 10.0.0.1/24   - -
+         eth0 web 10.0.0.1/24 U:myhost.foo.com@10 => web eth0 eth1 - 10.0.0.1/24   02:72:6c:cd:9b:8d 10
+         eth0 web 10.0.0.1/24 26:2e:71:98:60:8f@10@x => web eth0 eth1 - 10.0.0.1/24   26:2e:71:98:60:8f 10
+         --direct-phys eth0 web 0/0 => web phys:eth0 eth1 - none   - -
+         --direct-phys mac:26:2e:71:98:60:8f -i c0 web 0/0 => web phys:eth7 c0 - none   - -
+         --direct-phys eth0 web 0/0 @10 => web eth0 eth1 - none   - 10
+         dummy3 web 10.0.0.1/24 => web dummy3 eth1 - 10.0.0.1/24   - -",
+    ),
+    (
+        Infiniband,
+        "ib0 web 10.0.0.1/24 @8001 => web ib0 ib0 - 10.0.0.1/24   - -
+         ib0 -i eth5 web 10.0.0.1/24 => web ib0 eth5 - 10.0.0.1/24   - -",
+    ),
+];
+
+#[test]
+fn every_form_has_its_meaning() {
+    for (there, lines) in FORMS {
+        for form in lines.lines() {
+            let (line, wanted) = form.trim().split_once(" => ").unwrap();
+            let meaning = meant(line, *there).unwrap();
+            assert_eq!(shown(&meaning), wanted, "{line}");
+            assert!(
+                meaning.warnings.is_empty(),
+                "{line}: {:?}",
+                meaning.warnings
+            );
+        }
+    }
+    let partition = meant("ib0 web 0/0 @8001", Infiniband).unwrap();
+    assert_eq!(partition.request.pkey.unwrap().number(), 0x8001);
+    assert!(meant("br1 web 0/0", Bridge).unwrap().request.pid_names);
+    assert!(!meant("br1 -l x web 0/0", Bridge).unwrap().request.pid_names);
+}
+
+#[test]
+fn waiting_and_programs_have_words_of_their_own() {
+    for (line, ifname) in [("--wait", "eth1"), ("--wait -i ib0", "ib0")] {
+        let Line::Wait(name) = read(line).unwrap().line else {
+            panic!("{line}");
+        };
+        assert_eq!(name.as_str(), ifname);
+    }
+    for (line, command) in [
+        (
+            "route web add 10.0.5.0/24 via 10.0.0.1",
+            "ip route add 10.0.5.0/24 via 10.0.0.1",
+        ),
+        (
+            "rule web add from 10.0.0.2/32 table 1",
+            "ip rule add from 10.0.0.2/32 table 1",
+        ),
+        ("tc web -s qdisc show", "tc -s qdisc show"),
+    ] {
+        let Line::Run(run) = read(line).unwrap().line else {
+            panic!("{line}");
+        };
+        let words: Vec<_> = run
+            .command
+            .iter()
+            .filter_map(|word| word.to_str())
+            .collect();
+        assert_eq!(
+            (run.guest.to_string().as_str(), words.join(" ").as_str()),
+            ("web", command)
+        );
+    }
+}
+
+#[test]
+fn what_has_no_equivalent_is_a_warning() {
+    for (line, there, wanted) in [
+        (
+            "--direct-phys br1 web 0/0",
+            Bridge,
+            "--direct-phys is ignored",
+        ),
+        ("eth0 -l app1 web 0/0", Nic, "-l is ignored"),
+        ("dummy web 0/0 @10", Missing, "the VLAN is ignored"),
+    ] {
+        let warnings = meant(line, there).unwrap().warnings.join("\n");
+        assert!(warnings.contains(wanted), "{line}: {warnings}");
+    }
+    for (line, wanted) in [
+        ("br1 web 0/0 02:00:00:00:00:01 @10", "`@10` after the MAC"),
+        ("--wait -i ib0 web", "`web` behind --wait"),
+        ("br1 -a 6 web dhcp", "-a is for an address"),
+    ] {
+        let warnings = read(line).unwrap().warnings.join("\n");
+        assert!(warnings.contains(wanted), "{line}: {warnings}");
+    }
+}
+
+/// The parts of a DHCP word: host name, client id, seconds to wait and whether it stays; and the
+/// ignored ones.
+fn dhcp(word: &str) -> String {
+    let parsed = parse(vec!["br1".into(), "web".into(), word.into()]).unwrap();
+    let Line::Plug(plug) = parsed.line else {
+        panic!("{word}");
+    };
+    let br1 = "br1".parse().unwrap();
+    let meaning = plug.meaning(&br1, |_| Ok(Bridge)).unwrap();
+    let told = meaning.request.dhcp();
+    let (hostname, id, seconds) = (
+        some(told.hostname),
+        some(told.client_id),
+        some(told.timeout),
+    );
+    let stays = if meaning.stays { "stays" } else { "leaves" };
+    let mut said = format!("{hostname} {id} {seconds} {stays}");
+    for warning in parsed.warnings {
+        said += &format!(", {}", warning.split('`').nth(1).unwrap_or_default());
+    }
+    said
+}
+
+#[test]
+fn clients_keep_what_netpipe_has_an_equivalent_for() {
+    let words = "dhcp => - - - leaves
+                 dhcp:-f => - - - stays
+                 udhcpc-f => - - - stays
+                 dhclient-f => - - - stays
+                 dhcpcd:-B => - - - stays
+                 dhcp:-x hostname:db -t 4 -T 5 => db - 20 leaves
+                 udhcpc:-fqH db => db - - stays
+                 udhcpc:-t2 -q => - - 6 leaves
+                 udhcpc:-x 0x3d:01020304 => - 01:02:03:04 - leaves
+                 udhcpc:--hostname=db => db - - leaves
+                 udhcpc:-V acme -O ntpsrv -C => - - - leaves, -V acme, -O ntpsrv, -C
+                 udhcpc:-x 60:acme word => - - - leaves, -x 60:acme, word
+                 dhclient:-H db -C web-1 -timeout 9 => db web-1 9 leaves
+                 dhclient:-d -v -cf /etc/dhclient.conf => - - - stays, -cf /etc/dhclient.conf
+                 dhcpcd:-h db -I web-1 -t 9 => db web-1 9 leaves
+                 dhcpcd:-A -i acme => - - - leaves, -A, -i acme";
+    for line in words.lines() {
+        let (word, wanted) = line.trim().split_once(" => ").unwrap();
+        assert_eq!(dhcp(word), wanted, "{word}");
+    }
+}
+
+#[test]
+fn what_cannot_be_meant_is_refused() {
+    let lines = "br1 | br1 web | br1 -i eth2 | br1 -i | br1 -x web 0/0 | \
+                 br1 -i eth1 -i eth2 web 0/0 | br1 -a 5 web 0/0 | br1 -a 4 web fd00::5/64 | \
+                 br1 web 10.0.0.5 | \
+                 br1 web 10.0.0.5/255.0.255.0 | br1 web 10.0.0.5/33 | br1 web 10.0.0.5/24@x | \
+                 br1 web 10.0.0.5/24@10.0.0.5 | br1 web 10.0.0.5/24@fd00::1 | \
+                 br1 web 10.0.0.5/24@224.0.0.1 | br1 web 10.0.0.5/24 02:00:00:00:00 | \
+                 br1 web 10.0.0.5/24 U: | br1 web 0.0.0.0/8 | br1 web dhcp4 | br1 web dhcpx:-f | \
+                 br1 a/b 0/0 | mac:26:2e web 0/0 | a/b web 0/0 | --direct-phys | \
+                 --nonsense br1 web 0/0 | route | route web | br1 web udhcpc:-H";
+    for bad in lines.split(" | ").chain([""]) {
+        assert!(read(bad).is_err(), "{bad} was accepted");
+    }
+    for (line, there) in [
+        ("eth9 web 0/0", Found::Missing),
+        ("ib0 web 0/0 02:00:00:00:00:01", Found::Infiniband),
+        ("ib0 web 0/0 @xyz", Found::Infiniband),
+        ("br1 web 0/0 @4095", Found::Bridge),
+        ("br1 web 0/0 @0x10", Found::Bridge),
+    ] {
+        assert!(meant(line, there).is_err(), "{line} was accepted");
+    }
+}

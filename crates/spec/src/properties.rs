@@ -1,0 +1,249 @@
+//! What holds for every grammar and every text.
+
+use std::fmt::{Debug, Display};
+use std::str::FromStr;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::pipework::{self, Found, Line};
+use crate::*;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_fuzz::{assert_plain, assert_told};
+use netpipe_store::KvUrl;
+
+/// Each grammar reads some of these. All grammars get every text, since users mix them up too.
+const SAMPLES: &str = "
+    eth0 br-lan eth0.10 abcdefghijklmno veth@x web-1.lan my_project-1 0a1b2c3d
+    docker:web pid:4194304 netns:blue cgroup:lxc/web /proc/42/ns/net path:/run/netns/blue
+    bridge:lan macvlan:mac:26:2e:71:98:60:8f net:shop veth:netns:a dummy ovs
+    10.0.0.5/24@10.0.0.1 fd00::5/64@fe80::1 10.0.0.6/255.255.255.0 198.51.100.9/32@203.0.113.1
+    ::ffff:10.0.0.5/120 auto dhcp dhcp6 slaac none 0/0 10.0.0.10-10.0.0.99 fd00::1-fd00::ff
+    10.0.0.5 web=10.0.0.5 db-2=auto 10.1.0.0/16 fd01::/48,via=fe80::1
+    10.1.0.0/16,via=10.0.0.1,metric=5,table=100,mtu=1400,advmss=1300 default,via=10.0.0.1,table=7
+    02:42:AC:11:00:02 02-A1-00-00-00-07 02a1.0000.0007 02a100000007 U:web 00:77:65:62 01:02:ff
+    net.ipv4.ip_forward=1 net/ipv4/conf/eth0.10/rp_filter=2 shop:8080
+    unix:/run/ovs/db.sock unix:///run/db.sock tcp:127.0.0.1:6641 tcp:[::1]
+    http://127.0.0.1:2379 https://[fd00::1]:2379/ kv.lan:2379 srv:example.com/a
+    1 68 1500 3600 4094 65535 16777215 0x8001 0x10 inherit 1m30s
+    10,20-29,4094 10-12,native=11 trunk:10,20-29,native=5 802.1ad
+    1.5mbit 1kibit/s 10mbps 1000gbit 32kb 1601b 1.5s 200µs 0.000001% 100%
+    8080:80 127.0.0.1:5353:53/udp [fd00::1]:1-3:65533-65535/tcp :::80:80 udp _ldap._tcp.acme
+    hairpin l3s passthru connected netdev vxlan ip6gretap";
+
+/// A refusal is the user's mistake, and quotes no more than the start of the text.
+fn read<T>(text: &str, grammar: fn(&str) -> Result<T>) -> Option<T> {
+    let refused = |error: &Error| {
+        assert_eq!(error.kind(), Kind::Usage, "{error}");
+        assert_told(error);
+        let length = error.to_string().len() + error.hints().concat().len();
+        assert!(length < 2048, "{error}");
+    };
+    grammar(text).inspect_err(refused).ok()
+}
+
+fn takes_back<T: FromStr<Err = Error> + Display + Debug + PartialEq>(value: &T) {
+    let printed = value.to_string();
+    assert_plain(&printed.replace('\t', " "));
+    assert!(!printed.contains('\n'), "{printed:?}");
+    let again = printed.parse::<T>().map_err(|error| error.to_string());
+    assert_eq!(again.as_ref(), Ok(value), "printed as {printed:?}");
+}
+
+/// If the grammar reads the text, the value is within its bounds, and its print means the same.
+fn printed<T>(text: &str, is_bounded: fn(&T) -> bool) -> Option<T>
+where
+    T: FromStr<Err = Error> + Display + Debug + PartialEq,
+{
+    let value = read(text, T::from_str)?;
+    assert!(is_bounded(&value), "{value:?}");
+    takes_back(&value);
+    Some(value)
+}
+
+/// The same for a value in records, which another run must be able to read.
+fn stored<T>(text: &str, is_bounded: fn(&T) -> bool)
+where
+    T: FromStr<Err = Error> + Display + Debug + PartialEq + Serialize + DeserializeOwned,
+{
+    if let Some(value) = printed(text, is_bounded) {
+        let record = serde_json::to_string(&value).unwrap();
+        assert_eq!(serde_json::from_str::<T>(&record).unwrap(), value);
+    }
+}
+
+fn for_all_texts(property: &dyn Fn(&str)) {
+    let samples: Vec<_> = SAMPLES.split_whitespace().collect();
+    netpipe_fuzz::texts(1500, &samples, property);
+}
+
+/// Whether a name is one component of a path or of a key, and cannot pass for an option.
+fn is_component(name: &str, longest: usize) -> bool {
+    (1..=longest).contains(&name.len())
+        && !matches!(name, "." | "..")
+        && !name.starts_with('-')
+        && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
+}
+
+#[test]
+fn names() {
+    for_all_texts(&|text| {
+        stored::<IfName>(text, |name| is_component(name.as_str(), 15));
+        stored::<NetworkName>(text, |name| is_component(name.as_str(), 63));
+        stored::<TopologyName>(text, |name| is_component(name.as_str(), 63));
+        stored::<TenantName>(text, |name| is_component(name.as_str(), 63));
+        stored::<Alias>(text, |name| {
+            let fits = |label: &str| (1..=63).contains(&label.len());
+            is_component(name.as_str(), 253) && name.as_str().split('.').all(fits)
+        });
+        stored::<ComposeName>(text, |name| is_component(name.as_str(), 64));
+        stored::<DhcpHostname>(text, |name| is_component(name.as_str(), 253));
+        stored::<DhcpClientId>(text, |id| (1..128).contains(&id.value().len()));
+        stored::<StoreId>(text, |id| id.to_string().len() == 8);
+        stored::<LinkSpec>(text, |link| is_component(link.name.as_str(), 15));
+        stored::<Target>(text, |target| match target {
+            Target::Container(name) | Target::Netns(name) => is_component(name, 255),
+            Target::Host => false,
+            Target::Pid(pid) => (1..=1 << 22).contains(pid),
+            Target::Cgroup(path) => path.split('/').all(|part| !matches!(part, "" | "..")),
+            Target::Path(path) => path.is_absolute() && path.as_os_str().len() < 4096,
+        });
+        stored::<Sysctl>(text, |setting| {
+            setting.key.starts_with("net/") && setting.key.split('/').all(|part| part != "..")
+        });
+        if let Some(LinkArg::Link(link)) = read(text, LinkArg::from_str) {
+            takes_back(&link);
+        }
+        if let Some(service) = read(text, Announced::from_str) {
+            assert!(Announced::is_name(&service.name) && service.port != 0);
+        }
+        // Names that netpipe derives go into records too.
+        DhcpHostname::near(text).inspect(takes_back);
+        if let Ok(link) = text.parse::<IfName>() {
+            let network = NetworkName::of_link(&link, VlanId::new(4094));
+            takes_back(&network.on_host(&text.repeat(64)));
+            takes_back(&NetworkName::of_link(&link, None));
+        }
+    });
+}
+
+#[test]
+fn addresses() {
+    for_all_texts(&|text| {
+        stored::<StaticAddress>(text, |StaticAddress { ip, gateway }| {
+            let is_other = |to: Gateway| to != ip.ip() && to.is_ipv4() == ip.is_ipv4();
+            let is_special = ip.ip().is_multicast() || ip.ip().is_loopback();
+            ip.prefix() > 0 && !is_special && gateway.is_none_or(is_other)
+        });
+        printed::<AddressSpec>(text, |_| true);
+        printed::<Reservation>(text, |_| true);
+        stored::<AddressRange>(text, |range| range.contains(range.last));
+        stored::<RouteSpec>(text, |route| {
+            let to = route.destination;
+            to.ip() == to.network()
+                && route.via.is_none_or(|via| via.is_ipv4() == to.is_ipv4())
+                && !matches!(route.table, Some(0 | 253..=255))
+        });
+        stored::<Publish>(text, |ports| {
+            let fits = |first: u16| first > 0 && first.checked_add(ports.count - 1).is_some();
+            fits(ports.host) && fits(ports.port) && ports.clash(ports) == Some(ports.host)
+        });
+        stored::<Mac>(text, |mac| mac.0[0] & 1 == 0 && mac.0 != [0; 6]);
+        if let Some(MacSpec(mac)) = read(text, MacSpec::from_str) {
+            takes_back(&mac);
+        }
+        stored::<OvsdbRemote>(text, |remote| match remote {
+            OvsdbRemote::Unix(path) => path.is_absolute() && path.as_os_str().len() < 108,
+            OvsdbRemote::Tcp(address) => address.ip().is_loopback(),
+        });
+        printed::<KvUrl>(text, |url| url.to_string().len() < 600);
+        assert_eq!(read(text, ip), text.parse().ok());
+        for grammar in [subnet, destination] {
+            if let Some(network) = read(text, grammar) {
+                assert_eq!(grammar(&network.to_string()).unwrap(), network);
+            }
+        }
+    });
+}
+
+#[test]
+fn numbers_and_words() {
+    for_all_texts(&|text| {
+        stored::<Vni>(text, |vni| (1..1 << 24).contains(&vni.0));
+        stored::<TunnelKey>(text, |_| true);
+        stored::<UdpPort>(text, |port| port.0 != 0);
+        stored::<Mtu>(text, |mtu| (68..=65_535).contains(&mtu.0));
+        stored::<DhcpTimeout>(text, |time| (1..=3600).contains(&time.0));
+        stored::<Pkey>(text, |key| key.number() > 0x8000);
+        stored::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
+        match read(text, VlanChoice::from_str) {
+            Some(VlanChoice::Auto) => assert_eq!(text, "auto"),
+            choice => assert_eq!(choice.and_then(VlanChoice::id), text.parse().ok()),
+        }
+        stored::<VlanSet>(text, |set| !set.is_empty());
+        stored::<Trunk>(text, |trunk| {
+            let is_tagged = |id| trunk.tagged().contains(id);
+            !trunk.tagged().is_empty() && !trunk.native().is_some_and(is_tagged)
+        });
+        stored::<PortVlan>(text, |port| !PortVlans::from(port).is_empty());
+        stored::<Rate>(text, |rate| (125..=125_000_000_000).contains(&rate.0));
+        stored::<Size>(text, |size| size.0 > 0);
+        stored::<Time>(text, |time| (1..=3_600_000_000_000).contains(&time.0));
+        stored::<Percent>(text, |share| {
+            (1..=100_000_000).contains(&share.0) && Percent::from_u32(share.of_u32()) == *share
+        });
+        // The kernel's number for `inherit` has no other spelling.
+        let inherits = text == "inherit";
+        assert!(read(text, Ttl::from_str).is_none_or(|ttl| (ttl.0 == 0) == inherits));
+        assert!(read(text, Tos::from_str).is_none_or(|tos| (tos.0 == 1) == inherits));
+        stored::<VlanProtocol>(text, |_| true);
+        stored::<Protocol>(text, |_| true);
+        stored::<LinkKind>(text, |_| true);
+        stored::<LinkMode>(text, |_| true);
+        stored::<NicMode>(text, |_| true);
+        stored::<IpoibMode>(text, |_| true);
+        stored::<Datapath>(text, |_| true);
+        stored::<BridgeFlag>(text, |_| true);
+        stored::<TunnelKind>(text, |_| true);
+    });
+}
+
+/// A line means a request that `attach` could have got, whatever the host has under the name.
+#[test]
+fn pipework_lines() {
+    let samples = [
+        "br1|-i|eth2|-l|app1|web|10.0.0.5/24@10.0.1.1|02:00:00:00:00:01@10",
+        "--direct-phys|mac:02:00:00:00:00:01|-a|6|pid:1|fd00::5/64@fe80::1|U:web@10|more",
+        "ib0|netns:a|0/0|@8001",
+        "ovsbr0|web|udhcpc-f:-qn -t 5 -T3 -x hostname:web -x 61:0102 --script=/bin/x",
+        "eth0|web|dhclient:-6 -H web -C 01:02 --timeout 5 -cf x",
+        "dummy|web|dhcpcd:-Bh web -I id -t30",
+        "route|web|add|10.0.5.0/24|via|10.0.0.1",
+        "--wait|-i|ib0",
+    ];
+    netpipe_fuzz::texts(1000, &samples, &|line| {
+        let words = line.split('|').map(Into::into).collect();
+        let Ok(parsed) = pipework::parse(words).inspect_err(assert_told) else {
+            return;
+        };
+        parsed.warnings.iter().for_each(|text| assert_plain(text));
+        let Line::Plug(plug) = parsed.line else {
+            return;
+        };
+        let name = plug.link.to_string().parse().unwrap_or(IfName::eth(0));
+        use Found::{Bridge, Infiniband, Missing, Nic, Ovs};
+        for found in [Missing, Bridge, Ovs, Infiniband, Nic] {
+            let meaning = plug.clone().meaning(&name, |_| Ok(found));
+            if let Ok(meaning) = meaning.inspect_err(assert_told) {
+                let request = meaning.request;
+                takes_back(&request.target);
+                takes_back(&request.link);
+                request.addresses.iter().for_each(takes_back);
+                request.routes.iter().for_each(takes_back);
+                request.dhcp_timeout.iter().for_each(takes_back);
+                request.dhcp_client_id.iter().for_each(takes_back);
+                request.validated().unwrap();
+            }
+        }
+    });
+}

@@ -1,0 +1,172 @@
+//! The names of services, the label that lists them, and the health of their backends.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{HOST_WORD, is_name, listed, refused, repeated, serde_as_text, shown};
+use netpipe_base::{Error, Result};
+
+/// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ServiceName(String);
+
+impl ServiceName {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Checks the services of one attachment against each other.
+    pub fn check_all(all: &[Self]) -> Result<()> {
+        if all.len() > ServiceLabel::MOST {
+            return Err(ServiceLabel::too_many());
+        }
+        match repeated(all.iter()) {
+            Some(name) => Err(Error::usage(format!("the service `{name}` is given twice"))),
+            None => Ok(()),
+        }
+    }
+
+    /// How the services of an attachment differ from the wanted ones, in words.
+    pub fn difference(has: &[Self], wanted: &[Self]) -> Option<String> {
+        let [is, should] = [has, wanted].map(|all| listed(all.iter().map(|it| format!("`{it}`"))));
+        (has != wanted).then(|| match (has, wanted) {
+            ([], _) => format!("it is not a backend of {should}"),
+            (_, []) => format!("it is a backend of {is}"),
+            _ => format!("it is a backend of {is}, not of {should}"),
+        })
+    }
+}
+
+impl FromStr for ServiceName {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let name = text.to_ascii_lowercase();
+        if [HOST_WORD, "localhost"].contains(&name.as_str()) {
+            let hint = "choose another name";
+            return Err(refused(text, "a service name: it is reserved", hint));
+        }
+        // A resolver reads a number as an address.
+        match is_name(text, 63, "", "_-") && !text.bytes().all(|byte| byte.is_ascii_digit()) {
+            true => Ok(Self(name)),
+            false => Err(refused(
+                text,
+                "a service name",
+                "use 1 to 63 letters, digits, '_' or '-', starting with a letter or digit, and not only digits",
+            )),
+        }
+    }
+}
+
+impl fmt::Display for ServiceName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+serde_as_text!(ServiceName);
+
+/// A backend's container, as its engine last reported it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Health {
+    /// It runs, and passes its health check if it has one.
+    #[default]
+    Healthy,
+    /// It does not run yet, or its health check has not passed yet.
+    Starting,
+    Unhealthy,
+    Paused,
+    /// It has had its stop signal.
+    Stopping,
+    Stopped,
+}
+
+/// `NAME:PORT`: a container's port that is announced in the store, for `netpipe service resolve`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Announced {
+    pub name: String,
+    pub port: u16,
+}
+
+impl Announced {
+    pub fn is_name(text: &str) -> bool {
+        let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        (1..=253).contains(&text.len()) && text.chars().all(fits)
+    }
+}
+
+impl FromStr for Announced {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let parsed = text.split_once(':').and_then(|(name, port)| {
+            let port = port.parse().ok().filter(|port| *port != 0)?;
+            let name = name.to_owned();
+            Self::is_name(&name).then_some(Self { name, port })
+        });
+        parsed.ok_or_else(|| {
+            Error::usage(format!("`{}` is no service and its port", shown(text)))
+                .hint("write NAME for a service address, or NAME:PORT to announce a port, such as shop:8080")
+        })
+    }
+}
+
+/// The value of the label `netpipe.service`: entries with commas between them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceLabel {
+    /// The entries without a port: the services that the container is a backend of.
+    pub services: Vec<ServiceName>,
+    pub announced: Vec<Announced>,
+}
+
+impl ServiceLabel {
+    pub const NAME: &str = "netpipe.service";
+
+    /// The most entries of one container.
+    pub const MOST: usize = 16;
+
+    fn too_many() -> Error {
+        Error::usage(format!("a container has at most {} services", Self::MOST))
+    }
+}
+
+impl FromStr for ServiceLabel {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text.split(',').count() > Self::MOST {
+            return Err(Self::too_many());
+        }
+        let mut label = Self::default();
+        for entry in text.split(',').map(str::trim) {
+            if entry.contains(':') {
+                label.announced.push(entry.parse()?);
+                continue;
+            }
+            let name = entry.parse()?;
+            if !label.services.contains(&name) {
+                label.services.push(name);
+            }
+        }
+        Ok(label)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ServiceLabel;
+
+    #[test]
+    fn a_label_names_services_and_announced_ports() {
+        let label: ServiceLabel = "shop:8080, API, admin:81,api".parse().unwrap();
+        let announced = label.announced.iter().map(|it| (it.name.as_str(), it.port));
+        assert_eq!(Vec::from_iter(announced), [("shop", 8080), ("admin", 81)]);
+        assert_eq!(label.services, ["api".parse().unwrap()]);
+        for text in "|shop:|:80|shop:0|a:70000|a/b:1|a:1,|a b|a.b|-a|80|host".split('|') {
+            assert!(text.parse::<ServiceLabel>().is_err(), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! How traffic is shaped and disturbed on its way out of a link: the words of tc(8), tc-tbf(8)
+//! and tc-netem(8).
+
+use std::fmt;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::listed;
+use crate::options;
+use crate::shape_value::{Percent, Rate, Size, Time};
+use netpipe_base::{Error, Result};
+
+// The traffic control of a link. The comments of the fields are the help of `netpipe shape`.
+options! {
+    #[derive(Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+    #[serde(remote = "Self", default)]
+    #[group(skip)]
+    pub struct Shape {
+        /// The bandwidth limit
+        #[arg(long, value_name = "RATE")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rate: Option<Rate>,
+        /// The number of bytes sent at full speed after a pause [default: 1/100 second at --rate]
+        #[arg(long, value_name = "SIZE")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        burst: Option<Size>,
+        /// The longest time in the queue; later packets are dropped [default: 50ms]
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        latency: Option<Time>,
+        /// A delay for every packet
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        delay: Option<Time>,
+        /// The variation of the delay, in both directions
+        #[arg(long, value_name = "TIME")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        jitter: Option<Time>,
+        /// The percentage of packets to drop
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        loss: Option<Percent>,
+        /// The percentage of packets to send twice
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        duplicate: Option<Percent>,
+        /// The percentage of packets to corrupt by flipping a bit
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        corrupt: Option<Percent>,
+        /// The percentage of packets to send immediately, ahead of delayed packets
+        #[arg(long, value_name = "PERCENT")]
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reorder: Option<Percent>,
+    }
+}
+
+/// The longest jitter: the kernel takes no more nanoseconds than a signed 32-bit number holds
+/// (`netem_change` in net/sched/sch_netem.c).
+const LONGEST_JITTER: Time = Time(2_000_000_000);
+
+impl Shape {
+    /// Each option's name, with its value if that is set.
+    pub fn entries(&self) -> [(&'static str, Option<String>); 9] {
+        [
+            ("rate", self.rate.map(|rate| rate.to_string())),
+            ("burst", self.burst.map(|size| size.to_string())),
+            ("latency", self.latency.map(|time| time.to_string())),
+            ("delay", self.delay.map(|time| time.to_string())),
+            ("jitter", self.jitter.map(|time| time.to_string())),
+            ("loss", self.loss.map(|part| part.to_string())),
+            ("duplicate", self.duplicate.map(|part| part.to_string())),
+            ("corrupt", self.corrupt.map(|part| part.to_string())),
+            ("reorder", self.reorder.map(|part| part.to_string())),
+        ]
+    }
+
+    pub fn names() -> [&'static str; 9] {
+        Self::default().entries().map(|(name, _)| name)
+    }
+
+    /// Whether nothing is done.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Whether it needs more than a rate.
+    pub fn disturbs(&self) -> bool {
+        let lossy = self.loss.is_some() || self.duplicate.is_some() || self.corrupt.is_some();
+        self.delay.is_some() || lossy
+    }
+
+    /// The same, its parts seen to agree.
+    ///
+    /// # Errors
+    /// Usage, if one of them needs another, or there is none.
+    pub fn validated(self) -> Result<Self> {
+        if self.is_empty() {
+            return Err(Error::usage("a shape needs at least one option")
+                .hint(format!("they are: {}", listed(Self::names()))));
+        }
+        let needs = |(part, is_given), (other, is_there): (&str, bool), hint: &str| match is_given
+            && !is_there
+        {
+            true => Err(Error::usage(format!("--{part} needs --{other}")).hint(hint)),
+            false => Ok(()),
+        };
+        let rate = ("rate", self.rate.is_some());
+        let hint = "a burst is sent at full speed after a pause, before the rate applies: pass \
+                    --rate as well";
+        needs(("burst", self.burst.is_some()), rate, hint)?;
+        let hint = "the latency is the longest time in the queue of --rate; to delay all packets, \
+                    pass --delay";
+        needs(("latency", self.latency.is_some()), rate, hint)?;
+        let delay = ("delay", self.delay.is_some());
+        let hint = "jitter varies the delay: pass --delay as well";
+        needs(("jitter", self.jitter.is_some()), delay, hint)?;
+        let hint = "reordered packets overtake delayed ones: pass --delay as well";
+        needs(("reorder", self.reorder.is_some()), delay, hint)?;
+        match self.jitter {
+            Some(jitter) if jitter > LONGEST_JITTER => {
+                Err(Error::usage(format!("a jitter of {jitter} is too long"))
+                    .hint(format!("the kernel accepts up to {LONGEST_JITTER}")))
+            }
+            _ => Ok(self),
+        }
+    }
+}
+
+/// As `rate 10mbit, delay 100ms`.
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let entries = self.entries().into_iter();
+        let texts = entries.filter_map(|(name, value)| Some(format!("{name} {}", value?)));
+        f.write_str(&listed(texts))
+    }
+}
+
+// The derived ones, by serde's `remote`, are functions of the type's own, so that what is read
+// is validated as well.
+impl Serialize for Shape {
+    fn serialize<S: Serializer>(&self, out: S) -> std::result::Result<S::Ok, S::Error> {
+        Self::serialize(self, out)
+    }
+}
+
+impl<'de> Deserialize<'de> for Shape {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> std::result::Result<Self, D::Error> {
+        Self::deserialize(input)?
+            .validated()
+            .map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Shape;
+
+    fn read(text: &str) -> Result<Shape, serde_json::Error> {
+        serde_json::from_str(text)
+    }
+
+    #[test]
+    fn it_travels_under_its_options_names() {
+        let text = r#"{"rate":"10mbit","burst":"32kb","latency":"50ms","delay":"100ms","jitter":"10ms","loss":"1%","duplicate":"0.1%","corrupt":"0.01%","reorder":"25%"}"#;
+        let shape = read(text).unwrap();
+        assert_eq!(serde_json::to_string(&shape).unwrap(), text);
+        let fields: serde_json::Value = serde_json::from_str(text).unwrap();
+        let names = Shape::names();
+        assert!(names.iter().all(|name| fields.get(name).is_some()));
+        assert_eq!(fields.as_object().unwrap().len(), names.len());
+        assert_eq!(
+            read(r#"{"rate":"10mbit","delay":"1500us"}"#)
+                .unwrap()
+                .to_string(),
+            "rate 10mbit, delay 1500us"
+        );
+    }
+
+    #[test]
+    fn parts_that_need_others_do_not_come_alone() {
+        for bad in [
+            "{}",
+            r#"{"burst":"32kb"}"#,
+            r#"{"latency":"50ms"}"#,
+            r#"{"jitter":"10ms"}"#,
+            r#"{"reorder":"25%"}"#,
+            r#"{"delay":"3s","jitter":"3s"}"#,
+            r#"{"rate":10}"#,
+        ] {
+            assert!(read(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! The TARGET argument of a command: a network namespace.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+
+use crate::{digits, is_name, refused};
+use netpipe_base::{Error, Result};
+
+/// Where iproute2 keeps named namespaces (ip-netns(8)).
+pub const NETNS_DIR: &str = "/run/netns";
+
+/// The word for this host, unless a container has it as its name.
+pub const HOST_WORD: &str = "host";
+
+/// The spelling of this host that no container can take. Records have it too, because version 0.2.0 can read it.
+pub const HOST_PATH: &str = "/proc/self/ns/net";
+
+/// A network namespace as the user names it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Target {
+    /// A container of the engine, by name, id or id prefix: `web` or `docker:web`.
+    Container(String),
+    /// The namespace of a process: `pid:4242`.
+    Pid(u32),
+    /// A named namespace: `netns:blue` is /run/netns/blue.
+    Netns(String),
+    /// The processes of a control group, such as an LXC container's: `cgroup:web`, or
+    /// `cgroup:lxc/web` where several groups end in `web`.
+    Cgroup(String),
+    /// A namespace file: `/proc/4242/ns/net`.
+    Path(PathBuf),
+    /// This host, as a member of a tenant's network. Only a [`TargetArg`] or a record gives this, so no name or
+    /// path that an engine passes on can mean the host.
+    Host,
+}
+
+/// The TARGET of a command or a topology that may be this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TargetArg {
+    /// The bare word `host`: the container of that name if there is one, and otherwise this host.
+    HostWord,
+    Exact(Target),
+}
+
+impl TargetArg {
+    /// The target if `host` is a container.
+    pub fn or_container(self) -> Target {
+        match self {
+            Self::HostWord => Target::Container(HOST_WORD.into()),
+            Self::Exact(target) => target,
+        }
+    }
+}
+
+impl FromStr for TargetArg {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text {
+            HOST_WORD => Ok(Self::HostWord),
+            _ => Target::from_stored(text).map(Self::Exact),
+        }
+    }
+}
+
+impl Target {
+    /// Its text in keys and records, which tells this host from a container named `host`.
+    pub fn stored(&self) -> Cow<'_, str> {
+        match self {
+            Self::Host => HOST_PATH.into(),
+            Self::Container(name) => name.into(),
+            other => other.to_string().into(),
+        }
+    }
+
+    /// Reads the text of [`Target::stored`].
+    pub fn from_stored(text: &str) -> Result<Self> {
+        Ok(match text.parse()? {
+            Self::Path(path) if path == Path::new(HOST_PATH) => Self::Host,
+            other => other,
+        })
+    }
+
+    /// Whether it names a process by its id, which another one may get later.
+    pub fn is_of_process(&self) -> bool {
+        match self {
+            Self::Container(_) | Self::Netns(_) | Self::Cgroup(_) | Self::Host => false,
+            Self::Pid(_) => true,
+            Self::Path(path) => {
+                let below = path.strip_prefix("/proc").ok();
+                let first = below.and_then(|rest| rest.iter().next()?.to_str());
+                first.is_some_and(|id| !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit()))
+            }
+        }
+    }
+
+    /// The namespace file this target names, if it names one without an engine.
+    pub fn path(&self) -> Option<PathBuf> {
+        match self {
+            Self::Container(_) | Self::Cgroup(_) | Self::Host => None,
+            Self::Pid(pid) => Some(format!("/proc/{pid}/ns/net").into()),
+            Self::Netns(name) => Some(Path::new(NETNS_DIR).join(name)),
+            Self::Path(path) => Some(path.clone()),
+        }
+    }
+}
+
+/// Container names as Docker and Podman accept them; the ids are a subset.
+fn container(text: &str) -> Result<Target> {
+    let hint = "TARGET is a container's name or id, `pid:N`, `netns:NAME`, `cgroup:NAME`, or the \
+                path of a namespace file";
+    match is_name(text, 255, "", "_.-") {
+        true => Ok(Target::Container(text.to_owned())),
+        false => Err(refused(text, "a container name", hint)),
+    }
+}
+
+fn pid(text: &str) -> Result<Target> {
+    let pid = digits(text).filter(|pid| (1..=4_194_304).contains(pid));
+    let hint = "write it as in `pid:4242`, from 1 to 4194304";
+    pid.map(Target::Pid)
+        .ok_or_else(|| refused(text, "a process id", hint))
+}
+
+/// Whether a directory or file below a known one may have that name.
+fn is_entry(name: &str) -> bool {
+    (1..=255).contains(&name.len())
+        && !matches!(name, "." | "..")
+        && name.chars().all(|c| c.is_ascii_graphic() && c != '/')
+}
+
+fn netns(text: &str) -> Result<Target> {
+    match is_entry(text) && !text.starts_with('-') {
+        true => Ok(Target::Netns(text.to_owned())),
+        false => Err(refused(
+            text,
+            "the name of a network namespace",
+            "`netns list` shows those that exist",
+        )),
+    }
+}
+
+fn cgroup(text: &str) -> Result<Target> {
+    let hint = "write it as in `cgroup:web`, or with groups above it: `cgroup:lxc/web`";
+    match text.len() <= 1024 && text.split('/').all(is_entry) {
+        true => Ok(Target::Cgroup(text.to_owned())),
+        false => Err(refused(text, "the name of a control group", hint)),
+    }
+}
+
+fn path(text: &str) -> Result<Target> {
+    if text.contains(char::is_control) || text.len() > 4095 {
+        let hint = "specify the path of a namespace file, such as /proc/4242/ns/net";
+        return Err(refused(text, "a usable path", hint));
+    }
+    let below = Path::new(text).strip_prefix(NETNS_DIR).ok();
+    match below.and_then(Path::to_str) {
+        Some(name) if !name.is_empty() && !name.contains('/') => netns(name),
+        _ => Ok(Target::Path(text.into())),
+    }
+}
+
+impl FromStr for Target {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if text.starts_with('/') {
+            return path(text);
+        }
+        match text.split_once(':') {
+            None => container(text),
+            Some(("docker", rest)) => container(rest),
+            Some(("pid", rest)) => pid(rest),
+            Some(("netns", rest)) => netns(rest),
+            Some(("cgroup", rest)) => cgroup(rest),
+            Some(("path", rest)) if rest.starts_with('/') => path(rest),
+            Some((kind, _)) => Err(refused(
+                kind,
+                "a kind of target",
+                "the kinds are `docker:`, `pid:`, `netns:`, `cgroup:` and a path that starts with /",
+            )),
+        }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Container(name) => f.write_str(name),
+            Self::Pid(pid) => write!(f, "pid:{pid}"),
+            Self::Netns(name) => write!(f, "netns:{name}"),
+            Self::Cgroup(name) => write!(f, "cgroup:{name}"),
+            Self::Path(path) => write!(f, "{}", path.display()),
+            Self::Host => f.write_str(HOST_WORD),
+        }
+    }
+}
+
+impl serde::Serialize for Target {
+    fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&self.stored())
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Target {
+    fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(input)?;
+        Self::from_stored(&text).map_err(serde::de::Error::custom)
+    }
+}

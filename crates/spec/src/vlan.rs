@@ -1,0 +1,515 @@
+//! VLANs: their numbers, lists of them, and what a port does with them (IEEE 802.1Q).
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{digits, refused, serde_as_text};
+use netpipe_base::{Error, Result};
+
+/// The number of a VLAN, 1 to 4094.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u16", into = "u16")]
+pub struct VlanId(u16);
+
+impl VlanId {
+    /// The largest number that a VLAN can have.
+    pub const LAST: u16 = 4094;
+
+    pub fn get(self) -> u16 {
+        self.0
+    }
+
+    /// The VLAN of that number; none if there can be none.
+    pub fn new(number: u16) -> Option<Self> {
+        (1..=Self::LAST).contains(&number).then_some(Self(number))
+    }
+}
+
+impl TryFrom<u16> for VlanId {
+    type Error = Error;
+
+    fn try_from(number: u16) -> Result<Self> {
+        number.to_string().parse()
+    }
+}
+
+impl From<VlanId> for u16 {
+    fn from(id: VlanId) -> Self {
+        id.0
+    }
+}
+
+impl FromStr for VlanId {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        if let Some(id) = digits(text).and_then(Self::new) {
+            return Ok(id);
+        }
+        // IEEE 802.1Q-2018, table 9-2.
+        let why = match digits::<u64>(text) {
+            _ if text.is_empty() => "it is empty",
+            Some(0) => "0 means no VLAN",
+            Some(4095) => "4095 is reserved",
+            Some(_) => "it is larger than 4094",
+            None => "it is not a number",
+        };
+        let hint = "a VLAN is a number from 1 to 4094";
+        Err(refused(text, format_args!("a VLAN: {why}"), hint))
+    }
+}
+
+impl fmt::Display for VlanId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+/// How a VLAN's frames are marked (IFLA_BR_VLAN_PROTOCOL, IFLA_VLAN_PROTOCOL).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum VlanProtocol {
+    /// A customer's VLAN, 802.1Q.
+    #[default]
+    Dot1q,
+    /// A provider's VLAN, 802.1ad, which can have VLANs in it.
+    Dot1ad,
+}
+
+impl VlanProtocol {
+    /// The number that stands in the frame (ETH_P_8021Q, ETH_P_8021AD in linux/if_ether.h).
+    pub fn ethertype(self) -> u16 {
+        match self {
+            Self::Dot1q => 0x8100,
+            Self::Dot1ad => 0x88a8,
+        }
+    }
+
+    /// The protocol with that number in the frame.
+    pub fn of_ethertype(number: u16) -> Option<Self> {
+        Self::find(|protocol| protocol.ethertype() == number)
+    }
+
+    fn find(is_it: impl FnMut(&Self) -> bool) -> Option<Self> {
+        [Self::Dot1q, Self::Dot1ad].into_iter().find(is_it)
+    }
+
+    /// Its name, as iproute2 writes it.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Dot1q => "802.1Q",
+            Self::Dot1ad => "802.1ad",
+        }
+    }
+}
+
+impl FromStr for VlanProtocol {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let found = Self::find(|protocol| protocol.word().eq_ignore_ascii_case(text));
+        let hint = "write 802.1Q, or 802.1ad for VLANs that have VLANs in them";
+        found.ok_or_else(|| refused(text, "a VLAN protocol", hint))
+    }
+}
+
+impl fmt::Display for VlanProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.word())
+    }
+}
+
+serde_as_text!(VlanProtocol);
+
+/// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All but the native one
+/// are tagged; what comes without a tag is in the native one, or refused if there is none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Trunk {
+    /// Those that are tagged: one at least, and never the native one.
+    tagged: VlanSet,
+    native: Option<VlanId>,
+}
+
+impl Trunk {
+    pub fn tagged(&self) -> &VlanSet {
+        &self.tagged
+    }
+
+    /// The VLAN of frames without a tag.
+    pub fn native(&self) -> Option<VlanId> {
+        self.native
+    }
+}
+
+impl FromStr for Trunk {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        const NATIVE: &str = "native=";
+        let refuse = |why: &str, hint: &str| refused(text, format_args!("a trunk: {why}"), hint);
+        let (list, native) = match text.rsplit_once(',') {
+            Some((list, last)) => match last.strip_prefix(NATIVE) {
+                Some(id) => (list, Some(id.parse::<VlanId>()?)),
+                None => (text, None),
+            },
+            None => (text, None),
+        };
+        if list.contains(NATIVE) {
+            let why = "`native=` comes once, after the list";
+            return Err(refuse(why, "write it as in 10,20-29,native=5"));
+        }
+        let mut tagged: VlanSet = list.parse()?;
+        if let Some(native) = native {
+            tagged.remove(native);
+        }
+        if tagged.is_empty() {
+            return Err(refuse(
+                "it has no VLAN but the native one",
+                "for a port in one VLAN, untagged, pass --vlan",
+            ));
+        }
+        Ok(Self { tagged, native })
+    }
+}
+
+impl fmt::Display for Trunk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.tagged)?;
+        match self.native {
+            Some(native) => write!(f, ",native={native}"),
+            None => Ok(()),
+        }
+    }
+}
+
+serde_as_text!(Trunk);
+
+/// The VLANs of an attachment's port: `10` or `trunk:10,20-29,native=5`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PortVlan {
+    /// It is in one VLAN, and its frames have no tag.
+    Access(VlanId),
+    /// It is in several, told apart by tags.
+    Trunk(Trunk),
+}
+
+impl PortVlan {
+    /// The one VLAN that the port is in without a tag.
+    pub fn access(&self) -> Option<VlanId> {
+        match self {
+            Self::Access(id) => Some(*id),
+            Self::Trunk(_) => None,
+        }
+    }
+}
+
+const TRUNK: &str = "trunk:";
+
+impl FromStr for PortVlan {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        match text.strip_prefix(TRUNK) {
+            Some(trunk) => trunk.parse().map(Self::Trunk),
+            None => text.parse().map(Self::Access),
+        }
+    }
+}
+
+impl fmt::Display for PortVlan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Access(id) => write!(f, "{id}"),
+            Self::Trunk(trunk) => write!(f, "{TRUNK}{trunk}"),
+        }
+    }
+}
+
+serde_as_text!(PortVlan);
+
+/// The VLANs that a port of a bridge is in.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PortVlans {
+    /// Those whose frames leave it with a tag.
+    pub tagged: VlanSet,
+    /// Those whose frames leave it without one.
+    pub untagged: VlanSet,
+    /// The one of them that frames without a tag come into.
+    pub pvid: Option<VlanId>,
+}
+
+impl PortVlans {
+    /// One VLAN, whose frames have no tag either way.
+    pub fn access(id: VlanId) -> Self {
+        let mut vlans = Self {
+            pvid: Some(id),
+            ..Self::default()
+        };
+        vlans.untagged.insert(id);
+        vlans
+    }
+
+    /// The VLANs of a port without any setting: the bridge's default, if it has one.
+    pub fn default_of(default_pvid: Option<VlanId>) -> Self {
+        default_pvid.map(Self::access).unwrap_or_default()
+    }
+
+    pub fn contains(&self, id: VlanId) -> bool {
+        self.tagged.contains(id) || self.untagged.contains(id)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.tagged.is_empty() && self.untagged.is_empty()
+    }
+
+    /// Puts it into these VLANs, tagged or not.
+    pub fn add(&mut self, ids: &VlanSet, untagged: bool) {
+        let (to, from) = match untagged {
+            true => (&mut self.untagged, &mut self.tagged),
+            false => (&mut self.tagged, &mut self.untagged),
+        };
+        to.insert_all(ids);
+        from.remove_all(ids);
+    }
+
+    /// Takes it out of these VLANs.
+    pub fn remove(&mut self, ids: &VlanSet) {
+        self.tagged.remove_all(ids);
+        self.untagged.remove_all(ids);
+        self.pvid = self.pvid.filter(|pvid| !ids.contains(*pvid));
+    }
+}
+
+/// The VLANs in words: `10,20-29 tagged, 5 untagged, PVID 5`, or `none`.
+impl fmt::Display for PortVlans {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let vlans = [(&self.tagged, "tagged"), (&self.untagged, "untagged")];
+        let vlans = vlans.into_iter().filter(|(ids, _)| !ids.is_empty());
+        let mut parts: Vec<_> = vlans.map(|(ids, how)| format!("{ids} {how}")).collect();
+        parts.extend(self.pvid.map(|pvid| format!("PVID {pvid}")));
+        match parts.is_empty() {
+            true => f.write_str("none"),
+            false => f.write_str(&parts.join(", ")),
+        }
+    }
+}
+
+impl From<&PortVlan> for PortVlans {
+    fn from(port: &PortVlan) -> Self {
+        match port {
+            PortVlan::Access(id) => Self::access(*id),
+            PortVlan::Trunk(trunk) => Self {
+                tagged: trunk.tagged.clone(),
+                ..Self::default_of(trunk.native)
+            },
+        }
+    }
+}
+
+/// A set of VLANs. Written, it is a list of numbers and ascending ranges; read, none of
+/// them may be named twice.
+#[derive(Clone, PartialEq, Eq)]
+pub struct VlanSet(Box<[u64; 64]>);
+
+impl Default for VlanSet {
+    fn default() -> Self {
+        Self(Box::new([0; 64]))
+    }
+}
+
+impl VlanSet {
+    fn place(id: VlanId) -> (usize, u64) {
+        let number = id.get();
+        (usize::from(number / 64), 1 << (number % 64))
+    }
+
+    pub fn contains(&self, id: VlanId) -> bool {
+        let (word, bit) = Self::place(id);
+        self.0[word] & bit != 0
+    }
+
+    /// Puts a VLAN in; whether it was not there.
+    pub fn insert(&mut self, id: VlanId) -> bool {
+        let (word, bit) = Self::place(id);
+        let new = self.0[word] & bit == 0;
+        self.0[word] |= bit;
+        new
+    }
+
+    pub fn remove(&mut self, id: VlanId) {
+        let (word, bit) = Self::place(id);
+        self.0[word] &= !bit;
+    }
+
+    /// Puts all of another set in.
+    pub fn insert_all(&mut self, other: &Self) {
+        for (word, more) in self.0.iter_mut().zip(other.0.iter()) {
+            *word |= more;
+        }
+    }
+
+    /// Takes all of another set out.
+    pub fn remove_all(&mut self, other: &Self) {
+        for (word, less) in self.0.iter_mut().zip(other.0.iter()) {
+            *word &= !less;
+        }
+    }
+
+    /// This set without another one's VLANs.
+    pub fn without(&self, other: &Self) -> Self {
+        let mut rest = self.clone();
+        rest.remove_all(other);
+        rest
+    }
+
+    /// This set and another one's VLANs.
+    pub fn and(&self, other: &Self) -> Self {
+        let mut all = self.clone();
+        all.insert_all(other);
+        all
+    }
+
+    /// Whether every VLAN of it is in another set.
+    pub fn is_within(&self, other: &Self) -> bool {
+        self.without(other).is_empty()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|word| *word == 0)
+    }
+
+    /// Its VLANs in ascending order.
+    pub fn ids(&self) -> impl Iterator<Item = VlanId> {
+        (1..=VlanId::LAST)
+            .filter_map(VlanId::new)
+            .filter(|id| self.contains(*id))
+    }
+
+    /// Its VLANs as ranges, first and last, that are apart from each other.
+    pub fn ranges(&self) -> Vec<(VlanId, VlanId)> {
+        let mut ranges: Vec<(VlanId, VlanId)> = Vec::new();
+        for id in self.ids() {
+            match ranges.last_mut() {
+                Some((_, last)) if last.get() + 1 == id.get() => *last = id,
+                _ => ranges.push((id, id)),
+            }
+        }
+        ranges
+    }
+
+    /// Its ranges as they are written: `10` or `20-29`.
+    pub fn parts(&self) -> Vec<String> {
+        let part = |(first, last)| match first == last {
+            true => format!("{first}"),
+            false => format!("{first}-{last}"),
+        };
+        self.ranges().into_iter().map(part).collect()
+    }
+}
+
+impl FromIterator<VlanId> for VlanSet {
+    fn from_iter<T: IntoIterator<Item = VlanId>>(ids: T) -> Self {
+        let mut set = Self::default();
+        for id in ids {
+            set.insert(id);
+        }
+        set
+    }
+}
+
+impl FromStr for VlanSet {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let refuse = |why: String| {
+            let hint = "write numbers and ascending ranges, each VLAN once, as in 10,20-29";
+            refused(text, format_args!("a list of VLANs: {why}"), hint)
+        };
+        if text.is_empty() {
+            return Err(refuse("it is empty".into()));
+        }
+        let mut set = Self::default();
+        for part in text.split(',') {
+            let (first, last) = match part.split_once('-').filter(|(first, _)| !first.is_empty()) {
+                Some((first, last)) => (first.parse::<VlanId>()?, last.parse::<VlanId>()?),
+                None => {
+                    let id = part.parse::<VlanId>()?;
+                    (id, id)
+                }
+            };
+            if first > last {
+                return Err(refuse(format!("`{first}-{last}` is not ascending")));
+            }
+            // As no VLAN may come twice, there are no more turns than VLANs.
+            for id in (first.get()..=last.get()).filter_map(VlanId::new) {
+                if !set.insert(id) {
+                    return Err(refuse(format!("{id} is in it twice")));
+                }
+            }
+        }
+        Ok(set)
+    }
+}
+
+impl fmt::Display for VlanSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.parts().join(","))
+    }
+}
+
+impl fmt::Debug for VlanSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "VlanSet({self})")
+    }
+}
+
+serde_as_text!(VlanSet);
+
+#[cfg(test)]
+mod tests {
+    use super::{PortVlan, PortVlans, VlanId, VlanProtocol, VlanSet};
+
+    #[test]
+    fn a_ports_vlans_are_read_back() {
+        for text in ["10", "trunk:10", "trunk:10,20-29,native=5"] {
+            let port: PortVlan = text.parse().unwrap();
+            assert_eq!(port.to_string(), text);
+            let json = serde_json::to_string(&port).unwrap();
+            assert_eq!(serde_json::from_str::<PortVlan>(&json).unwrap(), port);
+        }
+        let trunk = PortVlans::from(&"trunk:10,20-29,native=5".parse().unwrap());
+        assert_eq!(trunk.tagged.to_string(), "10,20-29");
+        assert_eq!(trunk.untagged.to_string(), "5");
+        assert_eq!(trunk.pvid.map(VlanId::get), Some(5));
+        let bare = PortVlans::from(&"trunk:10".parse().unwrap());
+        assert!(bare.pvid.is_none() && bare.untagged.is_empty());
+    }
+
+    #[test]
+    fn a_vlan_is_tagged_or_not_and_never_both() {
+        let mut vlans = PortVlans::access(VlanId(1));
+        vlans.add(&"1-3".parse().unwrap(), false);
+        assert!(vlans.untagged.is_empty() && vlans.pvid == Some(VlanId(1)));
+        vlans.remove(&"1-2".parse().unwrap());
+        assert!(vlans.pvid.is_none() && vlans.contains(VlanId(3)));
+    }
+
+    #[test]
+    fn a_protocol_is_one_of_two() {
+        for good in ["802.1Q", "802.1ad"] {
+            let protocol: VlanProtocol = good.parse().unwrap();
+            let same = VlanProtocol::of_ethertype(protocol.ethertype());
+            assert_eq!(same, Some(protocol));
+        }
+    }
+
+    #[test]
+    fn sets_are_added_and_subtracted() {
+        let set = |text: &str| text.parse::<VlanSet>().unwrap();
+        assert_eq!(set("1-10").without(&set("3-4")), set("1-2,5-10"));
+        assert_eq!(set("1-2").and(&set("3")), set("1-3"));
+        assert!(set("2").is_within(&set("1-3")) && !set("4").is_within(&set("1-3")));
+        assert_eq!(set("1-2").ids().count(), 2);
+    }
+}

@@ -1,0 +1,112 @@
+//! Which boot of the machine this is, and how far it has come.
+
+use std::path::Path;
+use std::process::Command;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::procfile;
+use netpipe_base::{Context, Result};
+
+/// The kernel's random id of this boot (random(4)): what a record made under another
+/// one describes is gone from the kernel.
+pub fn id() -> Result<String> {
+    let text = procfile::read("/proc/sys/kernel/random/boot_id")
+        .or_failed(|| "cannot read the boot id".into())?;
+    Ok(text.trim().to_owned())
+}
+
+/// How far the service manager has come in this boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    Starting,
+    Running,
+    Stopping,
+}
+
+/// The phase by systemd; none on a host without it. Only D-Bus tells it, and no file.
+pub fn phase() -> Option<Phase> {
+    if !Path::new("/run/systemd/system").exists() {
+        return None;
+    }
+    let mut ask = Command::new("systemctl");
+    // It would report its exit status in the name of the caller's service.
+    ask.arg("is-system-running").env_remove("NOTIFY_SOCKET");
+    match ask.output().ok()?.stdout.trim_ascii() {
+        b"initializing" | b"starting" | b"maintenance" => Some(Phase::Starting),
+        b"running" | b"degraded" => Some(Phase::Running),
+        b"stopping" => Some(Phase::Stopping),
+        _ => None,
+    }
+}
+
+/// The identity of this machine, which also differs between clones as far as the firmware does: a
+/// hash, because machine-id(5) asks not to show the id itself. None if there is nothing to identify
+/// it.
+pub fn machine() -> Option<String> {
+    let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
+    let mut id = Vec::new();
+    for path in sources {
+        id = match std::fs::read(path) {
+            // Another source would make another machine of this one than root's.
+            Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
+            found => found.unwrap_or_default(),
+        };
+        if !id.trim_ascii().is_empty() {
+            break;
+        }
+    }
+    if id.trim_ascii().is_empty() {
+        return None;
+    }
+    let own = [b"netpipe ", id.trim_ascii()].concat();
+    let hash = Sha256::digest(&own);
+    let half = hash.iter().take(16);
+    Some(half.map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// The kernel's name for a host without a name (`include/linux/uts.h`, `UTS_NODENAME`).
+const NAMELESS: &str = "(none)";
+
+/// This host's name in the records (gethostname(2)); `localhost` if it has none.
+pub fn host() -> Result<String> {
+    let name = nix::unistd::gethostname().or_failed(|| "cannot read the host's name".into())?;
+    let name = name.to_string_lossy();
+    if name.is_empty() || name == NAMELESS {
+        return Ok("localhost".into());
+    }
+    let plain = |c: char| c.is_ascii_graphic() && c != '/';
+    Ok(name
+        .chars()
+        .map(|c| if plain(c) { c } else { '_' })
+        .collect())
+}
+
+/// The release of the running kernel, as `uname -r` prints it; empty if it is not text.
+pub fn kernel_release() -> String {
+    let told = nix::sys::utsname::uname();
+    let release = told
+        .ok()
+        .and_then(|told| Some(told.release().to_str()?.to_owned()));
+    release.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sched::{CloneFlags, unshare};
+    use nix::unistd::sethostname;
+
+    #[test]
+    fn a_host_without_a_name_is_localhost() {
+        // A name of this thread's own: it ends with the test.
+        unshare(CloneFlags::CLONE_NEWUTS).unwrap();
+        for (name, shown) in [
+            ("(none)", "localhost"),
+            ("a/b c", "a_b_c"),
+            ("web-1", "web-1"),
+        ] {
+            sethostname(name).unwrap();
+            assert_eq!(super::host().unwrap(), shown);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The privileges of this process (capabilities(7)).
+
+use netpipe_base::{Context, Error, Result};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Capability {
+    NetAdmin,
+    NetRaw,
+    SysPtrace,
+    SysAdmin,
+}
+
+impl Capability {
+    pub const ALL: [Self; 4] = [
+        Self::NetAdmin,
+        Self::SysAdmin,
+        Self::SysPtrace,
+        Self::NetRaw,
+    ];
+
+    /// Its name and number in linux/capability.h.
+    fn facts(self) -> (&'static str, u32) {
+        match self {
+            Self::NetAdmin => ("CAP_NET_ADMIN", 12),
+            Self::NetRaw => ("CAP_NET_RAW", 13),
+            Self::SysPtrace => ("CAP_SYS_PTRACE", 19),
+            Self::SysAdmin => ("CAP_SYS_ADMIN", 21),
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        self.facts().0
+    }
+}
+
+pub fn effective() -> Result<Vec<Capability>> {
+    let path = "/proc/thread-self/status";
+    let text = std::fs::read_to_string(path).or_failed(|| format!("cannot read {path}"))?;
+    let bits = bits(&text).ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
+    Ok(Capability::ALL
+        .into_iter()
+        .filter(|capability| bits >> capability.facts().1 & 1 != 0)
+        .collect())
+}
+
+fn bits(status: &str) -> Option<u64> {
+    let line = status.lines().find_map(|l| l.strip_prefix("CapEff:"))?;
+    u64::from_str_radix(line.trim(), 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::bits;
+
+    #[test]
+    fn the_effective_set_is_read() {
+        let status = "Name:\tcat\nCapPrm:\tffff\nCapEff:\t0000000000003000\n";
+        assert_eq!(bits(status), Some(0x3000));
+        assert_eq!(bits("CapEff:\tx\n"), None);
+        assert_eq!(bits(""), None);
+    }
+}

@@ -1,0 +1,225 @@
+//! Watching a link's DHCPv4 messages. The client library takes no refusal (DHCPNAK) but to
+//! its first request, and says nothing of answers that it cannot use; both are seen here.
+
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+
+use etherparse::{SlicedPacket, TransportSlice};
+use nix::errno::Errno;
+use tokio::io::unix::AsyncFd;
+
+use crate::dhcp::Given4;
+use crate::dhcp_message::{ACK, NAK, given, joined};
+use crate::neighbour::packet_socket;
+use crate::netlink::KernelResult;
+use crate::socket::op;
+
+/// The parts of a message that matter here (RFC 2131 section 2).
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Message {
+    is_reply: bool,
+    xid: u32,
+    /// Option 53: 2 offer, 3 request, 5 ack, 6 nak.
+    kind: u8,
+    yiaddr: Ipv4Addr,
+    server: Option<Ipv4Addr>,
+    lease: Option<u32>,
+    times: (Option<u32>, Option<u32>),
+}
+
+const OFFER: u8 = 2;
+
+pub struct Tap {
+    socket: AsyncFd<OwnedFd>,
+    own: Vec<u32>,
+    /// Why the last answer was of no use.
+    pub flaw: Option<String>,
+}
+
+impl Tap {
+    pub fn open(link: u32) -> KernelResult<Self> {
+        let socket = packet_socket(link, libc::ETH_P_ALL, Some(&mut filter()))?;
+        Ok(Self {
+            socket: crate::watch::readable(socket)?,
+            own: Vec::new(),
+            flaw: None,
+        })
+    }
+
+    /// Waits until a server refuses what this client asked for. The client is whoever sends by this link.
+    pub async fn refusal(&mut self) {
+        loop {
+            let frame = self.frame().await;
+            let message = body(&frame).and_then(parse);
+            if message.is_some_and(|message| self.is_refusal(&message)) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the answer to a request of this number: what a server gives, or none if it
+    /// refuses. Where there is no number yet, what comes is read all the same, for the socket
+    /// would be full of it by the time that matters.
+    pub(super) async fn answer(&mut self, xid: Option<u32>) -> Option<Given4> {
+        loop {
+            let frame = self.frame().await;
+            let Some(body) = body(&frame) else { continue };
+            let Some(message) = parse(body).filter(|one| one.is_reply && Some(one.xid) == xid)
+            else {
+                continue;
+            };
+            match message.kind {
+                NAK => return None,
+                ACK => match given(body) {
+                    None => continue,
+                    given => return given,
+                },
+                _ => {}
+            }
+        }
+    }
+
+    /// The next frame that passes the link.
+    async fn frame(&mut self) -> Vec<u8> {
+        loop {
+            let Ok(mut ready) = self.socket.readable().await else {
+                return std::future::pending().await;
+            };
+            let mut frame = [0; 1600];
+            let read = ready.try_io(|socket| {
+                nix::unistd::read(socket.get_ref(), &mut frame).map_err(std::io::Error::from)
+            });
+            match read {
+                Ok(Ok(length)) => return frame[..length].to_vec(),
+                // A link that is down may be up again.
+                Ok(Err(error)) if error.raw_os_error() != Some(Errno::ENETDOWN as i32) => {
+                    return std::future::pending().await;
+                }
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Also notes the ids of this client's requests, and the flaw of each answer to them.
+    fn is_refusal(&mut self, message: &Message) -> bool {
+        /// A client has two or three of these at a time; others' are bounded.
+        const MOST: usize = 16;
+        if !message.is_reply {
+            if !self.own.contains(&message.xid) {
+                self.own.push(message.xid);
+                let surplus = self.own.len().saturating_sub(MOST);
+                self.own.drain(..surplus);
+            }
+            return false;
+        }
+        if !self.own.contains(&message.xid) {
+            return false;
+        }
+        if message.kind == NAK {
+            self.flaw = Some("it refused the address".into());
+            return true;
+        }
+        self.flaw = Some(message.flaw());
+        false
+    }
+}
+
+impl Message {
+    fn flaw(&self) -> String {
+        let (renew, rebind) = self.times;
+        let who = match self.server {
+            Some(server) => format!("server {server}"),
+            None => "a server without an identifier".into(),
+        };
+        let verb = match self.kind {
+            OFFER => "offered",
+            ACK => "gave",
+            _ => return format!("{who} sent a message of type {}", self.kind),
+        };
+        let what = format!("{who} {verb} {}", self.yiaddr);
+        let Some(lease) = self.lease else {
+            return format!("{what} without a lease time");
+        };
+        let (t1, t2) = (renew.unwrap_or(lease / 2), rebind.unwrap_or(lease / 8 * 7));
+        match self.kind {
+            _ if lease < 4 => format!("{what} for {lease} s, which is too short to renew"),
+            _ if t1 >= t2 || t2 >= lease => {
+                format!("{what} for {lease} s, to be renewed after {t1} s and rebound after {t2} s")
+            }
+            OFFER => format!("{what}, and did not confirm it"),
+            _ => what,
+        }
+    }
+}
+
+/// The payload of a UDP frame.
+fn body(frame: &[u8]) -> Option<&[u8]> {
+    match SlicedPacket::from_ethernet(frame).ok()?.transport {
+        Some(TransportSlice::Udp(udp)) => Some(udp.payload()),
+        _ => None,
+    }
+}
+
+fn parse(body: &[u8]) -> Option<Message> {
+    let options = joined(body)?;
+    let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
+    let mut message = Message {
+        is_reply: body[0] == 2,
+        xid: u32::from_be_bytes(four(4)?),
+        kind: 0,
+        yiaddr: four(16)?.into(),
+        server: None,
+        lease: None,
+        times: (None, None),
+    };
+    for (code, value) in options {
+        let number = || value[..].try_into().ok().map(u32::from_be_bytes);
+        match code {
+            51 => message.lease = number(),
+            53 => message.kind = value.first().copied().unwrap_or(0),
+            54 => message.server = value.first_chunk::<4>().copied().map(Ipv4Addr::from),
+            58 => message.times.0 = number(),
+            59 => message.times.1 = number(),
+            _ => {}
+        }
+    }
+    Some(message)
+}
+
+/// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.
+fn filter() -> [libc::sock_filter; 12] {
+    use libc::{
+        BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_LDX, BPF_MSH,
+        BPF_RET,
+    };
+    [
+        op(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 0x0800, 0, 8),
+        op(BPF_LD | BPF_B | BPF_ABS, 23, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 17, 0, 6),
+        op(BPF_LD | BPF_H | BPF_ABS, 20, 0, 0),
+        op(BPF_JMP | BPF_JSET, 0x3fff, 4, 0),
+        op(BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0),
+        op(BPF_LD | BPF_H | BPF_IND, 16, 0, 0),
+        op(BPF_JMP | BPF_JEQ, 68, 2, 0),
+        op(BPF_JMP | BPF_JEQ, 67, 1, 0),
+        op(BPF_RET, 0, 0, 0),
+        op(BPF_RET, u32::MAX, 0, 0),
+    ]
+}
+
+#[cfg(test)]
+mod properties;
+
+#[cfg(test)]
+mod tests {
+    use super::{body, parse};
+
+    #[test]
+    fn what_is_no_message_is_none() {
+        for frame in [&[][..], &[0; 300]] {
+            assert_eq!(body(frame).and_then(parse), None);
+            assert_eq!(parse(frame), None);
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The helpers of connection tracking, which follow protocols that name a second connection in the first.
+//!
+//! Source: net/netfilter/nft_ct.c, nft_objref.c.
+
+use std::path::Path;
+
+use super::term::{Transport, expression};
+use crate::netlink::attribute::Writer;
+
+const NFT_OBJECT_CT_HELPER: u32 = 3;
+const NFTA_OBJ_NAME: u16 = 2;
+const NFTA_OBJ_TYPE: u16 = 3;
+const NFTA_OBJ_DATA: u16 = 4;
+const NFTA_CT_HELPER_NAME: u16 = 1;
+const NFTA_CT_HELPER_L4PROTO: u16 = 3;
+const NFTA_OBJREF_IMM_TYPE: u16 = 1;
+const NFTA_OBJREF_IMM_NAME: u16 = 2;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Helper {
+    name: &'static str,
+    pub transport: Transport,
+    pub port: u16,
+}
+
+impl Helper {
+    /// SIP's helper is left out, because it breaks phones that cope with NAT by themselves.
+    const ALL: [Self; 2] = [
+        Self {
+            name: "ftp",
+            transport: Transport::Tcp,
+            port: 21,
+        },
+        Self {
+            name: "tftp",
+            transport: Transport::Udp,
+            port: 69,
+        },
+    ];
+
+    /// The helpers that can be used without loading a module. A host that uses one has loaded it.
+    pub fn loaded() -> Vec<Self> {
+        let has_modules = Path::new("/proc/modules").exists();
+        let is_loaded = |helper: &Self| {
+            !has_modules || Path::new(&format!("/sys/module/nf_conntrack_{}", helper.name)).exists()
+        };
+        Self::ALL.into_iter().filter(is_loaded).collect()
+    }
+
+    /// The attributes of the table's object for it.
+    pub(super) fn write_object(self, body: &mut Writer) {
+        body.string(NFTA_OBJ_NAME, self.name);
+        body.be32(NFTA_OBJ_TYPE, NFT_OBJECT_CT_HELPER);
+        body.nest(NFTA_OBJ_DATA, |data| {
+            data.string(NFTA_CT_HELPER_NAME, self.name);
+            data.put(NFTA_CT_HELPER_L4PROTO, &[self.transport as u8]);
+        });
+    }
+
+    pub(super) fn assign(self, list: &mut Writer) {
+        expression(list, "objref", |data| {
+            data.be32(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_HELPER);
+            data.string(NFTA_OBJREF_IMM_NAME, self.name);
+        });
+    }
+}

@@ -1,0 +1,75 @@
+//! The IPv4 addresses that the rules of others name.
+
+use std::net::IpAddr;
+
+use ipnetwork::Ipv4Network;
+
+use super::nft::Nft;
+use super::uapi::*;
+use super::{End, Family, legacy, own_table};
+use crate::netlink::attribute::Attributes;
+use netpipe_base::Result;
+use netpipe_spec::MARK;
+
+/// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched.
+pub fn addresses() -> Result<Vec<(End, IpAddr)>> {
+    let of_nft = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
+        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| in_rule(rule))
+    })?;
+    let listing = legacy::listing(Family::V4)?.unwrap_or_default();
+    let lines = listing.lines().filter(|line| !line.contains(MARK));
+    Ok(Vec::from_iter(
+        lines.flat_map(in_line).chain(of_nft.concat()),
+    ))
+}
+
+fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
+    let is_marked = rule.0.windows(MARK.len()).any(|it| it == MARK.as_bytes());
+    if is_marked || rule.string(NFTA_TABLE)?.starts_with(own_table::PREFIX) {
+        return None;
+    }
+    let mut end = End::Destination;
+    let compared = |(_, element)| {
+        let element = Attributes(element);
+        let data = element.inside(NFTA_EXPR_DATA)?;
+        match element.string(NFTA_EXPR_NAME)? {
+            "payload" => {
+                let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.be32(it));
+                let source = [NFT_PAYLOAD_NETWORK_HEADER, End::Source.offset(Family::V4)];
+                end = if place == source.map(Some) {
+                    End::Source
+                } else {
+                    End::Destination
+                };
+                None
+            }
+            "cmp" => {
+                // A prefix of whole bytes is compared without the rest.
+                let (value, mut ip) = (data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?, [0; 4]);
+                ip.get_mut(..value.len())?.copy_from_slice(value);
+                Some((end, ip.into()))
+            }
+            _ => None,
+        }
+    };
+    Some(
+        rule.inside(NFTA_RULE_EXPRESSIONS)?
+            .filter_map(compared)
+            .collect(),
+    )
+}
+
+fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
+    let words = line.split_whitespace();
+    words
+        .clone()
+        .zip(words.skip(1))
+        .filter_map(|(option, value)| {
+            let end = if option == "-s" {
+                End::Source
+            } else {
+                End::Destination
+            };
+            Some((end, value.parse::<Ipv4Network>().ok()?.ip().into()))
+        })
+}

@@ -1,0 +1,400 @@
+//! What stops a flow, and the command that allows it in that firewall's own words.
+
+use std::{fmt, fs};
+
+use ipnetwork::IpNetwork;
+
+use super::flow::{Flow, Hook, Scope, Service};
+use super::walk::Cause;
+use crate::firewall::Backend;
+use crate::firewall::nfchain::BaseChain;
+use netpipe_spec::shown;
+
+/// What nftables.service loads on Debian and Arch, and on Fedora.
+const NFT_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
+
+/// The table of Docker's nftables backend. Docker rewrites it, so no advice may change it.
+pub const DOCKERS_TABLE: &str = "docker-bridges";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Obstacle {
+    pub cause: Cause,
+    /// Who drops what.
+    pub detail: String,
+    /// A shell command. It outlasts a reload and a reboot wherever netpipe can tell where the rules
+    /// come from, and ends with a comment otherwise.
+    pub fix: String,
+    /// If not, no command is narrow enough, and `fix` says in words what to do.
+    pub is_command: bool,
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let run = if self.is_command { " run:" } else { "" };
+        match self.cause {
+            Cause::Missed => write!(f, "{}; {}", self.detail, self.fix),
+            _ => write!(f, "{}; to allow it,{run} {}", self.detail, self.fix),
+        }
+    }
+}
+
+impl Obstacle {
+    /// `entered` are the chains that the packet has passed on its way to `chain`.
+    pub(super) fn new(
+        flow: &Flow,
+        backend: Backend,
+        base: &BaseChain,
+        (chain, cause): (String, Cause),
+        entered: &[String],
+    ) -> Self {
+        if base.table == DOCKERS_TABLE {
+            return Self::of_docker(flow, &chain);
+        }
+        // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole. So are
+        // published ports: netpipe's own table lets nothing else in.
+        let is_whole = flow.is_bridged
+            || flow.is_translated
+            || (flow.hook, flow.service) == (Hook::Forward, Service::Ping);
+        let service = if is_whole { Service::Any } else { flow.service };
+        let flow = &Flow {
+            service,
+            ..flow.clone()
+        };
+        let table = format!("{} {}", base.family_name(), base.table);
+        // A disabled ufw leaves its first chains behind, empty.
+        let is_ufws = |chain: &String| chain.starts_with("ufw") && chain.contains("-user-");
+        let is_ufw =
+            entered.iter().any(is_ufws) && (chain == base.name || chain.starts_with("ufw"));
+        // In that family the interfaces are the ports, and not every kernel can name their bridge.
+        let is_command = base.family_name() != "bridge";
+        let (who, fix) = if !is_command {
+            let (chain, table, bridge) = (shown(&chain), shown(&table), &flow.input);
+            (
+                format!("chain `{chain}` of `table {table}`"),
+                format!(
+                    "add a rule there for the ports of `{bridge}` alone; `meta ibrname` matches \
+                     them if the kernel has nft_meta_bridge"
+                ),
+            )
+        } else if base.table == "firewalld" {
+            (
+                format!("firewalld (chain `{}`)", base.name),
+                firewalld(flow, entered),
+            )
+        } else if is_ufw {
+            (
+                format!("ufw (chain `{}`)", base.name),
+                ufw(flow, is_ufws(&chain)),
+            )
+        } else {
+            let (legacy, fix) = match backend {
+                Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", &chain)),
+                Backend::Nft if base.is_iptables() => ("", iptables(flow, "", &chain)),
+                Backend::Nft => ("", nft(flow, &table, &chain, file_of(&table, &chain))),
+            };
+            let (chain, table) = (shown(&chain), shown(&table));
+            (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
+        };
+        let how = if cause == Cause::Policy {
+            " by its policy"
+        } else {
+            ""
+        };
+        let detail = format!("{who} drops {}{how}", flow.what);
+        Self {
+            cause,
+            detail,
+            fix,
+            is_command,
+        }
+    }
+
+    /// A rule in `chain` does not match `flow`, which leads to the `port` of a tenant.
+    pub fn missed(flow: &Flow, chain: &str, port: u16) -> Self {
+        let (protocol, family) = (flow.protocol().1, flow.family());
+        Self {
+            cause: Cause::Missed,
+            detail: format!(
+                "a rule in chain `{}` guards the ports of Docker's bridges, but not a tenant's port \
+                 {port}/{protocol} in {family}: the host sees neither the container's address nor its port",
+                shown(chain)
+            ),
+            fix: format!(
+                "repeat the rule with `-o npr+ -p {protocol} -m conntrack --ctdir ORIGINAL \
+                 --ctorigdstport {port}` in place of the address and the port"
+            ),
+            is_command: false,
+        }
+    }
+
+    fn of_docker(flow: &Flow, chain: &str) -> Self {
+        Self {
+            cause: Cause::Docker,
+            detail: format!(
+                "Docker keeps its networks apart: chain `{}` of table `{DOCKERS_TABLE}` drops {}",
+                shown(chain),
+                flow.what
+            ),
+            fix: "connect both to one network with `docker network connect`, or publish the port"
+                .to_owned(),
+            is_command: false,
+        }
+    }
+}
+
+/// A word for the shell.
+fn word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
+    match text.chars().all(is_plain) {
+        true => text.to_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
+/// A link or a prefix of names, as iptables and ufw spell it.
+fn xt_link(name: &str) -> String {
+    match name.strip_suffix('*') {
+        Some(start) => format!("{}+", word(start)),
+        None => word(name),
+    }
+}
+
+fn address(subnet: IpNetwork) -> String {
+    match subnet == IpNetwork::from(subnet.ip()) {
+        true => subnet.ip().to_string(),
+        false => format!("{}/{}", subnet.network(), subnet.prefix()),
+    }
+}
+
+/// The conditions of a scope, each behind its keyword: input, output, source, destination.
+fn conditions(scope: &Scope, keywords: [&str; 4], link: fn(&str) -> String) -> String {
+    let values = [
+        scope.input.as_deref().map(link),
+        scope.output.as_deref().map(link),
+        scope.source.map(address),
+        scope.destination.map(address),
+    ];
+    let all = keywords.into_iter().zip(values);
+    let all: Vec<_> = all
+        .filter_map(|(key, value)| Some(format!(" {key} {}", value?)))
+        .collect();
+    all.concat()
+}
+
+fn ufw(flow: &Flow, is_denied: bool) -> String {
+    let route = if flow.hook == Hook::Forward {
+        " route"
+    } else {
+        ""
+    };
+    let place = if is_denied { " prepend" } else { "" };
+    let out = if flow.hook == Hook::Output && flow.scope.output.is_none() {
+        " out"
+    } else {
+        ""
+    };
+    let scope = conditions(&flow.scope, ["in on", "out on", "from", "to"], xt_link);
+    let to = if flow.scope.destination.is_none() {
+        " to any"
+    } else {
+        ""
+    };
+    let service = match flow.service {
+        Service::Any | Service::Ping | Service::Pong => String::new(),
+        Service::Tcp(port) => format!("{to} port {port} proto tcp"),
+        Service::Udp(port) => format!("{to} port {port} proto udp"),
+        Service::Dns => format!("{to} port 53"),
+        Service::Gre => format!("{to} proto gre"),
+    };
+    format!("ufw{route}{place} allow{out}{scope}{service}")
+}
+
+fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
+    let scope = conditions(&flow.scope, ["-i", "-o", "-s", "-d"], xt_link);
+    let services = match flow.service {
+        Service::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
+        Service::Any => vec![String::new()],
+        Service::Pong => vec![" -m conntrack --ctstate RELATED,ESTABLISHED".into()],
+        Service::Ping | Service::Gre => vec![format!(" -p {}", flow.protocol().0)],
+        Service::Tcp(port) => vec![format!(" -p tcp --dport {port}")],
+        Service::Udp(port) => vec![format!(" -p udp --dport {port}")],
+        Service::Dns => vec![" -p udp --dport 53".into(), " -p tcp --dport 53".into()],
+    };
+    let (program, chain) = (flow.family().program(), word(chain));
+    let command = |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
+    let commands: Vec<_> = services.iter().map(command).collect();
+    format!(
+        "{} # and save it with your other rules",
+        commands.join(" && ")
+    )
+}
+
+/// The file of nftables.service, if it defines the chain. A rule for another chain would keep the
+/// whole file from loading.
+fn file_of(table: &str, chain: &str) -> Option<&'static str> {
+    let has = |file: &&str| fs::read_to_string(file).is_ok_and(|it| defines(&it, table, chain));
+    NFT_FILES.into_iter().find(has)
+}
+
+/// Whether a script for nft(8) has the block of a chain within that of a table.
+fn defines(script: &str, table: &str, chain: &str) -> bool {
+    let wanted = [format!("table {table}"), format!("chain {chain}")];
+    let (mut blocks, mut head) = (Vec::new(), String::new());
+    let mut rest = script.chars();
+    while let Some(next) = rest.next() {
+        match next {
+            '{' => blocks.push(head.split_whitespace().collect::<Vec<_>>().join(" ")),
+            '}' => drop(blocks.pop()),
+            '#' => _ = rest.find(|c| *c == '\n'),
+            '"' => _ = rest.find(|c| *c == '"'),
+            ';' | '\n' => {}
+            _ => {
+                head.push(next);
+                continue;
+            }
+        }
+        if blocks == wanted {
+            return true;
+        }
+        head.clear();
+    }
+    false
+}
+
+/// The rule is added to the kernel too, for a reload would flush the rules of the engines.
+fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
+    let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
+    let (source, destination) = (format!("{ip} saddr"), format!("{ip} daddr"));
+    let keywords = ["iifname", "oifname", &source, &destination];
+    let scope = conditions(&flow.scope, keywords, |name| format!("\"{name}\""));
+    let service = match flow.service {
+        Service::Any if flow.is_translated => " ct status dnat".to_owned(),
+        Service::Any => String::new(),
+        Service::Pong => " ct state related,established".to_owned(),
+        Service::Ping | Service::Gre => format!(" meta l4proto {}", flow.protocol().0),
+        Service::Tcp(port) => format!(" tcp dport {port}"),
+        Service::Udp(port) => format!(" udp dport {port}"),
+        Service::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
+    };
+    let rule = format!("insert rule {table} {chain}{scope}{service} accept");
+    let now = format!("nft {}", word(&rule));
+    match file {
+        Some(file) => format!("{now} && sed -i {} {file}", word(&format!("$a {rule}"))),
+        None => format!("{now} # and add it to the file that defines the chain"),
+    }
+}
+
+/// The zone that a packet has met, by the names of firewalld's chains.
+fn zone(entered: &[String]) -> Option<&str> {
+    entered.iter().find_map(|chain| {
+        let (_direction, rest) = chain.strip_prefix("filter_")?.split_once('_')?;
+        rest.strip_suffix("_allow")
+            .filter(|zone| !zone.starts_with("policy_"))
+    })
+}
+
+fn firewalld(flow: &Flow, entered: &[String]) -> String {
+    const SET: &str = "firewall-cmd --permanent";
+    let zone = zone(entered).map(|zone| format!(" --zone={}", word(zone)));
+    let zone = format!("{SET}{}", zone.unwrap_or_default());
+    let commands = match flow.hook {
+        // The bridge stays in the zone that it is in by default, so the host is as open to it as before.
+        Hook::Forward if flow.is_bridged => {
+            let bridge = word(&flow.input);
+            format!("{zone} --add-interface={bridge} && {zone} --add-forward")
+        }
+        Hook::Input => format!("{zone} --add-rich-rule={}", rich_rule(flow)),
+        // Zones filter only what comes to the host. The policy may exist already.
+        Hook::Forward | Hook::Output => {
+            let (name, from) = match flow.hook {
+                Hook::Output => ("netpipe-out", "HOST"),
+                _ => ("netpipe", "ANY"),
+            };
+            let policy = format!("{SET} --policy={name}");
+            format!(
+                "{SET} -q --new-policy={name} || true; {policy} --add-ingress-zone={from} && \
+                 {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
+                rich_rule(flow)
+            )
+        }
+    };
+    // A rich rule cannot name an interface.
+    let wider = match (flow.hook, &flow.scope.input, &flow.scope.output) {
+        (Hook::Input, Some(_), _) => " # this opens it on every interface of the zone",
+        (Hook::Output, _, Some(_)) => " # this opens it on every interface",
+        _ => "",
+    };
+    format!("{commands} && firewall-cmd --reload{wider}")
+}
+
+/// A rich rule cannot name an interface, so one for forwarding gets the sample's addresses.
+fn rich_rule(flow: &Flow) -> String {
+    let mut scope = flow.scope.clone();
+    if scope.source.or(scope.destination).is_none() && flow.hook == Hook::Forward {
+        scope.source = Some(flow.source.into());
+        scope.destination = Some(flow.destination.into());
+    }
+    let part = |key: &str, subnet: Option<IpNetwork>| {
+        subnet.map_or_else(String::new, |subnet| {
+            format!(" {key} address={}", address(subnet))
+        })
+    };
+    let (source, destination) = (
+        part("source", scope.source),
+        part("destination", scope.destination),
+    );
+    let service = match flow.service {
+        Service::Any => String::new(),
+        Service::Ping | Service::Pong | Service::Gre => {
+            format!(" protocol value={}", flow.protocol().1)
+        }
+        Service::Tcp(port) => format!(" port port={port} protocol=tcp"),
+        Service::Udp(port) => format!(" port port={port} protocol=udp"),
+        Service::Dns => " service name=dns".to_owned(),
+    };
+    let family = if flow.source.is_ipv4() {
+        "ipv4"
+    } else {
+        "ipv6"
+    };
+    word(&format!(
+        "rule family={family}{source}{destination}{service} accept"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_firewall_is_told_in_its_own_words() {
+        let ends = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host(String::new(), "br$0", ends, Service::Dns);
+        assert_eq!(
+            ufw(&flow, false),
+            "ufw allow in on 'br$0' to 10.0.0.1 port 53"
+        );
+        let entered = ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
+        assert_eq!(
+            firewalld(&flow, &entered),
+            "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
+             address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
+             # this opens it on every interface of the zone"
+        );
+        let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
+                    meta l4proto { tcp, udp } th dport 53 accept";
+        assert_eq!(
+            nft(&flow, "inet f", "in", Some("/f")),
+            format!("nft '{rule}' && sed -i '$a {rule}' /f")
+        );
+    }
+
+    #[test]
+    fn a_file_has_to_define_the_chain_in_the_table() {
+        let script = "table inet filter { # }\n chain input { log prefix \"}\"; tcp dport { 22 } accept; }\n\
+                      # chain old {\n\tchain  output{\n}\n}\ntable ip nat { chain late { }; }";
+        let found = ["input", "output", "old", "late", "in"];
+        let found = found.map(|chain| defines(script, "inet filter", chain));
+        assert_eq!(found, [true, true, false, false, false]);
+    }
+}

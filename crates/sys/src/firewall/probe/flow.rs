@@ -1,0 +1,222 @@
+//! Traffic that netpipe's links need: a sample of its packets, and what a rule for it has to name.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::firewall::Family;
+
+/// The values are netfilter's hook numbers, for IP and for bridges alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    Input = 1,
+    Forward = 2,
+    Output = 3,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    /// All protocols. The sample is TCP to a port that nobody opens on purpose.
+    Any,
+    Ping,
+    /// The answers to pings, which belong to an established connection.
+    Pong,
+    Tcp(u16),
+    Udp(u16),
+    /// Port 53 of UDP and TCP.
+    Dns,
+    Gre,
+}
+
+/// The discard port.
+const UNUSED_PORT: u16 = 9;
+
+/// The conditions of a rule that allows a flow, beside its service. A `*` ends a prefix of names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Scope {
+    pub input: Option<String>,
+    pub output: Option<String>,
+    pub source: Option<IpNetwork>,
+    pub destination: Option<IpNetwork>,
+}
+
+/// The first packet of a connection, or its answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Flow {
+    /// Its name in messages.
+    pub what: String,
+    pub hook: Hook,
+    /// The interfaces; empty where the hook has none.
+    pub input: String,
+    pub output: String,
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    pub service: Service,
+    pub scope: Scope,
+    /// Whether it stays in one bridge, and so meets the filters of IP only through br_netfilter.
+    pub is_bridged: bool,
+    /// Whether netpipe adds a rule for it if the policy of iptables' FORWARD drops.
+    pub gets_rule: bool,
+    /// Whether the host has translated its destination, as for a published port.
+    pub is_translated: bool,
+    /// Whether it stands for all clients, so that a rule for any source address may match.
+    pub has_any_source: bool,
+}
+
+impl Flow {
+    /// Traffic between two ports of a bridge.
+    pub fn bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
+        let name = Some(bridge.to_owned());
+        Self {
+            what: format!("traffic between the ports of `{bridge}`"),
+            hook: Hook::Forward,
+            input: bridge.to_owned(),
+            output: bridge.to_owned(),
+            source,
+            destination,
+            service: Service::Any,
+            scope: Scope {
+                input: name.clone(),
+                output: name,
+                ..Scope::default()
+            },
+            is_bridged: true,
+            gets_rule: true,
+            is_translated: false,
+            has_any_source: false,
+        }
+    }
+
+    /// Traffic that arrives on `link` for the host itself.
+    pub fn to_host(what: String, link: &str, ends: (IpAddr, IpAddr), service: Service) -> Self {
+        Self {
+            what,
+            hook: Hook::Input,
+            input: link.to_owned(),
+            output: String::new(),
+            source: ends.0,
+            destination: ends.1,
+            service,
+            scope: Scope {
+                input: Some(link.to_owned()),
+                destination: Some(ends.1.into()),
+                ..Scope::default()
+            },
+            is_bridged: false,
+            gets_rule: false,
+            is_translated: false,
+            has_any_source: false,
+        }
+    }
+
+    /// Traffic that the host routes from one interface to another.
+    pub fn routed(from: (&str, IpAddr), to: (&str, IpAddr)) -> Self {
+        Self {
+            what: format!("traffic that is routed from `{}` to `{}`", from.0, to.0),
+            output: to.0.to_owned(),
+            scope: Scope {
+                input: Some(from.0.to_owned()),
+                output: Some(to.0.to_owned()),
+                ..Scope::default()
+            },
+            is_bridged: false,
+            gets_rule: false,
+            ..Self::bridged(from.0, from.1, to.1)
+        }
+    }
+
+    /// The answers to this flow's pings.
+    #[must_use]
+    pub fn answers(&self) -> Self {
+        let Scope {
+            input,
+            output,
+            source,
+            destination,
+        } = self.scope.clone();
+        Self {
+            what: format!("the answers to {}", self.what),
+            hook: match self.hook {
+                Hook::Input => Hook::Output,
+                Hook::Forward => Hook::Forward,
+                Hook::Output => Hook::Input,
+            },
+            input: self.output.clone(),
+            output: self.input.clone(),
+            source: self.destination,
+            destination: self.source,
+            service: Service::Pong,
+            scope: Scope {
+                input: output,
+                output: input,
+                source: destination,
+                destination: source,
+            },
+            ..*self
+        }
+    }
+
+    /// The sample's state in connection tracking: `NF_CT_STATE_BIT`, and its name in iptables.
+    pub(super) fn state(&self) -> (u16, &'static str) {
+        match self.service {
+            Service::Pong => (2, "ESTABLISHED"),
+            _ => (8, "NEW"),
+        }
+    }
+
+    pub(super) fn family(&self) -> Family {
+        match self.source {
+            IpAddr::V4(_) => Family::V4,
+            IpAddr::V6(_) => Family::V6,
+        }
+    }
+
+    /// The sample's IP protocol, with its name.
+    pub(super) fn protocol(&self) -> (u8, &'static str) {
+        match self.service {
+            Service::Any | Service::Tcp(_) => (6, "tcp"),
+            Service::Udp(_) | Service::Dns => (17, "udp"),
+            Service::Gre => (47, "gre"),
+            Service::Ping | Service::Pong if self.source.is_ipv4() => (1, "icmp"),
+            Service::Ping | Service::Pong => (58, "ipv6-icmp"),
+        }
+    }
+
+    pub(super) fn port(&self) -> Option<u16> {
+        match self.service {
+            Service::Any => Some(UNUSED_PORT),
+            Service::Tcp(port) | Service::Udp(port) => Some(port),
+            Service::Dns => Some(53),
+            Service::Ping | Service::Pong | Service::Gre => None,
+        }
+    }
+
+    /// DHCP clients have a port of their own; all others use one of the dynamic range.
+    pub(super) fn source_port(&self) -> u16 {
+        if self.service == Service::Udp(67) {
+            68
+        } else {
+            49152
+        }
+    }
+
+    /// The ICMP type of an echo request or reply.
+    pub(super) fn echo(&self) -> u8 {
+        let (v4, v6) = if self.service == Service::Pong {
+            (0, 129)
+        } else {
+            (8, 128)
+        };
+        if self.source.is_ipv4() { v4 } else { v6 }
+    }
+
+    /// The kind of the destination: `RTN_*` of linux/rtnetlink.h, and its name in iptables.
+    pub(super) fn destination_kind(&self) -> (u8, &'static str) {
+        match self.destination {
+            IpAddr::V4(v4) if v4.is_broadcast() => (libc::RTN_BROADCAST, "BROADCAST"),
+            ip if ip.is_multicast() => (libc::RTN_MULTICAST, "MULTICAST"),
+            _ if self.hook == Hook::Input => (libc::RTN_LOCAL, "LOCAL"),
+            _ => (libc::RTN_UNICAST, "UNICAST"),
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Finds the chains that would stop a flow, from the rules alone: it sends no packet, and so works
+//! before a link exists and without a second host.
+//!
+//! The kernel runs the base chains of a hook one after another, and each of them has to accept a
+//! packet (nft(8), "Verdict statement"). So no rule of netpipe's can make up for another table's,
+//! and netpipe says what to allow there.
+
+mod advice;
+mod flow;
+mod legacy_rule;
+mod nft_rule;
+mod walk;
+mod xt_match;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use super::nfchain::{self, BaseChain};
+use super::nft::Nft;
+use super::uapi::*;
+use super::{Backend, Family, legacy, state};
+use crate::link::NfCall;
+use crate::netlink::attribute::Attributes;
+use netpipe_base::Result;
+use nft_rule::Element;
+use walk::{Met, Walk};
+
+pub use advice::{DOCKERS_TABLE, Obstacle};
+pub use flow::{Flow, Hook, Scope, Service};
+pub use walk::Cause;
+
+/// The firewall of the calling thread's network namespace. Each part is read once, when a flow
+/// first meets it.
+pub struct Probe {
+    nft: Nft,
+    bases: Vec<BaseChain>,
+    /// The rules by family, table and chain.
+    chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
+    legacy: BTreeMap<Family, String>,
+}
+
+/// Reads the rules of a chain that a flow may match.
+type Rules<'a> = &'a mut dyn FnMut(&str) -> Result<Vec<Met>>;
+
+/// Takes a walk through one table, from its base chain.
+trait Visit: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()> {}
+
+impl<F: FnMut(Backend, &BaseChain, Walk<Rules<'_>>) -> Result<()>> Visit for F {}
+
+impl Probe {
+    pub fn open() -> Result<Self> {
+        let mut nft = Nft::open()?;
+        Ok(Self {
+            bases: nft.ask("cannot list the nf_tables chains", nfchain::bases)?,
+            nft,
+            chains: BTreeMap::new(),
+            legacy: BTreeMap::new(),
+        })
+    }
+
+    /// What stops the flow. `own` is the setting of its bridge, if it is bridged.
+    pub fn obstacles(&mut self, flow: &Flow, own: NfCall) -> Result<Vec<Obstacle>> {
+        let mut found = Vec::new();
+        self.each_table(flow, own, |backend, base, mut walk| {
+            let stop = walk.stop(&base.name, drops(base, flow))?;
+            found
+                .extend(stop.map(|stop| Obstacle::new(flow, backend, base, stop, &walk.entered())));
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// The chain of each rule that may stop a routed flow.
+    pub fn hazards(&mut self, flow: &Flow) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        self.each_table(flow, NfCall::default(), |_, base, mut walk| {
+            walk.hazards(&base.name).map(|all| found.extend(all))
+        })?;
+        Ok(found)
+    }
+
+    /// Gives `visit` a walk through each table that the flow meets.
+    fn each_table(&mut self, flow: &Flow, own: NfCall, mut visit: impl Visit) -> Result<()> {
+        let family = flow.family();
+        let meets_ip = !flow.is_bridged
+            || state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own));
+        let is_met = |base: &&BaseChain| match base.family_name() {
+            _ if base.hook != flow.hook as u32 => false,
+            "bridge" => flow.is_bridged,
+            "inet" => meets_ip,
+            _ => meets_ip && base.family == nfchain::nfproto(family),
+        };
+        for base in Vec::from_iter(self.bases.iter().filter(is_met).cloned()) {
+            self.in_nft(&base, flow, &mut visit)?;
+        }
+        if meets_ip {
+            self.in_legacy(flow, &mut visit)?;
+        }
+        Ok(())
+    }
+
+    fn in_nft(&mut self, base: &BaseChain, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
+        let Self { nft, chains, .. } = self;
+        let mut rules = |chain: &str| -> Result<Vec<Met>> {
+            let rules = match chains.entry((base.family, base.table.clone(), chain.to_owned())) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => {
+                    place.insert(nft.ask("cannot list the nf_tables rules", |nf| {
+                        nfchain::rules(nf, base, chain)
+                    })?)
+                }
+            };
+            let mut sets = |set: &str, key: &[Option<u8>]| element(nft, base, set, key);
+            let sees_ports = base.family_name() == "bridge";
+            let meet = |rule: &Vec<u8>| nft_rule::meet(rule, flow, sees_ports, &mut sets);
+            Ok(rules.iter().filter_map(meet).collect())
+        };
+        visit(Backend::Nft, base, Walk::new(&mut rules as Rules<'_>))
+    }
+
+    fn in_legacy(&mut self, flow: &Flow, visit: &mut impl Visit) -> Result<()> {
+        let family = flow.family();
+        let listing = match self.legacy.entry(family) {
+            Entry::Occupied(known) => known.into_mut(),
+            // `doctor` reports a table that cannot be read.
+            Entry::Vacant(place) => {
+                place.insert(legacy::listing(family).ok().flatten().unwrap_or_default())
+            }
+        };
+        let name = match flow.hook {
+            Hook::Input => "INPUT",
+            Hook::Forward => "FORWARD",
+            Hook::Output => "OUTPUT",
+        };
+        let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
+        let is_drop = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
+        let base = BaseChain {
+            family: nfchain::nfproto(family),
+            table: "filter".to_owned(),
+            name: name.to_owned(),
+            hook: flow.hook as u32,
+            drops: listing.lines().any(is_drop),
+        };
+        let mut rules = |chain: &str| -> Result<Vec<Met>> {
+            let start = format!("-A {chain} ");
+            let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
+            Ok(rules
+                .filter_map(|rule| legacy_rule::meet(rule, flow))
+                .collect())
+        };
+        visit(Backend::Legacy, &base, Walk::new(&mut rules as Rules<'_>))
+    }
+}
+
+/// Whether the chain's policy drops the flow, once netpipe has added its own rule.
+fn drops(base: &BaseChain, flow: &Flow) -> bool {
+    base.drops && !(flow.gets_rule && base.is_iptables())
+}
+
+/// The kernel does the search, since a set may hold ranges, or a million addresses.
+fn element(nft: &mut Nft, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Element {
+    const NFTA_SET_ELEM_KEY: u16 = 1;
+    const NFTA_SET_ELEM_DATA: u16 = 2;
+    let found = nft.ask("cannot read an nf_tables set", |nf| {
+        let length = nfchain::key_length(nf, base, set)?;
+        let key = length.and_then(|length| key.get(..length));
+        let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
+            return Ok(None);
+        };
+        let found = nfchain::element(nf, base, set, |element| {
+            element.nest(NFTA_SET_ELEM_KEY, |value| value.put(NFTA_DATA_VALUE, &key));
+        })?;
+        Ok(Some(found.map_or(Element::Absent, |found| {
+            let data = Attributes(&found).inside(NFTA_SET_ELEM_DATA);
+            Element::Present(data.and_then(nft_rule::verdict))
+        })))
+    });
+    found.ok().flatten().unwrap_or(Element::Unknown)
+}
+
+#[cfg(test)]
+mod properties;

@@ -1,0 +1,254 @@
+//! The matches and actions of the rules in netpipe's own tables.
+
+mod connection;
+mod mark;
+mod write;
+
+pub use connection::Connection;
+pub use mark::Mark;
+pub(super) use write::{IPS_DST_NAT, compare, expression, load_link, within};
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use super::helper::Helper;
+use super::rule::Family;
+use super::set::{Type, Verdict};
+use netpipe_spec::Mac;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    Source = 0,
+    Destination = 1,
+}
+
+impl End {
+    /// The offset of its address in the IP header (RFC 791 section 3.1, RFC 8200 section 3).
+    pub(super) fn offset(self, family: Family) -> u32 {
+        match family {
+            Family::V4 => 12 + 4 * self as u32,
+            Family::V6 => 8 + 16 * self as u32,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Transport {
+    Tcp = 6,
+    Udp = 17,
+}
+
+impl Transport {
+    pub fn from_number(protocol: u8) -> Option<Self> {
+        [Self::Tcp, Self::Udp]
+            .into_iter()
+            .find(|transport| *transport as u8 == protocol)
+    }
+}
+
+/// The part of a packet that a rule looks up in a set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Field {
+    /// The rule then matches only packets of that family.
+    Address(Family, End),
+    Protocol,
+    Port(End),
+    Link(End),
+    /// The address of the connection's client (`Source`) or server, behind any translation of the destination and
+    /// before any of the source. The rule then matches only connections of that family.
+    Peer(Family, End),
+    /// That server's port. nft reads it back only behind [`Term::Protocol`].
+    ServerPort,
+    /// A constant.
+    Number(u32),
+    /// A random number below this one.
+    Random(u32),
+    /// The packet's mark.
+    Mark,
+}
+
+impl Field {
+    fn family(self) -> Option<Family> {
+        match self {
+            Self::Address(family, _) => Some(family),
+            _ => None,
+        }
+    }
+
+    pub fn key_type(self) -> Type {
+        match self {
+            Self::Address(family, _) | Self::Peer(family, _) => Type::Address(family),
+            Self::Number(_) | Self::Mark => Type::Number,
+            Self::Random(_) => Type::Random,
+            Self::Protocol => Type::Protocol,
+            Self::Port(_) | Self::ServerPort => Type::Port,
+            Self::Link(_) => Type::Link,
+        }
+    }
+}
+
+/// How [`Term::TooMany`] divides connections into groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Group {
+    /// One group for each source address. The rule then matches only packets of that family.
+    Client(Family),
+    /// So many groups, which take the packets in turn.
+    InTurn(u32),
+}
+
+/// A part of a rule. The rule goes on while its matches hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Term {
+    /// The link by which the packet came in, or goes out. A `*` at the end stands for any end.
+    Link(End, String),
+    NotLink(End, String),
+    /// That link is of this kind, such as `bridge`.
+    LinkKind(End, &'static str),
+    Within(End, IpNetwork),
+    IsFamily(Family),
+    /// Its connection has had an answer, or is related to one that has.
+    Established,
+    /// Connection tracking can make nothing of it.
+    Invalid,
+    /// The destination of its connection has been translated.
+    Translated,
+    /// It is for an address of this host.
+    ToLocal,
+    /// Its source is an address of this host.
+    FromLocal,
+    /// No route to its source leads through the link by which it came.
+    WrongWay,
+    /// An ICMPv6 message of that type.
+    Icmp6(u8),
+    Port(Transport, End, u16),
+    /// The named set has these fields as a key.
+    In(String, Vec<Field>),
+    /// The named set lacks this key, which has no [`Field::Address`].
+    NotIn(String, Vec<Field>),
+    /// Keeps this key in the named [set](super::Set::timed) for so many seconds from now, and counts its packets.
+    /// It matches unless the set is full.
+    Note(String, Vec<Field>, u32),
+    /// Keeps this key in such a set, and matches if it comes more often than once a minute, after a burst.
+    TooOften {
+        set: String,
+        key: Vec<Field>,
+        seconds: u32,
+        burst: u32,
+    },
+    Connection(Connection),
+    Mark(Mark),
+    /// The named set lacks this address of the packet, which has to be of IPv4.
+    Lacks(&'static str, End),
+    /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
+    Remember(&'static str, End, u32),
+    /// Applies the verdict that the named map has for these fields, if any.
+    VerdictMap(String, Vec<Field>),
+    /// Matches if the named map has these fields as a key, and gives the packet the value as its mark.
+    MarkMap(String, Vec<Field>),
+    /// It is of this IP protocol.
+    Protocol(u8),
+    NotProtocol(u8),
+    /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
+    Bits(u32, Vec<u8>, Vec<u8>),
+    /// The data of a UDP datagram begin with these bytes.
+    Datagram(Vec<u8>),
+    /// A socket of this host would take the packet.
+    HasSocket,
+    /// Its TTL or hop limit is between these, both included.
+    Hops(Family, u8, u8),
+    /// Its frame was sent to this MAC.
+    ToMac(Mac),
+    /// The sender's address in a packet of ARP is in this subnet.
+    ArpSender(Ipv4Addr, u8),
+    /// The kernel's priority of the packet is not this one.
+    NotPriority(u32),
+    /// Counts its connection in a group of the named [dynamic set](super::Set::dynamic), and matches if the group
+    /// then has more open connections than this.
+    TooMany(String, Group, u32),
+    /// More packets come than so many in a minute, after a burst of this size.
+    TooFast {
+        per_minute: u32,
+        burst: u32,
+    },
+    SetHops(Family, u8),
+    SetArpSender(Mac),
+    SetPriority(u32),
+    ClearMark,
+    /// Sets these bits of the packet's mark, and keeps the others.
+    AddMark(u32),
+    /// Lowers the maximum segment size in a TCP header to what the packet's route carries.
+    ClampMss,
+    /// Has the kernel treat a multicast frame as one that was sent to the link's own MAC.
+    TakeAsOwn,
+    Count,
+    /// Rewrites a port of this packet alone, unknown to connection tracking.
+    SetPort(Transport, End, u16),
+    /// Matches a UDP datagram without a checksum (RFC 768), and rewrites its port. [`Self::SetPort`] would
+    /// give it a wrong checksum.
+    SetPortWithoutChecksum(End, u16),
+    /// Translates the destination of the connection to itself, so that no later chain translates it.
+    KeepDestination(Family),
+    /// Translates the destination of the connection to the address and port that the named map has for
+    /// these fields, if any.
+    DnatMap(Family, String, Vec<Field>),
+    /// The same with a map that has only addresses, so the port stays.
+    DnatAddressMap(Family, String, Vec<Field>),
+    /// Translates the source of the connection to the address that its client has connected to.
+    SnatToDestination(Family),
+    /// Translates the source of an IPv4 connection to this address.
+    Snat(Ipv4Addr),
+    /// The same for IPv6.
+    Snat6(Ipv6Addr),
+    Masquerade,
+    /// Has this helper follow the connection.
+    Help(Helper),
+    NoTrack,
+    Accept,
+    /// Counts the packet, and drops it.
+    Drop,
+    /// Counts the packet, drops it, and tells the sender that the network is unreachable.
+    Reject,
+    /// Drops a segment of TCP, and answers it with a reset.
+    Reset,
+    /// Drops the packet, and tells the sender that it is prohibited.
+    Prohibit,
+    /// Drops the packet, and tells the sender that the port is unreachable.
+    Refuse,
+    Jump(&'static str),
+    Verdict(Verdict),
+}
+
+impl Term {
+    /// Whether it needs the module `nft_connlimit` or `nft_limit`.
+    pub(super) fn counts_connections(&self) -> bool {
+        matches!(
+            self,
+            Self::TooMany(..) | Self::TooFast { .. } | Self::TooOften { .. }
+        )
+    }
+
+    /// Whether it needs the module `nft_reject_inet`.
+    pub(super) fn rejects(&self) -> bool {
+        matches!(
+            self,
+            Self::Reject | Self::Reset | Self::Prohibit | Self::Refuse
+        )
+    }
+
+    /// Whether it changes a header, which recent kernels refuse in a user namespace.
+    pub(super) fn rewrites(&self) -> bool {
+        matches!(
+            self,
+            Self::SetHops(..) | Self::SetArpSender(_) | Self::ClampMss
+        )
+    }
+
+    /// The helper that it needs.
+    pub(super) fn helper(&self) -> Option<Helper> {
+        match self {
+            Self::Help(helper) => Some(*helper),
+            _ => None,
+        }
+    }
+}

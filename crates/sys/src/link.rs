@@ -1,0 +1,664 @@
+//! Network interfaces: read, create, change, delete (rtnetlink(7), ip-link(8)).
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{
+    BridgeStpState, InfoData, InfoKind, InfoVeth, LinkAttribute, LinkExtentMask, Prop,
+};
+use nix::errno::Errno;
+use rtnetlink::{LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth};
+
+use crate::netlink::attribute::{Attributes, attribute, number, text, without_end};
+use crate::netlink::{KernelResult, NetlinkSocket, absent_is_false};
+use crate::procfile::escaped;
+use netpipe_spec::{BridgeFlag, IfName, Mac, NicMode, StoreId, VlanId, VlanProtocol, birth_group};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Link {
+    pub index: u32,
+    pub name: String,
+    /// Its alternative names (ip-link(8), `altname`), by which the kernel finds it too.
+    pub other_names: Vec<String>,
+    /// The kind (`bridge`, `veth`…); none for hardware and the loopback.
+    pub kind: Option<String>,
+    pub mac: Option<Mac>,
+    /// The type of its real or apparent hardware (`ARPHRD_*` in linux/if_arp.h).
+    pub hardware: u16,
+    pub mtu: u32,
+    /// The index of the bridge or other device this is a port of.
+    pub master: Option<u32>,
+    pub up: bool,
+    /// Whether it has carrier and is ready to send.
+    pub running: bool,
+    /// Whether the kernel has seen a carrier (IFF_LOWER_UP).
+    pub carrier: bool,
+    /// The alias (IFLA_IFALIAS), where netpipe marks what it owns.
+    pub alias: Option<String>,
+    /// The index of the link it is stacked on, or of the other end of a veth pair.
+    pub peer: Option<u32>,
+    /// Whether that one is in another namespace (IFLA_LINK_NETNSID).
+    pub peer_elsewhere: bool,
+    /// The number by which that namespace is known in this one.
+    pub peer_netns: Option<i32>,
+    pub group: u32,
+    pub stp: bool,
+    pub nf_call: NfCall,
+    /// Whether the kernel was built with VLAN filtering for bridges.
+    pub knows_vlans: bool,
+    pub vlan_filtering: bool,
+    pub vlan_protocol: VlanProtocol,
+    /// The VLAN that new ports of this bridge are in.
+    pub default_pvid: Option<VlanId>,
+    pub nic_mode: Option<NicMode>,
+    pub sources: Vec<Mac>,
+    /// Which VLAN of the link below this is.
+    pub vlan: Option<(VlanId, VlanProtocol)>,
+    /// Whether what it sends passes a queueing discipline: the kernel's default or another.
+    pub queues: bool,
+    /// A bridge port's state ([`FORWARDING`] or less).
+    pub port_state: Option<u8>,
+    /// The switches that are on.
+    pub flags: Vec<BridgeFlag>,
+    /// Whether it has IPv6, if only to have it disabled by a setting.
+    pub ipv6: bool,
+}
+
+/// Whether br_netfilter hands a bridge's frames to a family's filters although it does not
+/// do so with every bridge's: IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES, which
+/// count beside the settings for all (`br_nf_pre_routing` in
+/// net/bridge/br_netfilter_hooks.c).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct NfCall {
+    pub v4: bool,
+    pub v6: bool,
+}
+
+/// The state of a bridge port without a carrier (`BR_STATE_DISABLED` in linux/if_bridge.h).
+pub const DISABLED: u8 = 0;
+
+/// The state of a bridge port that forwards (`BR_STATE_FORWARDING` in linux/if_bridge.h).
+pub const FORWARDING: u8 = 3;
+
+impl Link {
+    /// Whether the routes to its subnets belong in the main table. A master may be a VRF, which has its
+    /// own.
+    pub fn has_main_routes(&self) -> bool {
+        self.up && self.master.is_none()
+    }
+
+    /// Whether it is the link that was made with that MAC, or marked with that alias. MACs
+    /// depend on the owner alone, so another store may give the same one: of a link that is
+    /// marked as another store's it is no proof.
+    pub fn is_proven(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
+        let same_mac = mac.is_some() && self.mac == mac;
+        let same_mark = mark.is_some() && self.alias.as_deref() == mark;
+        let store = |text: Option<&str>| text.and_then(StoreId::of_mark);
+        let (named, made) = (store(self.alias.as_deref()), store(mark));
+        let anothers = named.is_some() && made.is_some() && named != made;
+        same_mark || same_mac && !anothers || self.is_newborn_of(mark)
+    }
+
+    /// Whether it was made to be marked so, and has not been yet.
+    pub fn is_newborn_of(&self, mark: Option<&str>) -> bool {
+        self.group != 0
+            && self.alias.is_none()
+            && mark.is_some_and(|mark| birth_group(mark) == self.group)
+    }
+
+    /// Whether it would suffer if the link with that index went: as its port, or as a
+    /// VLAN, macvlan or the like on top of it, which the kernel would delete as well.
+    pub fn depends_on(&self, index: u32) -> bool {
+        let stacked = self.peer == Some(index) && !self.peer_elsewhere;
+        self.master == Some(index) || stacked
+    }
+
+    pub fn is_loopback(&self) -> bool {
+        self.hardware == libc::ARPHRD_LOOPBACK
+    }
+
+    pub fn is_bridge(&self) -> bool {
+        self.kind.as_deref() == Some("bridge")
+    }
+}
+
+/// Asks for no counters: to add them up over all processors takes the kernel longer than
+/// the rest of the answer (RTEXT_FILTER_SKIP_STATS in linux/rtnetlink.h).
+fn without_statistics(builder: LinkMessageBuilder<LinkUnspec>) -> LinkMessageBuilder<LinkUnspec> {
+    builder.append_extra_attribute(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]))
+}
+
+pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Link>> {
+    one(netlink, LinkUnspec::new_with_name(name))
+}
+
+fn one(
+    netlink: &mut NetlinkSocket,
+    wanted: LinkMessageBuilder<LinkUnspec>,
+) -> KernelResult<Option<Link>> {
+    let message = without_statistics(wanted).build();
+    netlink.find(&RouteNetlinkMessage::GetLink(message), read)
+}
+
+pub fn get_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<Option<Link>> {
+    one(netlink, LinkUnspec::new_with_index(index))
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
+    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new()).build();
+    netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewBridge<'a> {
+    pub name: &'a IfName,
+    pub mac: Mac,
+    pub mtu: Option<u32>,
+    pub stp: bool,
+    /// Its later mark: it is created in the group of that mark.
+    pub birth: Option<&'a str>,
+}
+
+/// Makes a bridge, down and without ports: `ip link add NAME … type bridge`.
+pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridge<'_>) -> KernelResult<()> {
+    let mut builder = LinkBridge::new(bridge.name.as_str()).address(bridge.mac.0.to_vec());
+    if let Some(mtu) = bridge.mtu {
+        builder = builder.mtu(mtu);
+    }
+    if bridge.stp {
+        builder = builder.stp_state(BridgeStpState::KernelStp);
+    }
+    if let Some(mark) = bridge.birth {
+        builder = builder.link_group(birth_group(mark));
+    }
+    netlink.create(&RouteNetlinkMessage::NewLink(builder.build()))
+}
+
+#[derive(Debug)]
+pub struct NewVeth<'a> {
+    pub name: &'a IfName,
+    /// The near end's index, if the kernel is not to choose it.
+    pub index: Option<u32>,
+    pub master: Option<u32>,
+    pub up: bool,
+    /// Its hardware address: set at creation, for udev rewrites one that is not.
+    pub mac: Mac,
+    pub mtu: u32,
+    pub peer_name: &'a IfName,
+    pub peer_mac: Mac,
+    pub peer_netns: BorrowedFd<'a>,
+}
+
+/// Makes a veth pair between two namespaces, the near end up and in its bridge, in
+/// one RTM_NEWLINK (`veth_newlink` in drivers/net/veth.c). One queue on both ends:
+/// with the default number the kernel waits for an RCU grace period. The far end
+/// cannot be set up in this message (ENOTCONN). Gives the far end's index, if the kernel
+/// echoes a new link (`rtnl_newlink_create` in net/core/rtnetlink.c; since Linux 6.2).
+pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult<Option<u32>> {
+    let one_queue = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+    let mut peer = named(veth.peer_name)
+        .mtu(veth.mtu)
+        .address(veth.peer_mac.0.to_vec())
+        .setns_by_fd(veth.peer_netns.as_raw_fd())
+        .build();
+    peer.attributes.extend(one_queue());
+    let mut near = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
+        .name(veth.name.as_str())
+        .mtu(veth.mtu)
+        .address(veth.mac.0.to_vec())
+        .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
+    if let Some(master) = veth.master {
+        near = near.controller(master);
+    }
+    if veth.up {
+        near = near.up();
+    }
+    let mut message = near.build();
+    message.header.index = veth.index.unwrap_or_default();
+    message.attributes.extend(one_queue());
+    let mut peer = None;
+    netlink.create_echoed(
+        &RouteNetlinkMessage::NewLink(message),
+        // An unreadable answer is not an error, because the pair exists. The link of a veth is the
+        // other end (`veth_get_iflink` in drivers/net/veth.c).
+        |echo| peer = read(echo).and_then(|link| link.peer.filter(|index| *index != 0)),
+    )?;
+    Ok(peer)
+}
+
+fn set(netlink: &mut NetlinkSocket, builder: LinkMessageBuilder<LinkUnspec>) -> KernelResult<()> {
+    netlink.change(&RouteNetlinkMessage::SetLink(builder.build()), 0)
+}
+
+fn named(name: &IfName) -> LinkMessageBuilder<LinkUnspec> {
+    LinkUnspec::new_with_name(name.as_str())
+}
+
+pub fn set_up(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> {
+    set(netlink, named(name).up())
+}
+
+pub fn set_down(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<()> {
+    set(netlink, named(name).down())
+}
+
+/// Sets or, with an empty text, clears the alias of an interface. It is sent without a NUL at its
+/// end, which would count: others' may have all of the 255 bytes.
+pub fn set_alias(netlink: &mut NetlinkSocket, name: &IfName, alias: &str) -> KernelResult<()> {
+    let alias = DefaultNla::new(libc::IFLA_IFALIAS, alias.as_bytes().to_vec());
+    let attribute = LinkAttribute::Other(alias);
+    set(netlink, named(name).append_extra_attribute(attribute))
+}
+
+pub fn set_master(netlink: &mut NetlinkSocket, name: &IfName, master: u32) -> KernelResult<()> {
+    set(netlink, named(name).controller(master))
+}
+
+/// Sets the MTU in bytes.
+pub fn set_mtu(netlink: &mut NetlinkSocket, name: &IfName, mtu: u32) -> KernelResult<()> {
+    set(netlink, named(name).mtu(mtu))
+}
+
+/// As any change of what only bridges have: RTM_SETLINK would not read it (`do_setlink` in
+/// net/core/rtnetlink.c).
+pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
+    let state = match on {
+        true => BridgeStpState::KernelStp,
+        false => BridgeStpState::Disabled,
+    };
+    let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+}
+
+/// Renames a link, and keeps its old name as an alternative one.
+pub fn rename(netlink: &mut NetlinkSocket, old: &IfName, new: &IfName) -> KernelResult<()> {
+    let link = find(netlink, old.as_str())?.ok_or(Errno::ENODEV)?;
+    let it = || LinkUnspec::new_with_index(link.index);
+    let other = |name: &IfName| {
+        let names = LinkAttribute::PropList(vec![Prop::AltIfName(name.to_string())]);
+        it().append_extra_attribute(names).build()
+    };
+    if link.other_names.iter().any(|name| name == new.as_str()) {
+        netlink.change(&RouteNetlinkMessage::DelLinkProp(other(new)), 0)?;
+    }
+    set(netlink, it().name(new.as_str()))?;
+    netlink.create(&RouteNetlinkMessage::NewLinkProp(other(old)))
+}
+
+pub fn set_flag(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+    flag: BridgeFlag,
+    on: bool,
+) -> KernelResult<()> {
+    let port = match flag {
+        BridgeFlag::Hairpin => LinkBridgePort::new(index).hairpin(on),
+        BridgeFlag::Isolated => LinkBridgePort::new(index).isolated(on),
+        BridgeFlag::Promiscuous => {
+            return set(netlink, LinkUnspec::new_with_index(index).promiscuous(on));
+        }
+    };
+    netlink.change(&RouteNetlinkMessage::NewLink(port.build()), 0)
+}
+
+pub fn set_mac(netlink: &mut NetlinkSocket, name: &IfName, mac: Mac) -> KernelResult<()> {
+    set(netlink, named(name).address(mac.0.to_vec()))
+}
+
+/// Gives an interface another name.
+///
+/// # Errors
+/// EEXIST if that is taken, EBUSY if it is up and the kernel is older than 6.2.
+pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> KernelResult<()> {
+    set(
+        netlink,
+        LinkUnspec::new_with_index(index).name(name.as_str()),
+    )
+}
+
+pub fn set_down_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<()> {
+    set(netlink, LinkUnspec::new_with_index(index).down())
+}
+
+/// Moves an interface to another namespace, where it has this name and is down. The kernel
+/// moves first and names then (`do_setlink` in net/core/rtnetlink.c), so a name that is taken
+/// there leaves it there under its old one.
+///
+/// # Errors
+/// EEXIST if the name is taken there, EINVAL if it is of a kind that cannot move.
+pub fn set_netns(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+    netns: BorrowedFd<'_>,
+    name: &IfName,
+) -> KernelResult<()> {
+    let message = LinkUnspec::new_with_index(index)
+        .setns_by_fd(netns.as_raw_fd())
+        .name(name.as_str());
+    set(netlink, message)
+}
+
+pub fn delete(netlink: &mut NetlinkSocket, name: &IfName) -> KernelResult<bool> {
+    netlink.delete(&RouteNetlinkMessage::DelLink(named(name).build()))
+}
+
+pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<bool> {
+    let message = LinkUnspec::new_with_index(index).build();
+    netlink.delete(&RouteNetlinkMessage::DelLink(message))
+}
+
+pub fn unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
+    let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
+    // Above those that people write into /etc/iproute2/group, and never the default 0.
+    let free = (0x6e70_0000..u32::MAX).find(|group| !used.contains(group));
+    free.ok_or_else(|| Errno::ENOSPC.into())
+}
+
+/// Deletes all interfaces of those names in one go: they join a group of their own,
+/// and the group is deleted, so that the kernel waits for its RCU barrier once and
+/// not once a link (`rtnl_group_dellink` in net/core/rtnetlink.c). Absent names are
+/// left out. `group` must be used by no other interface.
+pub fn delete_all(netlink: &mut NetlinkSocket, names: &[IfName], group: u32) -> KernelResult<()> {
+    let mut any = false;
+    for name in names {
+        any |= absent_is_false(set(netlink, named(name).link_group(group)))?;
+    }
+    if !any {
+        return Ok(());
+    }
+    let message = LinkMessageBuilder::<LinkUnspec>::new()
+        .link_group(group)
+        .build();
+    netlink
+        .delete(&RouteNetlinkMessage::DelLink(message))
+        .map(drop)
+}
+
+pub fn ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>> {
+    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new())
+        .controller(bridge)
+        .build();
+    let mut links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
+    links.retain(|link| link.master == Some(bridge));
+    Ok(links)
+}
+
+/// The index of an interface that must be there.
+pub fn index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
+    find(netlink, name)?
+        .map(|link| link.index)
+        .ok_or_else(|| Errno::ENODEV.into())
+}
+
+// netpipe needs a fifth of the attributes of a link, and parsing all of them takes longer than the kernel takes to
+// write them. So they are read here. The numbers are those of linux/if_link.h.
+
+/// The length of `struct ifinfomsg` (linux/rtnetlink.h), which the attributes follow.
+pub(super) const IFINFOMSG: usize = 16;
+
+/// The state of an interface that has not reported one yet (linux/if.h).
+const IF_OPER_UNKNOWN: u8 = 0;
+const AF_INET6: u16 = libc::AF_INET6 as u16;
+const IFLA_BR_STP_STATE: u16 = 5;
+const IFLA_BR_VLAN_FILTERING: u16 = 7;
+const IFLA_BR_VLAN_PROTOCOL: u16 = 8;
+const IFLA_BR_NF_CALL_IPTABLES: u16 = 36;
+const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
+const IFLA_BR_VLAN_DEFAULT_PVID: u16 = 39;
+const IFLA_MACVLAN_MODE: u16 = 1;
+const IFLA_MACVLAN_MACADDR: u16 = 4;
+const IFLA_MACVLAN_MACADDR_DATA: u16 = 5;
+const IFLA_IPVLAN_MODE: u16 = 1;
+const IFLA_VLAN_ID: u16 = 1;
+const IFLA_VLAN_PROTOCOL: u16 = 5;
+const IFLA_BRPORT_STATE: u16 = 1;
+const IFLA_BRPORT_MODE: u16 = 4;
+const IFLA_BRPORT_ISOLATED: u16 = 33;
+const BRIDGE: &[u8] = b"bridge";
+
+pub(super) fn read(body: &[u8]) -> Option<Link> {
+    let flags = number(body.get(8..12)?)?;
+    let mut link = Link {
+        index: number(body.get(4..8)?)?,
+        hardware: u16::from_ne_bytes([*body.get(2)?, *body.get(3)?]),
+        up: flags & libc::IFF_UP as u32 != 0,
+        carrier: flags & libc::IFF_LOWER_UP as u32 != 0,
+        flags: Vec::from_iter(
+            (flags & libc::IFF_PROMISC as u32 != 0).then_some(BridgeFlag::Promiscuous),
+        ),
+        ..Link::default()
+    };
+    let mut state = IF_OPER_UNKNOWN;
+    for (kind, value) in Attributes(body.get(IFINFOMSG..)?) {
+        match kind {
+            libc::IFLA_IFNAME => link.name = escaped(without_end(value)),
+            libc::IFLA_PROP_LIST => link.other_names = other_names(value),
+            libc::IFLA_ADDRESS => link.mac = value.try_into().ok().map(Mac),
+            libc::IFLA_MTU => link.mtu = number(value)?,
+            libc::IFLA_MASTER => link.master = number(value),
+            libc::IFLA_IFALIAS => link.alias = Some(text(value)),
+            // Tunnels that are on no link say 0.
+            libc::IFLA_LINK => link.peer = number(value).filter(|index| *index != 0),
+            libc::IFLA_LINK_NETNSID => {
+                link.peer_elsewhere = true;
+                link.peer_netns = value.try_into().ok().map(i32::from_ne_bytes);
+            }
+            libc::IFLA_OPERSTATE => state = value.first().copied().unwrap_or_default(),
+            libc::IFLA_QDISC => link.queues = !matches!(without_end(value), b"noqueue" | b"noop"),
+            libc::IFLA_GROUP => link.group = number(value)?,
+            libc::IFLA_LINKINFO => read_info(&mut link, value),
+            libc::IFLA_AF_SPEC => link.ipv6 = attribute(value, AF_INET6).is_some(),
+            _ => {}
+        }
+    }
+    // Some kinds never say; an end of a veth pair does, a moment after it was made
+    // (`rfc2863_policy` in net/core/link_watch.c).
+    let says = state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
+    link.running = flags & libc::IFF_RUNNING as u32 != 0 && says;
+    Some(link)
+}
+
+fn other_names(properties: &[u8]) -> Vec<String> {
+    let names = Attributes(properties).filter(|(kind, _)| *kind == libc::IFLA_ALT_IFNAME);
+    names.map(|(_, name)| escaped(without_end(name))).collect()
+}
+
+/// Reads the kind of a link, and the properties that only that kind has.
+fn read_info(link: &mut Link, info: &[u8]) {
+    let kind = attribute(info, libc::IFLA_INFO_KIND).map(without_end);
+    let data = Attributes(attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default());
+    link.kind = kind.map(text);
+    match kind {
+        Some(BRIDGE) => read_bridge(link, data),
+        Some(b"macvlan" | b"macvtap") => read_macvlan(link, data),
+        Some(b"ipvlan" | b"ipvtap") => {
+            link.nic_mode = match two(data, IFLA_IPVLAN_MODE).map(u16::from_ne_bytes) {
+                Some(0) => Some(NicMode::L2),
+                Some(1) => Some(NicMode::L3),
+                Some(2) => Some(NicMode::L3s),
+                _ => None,
+            };
+        }
+        Some(b"vlan") => {
+            let id = two(data, IFLA_VLAN_ID).map(u16::from_ne_bytes);
+            let protocol = protocol(two(data, IFLA_VLAN_PROTOCOL));
+            link.vlan = id.and_then(VlanId::new).zip(Some(protocol));
+        }
+        _ => {}
+    }
+    if attribute(info, libc::IFLA_INFO_SLAVE_KIND).map(without_end) == Some(BRIDGE) {
+        let port = attribute(info, libc::IFLA_INFO_SLAVE_DATA);
+        let state = port.and_then(|port| attribute(port, IFLA_BRPORT_STATE));
+        link.port_state = state.and_then(|state| state.first().copied());
+        for (kind, value) in Attributes(port.unwrap_or_default()) {
+            match (kind, value) {
+                (IFLA_BRPORT_MODE, [1]) => link.flags.push(BridgeFlag::Hairpin),
+                (IFLA_BRPORT_ISOLATED, [1]) => link.flags.push(BridgeFlag::Isolated),
+                _ => {}
+            }
+        }
+    }
+}
+
+fn two(data: Attributes<'_>, kind: u16) -> Option<[u8; 2]> {
+    data.find(kind)?.try_into().ok()
+}
+
+fn protocol(value: Option<[u8; 2]>) -> VlanProtocol {
+    let known = value.map(u16::from_be_bytes);
+    known
+        .and_then(VlanProtocol::of_ethertype)
+        .unwrap_or_default()
+}
+
+fn read_bridge(link: &mut Link, data: Attributes<'_>) {
+    let state = data.find(IFLA_BR_STP_STATE).and_then(number);
+    link.stp = state.is_some_and(|state| state != 0);
+    let is_set = |kind| data.find(kind) == Some(&[1]);
+    link.nf_call = NfCall {
+        v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
+        v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),
+    };
+    link.vlan_filtering = is_set(IFLA_BR_VLAN_FILTERING);
+    // A kernel without VLAN filtering leaves the next two out (`br_fill_info` in
+    // net/bridge/br_netlink.c).
+    let told = two(data, IFLA_BR_VLAN_PROTOCOL);
+    link.knows_vlans = told.is_some();
+    link.vlan_protocol = protocol(told);
+    let pvid = two(data, IFLA_BR_VLAN_DEFAULT_PVID).map(u16::from_ne_bytes);
+    link.default_pvid = pvid.and_then(VlanId::new);
+}
+
+fn read_macvlan(link: &mut Link, data: Attributes<'_>) {
+    link.nic_mode = match data.find(IFLA_MACVLAN_MODE).and_then(number) {
+        Some(1) => Some(NicMode::Private),
+        Some(2) => Some(NicMode::Vepa),
+        Some(4) => Some(NicMode::Bridge),
+        Some(8) => Some(NicMode::Passthru),
+        Some(16) => Some(NicMode::Source),
+        _ => None,
+    };
+    let listed = data.inside(IFLA_MACVLAN_MACADDR_DATA).into_iter().flatten();
+    let macs = listed.filter(|(kind, _)| *kind == IFLA_MACVLAN_MACADDR);
+    let macs = macs.filter_map(|(_, mac)| mac.try_into().ok().map(Mac));
+    link.sources = macs.collect();
+    link.sources.sort_unstable();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Link, read};
+    use crate::netlink::attribute::written as attribute;
+
+    fn body(parts: &[Vec<u8>]) -> Vec<u8> {
+        let mut body = vec![0, 0, 1, 0];
+        body.extend(7u32.to_ne_bytes());
+        body.extend(0x1_0001u32.to_ne_bytes());
+        body.extend([0; 4]);
+        body.extend(parts.concat());
+        body
+    }
+
+    #[test]
+    fn a_bridge_is_read() {
+        let stp = attribute(5, &1u32.to_ne_bytes());
+        let info = [attribute(1, b"bridge\0"), attribute(2 | 1 << 15, &stp)].concat();
+        let read = read(&body(&[
+            attribute(3, b"br0\0"),
+            attribute(99, b"what is not known"),
+            attribute(4, &1400u32.to_ne_bytes()),
+            attribute(1, &[2, 0, 0, 0, 0, 1]),
+            attribute(20, b"a\xffb\0"),
+            attribute(18 | 1 << 15, &info),
+            attribute(26 | 1 << 15, &attribute(10, &[])),
+        ]));
+        let wanted = Link {
+            index: 7,
+            hardware: 1,
+            name: "br0".into(),
+            kind: Some("bridge".into()),
+            mac: Some("02:00:00:00:00:01".parse().unwrap()),
+            mtu: 1400,
+            up: true,
+            carrier: true,
+            alias: Some("a\u{fffd}b".into()),
+            stp: true,
+            ipv6: true,
+            ..Link::default()
+        };
+        assert_eq!(read, Some(wanted));
+    }
+
+    #[test]
+    fn a_bridge_that_tells_vlans_apart_is_read() {
+        let data = [
+            attribute(7, &[1]),
+            attribute(8, &[0x88, 0xa8]),
+            attribute(39, &7u16.to_ne_bytes()),
+        ];
+        let info = [attribute(1, b"bridge\0"), attribute(2, &data.concat())];
+        let read = read(&body(&[attribute(18, &info.concat())])).unwrap();
+        assert!(read.vlan_filtering && read.knows_vlans);
+        assert_eq!(read.vlan_protocol, netpipe_spec::VlanProtocol::Dot1ad);
+        assert_eq!(read.default_pvid, netpipe_spec::VlanId::new(7));
+    }
+
+    #[test]
+    fn alternative_names_are_read() {
+        let names = [attribute(53, b"brlan\0"), attribute(53, b"uplink\0")];
+        let read = read(&body(&[
+            attribute(3, b"br0\0"),
+            attribute(52 | 1 << 15, &names.concat()),
+        ]));
+        let read = read.unwrap();
+        assert_eq!(read.name, "br0");
+        assert_eq!(read.other_names, ["brlan", "uplink"]);
+    }
+
+    #[test]
+    fn what_is_on_no_link_has_none_below() {
+        let on = |index: u32| read(&body(&[attribute(5, &index.to_ne_bytes())])).unwrap();
+        assert_eq!((on(0).peer, on(3).peer), (None, Some(3)));
+    }
+
+    #[test]
+    fn an_end_of_a_pair_runs_when_it_says_so() {
+        let info = |kind: &[u8]| attribute(18, &attribute(1, kind));
+        let read = |kind: &[u8], state: u8| {
+            let mut body = body(&[info(kind), attribute(16, &[state])]);
+            // IFF_UP, IFF_RUNNING and IFF_LOWER_UP
+            body[8..12].copy_from_slice(&0x1_0041u32.to_ne_bytes());
+            read(&body).unwrap().running
+        };
+        assert!(!read(b"veth\0", 0) && read(b"veth\0", 6) && read(b"dummy\0", 0));
+    }
+
+    #[test]
+    fn a_port_is_read() {
+        let port = attribute(1, &[3]);
+        let info = [
+            attribute(1, b"veth\0"),
+            attribute(4, b"bridge\0"),
+            attribute(5, &port),
+        ];
+        let read = read(&body(&[
+            attribute(10, &9u32.to_ne_bytes()),
+            attribute(5, &2u32.to_ne_bytes()),
+            attribute(37, &0u32.to_ne_bytes()),
+            attribute(18, &info.concat()),
+        ]))
+        .unwrap();
+        assert_eq!((read.master, read.peer), (Some(9), Some(2)));
+        assert!(read.peer_elsewhere && !read.stp && !read.ipv6);
+        assert_eq!(read.port_state, Some(crate::link::FORWARDING));
+    }
+
+    #[test]
+    fn what_is_cut_off_never_panics() {
+        let whole = body(&[attribute(18, &attribute(1, b"bridge\0"))]);
+        for end in 0..whole.len() {
+            let _ = read(&whole[..end]);
+        }
+    }
+}

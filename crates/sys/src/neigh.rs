@@ -1,0 +1,77 @@
+//! Neighbours that the kernel need not ask for (rtnetlink(7), ip-neighbour(8)).
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use crate::netlink::{KernelResult, NetlinkSocket};
+use netpipe_spec::Mac;
+
+fn message(link: u32, ip: IpAddr) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.ifindex = link;
+    let (family, address) = match ip {
+        IpAddr::V4(v4) => (AddressFamily::Inet, NeighbourAddress::Inet(v4)),
+        IpAddr::V6(v6) => (AddressFamily::Inet6, NeighbourAddress::Inet6(v6)),
+    };
+    message.header.family = family;
+    message
+        .attributes
+        .push(NeighbourAttribute::Destination(address));
+    message
+}
+
+/// Tells the kernel the MAC of a neighbour, for good: `ip neigh replace … nud permanent`.
+pub fn set(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr, mac: Mac) -> KernelResult<()> {
+    let mut message = message(link, ip);
+    message.header.state = NeighbourState::Permanent;
+    let lladdr = NeighbourAttribute::LinkLayerAddress(mac.0.to_vec());
+    message.attributes.push(lladdr);
+    add(netlink, message)
+}
+
+/// The MAC that frames for an address go to by a link, if the kernel remembers one.
+pub fn get(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> Option<Mac> {
+    let asked = netlink.get(&RouteNetlinkMessage::GetNeighbour(message(link, ip)));
+    let answers = asked.unwrap_or_default().into_iter();
+    let found = answers.filter_map(|answer| match answer {
+        RouteNetlinkMessage::NewNeighbour(message) => Some(message.attributes),
+        _ => None,
+    });
+    let mac = found.flatten().find_map(|attribute| match attribute {
+        NeighbourAttribute::LinkLayerAddress(mac) => mac.try_into().ok(),
+        _ => None,
+    });
+    mac.map(Mac)
+}
+
+/// The permanent neighbours of all links: link, address and MAC.
+pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, IpAddr, Mac)>> {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let read = |body: &[u8]| crate::fdb::permanent(body).map(|(link, mac, ip)| (link, ip, mac));
+    netlink.dump_with(&request, read)
+}
+
+/// Takes away what the kernel was told of a neighbour; whether it knew.
+pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResult<bool> {
+    netlink.delete(&RouteNetlinkMessage::DelNeighbour(message(link, ip)))
+}
+
+/// Has the kernel answer on that link for an address that is on another: `ip neigh add
+/// proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). It goes with the link.
+pub fn add_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
+    let mut message = message(link, ip.into());
+    message.header.flags = NeighbourFlags::Proxy;
+    add(netlink, message)
+}
+
+fn add(netlink: &mut NetlinkSocket, message: NeighbourMessage) -> KernelResult<()> {
+    netlink.change(
+        &RouteNetlinkMessage::NewNeighbour(message),
+        NLM_F_CREATE | NLM_F_REPLACE,
+    )
+}

@@ -1,0 +1,212 @@
+//! Links on a NIC of the host, and links that lead nowhere.
+//!
+//! Those for a target are made straight in its namespace, under their own name: one message
+//! to the host's kernel socket, with the namespace as IFLA_NET_NS_FD. The kernel looks the
+//! parent up in the socket's namespace, and the name in the new one (`rtnl_newlink_create`
+//! in net/core/rtnetlink.c), so nothing has to be moved or renamed.
+
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use netlink_packet_core::DefaultNla;
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{
+    InfoMacVlan, IpVlanMode, LinkAttribute, LinkMessage, MacVlanMacAddressMode, MacVlanMode,
+};
+use rtnetlink::{LinkDummy, LinkIpVlan, LinkMacVlan, LinkMessageBuilder, LinkUnspec, LinkVlan};
+
+use crate::netlink::attribute::Writer;
+use crate::netlink::{KernelResult, NetlinkSocket};
+use netpipe_spec::{IfName, Ipoib, Mac, NicMode, VlanId, VlanProtocol, birth_group};
+
+#[derive(Debug, Clone, Copy)]
+pub struct New<'a> {
+    pub netns: Option<BorrowedFd<'a>>,
+    pub name: &'a IfName,
+    pub mtu: Option<u32>,
+    /// Its hardware address, if it has one of its own: set at creation, for udev rewrites
+    /// one that is not.
+    pub mac: Option<Mac>,
+    /// Its later mark, if its address does not prove the owner until then.
+    pub birth: Option<&'a str>,
+}
+
+impl New<'_> {
+    fn add<T>(
+        &self,
+        netlink: &mut NetlinkSocket,
+        mut builder: LinkMessageBuilder<T>,
+    ) -> KernelResult<()> {
+        if let Some(mtu) = self.mtu {
+            builder = builder.mtu(mtu);
+        }
+        if let Some(mac) = self.mac {
+            builder = builder.address(mac.0.to_vec());
+        }
+        if let Some(mark) = self.birth {
+            builder = builder.link_group(birth_group(mark));
+        }
+        if let Some(netns) = self.netns {
+            builder = builder.setns_by_fd(netns.as_raw_fd());
+        }
+        netlink.create(&RouteNetlinkMessage::NewLink(builder.build()))
+    }
+}
+
+/// Makes a macvlan or ipvlan on the link with that index (`macvlan_common_newlink` in
+/// drivers/net/macvlan.c, `ipvlan_link_new` in drivers/net/ipvlan/ipvlan_main.c).
+///
+/// # Errors
+/// EEXIST if the name is taken, EBUSY if the parent is used by another kind, EINVAL if the
+/// MTU is larger than the parent's or a macvlan has the parent for itself, or another
+/// refusal.
+pub fn add_on_nic(
+    netlink: &mut NetlinkSocket,
+    link: &New<'_>,
+    parent: u32,
+    (mode, sources): (NicMode, &[Mac]),
+) -> KernelResult<()> {
+    match ipvlan_mode(mode) {
+        Some(mode) => link.add(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
+        None => {
+            let builder = LinkMessageBuilder::<LinkMacVlan>::new(link.name.as_str()).link(parent);
+            link.add(netlink, macvlan(builder, mode, sources))
+        }
+    }
+}
+
+fn ipvlan_mode(mode: NicMode) -> Option<IpVlanMode> {
+    match mode {
+        NicMode::L2 => Some(IpVlanMode::L2),
+        NicMode::L3 => Some(IpVlanMode::L3),
+        NicMode::L3s => Some(IpVlanMode::L3S),
+        _ => None,
+    }
+}
+
+fn macvlan(
+    builder: LinkMessageBuilder<LinkMacVlan>,
+    mode: NicMode,
+    sources: &[Mac],
+) -> LinkMessageBuilder<LinkMacVlan> {
+    let number = match mode {
+        NicMode::Private => MacVlanMode::Private,
+        NicMode::Vepa => MacVlanMode::Vepa,
+        NicMode::Passthru => MacVlanMode::Passthrough,
+        NicMode::Source => MacVlanMode::Source,
+        NicMode::Bridge | NicMode::L2 | NicMode::L3 | NicMode::L3s => MacVlanMode::Bridge,
+    };
+    let builder = builder.mode(number);
+    if mode != NicMode::Source {
+        return builder;
+    }
+    let macs = sources.iter().map(|mac| InfoMacVlan::MacAddr(mac.0));
+    builder
+        .append_info_data(InfoMacVlan::MacAddrMode(MacVlanMacAddressMode::Set))
+        .append_info_data(InfoMacVlan::MacAddrData(macs.collect()))
+}
+
+/// Sets the mode of a macvlan or ipvlan, and the MACs that one in mode `source` accepts. All
+/// ipvlans of a NIC have one mode, and get this one (`ipvlan_set_port_mode`).
+///
+/// # Errors
+/// ENODEV; EINVAL to or from `passthru`; or another refusal.
+pub fn set_mode(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mode: NicMode,
+    sources: &[Mac],
+) -> KernelResult<()> {
+    let message = match ipvlan_mode(mode) {
+        Some(mode) => LinkMessageBuilder::<LinkIpVlan>::new(name.as_str())
+            .mode(mode)
+            .build(),
+        None => {
+            let builder = LinkMessageBuilder::<LinkMacVlan>::new(name.as_str());
+            macvlan(builder, mode, sources).build()
+        }
+    };
+    // RTM_SETLINK would not read what only this kind has (`do_setlink`).
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+}
+
+/// Makes a VLAN of the link with that index (`vlan_newlink` in net/8021q/vlan_netlink.c).
+///
+/// # Errors
+/// EEXIST if the name or the VLAN is taken, EOPNOTSUPP if the kernel knows no VLANs, or
+/// another refusal.
+pub fn add_vlan(
+    netlink: &mut NetlinkSocket,
+    link: &New<'_>,
+    parent: u32,
+    (id, protocol): (VlanId, VlanProtocol),
+) -> KernelResult<()> {
+    let builder = LinkVlan::new(link.name.as_str(), parent, id.get());
+    link.add(netlink, builder.protocol(protocol.ethertype().into()))
+}
+
+/// Makes a link that leads nowhere (drivers/net/dummy.c).
+pub fn add_dummy(netlink: &mut NetlinkSocket, link: &New<'_>) -> KernelResult<()> {
+    link.add(netlink, LinkDummy::new(link.name.as_str()))
+}
+
+/// Marks a link, and takes it out of the group that it was born into; or the reverse. In one
+/// message, so that nothing comes between.
+pub fn set_marked(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    mark: &str,
+    on: bool,
+) -> KernelResult<()> {
+    let (alias, group) = match on {
+        true => (mark, 0),
+        false => ("", birth_group(mark)),
+    };
+    let message: LinkMessage = LinkUnspec::new_with_name(name.as_str())
+        .alias(alias)
+        .link_group(group)
+        .build();
+    netlink.change(&RouteNetlinkMessage::SetLink(message), 0)
+}
+
+// From linux/if_link.h.
+const IFLA_IPOIB_PKEY: u16 = 1;
+const IFLA_IPOIB_MODE: u16 = 2;
+
+/// Makes a child of the InfiniBand NIC with that index (`ipoib_new_child_link` in
+/// drivers/infiniband/ulp/ipoib/ipoib_netlink.c): the very message of iproute2. The
+/// hardware address, of 20 bytes, is the NIC's to give.
+///
+/// # Errors
+/// EEXIST if the name is taken, ENODEV if the parent is no InfiniBand NIC, ENOTUNIQ if the
+/// NIC has a child of that partition, or another refusal.
+pub fn add_ipoib(
+    netlink: &mut NetlinkSocket,
+    link: &New<'_>,
+    parent: u32,
+    ipoib: Ipoib,
+) -> KernelResult<()> {
+    let mut data = Writer::default();
+    if let Some(pkey) = ipoib.pkey {
+        data.put(IFLA_IPOIB_PKEY, &pkey.number().to_ne_bytes());
+    }
+    if let Some(mode) = ipoib.mode {
+        data.put(IFLA_IPOIB_MODE, &mode.number().to_ne_bytes());
+    }
+    let mut info = Writer::default();
+    info.put(libc::IFLA_INFO_KIND, b"ipoib");
+    if !data.0.is_empty() {
+        info.put(libc::IFLA_INFO_DATA, &data.0);
+    }
+    let netns = link
+        .netns
+        .map(|netns| LinkAttribute::NetNsFd(netns.as_raw_fd()));
+    let mut message = LinkMessage::default();
+    message.attributes.extend(netns);
+    message.attributes.extend(link.mtu.map(LinkAttribute::Mtu));
+    message.attributes.extend([
+        LinkAttribute::Link(parent),
+        LinkAttribute::IfName(link.name.to_string()),
+        LinkAttribute::Other(DefaultNla::new(libc::IFLA_LINKINFO, info.0)),
+    ]);
+    netlink.create(&RouteNetlinkMessage::NewLink(message))
+}

@@ -1,0 +1,53 @@
+//! Tells people which process or engine a command waits for.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// How long a command waits without a word.
+pub const SILENCE: Duration = Duration::from_secs(1);
+
+/// The most of a command line that is shown: the rest may be long, or a secret.
+const WORDS: usize = 4;
+
+static TELL: OnceLock<fn(&str)> = OnceLock::new();
+
+/// Says how people are told.
+pub fn told_by(tell: fn(&str)) {
+    let _ = TELL.set(tell);
+}
+
+pub fn tell(text: &str) {
+    if let Some(tell) = TELL.get() {
+        tell(text);
+    }
+}
+
+/// A process as people know it: `netpipe attach web br0` (process 1234).
+pub fn described(pid: u32) -> String {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let line = String::from_utf8_lossy(&line);
+    let mut words = line.split('\0').filter(|word| !word.is_empty());
+    let program = words.next().and_then(|path| path.rsplit('/').next());
+    // From the first option on there may be anything.
+    let words = words.take_while(|word| !word.starts_with('-'));
+    let words: Vec<&str> = program.into_iter().chain(words).take(WORDS).collect();
+    match words.is_empty() {
+        true => format!("process {pid}"),
+        false => format!(
+            "`{}` (process {pid})",
+            netpipe_spec::shown(&words.join(" "))
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_process_is_described_with_its_number() {
+        let shown = super::described(std::process::id());
+        assert!(
+            shown.ends_with(&format!("(process {})", std::process::id())),
+            "{shown}"
+        );
+    }
+}

@@ -1,0 +1,370 @@
+//! Routes of the main table (rtnetlink(7), ip-route(8)).
+
+use std::fmt;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use netlink_packet_core::Nla;
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RoutePreference,
+    RouteProtocol, RouteScope, RouteType, RouteVia,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use serde::{Deserialize, Serialize};
+
+use crate::netlink::attribute::{Attributes, Writer, number};
+use crate::netlink::{KernelResult, NetlinkSocket};
+use crate::verbatim::{Kept, from_hex, handed_on, to_hex, usual_metric};
+use netpipe_spec::{IfName, RouteSpec};
+
+/// A route by the name of its interface: the index may be another one by the time
+/// the route is put back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DevRoute {
+    pub dev: IfName,
+    /// The route; its `link` is filled in when the step is done.
+    #[serde(flatten)]
+    pub route: Route,
+}
+
+/// One unicast route of the main table, with what it takes to put it back as it was.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// Where it leads; a prefix length of 0 is a default route.
+    pub destination: IpNetwork,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub gateway: Option<IpAddr>,
+    pub link: u32,
+    /// The metric; 0 in IPv4 and 1024 in IPv6 are the kernel's defaults.
+    pub metric: u32,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub source: Option<IpAddr>,
+    /// The program that created it (RTPROT_* in linux/rtnetlink.h).
+    pub protocol: u8,
+    pub scope: u8,
+    /// Whether the next hop counts as on the link though no subnet says so.
+    #[serde(default)]
+    pub onlink: bool,
+    /// Whether it has several next hops or a next-hop object, which netpipe does not rewrite.
+    #[serde(default)]
+    pub multipath: bool,
+    #[serde(skip_serializing_if = "is_zero", default)]
+    pub tos: u8,
+    #[serde(skip_serializing_if = "is_zero", default)]
+    pub source_prefix: u8,
+    /// The attributes of `KEPT` that it has: kind, and value in hexadecimal.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub kept: Vec<Kept>,
+}
+
+/// The attributes that netpipe has no use for but puts back as they were (RTA_* in
+/// linux/rtnetlink.h). The rest say nothing that a route is made with.
+const KEPT: [u16; 7] = [
+    2,  // RTA_SRC
+    8,  // RTA_METRICS: mtu, initcwnd, advmss, hoplimit and so on
+    11, // RTA_FLOW: realms
+    20, // RTA_PREF
+    21, // RTA_ENCAP_TYPE
+    22, // RTA_ENCAP
+    26, // RTA_TTL_PROPAGATE
+];
+
+/// The attribute with a route's metrics, and two of them (RTA_METRICS and RTAX_* in linux/rtnetlink.h).
+const METRICS: u16 = 8;
+const MTU: u16 = 2;
+const ADVMSS: u16 = 8;
+
+fn is_zero(number: &u8) -> bool {
+    *number == 0
+}
+
+impl Route {
+    pub fn new(
+        destination: IpNetwork,
+        gateway: Option<IpAddr>,
+        link: u32,
+        metric: Option<u32>,
+    ) -> Self {
+        // A route without a next hop reaches only the link itself (ip-route(8), scope).
+        let on_link = gateway.is_none() && destination.is_ipv4();
+        let scope = match on_link {
+            true => RouteScope::Link,
+            false => RouteScope::Universe,
+        };
+        Self {
+            destination,
+            gateway,
+            link,
+            metric: metric.unwrap_or(usual_metric(destination)),
+            source: None,
+            protocol: RouteProtocol::Static.into(),
+            scope: scope.into(),
+            onlink: false,
+            multipath: false,
+            tos: 0,
+            source_prefix: 0,
+            kept: Vec::new(),
+        }
+    }
+
+    /// The route to an address's subnet as the kernel makes it; a host address has none.
+    fn connected(address: IpNetwork) -> Option<Self> {
+        let subnet = IpNetwork::new(address.network(), address.prefix()).ok()?;
+        let is_host = address.prefix() == if address.is_ipv4() { 32 } else { 128 };
+        (!is_host).then(|| Self {
+            source: address.is_ipv4().then(|| address.ip()),
+            protocol: RouteProtocol::Kernel.into(),
+            ..Self::new(subnet, None, 0, address.is_ipv6().then_some(256))
+        })
+    }
+
+    pub fn is_default(&self) -> bool {
+        self.destination.prefix() == 0
+    }
+
+    fn size(&self, kind: u16) -> Option<u32> {
+        let (_, metrics) = self.kept.iter().find(|(kind, _)| *kind == METRICS)?;
+        number(Attributes(&from_hex(metrics)?).find(kind)?)
+    }
+
+    pub(super) fn mtu(&self) -> Option<u32> {
+        self.size(MTU)
+    }
+
+    /// Its MTU and segment size as `ip route` takes them, each after a space.
+    pub fn sizes(&self) -> String {
+        let word = |(kind, word): (u16, &str)| Some(format!(" {word} {}", self.size(kind)?));
+        let words = [(MTU, "mtu"), (ADVMSS, "advmss")].into_iter();
+        words.filter_map(word).collect()
+    }
+}
+
+/// The route on a link whose index is not known yet.
+impl From<RouteSpec> for Route {
+    fn from(spec: RouteSpec) -> Self {
+        let mut route = Self::new(spec.destination, spec.via, 0, spec.metric);
+        let mut metrics = Writer::default();
+        for (kind, bytes) in [(MTU, spec.mtu), (ADVMSS, spec.advmss)] {
+            if let Some(bytes) = bytes {
+                metrics.put(kind, &u32::from(bytes).to_ne_bytes());
+            }
+        }
+        if !metrics.0.is_empty() {
+            route.kept.push((METRICS, to_hex(&metrics.0)));
+        }
+        route
+    }
+}
+
+/// The kernel's routes for these addresses of a link that is up, where no route leads to the subnet.
+pub fn lost_connected(addresses: impl Iterator<Item = IpNetwork>, there: &[Route]) -> Vec<Route> {
+    let mut lost: Vec<Route> = Vec::new();
+    for route in addresses.filter_map(Route::connected) {
+        if there
+            .iter()
+            .chain(&lost)
+            .all(|other| other.destination != route.destination)
+        {
+            lost.push(route);
+        }
+    }
+    lost
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.is_default() {
+            true => f.write_str("default")?,
+            false => write!(f, "{}", self.destination)?,
+        }
+        if let Some(gateway) = self.gateway {
+            write!(f, " via {gateway}")?;
+        }
+        if self.metric != usual_metric(self.destination) {
+            write!(f, " metric {}", self.metric)?;
+        }
+        Ok(())
+    }
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Route>> {
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    Ok(answers.into_iter().filter_map(read_main).collect())
+}
+
+/// The destinations of the unicast routes in all tables.
+pub fn list_destinations(netlink: &mut NetlinkSocket) -> KernelResult<Vec<IpNetwork>> {
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let routes = answers.into_iter().filter_map(read);
+    Ok(routes.map(|(_, route)| route.destination).collect())
+}
+
+/// Those of one family. The kernel leaves out the other tables, which have a route for each of the host's
+/// addresses.
+pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<Route>> {
+    let mut message = RouteMessage::default();
+    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.address_family = match ipv6 {
+        true => AddressFamily::Inet6,
+        false => AddressFamily::Inet,
+    };
+    netlink.ask_strictly(true);
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
+    netlink.ask_strictly(false);
+    let all = match answers {
+        // The table is made with its first route.
+        Err(error) if error.is_absent() => return Ok(Vec::new()),
+        answers => answers?.into_iter().filter_map(read_main),
+    };
+    // A kernel that lacks the family tells of all others.
+    Ok(all
+        .filter(|one| one.destination.is_ipv6() == ipv6)
+        .collect())
+}
+
+fn read_main(answer: RouteNetlinkMessage) -> Option<Route> {
+    let (table, route) = read(answer)?;
+    (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then_some(route)
+}
+
+fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(v4) => Some((*v4).into()),
+        RouteAddress::Inet6(v6) => Some((*v6).into()),
+        _ => None,
+    }
+}
+
+/// A unicast route that has no attributes yet: it leads everywhere.
+fn of_header(header: &RouteHeader) -> Option<Route> {
+    let everywhere: IpAddr = match header.address_family {
+        _ if header.kind != RouteType::Unicast => return None,
+        AddressFamily::Inet => std::net::Ipv4Addr::UNSPECIFIED.into(),
+        AddressFamily::Inet6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
+        _ => return None,
+    };
+    Some(Route {
+        destination: IpNetwork::new(everywhere, 0).ok()?,
+        gateway: None,
+        link: 0,
+        metric: 0,
+        source: None,
+        protocol: header.protocol.into(),
+        scope: header.scope.into(),
+        onlink: header.flags.contains(RouteFlags::Onlink),
+        multipath: false,
+        tos: header.tos,
+        source_prefix: header.source_prefix_length,
+        kept: Vec::new(),
+    })
+}
+
+/// A unicast route, and the table that it is in.
+pub(super) fn read(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
+    let RouteNetlinkMessage::NewRoute(message) = answer else {
+        return None;
+    };
+    let header = &message.header;
+    let mut table = u32::from(header.table);
+    let mut route = of_header(header)?;
+    let mut destination = route.destination.ip();
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => destination = ip_of(address)?,
+            RouteAttribute::Gateway(address) => route.gateway = ip_of(address),
+            RouteAttribute::Via(RouteVia::Inet6(v6)) => route.gateway = Some((*v6).into()),
+            RouteAttribute::PrefSource(address) => route.source = ip_of(address),
+            RouteAttribute::Oif(index) => route.link = *index,
+            RouteAttribute::Priority(metric) => route.metric = *metric,
+            RouteAttribute::Table(number) => table = *number,
+            RouteAttribute::MultiPath(_) | RouteAttribute::NhId(_) => route.multipath = true,
+            // The default preference of an IPv6 route.
+            RouteAttribute::Preference(RoutePreference::Medium) => {}
+            other if KEPT.contains(&other.kind()) => {
+                let mut value = vec![0; other.value_len()];
+                other.emit_value(&mut value);
+                route.kept.push((other.kind(), to_hex(&value)));
+            }
+            _ => {}
+        }
+    }
+    route.destination = IpNetwork::new(destination, header.destination_prefix_length).ok()?;
+    Some((table, route))
+}
+
+fn header(route: &Route) -> RouteHeader {
+    RouteHeader {
+        address_family: match route.destination {
+            IpNetwork::V4(_) => AddressFamily::Inet,
+            IpNetwork::V6(_) => AddressFamily::Inet6,
+        },
+        destination_prefix_length: route.destination.prefix(),
+        source_prefix_length: route.source_prefix,
+        table: RouteHeader::RT_TABLE_MAIN,
+        kind: RouteType::Unicast,
+        protocol: route.protocol.into(),
+        scope: route.scope.into(),
+        tos: route.tos,
+        flags: match route.onlink {
+            true => RouteFlags::Onlink,
+            false => RouteFlags::empty(),
+        },
+    }
+}
+
+pub(super) fn message(route: &Route) -> RouteMessage {
+    let wrap = |ip: IpAddr| match ip {
+        IpAddr::V4(v4) => RouteAddress::Inet(v4),
+        IpAddr::V6(v6) => RouteAddress::Inet6(v6),
+    };
+    let mut message = RouteMessage::default();
+    message.header = header(route);
+    let v4 = route.destination.is_ipv4();
+    let attributes = &mut message.attributes;
+    if !route.is_default() {
+        attributes.push(RouteAttribute::Destination(wrap(route.destination.ip())));
+    }
+    match route.gateway {
+        Some(IpAddr::V6(v6)) if v4 => attributes.push(RouteAttribute::Via(RouteVia::Inet6(v6))),
+        Some(ip) => attributes.push(RouteAttribute::Gateway(wrap(ip))),
+        None => {}
+    }
+    if let Some(source) = route.source {
+        attributes.push(RouteAttribute::PrefSource(wrap(source)));
+    }
+    if route.metric != 0 {
+        attributes.push(RouteAttribute::Priority(route.metric));
+    }
+    attributes.push(RouteAttribute::Oif(route.link));
+    attributes.extend(handed_on(&route.kept, &KEPT).map(RouteAttribute::Other));
+    message
+}
+
+pub fn add(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<()> {
+    netlink.create(&RouteNetlinkMessage::NewRoute(message(route)))
+}
+
+pub fn delete(netlink: &mut NetlinkSocket, route: &Route) -> KernelResult<bool> {
+    netlink.delete(&RouteNetlinkMessage::DelRoute(message(route)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Route, message};
+    use netlink_packet_route::route::RouteAttribute;
+
+    #[test]
+    fn of_a_record_only_what_a_route_has_is_sent() {
+        let mut route = Route::new("0.0.0.0/0".parse().unwrap(), None, 1, None);
+        let plain = message(&route).attributes.len();
+        for (kind, value) in [(8, "zz"), (8, "+f"), (8, "\u{e9}"), (4, "01000000")] {
+            route.kept = vec![(kind, value.into())];
+            assert_eq!(message(&route).attributes.len(), plain, "{kind} {value}");
+        }
+        route.kept = vec![(8, "0800020078050000".into())];
+        let text = serde_json::to_string(&route).unwrap();
+        assert_eq!(serde_json::from_str::<Route>(&text).unwrap(), route);
+        let sent = message(&route).attributes;
+        assert!(matches!(sent.last(), Some(RouteAttribute::Other(_))));
+    }
+}

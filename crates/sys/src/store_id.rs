@@ -1,0 +1,54 @@
+//! The id of a state directory's store: the text of the symbolic link `id` in it. Such a link is
+//! created atomically, and only by the first process (symlink(2)), takes one system call to read,
+//! and goes along when the directory is moved or copied (`cp -a`).
+
+use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use netpipe_spec::StoreId;
+
+pub const NAME: &str = "id";
+
+pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
+    let text = match std::fs::read_link(state_dir.join(NAME)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text?,
+    };
+    let id = text.to_str().and_then(|text| text.parse().ok());
+    id.map(Some)
+        .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
+}
+
+pub fn make(state_dir: &Path, id: StoreId) -> Result<StoreId> {
+    match symlink(id.to_string(), state_dir.join(NAME)) {
+        Ok(()) => Ok(id),
+        // Another process was faster.
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            read(state_dir)?.ok_or_else(|| Error::from(ErrorKind::NotFound))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NAME, StoreId, make, read};
+
+    #[test]
+    fn it_is_made_once_and_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read(dir.path()).unwrap(), None);
+        let id = make(dir.path(), StoreId::random()).unwrap();
+        assert_eq!(make(dir.path(), StoreId::random()).unwrap(), id);
+        assert_eq!(read(dir.path()).unwrap(), Some(id));
+    }
+
+    #[test]
+    fn what_is_no_id_is_not_taken_for_one() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("../etc", dir.path().join(NAME)).unwrap();
+        assert!(read(dir.path()).is_err());
+        assert!(make(dir.path(), StoreId::random()).is_err());
+    }
+}

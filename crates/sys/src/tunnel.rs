@@ -1,0 +1,352 @@
+//! Tunnels: links of the kinds gre, gretap, ip6gre, ip6gretap, vxlan and geneve, as
+//! messages of rtnetlink. The numbers are those of linux/if_tunnel.h and linux/if_link.h;
+//! the attributes are written here, for the builders lack some and set others unasked.
+
+use std::net::IpAddr;
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{InfoData, InfoKind, LinkAttribute, LinkInfo, LinkMessage};
+use rtnetlink::{LinkMessageBuilder, LinkUnspec};
+
+use crate::link::{self, IFINFOMSG, Link};
+use crate::netlink::attribute::{self, Attributes, Writer, attribute, number, octets, without_end};
+use crate::netlink::{KernelResult, NetlinkSocket};
+use netpipe_spec::{Encap, IfName, Mac, TunnelKind};
+
+/// IFLA_GRE_* (linux/if_tunnel.h).
+mod gre {
+    pub const LINK: u16 = 1;
+    pub const IFLAGS: u16 = 2;
+    pub const OFLAGS: u16 = 3;
+    pub const IKEY: u16 = 4;
+    pub const OKEY: u16 = 5;
+    pub const LOCAL: u16 = 6;
+    pub const REMOTE: u16 = 7;
+    pub const TTL: u16 = 8;
+    pub const TOS: u16 = 9;
+    pub const FLOWINFO: u16 = 12;
+    pub const FLAGS: u16 = 13;
+    /// GRE_KEY, the bit of a header that says that it has a key.
+    pub const WITH_KEY: u16 = 0x2000;
+    /// IP6_TNL_F_IGN_ENCAP_LIMIT: no option for the nesting of tunnels (RFC 2473), which
+    /// would cost each packet 8 bytes more and which some networks drop.
+    pub const NO_ENCAP_LIMIT: u32 = 1;
+    /// IP6_TNL_F_USE_ORIG_TCLASS: the traffic class of the inner packet.
+    pub const INNER_CLASS: u32 = 2;
+}
+
+/// IFLA_VXLAN_* (linux/if_link.h).
+mod vxlan {
+    pub const ID: u16 = 1;
+    pub const GROUP: u16 = 2;
+    pub const LINK: u16 = 3;
+    pub const LOCAL: u16 = 4;
+    pub const TTL: u16 = 5;
+    pub const TOS: u16 = 6;
+    pub const LEARNING: u16 = 7;
+    pub const PORT: u16 = 15;
+    pub const GROUP6: u16 = 16;
+    pub const LOCAL6: u16 = 17;
+    pub const TTL_INHERIT: u16 = 28;
+}
+
+/// IFLA_GENEVE_* (linux/if_link.h).
+mod geneve {
+    pub const ID: u16 = 1;
+    pub const REMOTE: u16 = 2;
+    pub const TTL: u16 = 3;
+    pub const TOS: u16 = 4;
+    pub const PORT: u16 = 5;
+    pub const REMOTE6: u16 = 7;
+    pub const TTL_INHERIT: u16 = 12;
+}
+
+#[derive(Debug)]
+pub struct NewTunnel<'a> {
+    pub name: &'a IfName,
+    pub encap: &'a Encap,
+    pub dev: Option<u32>,
+    pub mac: Option<Mac>,
+    pub mtu: u32,
+    /// The group it is in until it is marked.
+    pub group: u32,
+    /// The namespace of the link, if that is not the one of its packets.
+    pub netns: Option<BorrowedFd<'a>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Found {
+    pub link: Link,
+    pub encap: Encap,
+    pub dev: Option<u32>,
+}
+
+/// Makes a tunnel, down: `ip link add NAME type KIND …`.
+///
+/// # Errors
+/// EEXIST or, of Geneve, EBUSY if the name or the same tunnel is there, EOPNOTSUPP if the
+/// kernel has no such kind, or another refusal.
+pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<()> {
+    let mut builder = LinkMessageBuilder::<LinkUnspec>::new()
+        .name(tunnel.name.as_str())
+        .mtu(tunnel.mtu)
+        .link_group(tunnel.group);
+    if let Some(mac) = tunnel.mac {
+        builder = builder.address(mac.0.to_vec());
+    }
+    if let Some(netns) = tunnel.netns {
+        builder = builder.setns_by_fd(netns.as_raw_fd());
+    }
+    let mut message: LinkMessage = builder.build();
+    message.attributes.push(LinkAttribute::LinkInfo(vec![
+        LinkInfo::Kind(InfoKind::Other(tunnel.encap.link_kind().into())),
+        LinkInfo::Data(InfoData::Other(data(tunnel.encap, tunnel.dev).0)),
+    ]));
+    netlink.create(&RouteNetlinkMessage::NewLink(message))
+}
+
+pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Found>> {
+    let message = LinkUnspec::new_with_name(name).build();
+    netlink.find(&RouteNetlinkMessage::GetLink(message), read)
+}
+
+/// Whether it is the name of a link that a tunnel's module gives each namespace, and that cannot be deleted
+/// (`fb_tunnels_only_for_init_net` in the kernel's sysctl/net.rst).
+pub fn is_kernels_own(name: &str) -> bool {
+    let all = "gre0 gretap0 erspan0 ip6gre0 ip6tnl0 tunl0 sit0 ip_vti0 ip6_vti0";
+    all.split(' ').any(|own| own == name)
+}
+
+/// Every tunnel of the namespace, but for those that the kernel makes itself and that lead
+/// nowhere (gre0, gretap0, ip6gre0).
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Found>> {
+    let message = LinkMessageBuilder::<LinkUnspec>::new().build();
+    let mut all = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
+    let nowhere = |encap: &Encap| encap.local.is_none() && encap.remote.is_none();
+    all.retain(|found| !(found.encap.kind.is_gre() && nowhere(&found.encap)));
+    Ok(all)
+}
+
+fn put_ip(data: &mut Writer, (v4, v6): (u16, u16), ip: Option<IpAddr>) {
+    if let Some(ip) = ip {
+        data.put(if ip.is_ipv4() { v4 } else { v6 }, &octets(ip));
+    }
+}
+
+pub(super) fn data(encap: &Encap, dev: Option<u32>) -> Writer {
+    let mut data = Writer::default();
+    match encap.kind {
+        TunnelKind::Vxlan => put_vxlan(&mut data, encap, dev),
+        TunnelKind::Geneve => put_geneve(&mut data, encap),
+        _ => put_gre(&mut data, encap, dev),
+    }
+    data
+}
+
+fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
+    if let Some(dev) = dev {
+        data.put(gre::LINK, &dev.to_ne_bytes());
+    }
+    put_ip(data, (gre::LOCAL, gre::LOCAL), encap.local);
+    put_ip(data, (gre::REMOTE, gre::REMOTE), encap.remote);
+    data.put(gre::TTL, &[encap.ttl]);
+    if let Some(key) = encap.id {
+        for (flags, of) in [(gre::IFLAGS, gre::IKEY), (gre::OFLAGS, gre::OKEY)] {
+            data.put(flags, &gre::WITH_KEY.to_be_bytes());
+            data.put(of, &key.to_be_bytes());
+        }
+    }
+    if !encap.is_over_ipv6() {
+        return data.put(gre::TOS, &[encap.tos]);
+    }
+    let (class, flag) = match encap.tos {
+        1 => (0, gre::INNER_CLASS),
+        tos => (tos, 0),
+    };
+    data.put(gre::FLOWINFO, &(u32::from(class) << 20).to_be_bytes());
+    data.put(gre::FLAGS, &(gre::NO_ENCAP_LIMIT | flag).to_ne_bytes());
+}
+
+fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
+    data.put(vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip(data, (vxlan::GROUP, vxlan::GROUP6), encap.remote);
+    put_ip(data, (vxlan::LOCAL, vxlan::LOCAL6), encap.local);
+    if let Some(dev) = dev {
+        data.put(vxlan::LINK, &dev.to_ne_bytes());
+    }
+    match encap.ttl {
+        // A flag, without a value.
+        0 => data.put(vxlan::TTL_INHERIT, &[]),
+        ttl => data.put(vxlan::TTL, &[ttl]),
+    }
+    data.put(vxlan::TOS, &[encap.tos]);
+    data.put(vxlan::LEARNING, &[u8::from(encap.learning)]);
+    // The kernel's own default is 8472, from before the port was assigned.
+    data.put(vxlan::PORT, &encap.port.unwrap_or_default().to_be_bytes());
+}
+
+fn put_geneve(data: &mut Writer, encap: &Encap) {
+    data.put(geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
+    put_ip(data, (geneve::REMOTE, geneve::REMOTE6), encap.remote);
+    match encap.ttl {
+        0 => data.put(geneve::TTL_INHERIT, &[1]),
+        ttl => data.put(geneve::TTL, &[ttl]),
+    }
+    data.put(geneve::TOS, &[encap.tos]);
+    data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
+}
+
+pub(super) fn read(body: &[u8]) -> Option<Found> {
+    let link = link::read(body)?;
+    let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
+    let kind = attribute(info, libc::IFLA_INFO_KIND)?;
+    let data = attribute(info, libc::IFLA_INFO_DATA).unwrap_or_default();
+    let (encap, dev) = match without_end(kind) {
+        b"gre" | b"ip6gre" => read_gre(TunnelKind::Gre, data),
+        b"gretap" => read_gre(TunnelKind::Gretap, data),
+        b"ip6gretap" => read_gre(TunnelKind::Ip6gretap, data),
+        b"vxlan" => read_vxlan(data),
+        b"geneve" => read_geneve(data),
+        _ => return None,
+    };
+    let dev = dev.filter(|index| *index != 0);
+    Some(Found { link, encap, dev })
+}
+
+/// The encapsulation of a tunnel of which only the kind is known.
+pub const fn empty(kind: TunnelKind) -> Encap {
+    Encap {
+        kind,
+        local: None,
+        remote: None,
+        id: None,
+        ttl: 0,
+        tos: 0,
+        port: None,
+        learning: false,
+    }
+}
+
+fn read_gre(kind: TunnelKind, data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(kind);
+    let (mut dev, mut keyed, mut class, mut flags) = (None, false, None, 0);
+    for (kind, value) in Attributes(data) {
+        match kind {
+            gre::LINK => dev = number(value),
+            gre::LOCAL => encap.local = ip(value),
+            gre::REMOTE => encap.remote = ip(value),
+            gre::TTL => encap.ttl = byte(value),
+            gre::TOS => encap.tos = byte(value),
+            gre::IFLAGS => keyed = short(value).is_some_and(|bits| bits & gre::WITH_KEY != 0),
+            gre::IKEY => encap.id = number(value).map(u32::from_be),
+            gre::FLOWINFO => class = number(value).map(u32::from_be),
+            gre::FLAGS => flags = number(value).unwrap_or_default(),
+            _ => {}
+        }
+    }
+    if let Some(class) = class {
+        let inner = flags & gre::INNER_CLASS != 0;
+        encap.tos = if inner { 1 } else { (class >> 20) as u8 };
+    }
+    encap.id = encap.id.filter(|_| keyed);
+    (encap, dev)
+}
+
+fn read_vxlan(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(TunnelKind::Vxlan);
+    let mut dev = None;
+    for (kind, value) in Attributes(data) {
+        match kind {
+            vxlan::ID => encap.id = number(value),
+            vxlan::GROUP | vxlan::GROUP6 => encap.remote = ip(value),
+            vxlan::LOCAL | vxlan::LOCAL6 => encap.local = ip(value),
+            vxlan::LINK => dev = number(value),
+            vxlan::TTL => encap.ttl = byte(value),
+            vxlan::TOS => encap.tos = byte(value),
+            vxlan::LEARNING => encap.learning = byte(value) != 0,
+            vxlan::PORT => encap.port = short(value),
+            _ => {}
+        }
+    }
+    (encap, dev)
+}
+
+fn read_geneve(data: &[u8]) -> (Encap, Option<u32>) {
+    let mut encap = empty(TunnelKind::Geneve);
+    for (kind, value) in Attributes(data) {
+        match kind {
+            geneve::ID => encap.id = number(value),
+            geneve::REMOTE | geneve::REMOTE6 => encap.remote = ip(value),
+            geneve::TTL => encap.ttl = byte(value),
+            geneve::TOS => encap.tos = byte(value),
+            geneve::PORT => encap.port = short(value),
+            _ => {}
+        }
+    }
+    (encap, None)
+}
+
+fn byte(value: &[u8]) -> u8 {
+    value.first().copied().unwrap_or_default()
+}
+
+/// A number in the network's order of bytes.
+fn short(value: &[u8]) -> Option<u16> {
+    Some(u16::from_be_bytes(value.try_into().ok()?))
+}
+
+/// An address, if it is not the unspecified one.
+pub(super) fn ip(value: &[u8]) -> Option<IpAddr> {
+    attribute::ip(value).filter(|ip| !ip.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{data, read_geneve, read_gre, read_vxlan};
+    use netpipe_spec::{Encap, TunnelKind};
+
+    fn encap(kind: TunnelKind, local: &str, remote: &str) -> Encap {
+        let udp = !kind.is_gre();
+        Encap {
+            kind,
+            local: local.parse().ok(),
+            remote: remote.parse().ok(),
+            id: Some(0x0001_0203),
+            ttl: 64,
+            tos: 0x10,
+            port: udp.then_some(4789),
+            learning: kind == TunnelKind::Vxlan,
+        }
+    }
+
+    #[test]
+    fn what_is_written_reads_back() {
+        for (local, remote) in [("10.0.0.1", "10.0.0.2"), ("fd00::1", "fd00::2")] {
+            for kind in [TunnelKind::Gre, TunnelKind::Vxlan, TunnelKind::Geneve] {
+                let encap = encap(kind, local, remote).as_kept();
+                let written = data(&encap, Some(7)).0;
+                let (read, dev) = match kind {
+                    TunnelKind::Vxlan => read_vxlan(&written),
+                    TunnelKind::Geneve => read_geneve(&written),
+                    kind => read_gre(kind, &written),
+                };
+                assert_eq!(read, encap, "{kind} {local}");
+                assert_eq!(dev, (kind != TunnelKind::Geneve).then_some(7));
+            }
+        }
+        let mut inherits = encap(TunnelKind::Gre, "fd00::1", "fd00::2");
+        (inherits.tos, inherits.id) = (1, None);
+        let (read, _) = read_gre(TunnelKind::Gre, &data(&inherits, None).0);
+        assert_eq!(read, inherits);
+    }
+
+    #[test]
+    fn what_is_cut_off_never_panics() {
+        let whole = data(&encap(TunnelKind::Vxlan, "fd00::1", "fd00::2"), Some(7)).0;
+        for end in 0..whole.len() {
+            let _ = (read_vxlan(&whole[..end]), read_geneve(&whole[..end]));
+            let _ = read_gre(TunnelKind::Gre, &whole[..end]);
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! An address or a route that was read is the same after its way through a record and back.
+
+use netlink_packet_core::Emitable;
+
+use super::{VerbatimAddress, VerbatimRoute, address, route};
+use crate::netlink::attribute::{Writer, octets};
+
+fn emitted(message: &dyn Emitable) -> Vec<u8> {
+    let mut body = vec![0; message.buffer_len()];
+    message.emit(&mut body);
+    body
+}
+
+fn ip(text: &str) -> Vec<u8> {
+    octets(text.parse().unwrap())
+}
+
+fn sample(head: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
+    let mut body = Writer::after(head);
+    for (kind, value) in attributes {
+        body.put(*kind, value);
+    }
+    body.0
+}
+
+#[test]
+fn addresses() {
+    const NODAD: u32 = 2;
+    let (own, peer, v6) = (ip("10.0.0.5"), ip("10.0.0.9"), ip("fd00::5"));
+    let samples = [
+        sample(
+            &[2, 24, 0x80, 0, 7, 0, 0, 0],
+            &[(1, &peer), (2, &own), (3, b"eth0:a\0"), (4, &peer)],
+        ),
+        sample(
+            &[10, 64, 0, 0, 7, 0, 0, 0],
+            &[(1, &v6), (6, &[1; 16]), (8, &[0, 2, 0, 0]), (9, &[5; 4])],
+        ),
+    ];
+    assert!(samples.iter().all(|body| address::read(body).is_some()));
+    netpipe_fuzz::bytes(1000, &samples, &|body| {
+        let Some((link, mut read)) = address::read(body) else {
+            return;
+        };
+        assert!(read.to_string().starts_with(&read.ip.ip().to_string()));
+        let record = serde_json::to_string(&read).unwrap();
+        let recorded: VerbatimAddress = serde_json::from_str(&record).unwrap();
+        let again = address::read(&emitted(&address::message(link, &recorded)));
+        read.passing = false;
+        read.flags |= if read.ip.is_ipv6() { NODAD } else { 0 };
+        assert_eq!(again, Some((link, read)));
+    });
+}
+
+#[test]
+fn routes() {
+    let (to, via, v6) = (ip("10.1.0.0"), ip("10.0.0.1"), ip("fd00::"));
+    let hop = [&16u16.to_ne_bytes()[..], &[4, 0, 7, 0, 0, 0]].concat();
+    let hops = sample(&hop, &[(5, &via)]).repeat(2);
+    let metrics = sample(&[], &[(2, &1400u32.to_ne_bytes())]);
+    let head = |family, length| [family, length, 0, 0, 254, 4, 0, 1, 0, 0, 0, 0];
+    let samples = [
+        sample(
+            &head(2, 16),
+            &[(1, &to), (4, &[7; 4]), (5, &via), (7, &via), (8, &metrics)],
+        ),
+        sample(&head(2, 0), &[(6, &[1; 4]), (9, &hops), (15, &[1; 4])]),
+        sample(&head(10, 64), &[(1, &v6), (12, &[1; 32]), (20, &[1])]),
+    ];
+    assert_eq!(route::read(&samples[1]).unwrap().len(), 2);
+    netpipe_fuzz::bytes(1000, &samples, &|body| {
+        for (link, mut read) in route::read(body).unwrap_or_default() {
+            netpipe_fuzz::assert_plain(&read.to_string());
+            // The kernel tells no destination of a default route, and none is sent.
+            if read.is_default() && !read.destination.ip().is_unspecified() {
+                continue;
+            }
+            let record = serde_json::to_string(&read).unwrap();
+            let recorded: VerbatimRoute = serde_json::from_str(&record).unwrap();
+            let again = route::read(&emitted(&route::message(link, &recorded)));
+            (read.expires, read.shared) = (None, false);
+            assert_eq!(again, Some(vec![(link, read)]));
+        }
+    });
+}

@@ -1,0 +1,228 @@
+//! netpipe as a Compose provider: `up` creates a bridge, a network, a tunnel and reserved
+//! addresses, and `down` removes them.
+//!
+//! Services may share a bridge, a network or a tunnel. Each service's record lists the objects that
+//! it uses (its claims), and which of them were created for it. A service that goes down transfers
+//! those to another user; the last one removes them. If an object is still in use then, usually by
+//! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
+//!
+//! One lock per host covers all of this, so services that Compose starts in parallel see each
+//! other's complete records.
+
+mod down;
+mod up;
+
+pub use down::Down;
+pub use up::Up;
+
+use netpipe_base::{Error, Result};
+use netpipe_context::messages::while_doing;
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::{host_bridge, ovs_bridge, ovs_owner};
+use netpipe_registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
+use netpipe_registry::record::{OWN_BRIDGE, State};
+use netpipe_registry::single::Single as _;
+use netpipe_registry::{keys, lifecycle};
+use netpipe_spec::{ComposeName, IfName, Segment};
+use netpipe_sys::lock::{self, Lock};
+
+/// Creates the objects that a service requests, or those that are missing.
+///
+/// # Errors
+/// A conflict if an object belongs to someone else, or if the service is up with other options.
+/// After any other error nothing is changed.
+pub fn up(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+    wanted: &Segment,
+) -> Result<Up> {
+    while_doing(&format!("cannot bring up `{project}/{service}`"), || {
+        let _lock = take_lock(ctx)?;
+        let known = known(ctx, project, service)?;
+        // A running service keeps the link names with which it came up.
+        let wanted = match &known {
+            Some(_) => wanted.clone(),
+            None => with_link_names(ctx, wanted.clone())?,
+        };
+        up::up(ctx, known, (project, service), &wanted)
+    })
+}
+
+/// A service's request with alternative link names replaced by the recorded ones.
+fn with_link_names(ctx: &Context, mut wanted: Segment) -> Result<Segment> {
+    if let Some(bridge) = &mut wanted.bridge {
+        bridge.link.name = ctx.link_name(&bridge.link.name)?;
+    }
+    let network = wanted.network.iter_mut();
+    let named = network.filter_map(|(_, spec)| spec.bridge.as_mut());
+    let tunnel = wanted.tunnel.iter_mut();
+    for name in named.chain(tunnel.filter_map(|spec| spec.bridge.as_mut())) {
+        *name = ctx.link_name(name)?;
+    }
+    Ok(wanted)
+}
+
+/// Removes the objects created for a service. Objects in use stay until they are free.
+///
+/// # Errors
+/// A part could not be removed. The same command continues from there.
+pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Down> {
+    while_doing(&format!("cannot take down `{project}/{service}`"), || {
+        let _lock = take_lock(ctx)?;
+        let Some(record) = known(ctx, project, service)? else {
+            return Ok(Down::default());
+        };
+        // The last point at which a signal cancels the command.
+        ctx.interrupt.check()?;
+        let leaving = down::leaving(ctx, &record)?;
+        down::down(&ctx.uninterruptible(), &leaving)
+    })
+}
+
+pub fn find(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<Option<ComposeRecord>> {
+    let key = keys::compose_service(&ctx.host, project, service);
+    ctx.registry()?.single(&key)
+}
+
+/// The addresses reserved for a service.
+pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>> {
+    let Some(claim) = &record.network else {
+        return Ok(Vec::new());
+    };
+    let all = ctx.registry()?.reservations_for(record, &claim.name)?;
+    let key = |(ip, _): &(std::net::IpAddr, _)| AddressKey::new(&claim.name, *ip);
+    Ok(all.iter().map(key).collect())
+}
+
+/// The services of projects on this host, with a warning for each unreadable record.
+pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
+    let mut all = Vec::new();
+    for record in ctx.registry()?.each_compose()? {
+        match record {
+            Ok(record) => all.push(record),
+            Err(error) => ctx.warn(error.to_string()),
+        }
+    }
+    Ok(all)
+}
+
+/// Removes objects that stopped services left because they were in use. Called after a detach.
+pub fn remove_unused(ctx: &Context) -> Result<()> {
+    for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
+        if record.leaving {
+            prune(&ctx.uninterruptible(), &record)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes what a service that is down, or a command that was killed, has left and nothing uses.
+/// Returns whether all of it is gone now.
+pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
+    let _lock = take_lock(ctx)?;
+    let Some(record) = ctx.registry()?.single::<ComposeRecord>(&seen.key())? else {
+        return Ok(false);
+    };
+    if !record.is_unfinished() || is_elsewhere(ctx, &record)? {
+        return Ok(false);
+    }
+    let left = down::leaving(ctx, &record)?;
+    Ok(down::down(&ctx.uninterruptible(), &left)?.stays.is_empty())
+}
+
+fn take_lock(ctx: &Context) -> Result<Lock> {
+    lock::take(&ctx.state_dir, "compose", "all", &ctx.interrupt)
+}
+
+/// A service's record; an error if it belongs to another network namespace of this host.
+fn known(
+    ctx: &Context,
+    project: &ComposeName,
+    service: &ComposeName,
+) -> Result<Option<ComposeRecord>> {
+    match find(ctx, project, service)? {
+        Some(record) if is_elsewhere(ctx, &record)? => Err(Error::conflict(
+            "it is up in another network namespace of this host",
+        )
+        .hint("take it down from there: `docker compose down`")),
+        known => Ok(known),
+    }
+}
+
+/// Whether the record was created in this boot, but in another network namespace.
+fn is_elsewhere(ctx: &Context, record: &ComposeRecord) -> Result<bool> {
+    let made_in = (record.boot_id.as_str(), record.host_cookie);
+    Ok(lifecycle::is_elsewhere(
+        made_in,
+        (ctx.boot_id()?, ctx.host_cookie),
+    ))
+}
+
+#[derive(Debug)]
+pub(super) struct Bridge {
+    /// The interface index; zero if it is unknown.
+    pub index: u32,
+    pub ours: bool,
+    /// Whether it is permanent; other bridges are removed with their last port.
+    pub stays: bool,
+    pub addresses: Vec<ipnetwork::IpNetwork>,
+    pub ports: Vec<String>,
+}
+
+pub(super) fn bridge(ctx: &Context, claim: &BridgeClaim) -> Result<Option<Bridge>> {
+    if claim.ovs {
+        let found = ovs_bridge::find(ctx, &claim.name)?;
+        return Ok(found.map(|found| Bridge {
+            // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
+            index: 0,
+            ours: ovs_owner::is_ours(&found.bridge),
+            stays: found.bridge.mark() == Some(OWN_BRIDGE),
+            addresses: found.addresses.iter().map(|one| one.ip).collect(),
+            ports: found.bridge.others().map(|one| one.name.clone()).collect(),
+        }));
+    }
+    let found = host_bridge::find(ctx, &claim.name)?;
+    Ok(found.map(|found| Bridge {
+        index: found.link.index,
+        ours: host_bridge::is_ours(&found.link)
+            || host_bridge::is_unfinished(ctx, &found.link, &claim.name),
+        stays: found.link.alias.as_deref() == Some(OWN_BRIDGE),
+        addresses: found.addresses.iter().map(|one| one.ip).collect(),
+        ports: found.ports.iter().map(|one| one.name.clone()).collect(),
+    }))
+}
+
+pub(super) fn is_there(ctx: &Context, name: &IfName) -> Result<bool> {
+    Ok(links::find(&mut ctx.host_netlink()?, name)?.is_some())
+}
+
+/// Whether the existing bridge is the one created for this record. A bridge's mark names no
+/// service, so the interface index and the boot id decide.
+pub(super) fn is_its_own(
+    ctx: &Context,
+    record: &ComposeRecord,
+    claim: &BridgeClaim,
+    found: &Bridge,
+) -> Result<bool> {
+    if !claim.made || !found.ours {
+        return Ok(false);
+    }
+    if claim.ovs {
+        // Open vSwitch's database survives a reboot.
+        return Ok(true);
+    }
+    let unknown = claim.index == 0 && record.state == State::Pending;
+    Ok(record.boot_id == ctx.boot_id()? && (unknown || claim.index == found.index))
+}
+
+/// The other services of this host that are up.
+pub(super) fn others(ctx: &Context, record: &ComposeRecord) -> Result<Vec<ComposeRecord>> {
+    let all = ctx.registry()?.each_compose()?.into_iter().flatten();
+    let other = |one: &ComposeRecord| !one.leaving && one.name() != record.name();
+    Ok(all.filter(other).collect())
+}

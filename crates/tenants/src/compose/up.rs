@@ -1,0 +1,480 @@
+//! Creates the objects of a Compose service.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::{down, is_its_own};
+use crate::ipam::network;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_exec::fault;
+use netpipe_host::address::{Taker, occupied};
+use netpipe_host::bridge::{self, NewBridge, ovs_bridge};
+use netpipe_host::tunnel as tunnels;
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_registry::compose::{
+    AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim,
+};
+use netpipe_registry::record::{State, VERSION};
+use netpipe_registry::{Registry, pool};
+use netpipe_spec::{
+    ComposeName, NetworkName, NetworkSpec, Segment, SegmentBridge, TunnelSpec, VlanProtocol,
+};
+
+#[derive(Debug)]
+pub struct Up {
+    pub record: ComposeRecord,
+    pub made: Vec<String>,
+    /// The reserved addresses with their labels, in the order of the request.
+    pub addresses: Vec<(Option<String>, IpAddr)>,
+    /// The tunnel's MTU.
+    pub mtu: Option<u32>,
+}
+
+/// The service's existing record, if it can be reused. Leftovers of a crash or a `down` are removed
+/// first if the options differ.
+fn kept(ctx: &Context, old: ComposeRecord, wanted: &Segment) -> Result<Option<ComposeRecord>> {
+    if old.asked != wanted.asked && (old.leaving || old.state == State::Pending) {
+        remove_rest(ctx, &old)?;
+        return Ok(None);
+    }
+    refuse_other(&old, wanted)?;
+    Ok(Some(old))
+}
+
+/// Creates the missing objects, and rolls back on failure. The caller holds the lock.
+pub(super) fn up(
+    ctx: &Context,
+    known: Option<ComposeRecord>,
+    (project, service): (&ComposeName, &ComposeName),
+    wanted: &Segment,
+) -> Result<Up> {
+    let known = known.map(|old| kept(ctx, old, wanted)).transpose()?;
+    let known = known.flatten();
+    let was_up = known
+        .as_ref()
+        .is_some_and(|old| old.state == State::Active && !old.leaving);
+    let mut record = claims(ctx, known.as_ref(), (project, service), wanted)?;
+    if let Some(known) = known.as_ref().filter(|_| was_up) {
+        // The record keeps the old options until all new objects exist.
+        record.asked.clone_from(&known.asked);
+    }
+    if known.as_ref() != Some(&record) {
+        ctx.registry()?.replace(known.as_ref(), &record)?;
+    }
+    let mut work = Work {
+        ctx,
+        stored: record.clone(),
+        outcome: Up {
+            record,
+            made: Vec::new(),
+            addresses: Vec::new(),
+            mtu: None,
+        },
+    };
+    match work.run(wanted, was_up) {
+        Ok(()) => Ok(work.outcome),
+        Err(error) => Err(work.roll_back(known.as_ref().filter(|_| was_up), error)),
+    }
+}
+
+/// Removes the leftovers of a service that had other options.
+fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
+    let leaving = down::leaving(ctx, old)?;
+    let outcome = down::down(&ctx.uninterruptible(), &leaving)?;
+    match outcome.stays.first() {
+        None => Ok(()),
+        Some(stays) => Err(Error::conflict(format!(
+            "objects of its previous options are still in use: {stays}"
+        ))
+        .hint("see `netpipe list`; detach what uses it")),
+    }
+}
+
+/// Refuses options that differ from those of the running service. Only addresses may change.
+fn refuse_other(known: &ComposeRecord, wanted: &Segment) -> Result<()> {
+    let fixed = |asked: &[String]| -> Vec<String> {
+        let all = asked.iter().filter(|one| !one.starts_with("address="));
+        all.cloned().collect()
+    };
+    let (was, is) = (fixed(&known.asked), fixed(&wanted.asked));
+    if was == is {
+        return Ok(());
+    }
+    let gone = was.iter().filter(|one| !is.contains(one));
+    let new = is.iter().filter(|one| !was.contains(one));
+    let all: Vec<_> = gone
+        .map(|one| format!("-{one}"))
+        .chain(new.map(|one| format!("+{one}")))
+        .collect();
+    Err(
+        Error::conflict(format!("it is up with other options: {}", all.join(" ")))
+            .hint("take it down first: docker compose down"),
+    )
+}
+
+/// Builds the pending record, whose claims say which objects are to be created.
+fn claims(
+    ctx: &Context,
+    known: Option<&ComposeRecord>,
+    (project, service): (&ComposeName, &ComposeName),
+    wanted: &Segment,
+) -> Result<ComposeRecord> {
+    let mut record = ComposeRecord {
+        version: VERSION,
+        host: ctx.host.clone(),
+        project: project.clone(),
+        service: service.clone(),
+        // A service that was leaving comes up like a new one.
+        state: match known {
+            Some(known) if !known.leaving => known.state,
+            _ => State::Pending,
+        },
+        leaving: false,
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        asked: wanted.asked.clone(),
+        bridge: None,
+        network: None,
+        tunnel: None,
+    };
+    if let Some(asked) = &wanted.bridge {
+        record.bridge = Some(bridge_claim(ctx, known, asked)?);
+    }
+    if let Some((name, spec)) = &wanted.network {
+        let claim = known.and_then(|known| known.network.as_ref());
+        let (name, spec) = (name.clone(), spec.clone());
+        let made = network::find(ctx, &name)?.is_none() || claim.is_some_and(|claim| claim.made);
+        record.network = Some(NetworkClaim { name, spec, made });
+    }
+    if let Some(spec) = &wanted.tunnel {
+        let claim = known.and_then(|known| known.tunnel.as_ref());
+        record.tunnel = Some(tunnel_claim(ctx, claim, spec)?);
+    }
+    Ok(record)
+}
+
+fn tunnel_claim(
+    ctx: &Context,
+    known: Option<&TunnelClaim>,
+    spec: &TunnelSpec,
+) -> Result<TunnelClaim> {
+    Ok(TunnelClaim {
+        name: spec.name.clone(),
+        made: known.is_some_and(|claim| claim.made) || !tunnel_is_there(ctx, spec)?,
+        encap: known.and_then(|claim| claim.encap.clone()),
+    })
+}
+
+fn bridge_claim(
+    ctx: &Context,
+    known: Option<&ComposeRecord>,
+    asked: &SegmentBridge,
+) -> Result<BridgeClaim> {
+    let name = &asked.link.name;
+    let ovs = match asked.link.kind {
+        None if super::is_there(ctx, name)? => ovs_bridge::has(ctx, name)?,
+        _ => asked.is_ovs(),
+    };
+    let mut claim = BridgeClaim {
+        name: name.clone(),
+        ovs,
+        made: false,
+        index: 0,
+    };
+    let Some(found) = super::bridge(ctx, &claim)? else {
+        claim.made = true;
+        return Ok(claim);
+    };
+    claim.index = found.index;
+    let was = known.and_then(|known| Some((known, known.bridge.as_ref()?)));
+    let own = match was {
+        Some((record, claim)) => is_its_own(ctx, record, claim, &found)?,
+        None => false,
+    };
+    // An automatic bridge becomes permanent, as with `bridge add`.
+    claim.made = own || (found.ours && !found.stays);
+    Ok(claim)
+}
+
+fn tunnel_is_there(ctx: &Context, spec: &TunnelSpec) -> Result<bool> {
+    if ctx.registry()?.tunnel(&spec.name)?.is_some() {
+        return Ok(true);
+    }
+    let ports = ovs_tunnel::list(ctx)?;
+    Ok(ports.iter().any(|port| port.name == spec.name.as_str()))
+}
+
+struct Work<'a> {
+    ctx: &'a Context,
+    outcome: Up,
+    /// The record as it is in the store.
+    stored: ComposeRecord,
+}
+
+impl Work<'_> {
+    fn run(&mut self, wanted: &Segment, was_up: bool) -> Result<()> {
+        fault::point("the reservation")?;
+        self.make(wanted)?;
+        self.ctx.interrupt.check()?;
+        self.commit(wanted)?;
+        // A service that was already up has no rollback after the commit.
+        match was_up {
+            true => Ok(()),
+            false => fault::point("the commit"),
+        }
+    }
+
+    fn make(&mut self, wanted: &Segment) -> Result<()> {
+        if let Some(asked) = &wanted.bridge {
+            self.bridge(asked)?;
+            self.passed()?;
+        }
+        if let Some((name, spec)) = &wanted.network {
+            if network::add(self.ctx, name, spec.clone())? {
+                self.outcome.made.push(format!("network {name}"));
+            }
+            self.passed()?;
+        }
+        if let Some(spec) = &wanted.tunnel {
+            self.tunnel(spec)?;
+            self.passed()?;
+        }
+        Ok(())
+    }
+
+    /// The point between two objects at which a signal is handled.
+    fn passed(&self) -> Result<()> {
+        fault::point("a part of a service")?;
+        self.ctx.interrupt.check()
+    }
+
+    fn bridge(&mut self, asked: &SegmentBridge) -> Result<()> {
+        let Some(claim) = self.outcome.record.bridge.clone() else {
+            return Ok(());
+        };
+        let found = super::bridge(self.ctx, &claim)?;
+        let others = super::others(self.ctx, &self.outcome.record)?;
+        let of_compose = claim.made
+            || others
+                .iter()
+                .filter_map(|other| other.bridge.as_ref())
+                .any(|its| its.made && its.name == claim.name);
+        if let Some(found) = found.as_ref().filter(|_| !of_compose) {
+            return check_has(found, asked);
+        }
+        let wanted = NewBridge {
+            name: claim.name.clone(),
+            addresses: asked.addresses.iter().map(|address| address.ip).collect(),
+            // A tunnel may have lowered an existing bridge's MTU.
+            mtu: asked.mtu.filter(|_| found.is_none()).map(|mtu| mtu.0),
+            mac: None,
+            stp: asked.stp,
+            vlans: asked.vlan_filtering.then_some(VlanProtocol::Dot1q),
+            ports: asked.ports.clone(),
+            ovs: claim.ovs,
+            datapath: asked.datapath,
+            compose: true,
+        };
+        if bridge::add(self.ctx, &wanted)?.made {
+            self.outcome.made.push(format!("bridge {}", claim.name));
+        }
+        let index = super::bridge(self.ctx, &claim)?.map_or(0, |found| found.index);
+        if let Some(claim) = &mut self.outcome.record.bridge {
+            claim.index = index;
+        }
+        Ok(())
+    }
+
+    fn tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
+        let bridge = self.outcome.record.bridge.as_ref();
+        // A layer 3 tunnel is not a bridge port, so it is always a kernel tunnel.
+        let switched = spec.bridge.is_some() && bridge.is_some_and(|bridge| bridge.ovs);
+        let (mtu, made, encap) = if switched {
+            let added = ovs_tunnel::add(self.ctx, spec)?;
+            (added.mtu, added.made, None)
+        } else {
+            let added = tunnels::add(self.ctx, spec)?;
+            (added.record.mtu, added.made, Some(added.record.encap))
+        };
+        if made {
+            self.outcome.made.push(format!("tunnel {}", spec.name));
+        }
+        self.outcome.mtu = Some(mtu);
+        if let Some(claim) = &mut self.outcome.record.tunnel {
+            claim.encap = encap;
+        }
+        Ok(())
+    }
+
+    /// Marks the record active, and reserves and frees its addresses, in one transaction.
+    fn commit(&mut self, wanted: &Segment) -> Result<()> {
+        let mut done = self.outcome.record.clone();
+        done.state = State::Active;
+        done.asked.clone_from(&wanted.asked);
+        let registry = self.ctx.registry()?;
+        loop {
+            self.ctx.interrupt.check()?;
+            let chosen = match &wanted.network {
+                Some((name, spec)) => Chosen::of(self.ctx, &done, (name, spec), wanted)?,
+                None => Chosen::default(),
+            };
+            if registry.commit_compose((&self.stored, &done), &chosen.new, &chosen.free)? {
+                let new = chosen.new.iter();
+                self.outcome
+                    .made
+                    .extend(new.map(|(ip, _)| format!("address {ip}")));
+                self.outcome.addresses = chosen.all;
+                self.outcome.record = done;
+                return Ok(());
+            }
+            // Another process took an address. The retry chooses another, or refuses a fixed one.
+        }
+    }
+
+    /// Removes what was created, and returns the original error. A service that was already up
+    /// keeps its objects, since it still requests them.
+    fn roll_back(&self, before: Option<&ComposeRecord>, error: Error) -> Error {
+        let undo = || {
+            let ctx = self.ctx.uninterruptible();
+            let registry = ctx.registry()?;
+            let mut leaving = self.outcome.record.clone();
+            if let Some(before) = before {
+                return registry.restore(before, Some(before)).map(|()| Vec::new());
+            }
+            if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
+                // A bridge that was there and is still automatic belongs to its attachments.
+                claim.made &= super::bridge(&ctx, claim)?.is_none_or(|found| found.stays);
+            }
+            leaving.leaving = true;
+            registry.restore(&leaving, Some(&leaving))?;
+            down::down(&ctx, &leaving).map(|outcome| outcome.stays)
+        };
+        match undo() {
+            Ok(stays) => stays.iter().fold(error, |error, stays| {
+                error.hint(format!(
+                    "not all was taken back: {stays}; `netpipe gc` removes it once it is unused"
+                ))
+            }),
+            Err(second) => error.hint(format!(
+                "not everything could be removed again ({second}): run `netpipe gc`"
+            )),
+        }
+    }
+}
+
+/// The addresses chosen for a service.
+#[derive(Default)]
+struct Chosen {
+    /// All addresses with their labels, in the order of the request.
+    all: Vec<(Option<String>, IpAddr)>,
+    /// The addresses to reserve, each with its note.
+    new: Vec<(AddressKey, String)>,
+    free: Vec<AddressKey>,
+}
+
+/// The bridge's own addresses and the given ones.
+fn not_for_auto(wanted: &Segment) -> Vec<IpAddr> {
+    let on_bridge = wanted.bridge.iter().flat_map(|bridge| &bridge.addresses);
+    let on_bridge = on_bridge.map(|address| address.ip.ip());
+    let fixed = wanted.addresses.iter().filter_map(|one| one.ip);
+    on_bridge.chain(fixed).collect()
+}
+
+impl Chosen {
+    fn of(
+        ctx: &Context,
+        record: &ComposeRecord,
+        (name, spec): (&NetworkName, &NetworkSpec),
+        wanted: &Segment,
+    ) -> Result<Self> {
+        let registry = &ctx.registry()?;
+        let mut held = registry.reservations_for(record, name)?;
+        let mut chosen = Self::default();
+        let fixed: Vec<IpAddr> = wanted.addresses.iter().filter_map(|one| one.ip).collect();
+        let mut used = not_for_auto(wanted);
+        used.extend(occupied::of_host(ctx, &mut ctx.host_netlink()?)?);
+        for one in &wanted.addresses {
+            let fits = |(ip, label): &(IpAddr, Option<String>)| {
+                let same = one.ip.map_or(!fixed.contains(ip), |wanted| wanted == *ip);
+                *label == one.label && same
+            };
+            let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
+            let ip = match (known, one.ip) {
+                (Some(ip), _) => ip,
+                (None, Some(ip)) => free_or_refused(ctx, record, (name, spec), ip)?,
+                (None, None) => next_free(registry, name, spec, &used)?,
+            };
+            if known.is_none() {
+                let note = record.note(one.label.as_deref());
+                chosen.new.push((AddressKey::new(name, ip), note));
+            }
+            used.push(ip);
+            chosen.all.push((one.label.clone(), ip));
+        }
+        // An address whose label changed is overwritten, not freed.
+        held.retain(|(ip, _)| !chosen.new.iter().any(|(key, _)| key.ip == *ip));
+        let free = held.into_iter().map(|(ip, _)| AddressKey::new(name, ip));
+        chosen.free = free.collect();
+        Ok(chosen)
+    }
+}
+
+fn next_free(
+    registry: &Registry<'_>,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    used: &[IpAddr],
+) -> Result<IpAddr> {
+    let mut beside = registry.spaces_with(name)?;
+    beside.retain(|space| space != name);
+    let pool = pool::Pool {
+        beside: &beside,
+        ..pool::Pool::new(name, spec, used)
+    };
+    let free = pool.choose(registry, 0)?;
+    let none = || Error::conflict(format!("network `{name}` has no free address"));
+    free.first().map(IpNetwork::ip).ok_or_else(none)
+}
+
+/// Returns the address unless another owner has it.
+fn free_or_refused(
+    ctx: &Context,
+    record: &ComposeRecord,
+    (name, spec): (&NetworkName, &NetworkSpec),
+    ip: IpAddr,
+) -> Result<IpAddr> {
+    // Its own reservation in another address space of the segment counts as taken too: it is in use,
+    // or another change frees it.
+    let held = ctx.registry()?.holder(name, ip)?;
+    if held.is_none_or(|held| record.label_in(&held).is_none()) {
+        network::admit(ctx, (name, Some(spec)), Taker::Service, &[ip])?;
+    }
+    Ok(ip)
+}
+
+/// Refuses a foreign bridge that lacks a requested property, because netpipe could not undo adding
+/// it.
+fn check_has(found: &super::Bridge, asked: &SegmentBridge) -> Result<()> {
+    let name = &asked.link.name;
+    let mut addresses = asked.addresses.iter().map(|address| address.ip);
+    if let Some(ip) = addresses.find(|ip| !found.addresses.contains(ip)) {
+        return Err(Error::conflict(format!(
+            "the bridge `{name}` was there before and has no address {ip}"
+        ))
+        .hint(format!(
+            "add it with `ip address add {ip} dev {name}`, or specify another bridge"
+        )));
+    }
+    let mut ports = asked.ports.iter();
+    if let Some(port) = ports.find(|port| !found.ports.iter().any(|has| has == port.as_str())) {
+        return Err(Error::conflict(format!(
+            "the bridge `{name}` was there before and has no port `{port}`"
+        ))
+        .hint(format!(
+            "add it with `netpipe bridge port add {name} {port}`, or specify another bridge"
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,210 @@
+//! Tenants' networks that Docker networks have asked for. Such a network is removed with the last of them.
+//!
+//! Its `users` name the records of those Docker networks. A user counts for as long as its record exists, so
+//! removing a host's records is all that a host's removal has to do.
+
+use super::network;
+use super::register::{self, TRIES};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_context::messages::listed;
+use netpipe_host::setup;
+use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec};
+
+/// Creates the network that a Docker network asks for, or joins the existing one.
+///
+/// # Errors
+/// A conflict if the existing network differs from the request.
+pub fn join(ctx: &Context, name: &NetworkName, docker: &DockerNetwork) -> Result<NetworkSpec> {
+    let Some(declaration) = &docker.declaration else {
+        return super::network(ctx, name);
+    };
+    let (request, user) = (declaration.request(docker.internal), docker.as_user());
+    let registry = ctx.registry()?;
+    for _ in 0..TRIES {
+        let before = registry.network_record(name)?;
+        let written = match &before {
+            None => network::add_for(ctx, name, request.clone(), &[&user]).map(drop),
+            Some(before) => {
+                refuse_other(name, &before.spec, &request)?;
+                if !declaration.has_had_lists {
+                    refuse_other_lists(name, &before.spec, &declaration.lists)?;
+                    refuse_other_exit(name, &before.spec, declaration.exit.as_ref())?;
+                }
+                if !before.is_declared() || before.users.contains(&user) {
+                    return Ok(before.spec.clone());
+                }
+                let mut after = before.clone();
+                after
+                    .users
+                    .retain(|other| counts(ctx, other).unwrap_or(true));
+                after.users.push(user.clone());
+                registry.change_network(name, before, &after)
+            }
+        };
+        // If the record has changed, another host was faster.
+        if written.is_err() && registry.network_record(name)? == before {
+            written?;
+        }
+    }
+    Err(Error::failed("other processes keep changing the networks").hint("try again"))
+}
+
+/// Refuses a request that the existing network does not fulfil.
+fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkRequest) -> Result<()> {
+    let wanted = &request.spec;
+    let has_ipv6 = known.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
+    let why = if known.tenant != wanted.tenant {
+        return Err(network::of_other_tenant(name, known));
+    } else if known.internal != wanted.internal {
+        let not = if known.internal { "" } else { "not " };
+        format!("is {not}internal")
+    } else if has_ipv6 != request.ipv6 {
+        let no = if has_ipv6 { "" } else { "no " };
+        format!("has {no}IPv6")
+    } else if let Some(other) = wanted.subnets.iter().find(|it| !known.subnets.contains(it)) {
+        format!("has the subnet {}, not {other}", listed(&known.subnets))
+    } else if let Some(other) = wanted
+        .gateways
+        .iter()
+        .find(|it| !known.gateways.contains(it))
+    {
+        format!("has the gateway {}, not {other}", listed(&known.gateways))
+    } else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!("network `{name}` exists and {why}")).hint(format!(
+        "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts"
+    )))
+}
+
+/// Refuses default lists that the existing network lacks. Taking them would change them for the containers of all hosts.
+fn refuse_other_lists(name: &NetworkName, known: &NetworkSpec, asked: &Lists) -> Result<()> {
+    let has = known.lists();
+    let differences = has.differences(&asked.clone().or(has.clone()));
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let (why, options) = (differences.join("; "), asked.options().join(" "));
+    Err(
+        Error::conflict(format!("network `{name}` exists, and {why}")).hint(format!(
+            "change its lists on all hosts: netpipe network add {name} {options}"
+        )),
+    )
+}
+
+/// The same for an exit.
+fn refuse_other_exit(name: &NetworkName, known: &NetworkSpec, asked: Option<&Exit>) -> Result<()> {
+    let Some(asked) = asked.filter(|asked| known.exit.as_ref() != Some(*asked)) else {
+        return Ok(());
+    };
+    let has = known
+        .exit
+        .as_ref()
+        .map_or("no exit".into(), |exit| format!("the exit `{exit}`"));
+    Err(
+        Error::conflict(format!("network `{name}` exists, and its tenant has {has}")).hint(
+            format!("change it on all hosts: netpipe network add {name} --exit {asked}"),
+        ),
+    )
+}
+
+/// Whether a user still needs its network. Users of other kinds remove themselves.
+fn counts(ctx: &Context, user: &str) -> Result<bool> {
+    match DockerNetwork::key_of_user(user) {
+        Some(key) => Ok(ctx.records.kv()?.get(&key)?.is_some()),
+        None => Ok(true),
+    }
+}
+
+/// The networks that have neither a user nor an address left, but for those of services.
+pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
+    let (registry, mut unused) = (ctx.registry()?, Vec::new());
+    'networks: for (name, record) in registry.each_network()? {
+        let Some(record) = record.ok().filter(NetworkRecord::is_declared) else {
+            continue;
+        };
+        for user in &record.users {
+            if counts(ctx, user)? {
+                continue 'networks;
+            }
+        }
+        let taken = registry.taken(Some(&name))?;
+        if taken.iter().all(|(.., held)| held.service().is_some()) {
+            unused.push((name, record));
+        }
+    }
+    Ok(unused)
+}
+
+/// Removes the [`unused`] networks. Of two hosts that remove their Docker networks at once, at least one sees that
+/// both are gone, because each deletes its record first.
+pub fn remove_unused(ctx: &Context) -> Result<()> {
+    // Neither the local copy nor a store that was just restored has the records of all hosts.
+    if ctx.records.current()?.is_none() || ctx.records.awaits_hosts()? {
+        return Ok(());
+    }
+    for network in unused(ctx)? {
+        match register::delete_unchanged(ctx, network) {
+            Ok(()) => setup::refresh(ctx),
+            Err(error) if error.kind() == Kind::Conflict => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{NetworkRequest, NetworkSpec, refuse_other};
+
+    #[test]
+    fn a_disagreement_is_named() {
+        let spec = |value: Value| serde_json::from_value::<NetworkSpec>(value).unwrap();
+        let known =
+            json!({ "tenant": "acme", "subnets": ["10.1.0.0/24"], "gateways": ["10.1.0.1"] });
+        for (wanted, ipv6, cause) in [
+            (known.clone(), false, ""),
+            (json!({ "tenant": "acme" }), false, ""),
+            (
+                json!({ "tenant": "emca" }),
+                false,
+                "belongs to tenant `acme`",
+            ),
+            (json!({ "tenant": "acme" }), true, "has no IPv6"),
+            (
+                json!({ "tenant": "acme", "internal": true }),
+                false,
+                "is not internal",
+            ),
+            (
+                json!({ "tenant": "acme", "subnets": ["10.2.0.0/24"] }),
+                false,
+                "not 10.2.0.0/24",
+            ),
+            (
+                json!({ "tenant": "acme", "gateways": ["10.1.0.9"] }),
+                false,
+                "not 10.1.0.9",
+            ),
+        ] {
+            let request = NetworkRequest {
+                ipv6,
+                ..spec(wanted).into()
+            };
+            let found = refuse_other(&"shop".parse().unwrap(), &spec(known.clone()), &request);
+            let found = found
+                .err()
+                .map(|error| error.to_string())
+                .unwrap_or_default();
+            assert!(
+                found.ends_with(cause) && found.is_empty() == cause.is_empty(),
+                "{found}"
+            );
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! Completes a requested network with free subnets, gateways and a VLAN, and checks it against the host.
+
+use ipnetwork::IpNetwork;
+
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::{filtering, ovs_bridge};
+use netpipe_host::upstream::Upstream;
+use netpipe_plan::router::choose;
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_spec::{
+    IfName, LEAST_MTU_OF_IPV6, NetworkName, NetworkRequest, NetworkSpec, PortVlan, PortVlans,
+    StoreId, VlanId, VlanSet,
+};
+use netpipe_sys::addr::Address;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::route::{self, Route};
+use netpipe_sys::{link, ovsdb};
+
+/// Shorter prefixes stand for "everything else", as those of a VPN do.
+const LEAST_PREFIX: u8 = 8;
+
+/// Resolves a request to a network, given all registered networks. A registered network of that name
+/// supplies what the request leaves open, so the same request gives the same network. Changes nothing.
+pub fn complete(
+    ctx: &Context,
+    name: &NetworkName,
+    request: NetworkRequest,
+    all: &[(NetworkName, NetworkRecord)],
+) -> Result<NetworkSpec> {
+    let NetworkRequest {
+        mut spec,
+        auto_vlan,
+        ipv6,
+        ipv4,
+    } = request.validated()?;
+    if let Some(bridge) = &mut spec.bridge {
+        *bridge = ctx.link_name(bridge)?;
+    }
+    let all = || all.iter().map(|(name, record)| (name, &record.spec));
+    let known = all()
+        .find(|(other, _)| *other == name)
+        .map(|(_, spec)| spec);
+    let others = || all().filter(|(other, _)| *other != name);
+    let mut host = ctx.host_netlink()?;
+    if let Some(bridge) = spec.bridge.as_ref().filter(|_| auto_vlan) {
+        let is_beside = |other: &&NetworkSpec| other.bridge.as_ref() == Some(bridge);
+        let used = others()
+            .map(|(_, spec)| spec)
+            .filter(is_beside)
+            .filter_map(|one| one.vlan);
+        spec.vlan = Some(match known.filter(is_beside).and_then(|one| one.vlan) {
+            Some(id) => id,
+            None => free_vlan(ctx, &mut host, bridge, used.collect())?,
+        });
+    }
+    if spec.is_served() {
+        let families = [
+            spec.subnets.is_empty() || ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4),
+            ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
+        ];
+        let used = Used::read(&mut host, &spec, families)?;
+        for (ipv6, _) in [false, true]
+            .into_iter()
+            .zip(families)
+            .filter(|(_, is_open)| *is_open)
+        {
+            let mut had = known.iter().flat_map(|one| &one.subnets);
+            let had = had.find(|one| one.is_ipv6() == ipv6).copied();
+            let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
+            let free = || used.free(&mut host, ipv6, taken.chain(of_other_hosts(ctx)?));
+            spec.subnets.push(had.map_or_else(free, Ok)?);
+        }
+        for subnet in spec.subnets.clone() {
+            let had = known.filter(|one| one.subnets.contains(&subnet));
+            if spec.gateway_for(subnet).is_none() {
+                let gateway = had
+                    .and_then(|one| one.gateway_for(subnet))
+                    .or_else(|| used.gateway_in(subnet));
+                spec.gateways
+                    .push(gateway.unwrap_or_else(|| choose::gateway(subnet)));
+            }
+        }
+        spec = spec.validated()?;
+        if !known.is_some_and(|known| known.is_like(&spec)) {
+            choose::refuse_clash(&spec, others())?;
+            refuse_narrow_fabric(ctx, &spec)?;
+            // The host has the subnets of a network with NAT that is being changed.
+            let is_new = |one: &&IpNetwork| {
+                !known.is_some_and(|known| known.nat && known.subnets.contains(one))
+            };
+            spec.subnets
+                .iter()
+                .filter(is_new)
+                .try_for_each(|one| used.refuse(&mut host, *one))?;
+            refuse_vlan(ctx, &mut host, name, &spec)?;
+        }
+    } else if known != Some(&spec) {
+        choose::refuse_clash(&spec, others())?;
+    }
+    Ok(spec)
+}
+
+/// Refuses a tenant's network with IPv6 in which no container of this host could start.
+fn refuse_narrow_fabric(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
+    let has_ipv6 = spec.tenant.is_some() && spec.subnets.iter().any(IpNetwork::is_ipv6);
+    let mtu = ctx.overlay().map(|overlay| overlay.network_mtu(true));
+    match mtu.filter(|mtu| has_ipv6 && *mtu < LEAST_MTU_OF_IPV6) {
+        Some(mtu) => Err(Error::usage(format!(
+            "IPv6 needs an MTU of at least {LEAST_MTU_OF_IPV6}, and the fabric leaves containers {mtu}"
+        ))
+        .hint("leave IPv6 out, or use a fabric with IPv4 addresses or with --transport wireguard")),
+        None => Ok(()),
+    }
+}
+
+/// The subnets that the other hosts of a fabric are in.
+fn of_other_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
+    let hosts = ctx
+        .overlay()
+        .map(|_| Hosts::read(ctx.records.kv()?))
+        .transpose()?;
+    let all = hosts.unwrap_or_default().0.into_values();
+    Ok(all.flat_map(|(_, vtep)| vtep.subnets).collect())
+}
+
+/// The addresses and routes of the host.
+struct Used {
+    addresses: Vec<Address>,
+    routes: Vec<Route>,
+    /// The bridge that is to have the network's gateway.
+    bridge: Option<u32>,
+}
+
+impl Used {
+    /// Reads the families of the network's subnets, and those of which one is to be `chosen`.
+    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, chosen: [bool; 2]) -> Result<Self> {
+        let bridge = spec.bridge.as_ref().filter(|_| spec.nat);
+        let bridge = bridge.map(|name| links::find(host, name)).transpose()?;
+        let mut used = Self {
+            addresses: Vec::new(),
+            routes: Vec::new(),
+            bridge: bridge.flatten().map(|link| link.index),
+        };
+        for (ipv6, is_chosen) in [false, true].into_iter().zip(chosen) {
+            if is_chosen || spec.subnets.iter().any(|one| one.is_ipv6() == ipv6) {
+                let (addresses, routes) = links::of_family(host, ipv6)?;
+                used.addresses.extend(addresses);
+                used.routes.extend(routes);
+            }
+        }
+        if spec.tenant.is_some() {
+            links::drop_members(host, &mut used.addresses)?;
+        }
+        Ok(used)
+    }
+
+    /// A subnet that hides nothing from containers that the host reaches. VPNs keep their routes in other tables.
+    fn free(
+        &self,
+        host: &mut NetlinkSocket,
+        ipv6: bool,
+        taken: impl Iterator<Item = IpNetwork>,
+    ) -> Result<IpNetwork> {
+        let routed = route::list_destinations(host);
+        let routed = routed.or_failed(|| "cannot read the host's routes".into())?;
+        let routed = routed.into_iter().filter(|to| to.prefix() >= LEAST_PREFIX);
+        let taken = taken.chain(Upstream::addresses().map(IpNetwork::from));
+        let routers = self
+            .routes
+            .iter()
+            .filter_map(|route| route.gateway.map(IpNetwork::from));
+        let own = self.addresses.iter().map(|one| one.ip);
+        let used: Vec<_> = routed.chain(routers).chain(own).chain(taken).collect();
+        choose::subnet(ipv6, &used, &StoreId::random().to_string()).ok_or_else(|| {
+            Error::conflict("the host or other networks use all subnets that netpipe chooses from")
+                .hint("pass --subnet")
+        })
+    }
+
+    /// Whether it is the bridge's own address in just this subnet.
+    fn is_gateway(&self, held: &Address, subnet: IpNetwork) -> bool {
+        Some(held.link) == self.bridge
+            && held.ip.prefix() == subnet.prefix()
+            && subnet.contains(held.ip.ip())
+    }
+
+    fn gateway_in(&self, subnet: IpNetwork) -> Option<std::net::IpAddr> {
+        let own = self
+            .addresses
+            .iter()
+            .find(|held| self.is_gateway(held, subnet));
+        own.map(|held| held.ip.ip())
+    }
+
+    /// Refuses a subnet in which the host has neighbours: containers could not tell them from each other.
+    fn refuse(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
+        let held = self
+            .addresses
+            .iter()
+            .filter(|held| !self.is_gateway(held, subnet));
+        let held = held.map(|held| (held.link, "address", held.ip));
+        let defaults = self.routes.iter().filter(|route| route.is_default());
+        let routers =
+            defaults.filter_map(|route| Some((route.link, "router", route.gateway?.into())));
+        let mut all = held.chain(routers);
+        let Some((index, what, ip)) = all.find(|(.., ip)| netpipe_spec::overlap(*ip, subnet))
+        else {
+            return Ok(());
+        };
+        let link = link::get_by_index(host, index).ok().flatten();
+        let link = netpipe_spec::shown(&link.map(|link| link.name).unwrap_or_default());
+        let ip = if what == "router" {
+            ip.ip().to_string()
+        } else {
+            ip.to_string()
+        };
+        Err(Error::conflict(format!(
+            "subnet {subnet} overlaps a network of the host, which has the {what} {ip} on `{link}`"
+        ))
+        .hint("pass another --subnet, or none"))
+    }
+}
+
+/// The VLANs of a bridge's ports, and whether each is the host's own.
+fn memberships(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    bridge: &IfName,
+) -> Result<Vec<(bool, PortVlans)>> {
+    let Some(link) = links::find(host, bridge)? else {
+        // The kernel puts a new bridge and its ports into VLAN 1.
+        let new =
+            (!ovs_bridge::is_meant(ctx, bridge)?).then(|| PortVlans::default_of(VlanId::new(1)));
+        return Ok(Vec::from_iter(new.map(|vlans| (true, vlans))));
+    };
+    if link.is_bridge() {
+        let all = filtering::members(host)?
+            .into_iter()
+            .filter(|one| one.bridge == link.index);
+        let default = (true, PortVlans::default_of(link.default_pvid));
+        return Ok(all
+            .map(|one| (one.is_own(), one.vlans))
+            .chain([default])
+            .collect());
+    }
+    if !ovs_bridge::is_meant(ctx, bridge)? {
+        return Ok(Vec::new());
+    }
+    let all = ovsdb::bridges(&mut ctx.switch()?)?.into_iter();
+    let ports = all
+        .filter(|one| one.name == bridge.as_str())
+        .flat_map(|one| one.ports);
+    let vlans = |port: ovsdb::Port| {
+        let vlans = PortVlans {
+            tagged: port
+                .trunks
+                .iter()
+                .copied()
+                .filter_map(VlanId::new)
+                .collect(),
+            untagged: port.tag.and_then(VlanId::new).into_iter().collect(),
+            pvid: None,
+        };
+        (port.name == bridge.as_str(), vlans)
+    };
+    Ok(ports.map(vlans).collect())
+}
+
+/// The lowest VLAN that nothing on the bridge uses. Only if trunks carry all of them, one that no port has
+/// untagged.
+fn free_vlan(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    bridge: &IfName,
+    mut used: VlanSet,
+) -> Result<VlanId> {
+    let mut tagged = used.clone();
+    for (is_own, vlans) in memberships(ctx, host, bridge)? {
+        used.insert_all(&vlans.untagged);
+        if is_own { &mut used } else { &mut tagged }.insert_all(&vlans.tagged);
+    }
+    // A stopped container has no port.
+    for id in ctx
+        .registry()?
+        .users_of(bridge)?
+        .iter()
+        .filter_map(AttachmentRecord::access_vlan)
+    {
+        used.insert(id);
+    }
+    let mut free = (2..4095)
+        .filter_map(VlanId::new)
+        .filter(|id| !used.contains(*id));
+    let found = free
+        .clone()
+        .find(|id| !tagged.contains(*id))
+        .or_else(|| free.next());
+    found.ok_or_else(|| {
+        Error::conflict(format!("`{bridge}` has no free VLAN")).hint("pass another --bridge")
+    })
+}
+
+/// Refuses a VLAN in which the tenant would not be alone.
+fn refuse_vlan(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    let (Some(bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
+        return Ok(());
+    };
+    let refuse = |who: String| {
+        Err(
+            Error::conflict(format!("{who} is in VLAN {vlan} of `{bridge}`"))
+                .hint("pass another --vlan, or `auto`"),
+        )
+    };
+    let mut members = memberships(ctx, host, bridge)?.into_iter();
+    if members.any(|(is_own, vlans)| is_own && vlans.contains(vlan)) {
+        return refuse("the host itself".into());
+    }
+    let is_other = |one: &AttachmentRecord| {
+        one.vlan == Some(PortVlan::Access(vlan)) && one.network.as_ref() != Some(name)
+    };
+    match ctx.registry()?.users_where(bridge, is_other)?.first() {
+        Some(other) => refuse(format!("`{}`", other.owner.target)),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,141 @@
+//! Tenants: each is the networks that name it, and its router.
+
+use std::collections::BTreeMap;
+
+use super::{defaults, register};
+use crate::router;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_context::messages::while_doing;
+use netpipe_host::setup;
+use netpipe_plan::router::names;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{Exit, IfName, NetworkName, NetworkSpec, TenantName, near_miss};
+
+#[derive(Debug)]
+pub struct Tenant {
+    pub name: TenantName,
+    pub networks: Vec<(NetworkName, NetworkSpec)>,
+    /// The router's name in /run/netns.
+    pub router: String,
+    /// Whether this host has the router.
+    pub is_up: bool,
+    /// Whether it has to: in a fabric, only with containers.
+    pub is_needed: bool,
+    /// The host's link to the router, if it has outbound access.
+    pub uplink: Option<IfName>,
+    /// The limit on its connections from this host to the outside.
+    pub max_connections: u32,
+    pub exit: Option<Exit>,
+    /// Those of this host.
+    pub attachments: Vec<AttachmentRecord>,
+}
+
+pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
+    let served = router::lookup::networks(ctx)?;
+    let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
+        attachments
+            .entry(record.tenant.clone())
+            .or_default()
+            .push(record);
+    }
+    let tenant = |(name, number): (&TenantName, &u16)| {
+        let networks = served
+            .networks_of(name)
+            .map(|(name, spec)| (name.clone(), spec.clone()));
+        let networks: Vec<_> = networks.collect();
+        let has_way_out = networks.iter().any(|(_, spec)| spec.has_way_out());
+        Ok(Tenant {
+            name: name.clone(),
+            router: names::netns(name, ctx.store_id()?),
+            is_up: router::lookup::open_router(ctx, name)?.is_some(),
+            is_needed: router::lookup::needs_router(ctx, name)?,
+            uplink: has_way_out.then(|| names::uplink(*number)),
+            max_connections: served.max_connections(name),
+            exit: served.exits.get(name).cloned(),
+            attachments: attachments.remove(&Some(name.clone())).unwrap_or_default(),
+            networks,
+        })
+    };
+    served.tenants.iter().map(tenant).collect()
+}
+
+pub fn find(ctx: &Context, name: &TenantName) -> Result<Tenant> {
+    let mut all = list(ctx)?;
+    if let Some(at) = all.iter().position(|one| one.name == *name) {
+        return Ok(all.swap_remove(at));
+    }
+    let missing = Error::not_found(format!("there is no tenant `{name}`"));
+    Err(
+        match near_miss(name.as_str(), all.iter().map(|one| one.name.as_str())) {
+            Some(near) => missing.hint(format!("did you mean `{near}`?")),
+            None => missing.hint("see `netpipe tenant list`"),
+        },
+    )
+}
+
+/// Gives a tenant an exit, or none. The change of one network takes the others along.
+pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<()> {
+    let (_, all) = ctx.registry()?.networks_now()?;
+    let own = all
+        .iter()
+        .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
+    // The change makes its network permanent, so one that is permanent already is the first choice.
+    match own.min_by_key(|(_, record)| record.is_declared()) {
+        Some((network, record)) => {
+            defaults::set(ctx, network, record, (record.spec.lists(), exit)).map(drop)
+        }
+        None => find(ctx, name).map(drop),
+    }
+}
+
+/// Gives a tenant a limit on its connections, or the default.
+pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<()> {
+    find(ctx, name)?;
+    while_doing(&format!("cannot change tenant `{name}`"), || {
+        register::refuse_unprivileged()?;
+        let before = write_limit(ctx, name, most)?;
+        let part = router::Part::Router(name.clone());
+        let Err(error) = router::converge(ctx, router::Scope::Part(&part)) else {
+            return Ok(());
+        };
+        let ctx = ctx.uninterruptible();
+        write_limit(&ctx, name, before)?;
+        // What has failed may fail again, and has then left the earlier limit in force.
+        let _ = router::converge(&ctx, router::Scope::Part(&part));
+        Err(error.hint("the limit has not changed"))
+    })
+}
+
+/// Writes the limit into all networks of a tenant, and returns the earlier one.
+fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Option<u32>> {
+    let registry = ctx.registry()?;
+    for _ in 0..register::TRIES {
+        let (revision, mut all) = registry.networks_now()?;
+        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        let mut before = None;
+        for (_, record) in &mut all {
+            before = std::mem::replace(&mut record.max_connections, most).or(before);
+        }
+        if registry.put_networks(&all, None, revision)? {
+            return Ok(before);
+        }
+    }
+    Err(Error::failed("other processes keep changing the networks").hint("try again"))
+}
+
+/// Removes all networks of a tenant, or none if one is in use. Returns their names.
+pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
+    while_doing(&format!("cannot remove tenant `{name}`"), || {
+        let (_, mut all) = ctx.registry()?.networks_now()?;
+        all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
+        if all.is_empty() {
+            // A command that was killed may have left the router.
+            return router::converge(ctx, router::Scope::Leftovers).map(|_| Vec::new());
+        }
+        register::delete(ctx, &all)?;
+        setup::refresh(ctx);
+        Ok(all.into_iter().map(|(name, _)| name).collect())
+    })
+}

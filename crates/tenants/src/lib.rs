@@ -1,0 +1,5 @@
+//! Tenants.
+
+pub mod compose;
+pub mod ipam;
+pub mod router;

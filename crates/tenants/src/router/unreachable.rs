@@ -1,0 +1,23 @@
+//! The other hosts that do not answer this host's probes, and whose backends therefore get no new connections.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use netpipe_base::{Context as _, Result};
+use netpipe_context::records::membership::File;
+use netpipe_registry::record::encode;
+
+/// The agent keeps them in a file, so that commands and its own next start know them.
+pub fn read(state_dir: &Path) -> BTreeSet<String> {
+    let text = fs::read(File::Unreachable.path(state_dir)).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+/// The file is not synced: requests fail until it is written, and the probes find the hosts again after a power cut.
+pub fn write(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
+    let path = File::Unreachable.path(state_dir);
+    let new = path.with_added_extension("new");
+    let written = fs::write(&new, encode(hosts)?).and_then(|()| fs::rename(&new, &path));
+    written.or_failed(|| format!("cannot write `{}`", path.display()))
+}

@@ -1,0 +1,271 @@
+//! Compares and applies a file's bridges, each with its ports.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::repairs::Repairs;
+use super::survey::Survey;
+use super::{Action, Change, Sort};
+use netpipe_base::Result;
+use netpipe_context::messages::{commands, listed};
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::{self, NewBridge, addresses, port};
+use netpipe_host::lifecycle;
+use netpipe_plan::router;
+use netpipe_reconcile::Kind;
+use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::place::canonical;
+use netpipe_spec::topology::BridgeItem;
+use netpipe_spec::{Attachment, IfName};
+
+/// The work for one bridge.
+#[derive(Debug)]
+pub(super) struct Wanted {
+    name: IfName,
+    /// What the file has and the bridge's record lacks.
+    more: Option<NewBridge>,
+    /// The addresses that it gets once the file's attachments have given them up.
+    pub later: Option<NewBridge>,
+    /// The ports that have no record yet, or none that can be repaired.
+    ports: Vec<port::Request>,
+    /// Addresses that were removed from the file.
+    leaving: Vec<IpNetwork>,
+    /// Plain ports that neither the file nor the host has any more.
+    gone: Vec<IfName>,
+    repairs: Repairs,
+    pub commands: Vec<String>,
+}
+
+/// The change that a bridge needs, if any.
+pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, Result<Wanted>)> {
+    let action = match survey.is_coming(&item.name) {
+        true => Action::Add,
+        false => Action::Change,
+    };
+    let mut what = Vec::from_iter(item.ovs.then(|| "of Open vSwitch".to_owned()));
+    if !item.addresses.is_empty() {
+        what.push(format!("with {}", listed(&item.addresses)));
+    }
+    let mut change = Change::new(action, Sort::Bridge, &item.name, what.join(" "));
+    let wanted = wanted(survey, item);
+    if let Ok(wanted) = &wanted {
+        if wanted.commands.is_empty() && wanted.repairs.is_empty() {
+            return None;
+        }
+        change.reasons.clone_from(&wanted.repairs.reasons);
+    }
+    Some((change, wanted))
+}
+
+fn requested(item: &BridgeItem) -> NewBridge {
+    let plain = item.ports.iter().filter(|port| port.take.is_none());
+    NewBridge {
+        name: item.name.clone(),
+        addresses: item.addresses.clone(),
+        mtu: item.mtu.map(|mtu| mtu.0),
+        mac: item.mac.as_ref().map(|mac| mac.0),
+        stp: item.stp,
+        vlans: item.vlans,
+        ports: plain.map(|port| port.name.clone()).collect(),
+        ovs: item.ovs,
+        datapath: item.datapath,
+        compose: false,
+    }
+}
+
+/// The part of a request that the record lacks, if there is one.
+fn beyond(made: &MadeBridge, mut more: NewBridge) -> Option<NewBridge> {
+    more.addresses.retain(|ip| !made.addresses.contains(ip));
+    more.ports.retain(|port| !made.ports.contains(port));
+    more.mtu.take_if(|mtu| made.mtu == Some(*mtu));
+    more.mac.take_if(|mac| made.mac == Some(*mac));
+    more.vlans.take_if(|vlans| made.vlans == Some(*vlans));
+    more.datapath.take_if(|kind| made.datapath == Some(*kind));
+    more.stp &= !made.stp;
+    let sets = more.mtu.is_some() || more.mac.is_some() || more.datapath.is_some();
+    let adds = !more.addresses.is_empty() || !more.ports.is_empty();
+    (sets || adds || more.stp || more.vlans.is_some()).then_some(more)
+}
+
+fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
+    let (ctx, name) = (survey.ctx, &item.name);
+    let record = survey.bridges.iter().find(|record| record.name == *name);
+    let mut wanted = Wanted {
+        name: name.clone(),
+        more: Some(requested(item)),
+        later: None,
+        ports: Vec::new(),
+        leaving: leaving(survey, item, record)?,
+        gone: Vec::new(),
+        repairs: Repairs::default(),
+        commands: Vec::new(),
+    };
+    if let Some(record) = record
+        && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
+    {
+        let more = beyond(made, requested(item));
+        // A missing or automatic bridge that the file changes is made as the file says, and
+        // recorded anew.
+        let keeps_record = match &more {
+            Some(more) => !survey.is_coming(name) && bridge::would_merge(ctx, more)?,
+            None => true,
+        };
+        if keeps_record {
+            wanted.gone = gone(ctx, item, made)?;
+            wanted.more = more;
+            wanted.repairs.compare(ctx, Kind::Bridge, record)?;
+        }
+    }
+    if let Some(more) = &mut wanted.more {
+        let all = std::mem::take(&mut more.addresses).into_iter();
+        let (addresses, now): (Vec<_>, _) = all.partition(|ip| is_given_up(survey, name, ip.ip()));
+        more.addresses = now;
+        // A tunnel may have lowered the MTU by then.
+        wanted.later = (!addresses.is_empty()).then(|| NewBridge {
+            addresses,
+            mtu: None,
+            mac: None,
+            ..more.clone()
+        });
+    }
+    if !item.ports.is_empty() {
+        compare_ports(ctx, item, &mut wanted)?;
+    }
+    wanted.commands = preview(ctx, &wanted)?;
+    Ok(wanted)
+}
+
+/// Whether an attachment on the bridge has an address that the file takes from it.
+fn is_given_up(survey: &Survey<'_>, bridge: &IfName, ip: IpAddr) -> bool {
+    let has = |record: &&AttachmentRecord| {
+        record.link == *bridge && record.addresses.iter().any(|own| own.ip() == ip)
+    };
+    let mut records = survey.attachments.values().flatten().filter(has);
+    records.any(|record| {
+        let all = survey.topology.attachments.iter().map(|item| &item.request);
+        let all = all.filter(|request| canonical(&request.target) == record.owner.target);
+        let requests: Vec<_> = all.collect();
+        let keeps = |request: &&Attachment| {
+            request.wants_auto() || request.static_addresses().any(|own| own.ip.ip() == ip)
+        };
+        let own = survey.is_own(record.topology.as_ref());
+        let may_change = !requests.is_empty() && (own || survey.options.replace);
+        (may_change || survey.prunes(own)) && !requests.iter().any(keeps)
+    })
+}
+
+fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfName>> {
+    let mut gone = Vec::new();
+    for nic in &made.ports {
+        let is_named = item.ports.iter().any(|port| port.name == *nic);
+        if !is_named && links::find(&mut ctx.host_netlink()?, nic)?.is_none() {
+            gone.push(nic.clone());
+        }
+    }
+    Ok(gone)
+}
+
+fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Result<()> {
+    let records = port::records_of(ctx, &item.name)?;
+    for port in &item.ports {
+        if let Some(record) = records.iter().find(|record| record.nic == port.name) {
+            wanted.repairs.compare(ctx, Kind::Port, record)?;
+            let is_same = port.take == Some(record.moved.is_some());
+            if is_same && lifecycle::is_active_now(ctx, record)? {
+                continue;
+            }
+        }
+        wanted.ports.extend(port.take.map(|take| port::Request {
+            bridge: item.name.clone(),
+            nic: port.name.clone(),
+            take,
+            confirm: port.confirm,
+            firewall: true,
+        }));
+    }
+    Ok(())
+}
+
+/// The bridge's addresses that are no longer in the file, if they are to be pruned.
+fn leaving(
+    survey: &Survey<'_>,
+    item: &BridgeItem,
+    record: Option<&BridgeRecord>,
+) -> Result<Vec<IpNetwork>> {
+    let own = record.is_some_and(|record| survey.is_own(record.topology.as_ref()));
+    if !survey.prunes(own) {
+        return Ok(Vec::new());
+    }
+    // Addresses that a bridge took over from its ports are removed with those ports.
+    let ports = port::records_of(survey.ctx, &item.name)?;
+    let mut all = match ports.iter().any(|port| port.moved.is_some()) {
+        true => Vec::new(),
+        false => addresses::held(survey.ctx, &item.name)?,
+    };
+    if let Some(made) = record.and_then(|record| record.made.as_ref()) {
+        all.extend(&made.addresses);
+    }
+    let specs = survey.networks.iter().map(|(_, record)| &record.spec);
+    let gateways = router::gateways_on(specs, &item.name);
+    all.retain(|ip| !item.addresses.contains(ip) && !gateways.contains(ip));
+    all.sort();
+    all.dedup();
+    Ok(all)
+}
+
+fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
+    let name = &wanted.name;
+    let mut all = match &wanted.more {
+        Some(more) => bridge::dry_run(ctx, more)?,
+        None => Vec::new(),
+    };
+    let gone = wanted.gone.iter();
+    all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
+    let mut repairs = wanted.repairs.commands(ctx)?;
+    let is_changed = !all.is_empty() || !wanted.repairs.is_empty();
+    for request in &wanted.ports {
+        match port::preview(ctx, request) {
+            Ok(more) => repairs.extend(more),
+            // The preview fails because the bridge is not yet as it will be.
+            Err(_) if is_changed => repairs.push(format!(
+                "netpipe bridge port add {name} {}{}",
+                request.nic,
+                if request.take { " --take-address" } else { "" }
+            )),
+            Err(error) => return Err(error),
+        }
+    }
+    for command in repairs {
+        if !all.contains(&command) {
+            all.push(command);
+        }
+    }
+    if !wanted.leaving.is_empty() {
+        let mut held = addresses::held(ctx, name)?;
+        held.extend(wanted.more.iter().flat_map(|more| &more.addresses));
+        let removal = addresses::removal(name, &held, &wanted.leaving);
+        all.extend(commands(&removal, ""));
+    }
+    if let Some(later) = &wanted.later {
+        all.extend(commands(&bridge::furnish(later, &[], true), ""));
+    }
+    Ok(all)
+}
+
+/// The record changes before the repair, which would else restore what is about to go.
+pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+    if let Some(more) = &wanted.more {
+        bridge::add(ctx, more)?;
+    }
+    addresses::remove(ctx, &wanted.name, &wanted.leaving)?;
+    for nic in &wanted.gone {
+        port::del(ctx, &wanted.name, nic)?;
+    }
+    wanted.repairs.run(ctx, Kind::Bridge)?;
+    for request in &wanted.ports {
+        port::add(ctx, request)?;
+    }
+    wanted.repairs.run(ctx, Kind::Port)
+}

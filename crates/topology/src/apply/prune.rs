@@ -1,0 +1,304 @@
+//! Removes objects that are no longer in the file.
+
+use super::assess::{by_target, pair};
+use super::links::resolved;
+use super::survey::Survey;
+use super::{Action, Change, Planned, Prune, Report, Sort};
+use netpipe_attach::detach::{self, Which, preview};
+use netpipe_attach::stray;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::{self, ovs_bridge, ovs_owner, port};
+use netpipe_host::tunnel as tunnels;
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, Owner};
+use netpipe_spec::{IfName, NetworkName, Target, TopologyName};
+use netpipe_tenants::ipam::network;
+
+#[derive(Debug, Default)]
+pub(super) struct Leaving {
+    attachments: Vec<(Target, Which, Vec<AttachmentRecord>)>,
+    tunnels: Vec<IfName>,
+    bridges: Vec<IfName>,
+    networks: Vec<NetworkName>,
+    /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
+    /// and have links in their bridges.
+    served: Vec<(NetworkName, bool)>,
+}
+
+impl Leaving {
+    /// Adds the bridges and tunnels that are marked as netpipe's and have no record.
+    fn add_unrecorded(&mut self, survey: &Survey<'_>) -> Result<()> {
+        let all = links::list(&mut survey.ctx.host_netlink()?)?;
+        let kept = all.iter().filter(|link| link.is_bridge());
+        let kept = kept.filter(|link| link.alias.as_deref() == Some(OWN_BRIDGE));
+        let kept = kept.filter_map(|link| link.name.parse().ok());
+        self.bridges.extend(kept);
+        if survey.ctx.has_switch() {
+            let own = ovs_bridge::list(survey.ctx)?.into_iter();
+            let own = own.filter(|found| ovs_owner::is_ours(&found.bridge));
+            let own = own.filter_map(|found| found.bridge.name.parse().ok());
+            self.bridges.extend(own);
+            let ports = ovs_tunnel::list(survey.ctx)?.into_iter();
+            let ports = ports.filter(|port| port.owned);
+            let ports = ports.filter_map(|port| port.name.parse().ok());
+            self.tunnels.extend(ports);
+        }
+        Ok(())
+    }
+
+    /// Moves Open vSwitch's tunnel ports, which are recorded like bridges, to the list of tunnels.
+    fn part_ports(&mut self, survey: &Survey<'_>) -> Result<()> {
+        let ctx = survey.ctx;
+        let mut netlink = ctx.host_netlink()?;
+        for name in std::mem::take(&mut self.bridges) {
+            let has_link = links::find(&mut netlink, &name)?.is_some();
+            match !has_link && ovs_tunnel::teardown(ctx, &name)?.is_some() {
+                true => self.tunnels.push(name),
+                false => self.bridges.push(name),
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
+    let topology = survey.topology;
+    if survey.options.prune == Prune::No {
+        return Ok(Leaving::default());
+    }
+    let all = survey.options.prune == Prune::All;
+    let is_meant = |of: Option<&TopologyName>| all || survey.is_own(of);
+    let mut leaving = Leaving {
+        attachments: attachments(survey, &is_meant),
+        ..Leaving::default()
+    };
+    let is_named = |name: &IfName| {
+        topology.bridges.iter().any(|one| one.name == *name)
+            || topology.tunnels.iter().any(|one| one.spec.name == *name)
+    };
+    let tunnels = survey.tunnels.iter();
+    let tunnels = tunnels.filter(|record| is_meant(record.topology.as_ref()));
+    leaving.tunnels = tunnels.map(|record| record.name.clone()).collect();
+    let noted = survey.bridges.iter();
+    let noted = noted.filter(|note| is_meant(note.topology.as_ref()));
+    leaving.bridges = noted.map(|note| note.name.clone()).collect();
+    if all {
+        leaving.add_unrecorded(survey)?;
+    }
+    leaving.part_ports(survey)?;
+    for names in [&mut leaving.tunnels, &mut leaving.bridges] {
+        names.retain(|name| !is_named(name));
+        names.sort();
+        names.dedup();
+    }
+    let networks = survey.networks.iter();
+    let networks = networks.filter(|(name, record)| {
+        is_meant(record.topology.as_ref()) && topology.networks.iter().all(|one| one.name != *name)
+    });
+    leaving.networks = networks.map(|(name, _)| name.clone()).collect();
+    let is_served =
+        |name: &&NetworkName| survey.network(name).is_some_and(|it| it.spec.is_served());
+    let served = leaving.networks.iter().filter(is_served);
+    leaving.served = served
+        .map(|name| (name.clone(), is_free(survey, &leaving, name)))
+        .collect();
+    Ok(leaving)
+}
+
+/// Whether a network has no attachment that stays for now, and gets none.
+fn is_free(survey: &Survey<'_>, leaving: &Leaving, name: &NetworkName) -> bool {
+    let mut records = survey.attachments.values().flatten();
+    let mut items = survey.topology.attachments.iter();
+    !records.any(|one| one.network.as_ref() == Some(name) && !leaving.detaches(&one.owner))
+        && !items.any(|item| item.request.network.as_ref() == Some(name))
+}
+
+fn attachments(
+    survey: &Survey<'_>,
+    is_meant: &dyn Fn(Option<&TopologyName>) -> bool,
+) -> Vec<(Target, Which, Vec<AttachmentRecord>)> {
+    let mut named: Vec<(Target, Vec<usize>)> = Vec::new();
+    for (target, items) in by_target(survey.topology) {
+        let place = survey.ctx.place(&target, None);
+        let name = place.map_or_else(|_| target.clone(), |place| place.target);
+        let requests: Vec<_> = items.iter().map(|item| resolved(survey, item)).collect();
+        let records = survey.attachments.get(&name).map(Vec::as_slice);
+        let records = records.unwrap_or_default();
+        let kept = match requests.iter().all(Result::is_ok) {
+            true => pair(&requests, records).into_iter().flatten().collect(),
+            // An invalid request must not cause a removal.
+            false => (0..records.len()).collect(),
+        };
+        named.push((name, kept));
+    }
+    let mut leaving = Vec::new();
+    for (target, records) in &survey.attachments {
+        // A container may be named by its name and by its id.
+        let kept = named.iter().filter(|(name, _)| name == target);
+        let kept: Vec<usize> = kept.flat_map(|(_, kept)| kept).copied().collect();
+        let mut gone: Vec<_> = records.iter().enumerate().collect();
+        gone.retain(|(at, record)| !kept.contains(at) && is_meant(record.topology.as_ref()));
+        if gone.len() == records.len() && gone.len() > 1 {
+            let gone = gone.into_iter().map(|(_, record)| record.clone()).collect();
+            leaving.push((target.clone(), Which::All, gone));
+            continue;
+        }
+        leaving.extend(gone.into_iter().rev().map(|(_, record)| {
+            let which = Which::Named(record.owner.ifname.clone());
+            (target.clone(), which, vec![record.clone()])
+        }));
+    }
+    leaving
+}
+
+fn change(sort: Sort, name: &dyn ToString, what: String) -> Change {
+    Change::new(Action::Remove, sort, name, what)
+}
+
+fn attachment_change(record: &AttachmentRecord) -> Change {
+    let name = format!("{} {}", record.owner.target, record.owner.ifname);
+    change(Sort::Attachment, &name, format!("from {}", record.plug()))
+}
+
+impl Leaving {
+    pub fn networks(&self) -> &Vec<NetworkName> {
+        &self.networks
+    }
+
+    fn records(&self) -> impl Iterator<Item = &AttachmentRecord> {
+        self.attachments.iter().flat_map(|(.., records)| records)
+    }
+
+    pub fn detaches(&self, owner: &Owner) -> bool {
+        self.records().any(|one| one.owner == *owner)
+    }
+
+    pub fn detaches_from(&self, network: &NetworkName) -> bool {
+        self.records()
+            .any(|one| one.network.as_ref() == Some(network))
+    }
+
+    pub fn goes_early(&self, network: &NetworkName) -> bool {
+        self.served(true).any(|name| name == network)
+    }
+
+    fn served(&self, early: bool) -> impl Iterator<Item = &NetworkName> {
+        let all = self
+            .served
+            .iter()
+            .filter(move |(_, is_free)| *is_free == early);
+        all.map(|(name, _)| name)
+    }
+
+    fn plain(&self) -> impl Iterator<Item = &NetworkName> {
+        let all = self.networks.iter();
+        all.filter(|name| self.served.iter().all(|(served, _)| served != *name))
+    }
+
+    /// Whether anything is removed before new objects are created.
+    pub fn has_early(&self) -> bool {
+        !self.attachments.is_empty()
+            || !self.tunnels.is_empty()
+            || self.served(true).next().is_some()
+    }
+
+    /// Removes attachments, tunnels, and the served networks that are free then.
+    pub fn early(&self, ctx: &Context, report: &mut Report) {
+        for (target, which, records) in &self.attachments {
+            let done = ctx.unless_stopped(|| detach::detach(ctx, target, which).map(drop));
+            note_all(records.iter().map(attachment_change), done, report);
+        }
+        for name in &self.tunnels {
+            let done = ctx.unless_stopped(|| tunnels::del(ctx, name));
+            report.note(change(Sort::Tunnel, name, String::new()), done.map(drop));
+        }
+        remove_networks(ctx, self.served(true), report);
+    }
+
+    /// Removes bridges and networks.
+    pub fn late(&self, ctx: &Context, report: &mut Report) {
+        if report.signal.is_some() {
+            return;
+        }
+        remove_networks(ctx, self.served(false), report);
+        for name in &self.bridges {
+            let done = ctx.unless_stopped(|| remove_bridge(ctx, name));
+            report.note(change(Sort::Bridge, name, String::new()), done);
+        }
+        remove_networks(ctx, self.plain(), report);
+    }
+
+    /// The removals as commands: those before new objects are created, and those after.
+    pub fn commands(&self, ctx: &Context) -> (Vec<Planned>, Vec<Planned>) {
+        let mut early = Vec::new();
+        for (target, which, records) in &self.attachments {
+            let mut commands = Some(preview::commands(ctx, target, which));
+            early.extend(records.iter().map(|record| {
+                let own = commands.take().unwrap_or_else(|| Ok(Vec::new()));
+                (attachment_change(record), own)
+            }));
+        }
+        early.extend(self.tunnels.iter().map(|name| {
+            let change = change(Sort::Tunnel, name, String::new());
+            (change, tunnels::dry_run_del(ctx, name))
+        }));
+        let bridges = self.bridges.iter().map(|name| {
+            let change = change(Sort::Bridge, name, String::new());
+            (change, bridge_commands(ctx, name))
+        });
+        let network = |name: &NetworkName| {
+            let change = change(Sort::Network, name, String::new());
+            (change, Ok(vec![format!("netpipe network del {name}")]))
+        };
+        early.extend(self.served(true).map(network));
+        let late = self.served(false).map(network).chain(bridges);
+        (early, late.chain(self.plain().map(network)).collect())
+    }
+}
+
+fn remove_networks<'n>(
+    ctx: &Context,
+    names: impl Iterator<Item = &'n NetworkName>,
+    report: &mut Report,
+) {
+    for name in names {
+        let done = ctx.unless_stopped(|| {
+            stray::refuse_in(ctx, |other, _| other == name)?;
+            network::del(ctx, name)
+        });
+        report.note(change(Sort::Network, name, String::new()), done.map(drop));
+    }
+}
+
+/// Reports one result for several changes; only the first carries the error.
+fn note_all(changes: impl Iterator<Item = Change>, done: Result<()>, report: &mut Report) {
+    let mut error = done.err();
+    let failed = error.is_some();
+    for change in changes {
+        match (failed, error.take()) {
+            (false, _) => report.note(change, Ok(())),
+            (true, Some(error)) => report.note(change, Err(error)),
+            (true, None) => report.changes.push((change, super::Fate::NotBegun)),
+        }
+    }
+}
+
+fn remove_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+    for record in port::records_of(ctx, name)? {
+        port::del(ctx, name, &record.nic)?;
+    }
+    bridge::del(ctx, name, ovs_bridge::has(ctx, name)?).map(drop)
+}
+
+fn bridge_commands(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
+    let mut commands = Vec::new();
+    for record in port::records_of(ctx, name)? {
+        commands.extend(port::preview_del(ctx, name, &record.nic)?);
+    }
+    commands.push(match ovs_bridge::has(ctx, name)? {
+        true => format!("ovs-vsctl --if-exists del-br {name}"),
+        false => format!("ip link del {name}"),
+    });
+    Ok(commands)
+}

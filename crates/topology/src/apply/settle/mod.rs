@@ -1,0 +1,125 @@
+//! Settles a file on this host before anything changes: makes the choices that it leaves to netpipe, and finds
+//! its conflicts over subnets, VLANs and ports. The checks are those of the commands, against the records as the
+//! file will have left them.
+
+mod attachments;
+mod networks;
+
+use super::survey::Survey;
+use super::{Options, Prune, prune};
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_spec::topology::{AttachmentItem, NetworkItem, Problems};
+use netpipe_spec::{IfName, LinkArg, TargetArg, Topology};
+
+/// A topology with the kernel's names of links, whose networks leave nothing open.
+#[derive(Debug)]
+pub struct Settled(pub(super) Topology);
+
+impl Settled {
+    /// The number of its attachments.
+    pub fn attachments(&self) -> usize {
+        self.0.attachments.len()
+    }
+}
+
+/// Returns the settled topology, or its mistakes.
+///
+/// # Errors
+/// If store or kernel do not answer, or the options do not fit the file.
+pub fn settle(
+    ctx: &Context,
+    topology: Topology,
+    options: &Options,
+) -> Result<Result<Settled, Problems>> {
+    check(&topology, options)?;
+    let ctx = &super::context_for(ctx, &topology);
+    let mut topology = with_link_names(ctx, topology)?;
+    // An attachment that waits for its target means a container.
+    let all = topology.attachments.iter_mut();
+    for item in all.filter(|item| item.is_host_word && item.wait.is_none()) {
+        item.request.target = ctx.meant(&TargetArg::HostWord)?;
+    }
+    if is_plain(ctx, &topology)? {
+        return Ok(Ok(Settled(topology)));
+    }
+    // The survey of the plan or of the apply repeats this one's warnings.
+    let warnings = ctx.warnings();
+    let mut problems = Problems::default();
+    let survey = Survey::read(ctx, &topology, options)?;
+    let leaving = prune::leaving(&survey)?;
+    topology.networks = networks::complete(&survey, &leaving, &mut problems);
+    let survey = Survey::read(ctx, &topology, options)?;
+    attachments::check(&survey, &leaving, &mut problems)?;
+    let _ = ctx.warnings();
+    warnings.into_iter().for_each(|warning| ctx.warn(warning));
+    ctx.interrupt.check()?;
+    Ok(match problems.is_empty() {
+        true => Ok(Settled(topology)),
+        false => Err(problems),
+    })
+}
+
+/// Whether there is nothing to choose, and no served network to conflict with.
+fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
+    let is_open = |item: &NetworkItem| item.request.spec.is_served() || item.request.auto_vlan;
+    let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
+        !request.publish.is_empty()
+            || request.metric.is_some()
+            || !request.lists().is_empty()
+            || !request.services.is_empty()
+    };
+    if topology.networks.iter().any(is_open) || topology.attachments.iter().any(needs_gateway) {
+        return Ok(false);
+    }
+    let known = ctx.registry()?.networks()?;
+    Ok(!known.iter().any(|(_, spec)| spec.is_served()))
+}
+
+fn check(topology: &Topology, options: &Options) -> Result<()> {
+    if options.prune == Prune::Own && topology.name.is_none() {
+        return Err(
+            Error::usage("--prune needs the topology's name, and the file has none")
+                .hint("add one, such as `name: shop`, before you apply the file for the first time")
+                .hint(
+                    "--prune=all removes everything that is not in the file, including objects \
+                     that other commands created",
+                ),
+        );
+    }
+    Ok(())
+}
+
+/// Replaces alternative link names with the kernel's names, which records use.
+fn with_link_names(ctx: &Context, mut topology: Topology) -> Result<Topology> {
+    let links = links::list(&mut ctx.host_netlink()?)?;
+    links
+        .iter()
+        .for_each(|link| ctx.records.link_names.learn(link));
+    if links.iter().all(|link| link.other_names.is_empty()) {
+        return Ok(topology);
+    }
+    for name in names(&mut topology) {
+        *name = ctx.link_name(name)?;
+    }
+    Ok(topology)
+}
+
+/// All names of host links in a file.
+fn names(topology: &mut Topology) -> Vec<&mut IfName> {
+    let mut all = Vec::new();
+    let networks = topology.networks.iter_mut();
+    all.extend(networks.filter_map(|item| item.request.spec.bridge.as_mut()));
+    for bridge in &mut topology.bridges {
+        all.push(&mut bridge.name);
+        all.extend(bridge.ports.iter_mut().map(|port| &mut port.name));
+    }
+    let tunnels = topology.tunnels.iter_mut();
+    all.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
+    for item in &mut topology.attachments {
+        if let LinkArg::Link(link) = &mut item.link {
+            all.extend([&mut link.name, &mut item.request.link.name]);
+        }
+    }
+    all
+}

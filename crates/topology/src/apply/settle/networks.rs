@@ -1,0 +1,196 @@
+//! Completes a file's networks one after the other, each beside those before it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::apply::networks::{is_late, is_same, may_change, with_kept_lists};
+use crate::apply::prune::Leaving;
+use crate::apply::survey::Survey;
+use netpipe_base::{Error, Result};
+use netpipe_plan::router::choose;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_spec::topology::{NetworkItem, Problems};
+use netpipe_spec::{Exit, NetworkName, NetworkRequest, NetworkSpec, Topology};
+use netpipe_tenants::ipam::{network, served};
+
+type Named = (NetworkName, NetworkRecord);
+
+/// The complete networks in the order in which they are applied: registered ones first, since they may give up
+/// what a new one needs. One with a mistake stays as it is.
+pub(super) fn complete(
+    survey: &Survey<'_>,
+    leaving: &Leaving,
+    problems: &mut Problems,
+) -> Vec<NetworkItem> {
+    let mut items = survey.topology.networks.clone();
+    share_exits(survey, &mut items, problems);
+    let is_new = |item: &NetworkItem| survey.network(&item.name).is_none();
+    items.sort_by_cached_key(|item| (is_late(survey, item), is_new(item)));
+    let mut all = survey.networks.clone();
+    all.retain(|(name, _)| !leaving.goes_early(name));
+    all.extend(items.iter().filter(|item| is_new(item)).map(claim));
+    for item in &mut items {
+        if is_new(item) {
+            all.retain(|(name, _)| *name != item.name);
+        }
+        let done = one(survey, leaving, item, &all);
+        if let Some(spec) = problems.sift(item.spot, &format!("networks.{}", item.name), done) {
+            all.retain(|(name, _)| *name != item.name);
+            all.push(named(item.name.clone(), spec.clone()));
+            item.request = spec.into();
+        }
+    }
+    items
+}
+
+/// Gives all networks of a tenant the exit that one of them names. An exit that the file lacks stays, unless pruning
+/// covers all networks that have it.
+fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Problems) {
+    let mut exits = BTreeMap::new();
+    for item in items.iter() {
+        let spec = &item.request.spec;
+        let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.as_ref()) else {
+            continue;
+        };
+        let first = exits.entry(tenant).or_insert_with(|| exit.clone());
+        if first != exit {
+            let error = Error::usage(format!(
+                "another network gives this tenant the exit `{first}`"
+            ))
+            .hint("an exit applies to the whole tenant, so specify it once");
+            problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
+        }
+    }
+    for (_, NetworkRecord { spec, topology, .. }) in &survey.networks {
+        if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
+            && !survey.prunes(survey.is_own(topology.as_ref()))
+        {
+            exits.entry(tenant).or_insert(exit);
+        }
+    }
+    for spec in items.iter_mut().map(|item| &mut item.request.spec) {
+        spec.exit = spec.tenant.as_ref().and_then(|it| exits.get(it)).cloned();
+    }
+}
+
+/// Whether an exit is a link or an address that the file has yet to give the host.
+fn is_in_file(topology: &Topology, exit: &Exit) -> bool {
+    let mut tunnels = topology.tunnels.iter();
+    let is_exit = |(_, NetworkRecord { spec, .. }): &Named| {
+        let mut own = spec.subnets.iter();
+        spec.bridge.as_ref() == exit.link() || own.any(|it| exit.addresses().contains(&it.ip()))
+    };
+    tunnels.any(|it| Some(&it.spec.name) == exit.link())
+        || claims_of_links(topology, false).iter().any(is_exit)
+}
+
+fn named(name: NetworkName, spec: NetworkSpec) -> Named {
+    let record = NetworkRecord {
+        segment: None,
+        max_connections: None,
+        spec,
+        router: None,
+        users: Vec::new(),
+        kept_off: Vec::new(),
+        topology: None,
+    };
+    (name, record)
+}
+
+/// Stands in for a later network, so that its subnets and its VLAN are not chosen for another.
+fn claim(item: &NetworkItem) -> Named {
+    let asked = &item.request.spec;
+    let spec = NetworkSpec {
+        bridge: asked.bridge.clone(),
+        vlan: asked.vlan,
+        subnets: asked.subnets.clone(),
+        ..NetworkSpec::default()
+    };
+    named(item.name.clone(), spec)
+}
+
+/// The same for the addresses and VLANs that the file's links will have.
+fn claims_of_links(topology: &Topology, vlans: bool) -> Vec<Named> {
+    let bridges = topology.bridges.iter();
+    let bridges = bridges.map(|one| (&one.name, None, one.addresses.clone()));
+    let tunnels = topology.tunnels.iter().map(|one| {
+        let own = one.spec.addresses.iter().map(|address| address.ip);
+        let link = one.spec.bridge.as_ref().unwrap_or(&one.spec.name);
+        (link, one.spec.vlan.filter(|_| vlans), own.collect())
+    });
+    let requests = topology.attachments.iter().map(|item| &item.request);
+    let ports = requests.filter(|request| vlans && request.vlan.is_some());
+    let ports = ports.map(|request| (&request.link.name, request.vlan));
+    let ports = ports.collect::<BTreeSet<_>>().into_iter();
+    let ports = ports.map(|(link, vlan)| (link, vlan, Vec::new()));
+    let all = bridges.chain(tunnels).chain(ports);
+    all.map(|(link, vlan, subnets)| {
+        let spec = NetworkSpec {
+            bridge: Some(link.clone()),
+            vlan,
+            subnets,
+            ..NetworkSpec::default()
+        };
+        named(NetworkName::of_hosts(link), spec)
+    })
+    .collect()
+}
+
+fn one(
+    survey: &Survey<'_>,
+    leaving: &Leaving,
+    item: &NetworkItem,
+    all: &[Named],
+) -> Result<NetworkSpec> {
+    let (ctx, name, known) = (survey.ctx, &item.name, survey.network(&item.name));
+    let mut request = item.request.clone();
+    if known.is_none() && request.spec.is_served() {
+        beside_links(survey.topology, &mut request)?;
+    }
+    let is_open = request.auto_vlan || request.ipv6 || request.spec.subnets.is_empty();
+    let spec = if is_open {
+        let links = claims_of_links(survey.topology, request.auto_vlan);
+        served::complete(ctx, name, request, &[all, &links].concat())?
+    } else {
+        served::complete(ctx, name, request, all)?
+    };
+    // The addresses that pruning frees are still taken, so the operation itself has the last word.
+    let may_ask = is_late(survey, item) && !leaving.detaches_from(name);
+    let may_ask = may_ask
+        && !spec
+            .exit
+            .as_ref()
+            .is_some_and(|it| is_in_file(survey.topology, it));
+    let wanted = with_kept_lists(survey, known, &spec);
+    match known {
+        Some(known) if is_same(ctx, &known.spec, &wanted) => {}
+        Some(known) if may_ask => {
+            may_change(survey, name, known, &wanted)?;
+            network::admit_change(ctx, name, &known.spec, &wanted)?;
+        }
+        None if may_ask => network::admit_new(ctx, name, &spec)?,
+        _ => {}
+    }
+    Ok(spec)
+}
+
+/// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.
+fn beside_links(topology: &Topology, request: &mut NetworkRequest) -> Result<()> {
+    let spec = &mut request.spec;
+    for (_, NetworkRecord { spec: link, .. }) in claims_of_links(topology, false) {
+        for own in &link.subnets {
+            let Some((subnet, _)) = choose::meeting(&spec.subnets, &[*own]) else {
+                continue;
+            };
+            if !spec.nat || spec.bridge != link.bridge || own.prefix() != subnet.prefix() {
+                return Err(Error::conflict(format!(
+                    "subnet {subnet} overlaps a network of the host, which gets the address {own} in this file"
+                ))
+                .hint("specify another subnet, or none"));
+            }
+            if spec.gateway_for(subnet).is_none() {
+                spec.gateways.push(own.ip());
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! The current state, read once for all objects that a file names.
+
+use std::collections::BTreeMap;
+
+use super::{Options, Prune};
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::numbers::Numbers;
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, Owner};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_resolve::Inside;
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, Target, Topology, TopologyName};
+
+/// The state with which a topology is compared: the records of this host.
+pub(super) struct Survey<'a> {
+    pub ctx: &'a Context,
+    pub topology: &'a Topology,
+    pub options: &'a Options,
+    pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
+    /// The far ends of veth pairs by target, each with the owner of the near end.
+    pub veths: BTreeMap<Target, Vec<(IfName, Owner)>>,
+    pub networks: Vec<(NetworkName, NetworkRecord)>,
+    pub numbers: Numbers,
+    pub tunnels: Vec<TunnelRecord>,
+    pub bridges: Vec<BridgeRecord>,
+    pub leaving: Vec<NetworkName>,
+    /// Whether the file's networks have been applied, so that one without a record has failed.
+    pub are_networks_made: bool,
+    /// For a plan, the attachments that pruning will have removed.
+    detached: Vec<Owner>,
+    /// The file's bridges that do not exist.
+    coming: Vec<&'a IfName>,
+}
+
+impl<'a> Survey<'a> {
+    /// Reads the state, with a warning for each unreadable record.
+    pub fn read(ctx: &'a Context, topology: &'a Topology, options: &'a Options) -> Result<Self> {
+        let registry = ctx.registry()?;
+        let found = registry.attachments()?;
+        for broken in &found.broken {
+            ctx.warn(broken.to_string());
+        }
+        let mut attachments: BTreeMap<Target, Vec<AttachmentRecord>> = BTreeMap::new();
+        let mut veths: BTreeMap<Target, Vec<_>> = BTreeMap::new();
+        for record in found.records {
+            if record.engine_network.is_some() {
+                // Its engine manages it.
+                continue;
+            }
+            if let Some(peer) = &record.peer {
+                let far = (peer.ifname.clone(), record.owner.clone());
+                veths.entry(peer.target.clone()).or_default().push(far);
+            }
+            let of_target = attachments.entry(record.owner.target.clone());
+            of_target.or_default().push(record);
+        }
+        let bridges = registry.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        let mut netlink = ctx.host_netlink()?;
+        let mut coming = Vec::new();
+        for item in &topology.bridges {
+            if links::find(&mut netlink, &item.name)?.is_none() {
+                coming.push(&item.name);
+            }
+        }
+        Ok(Self {
+            ctx,
+            topology,
+            options,
+            attachments,
+            veths,
+            networks: registry.network_records()?,
+            numbers: match ctx.overlay() {
+                Some(_) => registry.numbers()?,
+                None => Numbers::default(),
+            },
+            tunnels: registry.tunnels()?,
+            bridges: bridges.into_iter().flatten().collect(),
+            leaving: Vec::new(),
+            are_networks_made: false,
+            detached: Vec::new(),
+            coming,
+        })
+    }
+
+    /// Whether the file defines this bridge, and it does not exist yet.
+    pub fn is_coming(&self, bridge: &IfName) -> bool {
+        self.coming.contains(&bridge)
+    }
+
+    /// Plans as if these attachments were gone.
+    pub fn detach(&mut self, goes: impl Fn(&Owner) -> bool) {
+        for records in self.attachments.values_mut() {
+            let gone = records.extract_if(.., |record| goes(&record.owner));
+            self.detached.extend(gone.map(|record| record.owner));
+        }
+    }
+
+    /// Takes their links from what was read in a target.
+    pub fn forget_detached(&self, target: &Target, inside: &mut Inside) {
+        for owner in self.detached.iter().filter(|one| one.target == *target) {
+            inside.forget(&owner.ifname);
+        }
+    }
+
+    pub fn network(&self, name: &NetworkName) -> Option<&NetworkRecord> {
+        let found = self.networks.iter().find(|(known, _)| known == name);
+        found.map(|(_, record)| record)
+    }
+
+    /// The networks once the file's have been applied.
+    pub fn future_networks(&self) -> Vec<(NetworkName, NetworkSpec)> {
+        let mut all: BTreeMap<_, _> = self.network_specs().into_iter().collect();
+        let own = self.topology.networks.iter();
+        all.extend(own.map(|item| (item.name.clone(), item.request.spec.clone())));
+        all.into_iter().collect()
+    }
+
+    pub fn network_specs(&self) -> Vec<(NetworkName, NetworkSpec)> {
+        let all = self.networks.iter();
+        all.map(|(name, record)| (name.clone(), record.spec.clone()))
+            .collect()
+    }
+
+    /// Whether applying the file may take an address from its holder.
+    pub fn may_free(&self, held: &AddressRecord) -> bool {
+        let Some(owner) = &held.owner else {
+            return held.holder.is_some() && self.options.prune != Prune::No;
+        };
+        if self.detached.contains(owner) {
+            return true;
+        }
+        let mut named = self.topology.attachments.iter();
+        owner.host == self.ctx.host && named.any(|item| item.request.target == owner.target)
+    }
+
+    /// Whether an object's extra properties are pruned. `own` means that it belongs to this
+    /// topology.
+    pub fn prunes(&self, own: bool) -> bool {
+        let prune = self.options.prune;
+        prune == Prune::All || (prune == Prune::Own && own)
+    }
+
+    /// Whether an object belongs to the topology being applied.
+    pub fn is_own(&self, made_for: Option<&TopologyName>) -> bool {
+        made_for.is_some() && made_for == self.ctx.origin.topology()
+    }
+}

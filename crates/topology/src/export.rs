@@ -1,0 +1,432 @@
+//! Exports this host's networks, bridges, tunnels and attachments as a topology file. Applying the
+//! file here changes nothing; applying it to an empty host reproduces them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use netpipe_attach::attach::served;
+use netpipe_attach::link::names;
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_host::bridge::host_bridge::own_mac;
+use netpipe_host::bridge::ovs_owner::{OWN_PORT, is_ours};
+use netpipe_host::bridge::{self, Found, ovs_bridge, port};
+use netpipe_host::tunnel::ovs_tunnel;
+use netpipe_plan::router;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::PortRecord;
+use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::topology::{Fill, Part, write_config};
+use netpipe_spec::{
+    Attachment, Encap, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec,
+    NetworkName, NetworkSpec, NicMode, Shape, Target, TopologyName, TunnelKind, is_ovs_name,
+};
+use netpipe_sys::link::Link;
+use netpipe_tenants::ipam::network;
+
+/// The default MTU of a link.
+const USUAL_MTU: u32 = 1500;
+
+/// The default TTL of a tunnel.
+const USUAL_TTL: u8 = 64;
+
+struct Export<'a> {
+    ctx: &'a Context,
+    only: Option<&'a TopologyName>,
+    of: Vec<Option<TopologyName>>,
+}
+
+/// Exports all objects, or those of one topology.
+pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
+    let mut export = Export {
+        ctx,
+        only,
+        of: Vec::new(),
+    };
+    let networks = export.networks()?;
+    let bridges = export.bridges()?;
+    let tunnels = export.tunnels()?;
+    let attachments = export.attachments()?;
+    let nothing = [&networks, &bridges, &tunnels, &attachments]
+        .iter()
+        .all(|section| section.is_empty());
+    if let (Some(name), true) = (only, nothing) {
+        return Err(
+            Error::not_found(format!("no object belongs to the topology `{name}`"))
+                .hint("without --name, export writes all objects"),
+        );
+    }
+    let mut file = Fill::new();
+    file.value("version", 1);
+    let mut all = export.of.iter();
+    let first = all.next().cloned().flatten();
+    // The file gets a name only if all its objects belong to that topology.
+    let common = first.filter(|name| all.all(|other| other.as_ref() == Some(name)));
+    file.some("name", only.cloned().or(common));
+    file.section("networks", networks);
+    file.section("bridges", bridges);
+    file.section("tunnels", tunnels);
+    file.section("attachments", attachments);
+    Ok(file.into())
+}
+
+impl Export<'_> {
+    /// Whether an object of this topology is exported; if so, remembers the topology.
+    fn takes(&mut self, of: Option<&TopologyName>) -> bool {
+        let takes = self.only.is_none() || self.only == of;
+        if takes {
+            self.of.push(of.cloned());
+        }
+        takes
+    }
+
+    fn networks(&mut self) -> Result<Fill> {
+        let mut section = Fill::new();
+        for (name, record) in self.ctx.registry()?.network_records()? {
+            if !self.takes(record.topology.as_ref()) {
+                continue;
+            }
+            let spec = record.spec;
+            let mut net = Fill::new();
+            net.some("tenant", spec.tenant);
+            net.flag("internal", spec.internal);
+            net.flag("layer2", spec.layer2);
+            net.flag("nat", spec.nat);
+            net.some("bridge", spec.bridge);
+            net.some("vlan", spec.vlan);
+            net.all("subnet", spec.subnets);
+            net.all("gateway", spec.gateways);
+            net.flag("default-route", spec.default_route);
+            net.all("range", spec.ranges);
+            net.all("exclude", spec.exclude);
+            net.some("in", spec.inbound);
+            net.some("out", spec.outbound);
+            net.all(
+                "exit",
+                spec.exit.map(|exit| exit.words()).unwrap_or_default(),
+            );
+            section.part(name, net.into());
+        }
+        Ok(section)
+    }
+
+    fn bridges(&mut self) -> Result<Fill> {
+        let ctx = self.ctx;
+        let mut section = Fill::new();
+        let notes = ctx.registry()?;
+        let notes = notes.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        let notes = notes.into_iter().flatten();
+        let notes = notes.filter_map(|note| Some((note.name, note.topology?)));
+        let notes: HashMap<IfName, TopologyName> = notes.collect();
+        for found in bridge::list(ctx)? {
+            // A name that netpipe refuses is that of another program's bridge.
+            let Ok(name) = found.link.name.parse::<IfName>() else {
+                continue;
+            };
+            let own = found.link.alias.as_deref() == Some(OWN_BRIDGE);
+            if own && self.takes(notes.get(&name)) {
+                section.part(&name, linux_bridge(ctx, &name, &found)?.into());
+            }
+        }
+        if ctx.has_switch() {
+            for found in ovs_bridge::list(ctx)? {
+                let Ok(name) = found.bridge.name.parse::<IfName>() else {
+                    continue;
+                };
+                let stays = found.bridge.mark() == Some(OWN_BRIDGE);
+                if is_ours(&found.bridge) && stays && self.takes(notes.get(&name)) {
+                    section.part(&name, ovs(ctx, &name, &found).into());
+                }
+            }
+        }
+        Ok(section)
+    }
+
+    fn tunnels(&mut self) -> Result<Fill> {
+        let ctx = self.ctx;
+        let mut section = Fill::new();
+        for record in ctx.registry()?.each_tunnel()? {
+            match record {
+                Ok(record) if record.removing => {}
+                Ok(record) => {
+                    if self.takes(record.topology.as_ref()) {
+                        section.part(&record.name, tunnel(&record).into());
+                    }
+                }
+                Err((_, error)) => ctx.warn(format!("left out: {error}")),
+            }
+        }
+        for port in ovs_tunnel::list(ctx)? {
+            let Ok(name) = port.name.parse::<IfName>() else {
+                continue;
+            };
+            let note: Option<BridgeRecord> =
+                ctx.registry()?.single(&keys::bridge(&ctx.host, &name))?;
+            let topology = note.and_then(|note| note.topology);
+            if port.owned && self.takes(topology.as_ref()) {
+                let mut out = encap(&port.encap);
+                out.value("bridge", &port.bridge);
+                out.some("vlan", port.vlan);
+                section.part(&name, out.into());
+            }
+        }
+        Ok(section)
+    }
+
+    fn attachments(&mut self) -> Result<Fill> {
+        let ctx = self.ctx;
+        let registry = ctx.registry()?;
+        let found = registry.attachments()?;
+        for broken in &found.broken {
+            ctx.warn(format!("left out: {broken}"));
+        }
+        let networks = registry.networks()?;
+        let links = links::list(&mut ctx.host_netlink()?)?;
+        // An automatically created bridge got its MTU from its first attachment.
+        let mtus = links.into_iter().map(|link| {
+            let made = link.alias.as_deref().is_some_and(is_auto_bridge);
+            (link.name, if made { USUAL_MTU } else { link.mtu })
+        });
+        let mtus: HashMap<String, u32> = mtus.collect();
+        let mut targets: BTreeMap<String, Vec<Part>> = BTreeMap::new();
+        for record in found.records {
+            let is_engines = record.engine_network.is_some();
+            if record.detaching || is_engines || !self.takes(record.topology.as_ref()) {
+                continue;
+            }
+            let out = attachment(&record, &networks, &mtus)?;
+            let target = targets.entry(key(ctx, &record.owner.target)?);
+            target.or_default().push(out.into());
+        }
+        let mut section = Fill::new();
+        for (target, list) in targets {
+            section.part(target, Part::List(list));
+        }
+        Ok(section)
+    }
+}
+
+/// A target's key in the file, which does not confuse this host with a container named `host`.
+fn key(ctx: &Context, target: &Target) -> Result<String> {
+    Ok(match target {
+        Target::Host if ctx.has_container_named_host()? => HOST_PATH.to_owned(),
+        Target::Container(name) if name == HOST_WORD => format!("docker:{name}"),
+        other => other.to_string(),
+    })
+}
+
+fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
+    let records = port::records_of(ctx, name)?;
+    let moved = records.iter().filter_map(|record| record.moved.as_ref());
+    let moved: Vec<_> = moved.collect();
+    let mut out = Fill::new();
+    let taken = |ip| {
+        let mut addresses = moved.iter().flat_map(|moved| &moved.addresses);
+        addresses.any(|address| address.ip == ip)
+    };
+    // A network gives the bridge its gateway, unless the bridge has that as its own.
+    let registry = ctx.registry()?;
+    let record: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, name))?;
+    let recorded = record
+        .and_then(|it| it.made)
+        .map(|it| it.addresses)
+        .unwrap_or_default();
+    let networks = registry.networks()?;
+    let mut lent = router::gateways_on(networks.iter().map(|(_, spec)| spec), name);
+    lent.retain(|ip| !recorded.contains(ip));
+    let own = found.addresses.iter().map(|address| address.ip);
+    out.all(
+        "address",
+        own.filter(|ip| !taken(*ip) && !lent.contains(ip)),
+    );
+    out.some("mtu", Some(found.link.mtu).filter(|mtu| *mtu != USUAL_MTU));
+    let derived = own_mac(ctx, name);
+    let mac = found.link.mac.filter(|mac| *mac != derived);
+    out.some("mac", mac.filter(|_| moved.is_empty()));
+    out.flag("stp", found.link.stp);
+    out.flag("vlan-filtering", found.link.vlan_filtering);
+    let protocol = found.link.vlan_protocol;
+    let usual = protocol == netpipe_spec::VlanProtocol::default();
+    out.some(
+        "vlan-protocol",
+        Some(protocol).filter(|_| found.link.vlan_filtering && !usual),
+    );
+    ports(&mut out, &records, plain_ports(found, &records));
+    Ok(out)
+}
+
+/// The ports without netpipe's mark or a record: those of `bridge add --port`.
+fn plain_ports<'f>(found: &'f Found, records: &[PortRecord]) -> Vec<&'f str> {
+    let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
+    let plain = found.ports.iter();
+    let plain = plain.filter(|port| !links::is_marked(port) && !is_recorded(port));
+    plain.map(|port| port.name.as_str()).collect()
+}
+
+fn ports(out: &mut Fill, records: &[PortRecord], plain: Vec<&str>) {
+    let plain = plain.into_iter().map(|name| Part::Text(name.to_owned()));
+    let mut all: Vec<Part> = plain.collect();
+    all.extend(records.iter().map(|record| {
+        let mut port = Fill::new();
+        port.value("name", &record.nic);
+        port.flag("take-address", record.moved.is_some());
+        port.into()
+    }));
+    if !all.is_empty() {
+        out.part("port", Part::List(all));
+    }
+}
+
+fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::Found) -> Fill {
+    let mut out = Fill::new();
+    out.flag("ovs", !is_ovs_name(name));
+    out.some("datapath", found.bridge.is_userspace().then_some("netdev"));
+    out.all("address", found.addresses.iter().map(|address| address.ip));
+    let derived = own_mac(ctx, name);
+    let mac = found.link.as_ref().and_then(|link| link.mac);
+    out.some("mac", mac.filter(|mac| *mac != derived));
+    out.flag("stp", found.bridge.stp);
+    let own = found.bridge.others();
+    let own = own.filter(|port| port.mark() == Some(OWN_PORT));
+    out.all("port", own.map(|port| &port.name));
+    out
+}
+
+/// The properties common to kernel and Open vSwitch tunnels.
+fn encap(encap: &Encap) -> Fill {
+    let or_inherit = |value: u8, inherit: u8| match value == inherit {
+        true => "inherit".to_owned(),
+        false => value.to_string(),
+    };
+    let mut out = Fill::new();
+    out.value("kind", encap.kind);
+    out.some("local", encap.local);
+    let is_group = |ip: &IpAddr| ip.is_multicast();
+    out.some("remote", encap.remote.filter(|ip| !is_group(ip)));
+    out.some("group", encap.remote.filter(is_group));
+    let id = if encap.kind.is_gre() { "key" } else { "vni" };
+    out.some(id, encap.id);
+    if encap.ttl != USUAL_TTL {
+        out.value("ttl", or_inherit(encap.ttl, 0));
+    }
+    if encap.tos != 0 {
+        out.value("tos", or_inherit(encap.tos, 1));
+    }
+    let usual = encap.kind.usual_port();
+    out.some("port", encap.port.filter(|port| Some(*port) != usual));
+    out
+}
+
+fn tunnel(record: &TunnelRecord) -> Fill {
+    let mut shown = record.encap.clone();
+    // With the address that netpipe chose, the file would pin it.
+    shown.local.take_if(|_| record.chosen_local.is_some());
+    let mut out = encap(&shown);
+    out.some("dev", record.dev.as_ref());
+    out.value("mtu", record.mtu);
+    let no_learning = record.encap.kind == TunnelKind::Vxlan && !record.encap.learning;
+    out.flag("no-learning", no_learning);
+    out.some("bridge", record.bridge.as_ref());
+    out.some("vlan", record.vlan);
+    out.all("address", &record.addresses);
+    out.all("route", &record.routes);
+    out.all("peer", &record.peers);
+    out
+}
+
+fn attachment(
+    record: &AttachmentRecord,
+    networks: &[(NetworkName, NetworkSpec)],
+    mtus: &HashMap<String, u32>,
+) -> Result<Fill> {
+    let mut all = networks.iter();
+    let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
+    let asked = served::as_asked(record, own.map(|(_, spec)| spec));
+    let own = own.filter(|(_, spec)| served::is_member(record, spec));
+    let (kind, name) = (None, record.link.clone());
+    let link = LinkSpec { kind, name };
+    let mut request = Attachment::new(record.owner.target.clone(), link, Vec::new());
+    request.config = asked.config();
+    let usual = network::of_request(networks, &request, &record.link).ok();
+    let mut config = request.config;
+    config
+        .network
+        .take_if(|name| own.is_some() || usual.as_ref() == Some(name));
+    if own.is_some() && !config.vlan_filtering {
+        (config.vlan, config.trunk, config.svlan) = (None, None, None);
+    }
+    omit_defaults(&mut config, record, mtus)?;
+
+    let mut out = Fill::new();
+    let link = own.map_or_else(|| link_of(record), |(name, _)| format!("net:{name}"));
+    out.value("link", link);
+    let leases = record.leasing.asks.iter().map(ToString::to_string);
+    let addresses = record.addresses.iter().map(ToString::to_string);
+    let mut addresses: Vec<String> = addresses.chain(leases).collect();
+    if addresses.is_empty() {
+        addresses.push("none".into());
+    }
+    out.all("address", addresses);
+    out.section("shape", shape(record.shape));
+    let far = record.peer.as_ref();
+    out.section("peer-shape", shape(far.and_then(|peer| peer.shape)));
+    write_config(&mut out, &config)?;
+    Ok(out)
+}
+
+/// The attachment's LINK argument, with a kind prefix if the name does not imply the kind.
+fn link_of(record: &AttachmentRecord) -> String {
+    let name = &record.link;
+    if let Some(peer) = &record.peer {
+        return format!("{}:{}", LinkKind::Veth, peer.target);
+    }
+    let said = match record.kind {
+        LinkKind::Bridge => name.as_str().starts_with("br"),
+        LinkKind::Ovs => is_ovs_name(name),
+        LinkKind::Dummy => name.as_str() == LinkKind::Dummy.word(),
+        _ => false,
+    };
+    match said {
+        true => name.to_string(),
+        false => format!("{}:{name}", record.kind),
+    }
+}
+
+/// Leaves out the names, MACs, mode and MTU that netpipe would choose again.
+fn omit_defaults(
+    config: &mut LinkConfig,
+    record: &AttachmentRecord,
+    mtus: &HashMap<String, u32>,
+) -> Result<()> {
+    let host_ifname = names::host_ifname(&record.owner, record.netns_cookie)?;
+    config.host_ifname.take_if(|name| *name == host_ifname);
+    config.ifname.take_if(|_| record.is_host());
+    let mode = NicMode::default_of(record.kind).map(LinkMode::Nic);
+    config.mode.take_if(|own| Some(*own) == mode);
+    config.mac.take_if(|mac| match record.kind {
+        LinkKind::Ipoib => true,
+        LinkKind::Phys => record.home.as_ref().is_none_or(|home| home.mac == mac.0),
+        _ => record.shares_mac() || mac.0 == names::mac(&record.owner),
+    });
+    if let Some(peer) = &record.peer {
+        let derived = names::mac(&peer.owner(&record.owner.host));
+        config.peer_mac.take_if(|mac| mac.0 == derived);
+    }
+    let usual = match &record.home {
+        Some(home) => home.mtu,
+        None if record.kind == LinkKind::Routed => USUAL_MTU,
+        None => *mtus.get(record.uplink().as_str()).unwrap_or(&USUAL_MTU),
+    };
+    config.mtu.take_if(|mtu| mtu.0 == usual);
+    Ok(())
+}
+
+fn shape(shape: Option<Shape>) -> Fill {
+    let mut out = Fill::new();
+    for (name, value) in shape.unwrap_or_default().entries() {
+        out.some(name, value);
+    }
+    out
+}
