@@ -11,7 +11,8 @@ use crate::apply::add_rules;
 use crate::refusal::{absent_is_done, refused};
 use crate::{Executor, access, exit, overlay, services};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::{Forward, Item, ROUTER_TABLE, names};
+use netpipe_plan::router::stale::Stale;
+use netpipe_plan::router::{Forward, Item, names};
 use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
@@ -119,20 +120,23 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             lasting::delete(name).map_err(|error| no_table(name, error))?;
             forget(netlink, before, [], &[])?;
         }
-        RouterStep::EditTable(name, edit) => {
-            // A firewall event in a router has all its access lists compared.
-            let done = match *name == ROUTER_TABLE {
+        RouterStep::EditTable {
+            name,
+            edit,
+            is_quiet,
+        } => {
+            let done = match is_quiet {
                 true => lasting::edit_quietly(name, edit),
                 false => lasting::edit(name, edit),
             };
             done.map_err(|error| no_table(name, error))?;
             forget(netlink, &edit.gone, &edit.new, &[])?;
         }
-        RouterStep::PatchTable(patch) if patch.table() == netpipe_plan::router::services::TABLE => {
+        RouterStep::PatchTable(patch, Stale::Flows(stale)) => {
             patch::apply(patch).map_err(|error| no_table(patch.table(), error))?;
-            services::forget_flows(patch)?;
+            services::forget_flows(stale)?;
         }
-        RouterStep::PatchTable(patch) => access::patch(patch)?,
+        RouterStep::PatchTable(patch, Stale::Holders(stale)) => access::patch(patch, stale)?,
         RouterStep::Exit(step) => return exit::run(netlink, step),
         RouterStep::AddRules(rules) => add_rules(rules)?,
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,

@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::command::{del_rules_commands, family, lines, netns_of};
 use crate::router::names::PORT_MAC;
+use crate::router::stale::Stale;
 use crate::router::{Item, Tunnel};
 use crate::{ExitStep, Side, Step};
 use netpipe_spec::{Hex32, IfName, Mac};
@@ -56,9 +57,14 @@ pub enum RouterStep {
     /// Deletes a table that has these elements.
     DelTable(&'static str, BTreeSet<Element>),
     /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that become stale.
-    EditTable(&'static str, Edit),
+    EditTable {
+        name: &'static str,
+        edit: Edit,
+        /// The agent hears no event of it.
+        is_quiet: bool,
+    },
     /// Changes chains and elements of a table in one batch.
-    PatchTable(Patch),
+    PatchTable(Patch, Stale),
     /// Lets NAT's packets pass the policy of iptables' FORWARD.
     AddRules(Vec<Rule>),
     DelRules(Vec<Rule>),
@@ -135,12 +141,12 @@ impl RouterStep {
                 format!("# write the nftables table {} {}", table.layer, table.name)
             }
             Self::DelTable(name, _) => format!("nft delete table inet {name}"),
-            Self::EditTable(name, edit) => format!(
+            Self::EditTable { name, edit, .. } => format!(
                 "# add {} elements, and delete {}, in the nftables table inet {name}",
                 edit.new.len(),
                 edit.gone.len()
             ),
-            Self::PatchTable(patch) => format!("# {patch}"),
+            Self::PatchTable(patch, _) => format!("# {patch}"),
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),
             Self::Exit(step) => step.command(),

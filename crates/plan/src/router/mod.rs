@@ -18,6 +18,7 @@ mod ports;
 pub mod renumber;
 mod rules;
 pub mod services;
+pub mod stale;
 mod tenant;
 mod transport;
 pub mod tunnels;

@@ -6,7 +6,8 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::lent::Lent;
-use netpipe_plan::router::{Item, access, names};
+use netpipe_plan::router::stale::Stale;
+use netpipe_plan::router::{Item, names};
 use netpipe_plan::{RouterStep, Step, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::NetworkName;
@@ -76,7 +77,7 @@ impl Change {
     pub(super) fn creates_lists(&self) -> bool {
         self.steps.iter().flatten().any(|step| match step {
             Step::Router(_, step) => {
-                matches!(&**step, RouterStep::PatchTable(it) if it.is_anew && it.table() == access::TABLE)
+                matches!(&**step, RouterStep::PatchTable(it, Stale::Holders(_)) if it.is_anew)
             }
             _ => false,
         })

@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 
 use super::change::Change;
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::Forward;
+use netpipe_plan::router::{Forward, ROUTER_TABLE};
 use netpipe_plan::{RouterStep, Within};
 use netpipe_sys::firewall::{Difference, Edit, Found, LastingTable, Layer, lasting};
 use netpipe_sys::netns::Netns;
@@ -46,11 +46,14 @@ pub(super) fn change(
             Difference::Definition => ("has other rules", found.elements),
             Difference::Elements(edit) => {
                 let line = describe(name, &edit)?;
-                return Some(Change::step(
-                    line,
-                    within,
-                    RouterStep::EditTable(name, edit),
-                ));
+                // After an event of the firewall in a router, the agent would compare all its access lists.
+                let is_quiet = name == ROUTER_TABLE;
+                let step = RouterStep::EditTable {
+                    name,
+                    edit,
+                    is_quiet,
+                };
+                return Some(Change::step(line, within, step));
             }
         },
     };

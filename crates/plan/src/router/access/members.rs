@@ -9,6 +9,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::Digest;
+use super::notes::{NOTED_FOR, noted_sets};
+use crate::router::stale::StaleHolders;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::patch::Patch;
@@ -71,33 +73,6 @@ impl Holder {
     fn port(self) -> u32 {
         self.0.0[0]
     }
-}
-
-/// The addresses that a patch takes from their holders. A renamed holder keeps its address.
-pub fn vacated(patch: &Patch) -> BTreeSet<IpAddr> {
-    let (gone, new) = (
-        Holding::read(&patch.edit.gone),
-        Holding::read(&patch.edit.new),
-    );
-    let has_left = |(ip, before): &(IpAddr, Holding)| {
-        new.get(ip)
-            .is_none_or(|now| now.holder.port() != before.holder.port())
-    };
-    gone.into_iter()
-        .filter(has_left)
-        .map(|(ip, _)| ip)
-        .collect()
-}
-
-/// The addresses that a patch gives to new holders.
-pub fn taken(patch: &Patch) -> BTreeSet<IpAddr> {
-    let before = Holding::read(&patch.edit.gone);
-    let mut all = Holding::read(&patch.edit.new);
-    all.retain(|ip, now| {
-        let before = before.get(ip);
-        before.is_none_or(|before| before.holder.port() != now.holder.port())
-    });
-    all.into_keys().collect()
 }
 
 /// The holder and the names of one address.
@@ -183,5 +158,20 @@ impl Holding {
         let names = self.name_keys(ip);
         let names = names.map(|(set, key)| Element::new(set.name, &key, &[]));
         index.chain(names).collect()
+    }
+}
+
+/// The addresses that a patch takes from their holders, or gives to new ones. A renamed holder keeps its address.
+pub fn stale(patch: &Patch) -> StaleHolders {
+    let holders = |elements: &[Element]| {
+        let all = Holding::read(elements).into_iter();
+        BTreeSet::from_iter(all.map(|(ip, it)| (ip, it.holder.port())))
+    };
+    let (gone, new) = (holders(&patch.edit.gone), holders(&patch.edit.new));
+    StaleHolders {
+        vacated: gone.difference(&new).map(|it| it.0).collect(),
+        taken: new.difference(&gone).map(|it| it.0).collect(),
+        notes: Vec::from_iter(noted_sets()),
+        noted_for: NOTED_FOR,
     }
 }

@@ -12,7 +12,7 @@ mod whole;
 pub use frame::{bare_size, frame, frame_sets, layout};
 pub use lan::{LOOPBACK, Lan};
 pub use lists::{LEARNT_FOR, Learnt, add_lists, chains_of, keep_copies, list_keys};
-pub use members::{Holder, Holding, Member, index_key, taken, vacated};
+pub use members::{Holder, Holding, Member, index_key, stale};
 pub use notes::{Denied, MOST_NOTED, NOTED_AT_ONCE, NOTED_FOR, Noted, noted_sets};
 pub use whole::{Facts, describe, has_lists};
 

@@ -159,7 +159,9 @@ fn a_rename_vacates_no_address() {
             (it.records, it.links) = (vec![now], [String::from(port)].into());
         });
         let layout = layout(netpipe_spec::StoreId::random());
-        vacated(&Patch::between(layout, &before, after.unwrap())).contains(&ip("10.0.0.5"))
+        stale(&Patch::between(layout, &before, after.unwrap()))
+            .vacated
+            .contains(&ip("10.0.0.5"))
     };
     assert!(!vacates("db", "db") && !vacates("renamed", "db"));
     assert!(vacates("heir", "heir"));

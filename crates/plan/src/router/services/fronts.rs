@@ -7,8 +7,9 @@ use super::TABLE;
 use super::maps::{Front, Holder, hairpin, target_in};
 use super::rules::{count_of, spreading};
 use crate::router::Item;
+use crate::router::stale::StaleFlows;
 use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
-use netpipe_sys::firewall::{Edit, Element, Family, Transport, Value};
+use netpipe_sys::firewall::{Edit, Element, Value};
 
 /// Some or all fronts of a router, each with the backends that get its new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -104,56 +105,6 @@ impl Fronts {
     }
 }
 
-/// The flows that a change of the table leaves with a wrong backend, or with none.
-#[derive(Debug, Default)]
-pub struct Stale {
-    /// The backends that have left their fronts.
-    left: BTreeSet<(Front, SocketAddr)>,
-    /// The service addresses that have got their first backend.
-    first: BTreeSet<Front>,
-}
-
-impl Stale {
-    pub fn after(edit: &Edit) -> Self {
-        let backends = |all: &[Element]| {
-            let backend = |it: &Element| Some((Front::of_element(it)?.0, target_in(it)?));
-            BTreeSet::from_iter(all.iter().filter_map(backend))
-        };
-        // The addresses whose number of backends is in these elements, and is not 0.
-        let served = |all: &[Element]| {
-            let all = all.iter().filter(|it| it.value != [Value::Number(0)]);
-            BTreeSet::from_iter(all.filter_map(|it| match Front::of_element(it)? {
-                (front @ Front::Address(_), None) => Some(front),
-                _ => None,
-            }))
-        };
-        Self {
-            left: &backends(&edit.gone) - &backends(&edit.new),
-            first: &served(&edit.new) - &served(&edit.gone),
-        }
-    }
-
-    pub fn families(&self) -> BTreeSet<Family> {
-        let fronts = self.left.iter().map(|(front, _)| front).chain(&self.first);
-        fronts.map(|front| front.maps().family).collect()
-    }
-
-    /// Whether it has the flow to a destination whose answers come from `answerer`.
-    pub fn has(&self, by: Transport, to: SocketAddr, answerer: SocketAddr) -> bool {
-        let address = Front::Address(to.ip());
-        if to == answerer {
-            return self.first.contains(&address);
-        }
-        let family = Family::of(to.ip());
-        let ports = [Front::Port, Front::FabricPort].map(|front| front(family, by, to.port()));
-        let backend = SocketAddr::new(answerer.ip(), 0);
-        self.left.contains(&(address, backend))
-            || ports
-                .iter()
-                .any(|port| self.left.contains(&(*port, answerer)))
-    }
-}
-
 /// The difference that a patch removes, in words.
 pub fn describe(patch: &Patch) -> String {
     let elements = patch.edit.new.iter().chain(&patch.edit.gone);
@@ -164,4 +115,33 @@ pub fn describe(patch: &Patch) -> String {
         (Some(front), 1) => format!("the backends of {front} differ"),
         (Some(front), all) => format!("the backends of {front} and of {} more differ", all - 1),
     }
+}
+
+/// The flows that an edit of the table makes stale.
+pub fn stale(edit: &Edit) -> StaleFlows {
+    let backends = |all: &[Element]| {
+        let backend = |it: &Element| Some((Front::of_element(it)?.0, target_in(it)?));
+        BTreeSet::from_iter(all.iter().filter_map(backend))
+    };
+    // The addresses whose number of backends is in these elements, and is not 0.
+    let served = |all: &[Element]| {
+        let all = all.iter().filter(|it| it.value != [Value::Number(0)]);
+        BTreeSet::from_iter(all.filter_map(|it| match Front::of_element(it)? {
+            (Front::Address(ip), None) => Some(ip),
+            _ => None,
+        }))
+    };
+    let mut stale = StaleFlows {
+        first_served: &served(&edit.new) - &served(&edit.gone),
+        ..StaleFlows::default()
+    };
+    for (front, backend) in &backends(&edit.gone) - &backends(&edit.new) {
+        match front {
+            Front::Address(ip) => stale.left_addresses.insert((ip, backend.ip())),
+            Front::Port(_, by, port) | Front::FabricPort(_, by, port) => {
+                stale.left_ports.insert((by, port, backend))
+            }
+        };
+    }
+    stale
 }

@@ -8,7 +8,7 @@ mod maps;
 mod offers;
 mod rules;
 
-pub use fronts::{Fronts, Stale, describe};
+pub use fronts::{Fronts, describe, stale};
 pub use maps::{Front, Holder, hairpin};
 pub use offers::{Offer, Offers};
 pub use rules::{frame, layout, shared_sets, spreading};

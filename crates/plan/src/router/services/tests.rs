@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{Front, Fronts, Holder, Offers, Stale, layout};
+use super::{Front, Fronts, Holder, Offers, layout};
 use netpipe_registry::record::Owner;
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::patch::{Patch, Seen};
@@ -42,7 +42,7 @@ fn stale(before: &[u8], after: &[u8]) -> Stale {
         ..Seen::default()
     };
     let wanted = fronts(after).pieces(&seen);
-    Stale::after(&Patch::between(layout(StoreId::random()), &seen, wanted).edit)
+    super::stale(&Patch::between(layout(StoreId::random()), &seen, wanted).edit)
 }
 
 #[test]

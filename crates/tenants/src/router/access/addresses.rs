@@ -10,9 +10,9 @@ use crate::router::change::{Change, Plan};
 use crate::router::lookup;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
+use netpipe_plan::Within;
 use netpipe_plan::router::access::{self, Holder, Holding, Member};
 use netpipe_plan::router::{Networks, names};
-use netpipe_plan::{RouterStep, Within};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::router::find;
 use netpipe_spec::{StoreId, TenantName};
@@ -152,7 +152,7 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
     let mut changes = Vec::new();
     if !patch.is_empty() {
         let (line, within) = (access::describe(&patch), Within::Router(router));
-        changes.push(Change::step(line, &within, RouterStep::PatchTable(patch)));
+        changes.push(Change::step(line, &within, super::table::step(patch)));
     }
     if is_last && is_unneeded(ctx, tenant)? {
         changes.push(whole::removal(ctx, tenant)?);
@@ -268,7 +268,7 @@ pub fn follow(
     }
     let patch = Patch::between(access::layout(store), &seen, wanted);
     if !patch.is_empty() {
-        netns.run(|| netpipe_exec::access::patch(&patch))??;
+        netns.run(|| netpipe_exec::access::patch(&patch, &access::stale(&patch)))??;
     }
     Ok(is_complete)
 }

@@ -4,12 +4,16 @@ use ipnetwork::IpNetwork;
 
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
-use netpipe_plan::router::access::{Denied, Lan, Learnt, Noted, TABLE, noted_sets};
+use netpipe_plan::RouterStep;
+use netpipe_plan::router::access::{
+    Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets, stale,
+};
 use netpipe_plan::router::names;
+use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::patch::OpenTable;
+use netpipe_sys::firewall::patch::{OpenTable, Patch};
 use netpipe_sys::firewall::timed;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
@@ -55,7 +59,9 @@ fn with_subnet(address: &Address) -> IpNetwork {
 pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
     let [new, gone] = [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
     open(router)?.map_or(Ok(()), |table| {
-        netpipe_exec::access::learn(table, &new, &gone)
+        netpipe_exec::access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
+            format!("cannot write learnt addresses into the nftables table `{TABLE}`")
+        })
     })
 }
 
@@ -78,4 +84,9 @@ pub fn denied(ctx: &Context, tenant: &TenantName) -> Result<Option<Denied>> {
         .map(read)
         .transpose()
         .or_failed(cannot_read)
+}
+
+pub(super) fn step(patch: Patch) -> RouterStep {
+    let stale = Stale::Holders(stale(&patch));
+    RouterStep::PatchTable(patch, stale)
 }

@@ -70,7 +70,7 @@ pub(in crate::router) fn plan(
         }
     };
     let within = Within::Router(names::netns(tenant, store));
-    Ok((!patch.is_empty()).then(|| Change::step(line, &within, RouterStep::PatchTable(patch))))
+    Ok((!patch.is_empty()).then(|| Change::step(line, &within, super::table::step(patch))))
 }
 
 pub(super) fn removal(ctx: &Context, tenant: &TenantName) -> Result<Change> {

@@ -7,7 +7,8 @@ use crate::router::change::Change;
 use crate::router::lookup;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
-use netpipe_plan::router::services::{Front, Fronts, TABLE, layout};
+use netpipe_plan::router::services::{Front, Fronts, TABLE, layout, stale};
+use netpipe_plan::router::stale::Stale;
 use netpipe_plan::router::{Item, names};
 use netpipe_plan::{RouterStep, Within};
 use netpipe_resolve::router::Contents;
@@ -49,7 +50,12 @@ pub(super) fn changes(
     let mut all = Vec::from_iter(gone.map(|route| Change::delete(within, route)));
     let is_explained = !patch.is_empty();
     if is_explained {
-        all.push(Change::step(line, within, RouterStep::PatchTable(patch)));
+        let stale = Stale::Flows(stale(&patch.edit));
+        all.push(Change::step(
+            line,
+            within,
+            RouterStep::PatchTable(patch, stale),
+        ));
     }
     for route in after.difference(&before) {
         let change = Change::add(within, route);
