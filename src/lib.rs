@@ -32,5 +32,5 @@ pub mod ops {
     pub use netpipe_context::{self as context, Context, Purpose, hints, records, targets};
     pub use netpipe_dns as dns;
     pub use netpipe_host::{self as host, address, firewall, setup};
-    pub use netpipe_tenants::{compose, ipam, router};
+    pub use netpipe_tenants::{self as router, compose, ipam};
 }

@@ -14,7 +14,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_observe::fabric::{self, Fault};
 use netpipe_reconcile::{Finding, Kind, Remedy, Scope};
 use netpipe_spec::{TargetArg, released, shown};
-use netpipe_tenants::router::exit_faults;
+use netpipe_tenants::exit::faults;
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
 ///
@@ -95,7 +95,7 @@ impl Run for Check {
             warn_of_other_hosts(ctx, out);
         }
         if target.is_none() {
-            let reports = exit_faults::reports(ctx, None).unwrap_or_default();
+            let reports = faults::reports(ctx, None).unwrap_or_default();
             let faults = reports.iter().flat_map(|report| &report.faults);
             faults.for_each(|fault| out.warn(&fault.line()));
         }

@@ -10,9 +10,9 @@ use netpipe_context::{Context, Purpose};
 use netpipe_observe::access::rows::Row;
 use netpipe_observe::access::suggest::Suggestion;
 use netpipe_observe::access::{State, Survey};
-use netpipe_plan::router::access::NOTED_FOR;
 use netpipe_spec::options::grammar;
 use netpipe_spec::{Target, listed};
+use netpipe_tenants::access::wanted::NOTED_FOR;
 
 /// Show the connections that access lists have denied, on all hosts
 ///

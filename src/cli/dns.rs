@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose, agent};
 use netpipe_dns::{Directory, Named, Names};
-use netpipe_host::name_server;
+use netpipe_host::dns::server;
 use netpipe_spec::{TenantName, listed};
 
 /// Show the DNS records of containers and services
@@ -79,7 +79,7 @@ impl Run for Dns {
         });
         if self.name.is_none() && !out.is_json() {
             let tenants: Vec<_> = asked.iter().filter_map(|names| names.tenant()).collect();
-            let is_answered = !tenants.is_empty() && name_server::agent_answers(ctx);
+            let is_answered = !tenants.is_empty() && server::agent_answers(ctx);
             for tenant in tenants.into_iter().filter(|_| is_answered) {
                 out.line(&format!(
                     "DNS is served for {tenant} at {}",

@@ -17,7 +17,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{near_miss, shown};
 use netpipe_store::Kv as _;
 use netpipe_sys::boot::{self, Phase};
-use netpipe_tenants::router::{drain, mesh};
+use netpipe_tenants::{drain, mesh};
 
 #[derive(Debug, Args)]
 pub struct Drain {

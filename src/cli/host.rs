@@ -15,7 +15,8 @@ use netpipe_registry::lease::now;
 use netpipe_registry::retire::Estate;
 use netpipe_registry::trust::Removed;
 use netpipe_spec::shown;
-use netpipe_tenants::router::{drain, unreachable};
+use netpipe_tenants::drain;
+use netpipe_tenants::mesh::unreachable;
 
 /// List, drain and remove the hosts of a fabric or shared store
 #[derive(Debug, Subcommand)]

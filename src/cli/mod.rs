@@ -72,7 +72,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_spec::shown;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, patience};
-use netpipe_tenants::router;
+use netpipe_tenants::Scope;
 
 macro_rules! after_help {
     () => {
@@ -262,7 +262,7 @@ impl Command {
             let done = self.run(ctx, out);
             if concerns_nat
                 && (done.is_ok() || is_in_parts)
-                && let Err(error) = router::converge(ctx, router::Scope::HostRouting)
+                && let Err(error) = netpipe_tenants::converge(ctx, Scope::HostRouting)
             {
                 ctx.warn(format!(
                     "cannot update the NAT settings: {error}; see `netpipe check`"

@@ -18,7 +18,8 @@ use netpipe_spec::{
     AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
     VlanChoice,
 };
-use netpipe_tenants::ipam::{defaults, exit, network};
+use netpipe_tenants::exit;
+use netpipe_tenants::ipam::{defaults, network};
 
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
@@ -270,7 +271,7 @@ impl Add {
     fn add(&self, ctx: &Context, mut request: NetworkRequest, out: &Output) -> Result<bool> {
         request.spec.tenant = self.tenant()?;
         if let Some(tenant) = request.spec.tenant.as_ref().filter(|_| self.no_exit) {
-            exit::refuse_other(ctx, tenant, None)?;
+            exit::admit::refuse_other(ctx, tenant, None)?;
         }
         let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
         // That is Docker's word, for a network that containers can use.

@@ -8,7 +8,6 @@ use crate::inbox::{Inbox, Key};
 use crate::members::is_complete;
 use netpipe_base::Result;
 use netpipe_context::{Context, Purpose, Settings};
-use netpipe_plan::router::services::Offer;
 use netpipe_reconcile::Kind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
@@ -17,7 +16,8 @@ use netpipe_registry::service::{ServiceRecord, may_be_backend};
 use netpipe_spec::TenantName;
 use netpipe_store::Change;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::router::services::{self, Moved};
+use netpipe_tenants::mesh::services::Offer;
+use netpipe_tenants::services::{self, Moved};
 
 enum Changed {
     /// The key of another host's attachment, and its value before and after the change.

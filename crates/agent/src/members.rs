@@ -7,13 +7,13 @@ use std::time::Duration;
 use crate::inbox::{Inbox, Key};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::access::Member;
 use netpipe_reconcile::Kind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::{found, keys};
 use netpipe_spec::TenantName;
 use netpipe_store::Change;
-use netpipe_tenants::router::access::{self, Moved};
+use netpipe_tenants::access::{self, Moved};
+use netpipe_tenants::mesh::member::Member;
 
 /// The time in which changes gather that only the reconciler can judge.
 const DOUBT: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use crate::inbox::{Inbox, Key};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_exec::overlay;
-use netpipe_plan::router::{Overlay, names, place};
+use netpipe_plan::router::{Overlay, names};
 use netpipe_reconcile::Kind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
@@ -21,7 +21,8 @@ use netpipe_registry::service::may_be_backend;
 use netpipe_spec::{IfName, StoreId, TenantName};
 use netpipe_store::{Change, Contents};
 use netpipe_sys::static_route::StaticRoute;
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
+use netpipe_tenants::mesh::model::place;
 
 /// The least time between two saves of the mesh.
 const SAVE: Duration = Duration::from_secs(2);

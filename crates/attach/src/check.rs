@@ -11,13 +11,13 @@ use netpipe_context::hints::spelling;
 use netpipe_context::targets::renamed;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Locked, TargetState};
-use netpipe_exec::dns_guard::Guard;
-use netpipe_host::dns_guard;
+use netpipe_exec::dns::guard::Guard;
+use netpipe_host::dns::guard;
 use netpipe_registry::found::Found;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{IfName, Target, shown};
-use netpipe_tenants::router::Depth;
+use netpipe_tenants::Depth;
 
 #[derive(Debug)]
 pub struct Checked {
@@ -142,7 +142,7 @@ impl<'a> Checker<'a> {
         };
         let mut found = drift(self.ctx.boot_id()?, record, others, &side, inside);
         if found.is_empty() {
-            let difference = dns_guard::difference(self.ctx, record, guard)?;
+            let difference = guard::difference(self.ctx, record, guard)?;
             found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
         Ok(found)

@@ -3,11 +3,12 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_exec::dns_port;
+use netpipe_exec::dns::port;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{Claims, ServiceId};
 use netpipe_spec::{Protocol, Publish};
-use netpipe_tenants::router::{self, Part, Scope, mesh, port_claims, services};
+use netpipe_tenants::mesh::port_claims;
+use netpipe_tenants::{Part, Scope, lookup, mesh, services};
 
 /// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
 pub fn may_share(
@@ -81,7 +82,7 @@ fn refuse_own(ctx: &Context, ports: &[Publish]) -> Result<()> {
     if !ports.iter().any(|one| one.fabric) {
         return Ok(());
     }
-    let dns = |protocol| (protocol, dns_port::OWN, "the agent's DNS server");
+    let dns = |protocol| (protocol, port::OWN, "the agent's DNS server");
     let mut own = Vec::from(Protocol::ALL.map(dns));
     if let Some(membership) = &ctx.membership {
         let fabric = &membership.fabric;
@@ -156,10 +157,10 @@ pub fn give_back(ctx: &Context) -> Result<()> {
 }
 
 fn converge(ctx: &Context, changed: &Claims) -> Result<()> {
-    let mut routers = router::lookup::routers(ctx)?;
+    let mut routers = lookup::routers(ctx)?;
     routers.retain(|tenant| changed.has_tenant(tenant));
     for part in routers.into_iter().map(Part::Router).chain([Part::Nat]) {
-        router::converge(ctx, Scope::Part(&part))?;
+        netpipe_tenants::converge(ctx, Scope::Part(&part))?;
     }
     Ok(())
 }

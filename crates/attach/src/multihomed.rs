@@ -9,10 +9,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use netpipe_plan::{Step, router};
+use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group};
+use netpipe_tenants::served;
 
 /// The routing table for answers from published ports: `np` as a number.
 const ANSWERS: u32 = 0x6e70;
@@ -122,7 +123,7 @@ fn table_of(
         }
     }
     if routes.iter().any(|route| route.destination.is_ipv6()) {
-        routes.extend(router::routes_inside(network));
+        routes.extend(served::routes_inside(network));
     }
     let table = Some(table);
     Vec::from_iter(routes.into_iter().map(|one| RouteSpec { table, ..one }))

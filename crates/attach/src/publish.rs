@@ -17,8 +17,8 @@ use netpipe_spec::{
 };
 use netpipe_sys::lock::Lock;
 use netpipe_sys::{listeners, way};
-use netpipe_tenants::router;
-use netpipe_tenants::router::port_claims;
+use netpipe_tenants::mesh::port_claims;
+use netpipe_tenants::{Scope, host_member};
 
 /// The ports that are chosen for whoever names none. They are above those that the kernel gives to clients by
 /// default, and above the agent's.
@@ -217,7 +217,7 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
         if let Some(ip) = one
             .address
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
-            && router::member::records(ctx)?
+            && host_member::compare::records(ctx)?
                 .iter()
                 .any(|it| it.holds(it.network.as_ref(), ip))
         {
@@ -226,7 +226,7 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             ))
             .hint("specify another address of the host, or none"));
         }
-        let transport = netpipe_plan::router::transport(one.protocol);
+        let transport = netpipe_tenants::ports::wanted::transport(one.protocol);
         if (one.fabric || !is_bound)
             && let Some((port, holder)) =
                 listeners::holder(transport, one.address, one.host_ports())
@@ -263,7 +263,11 @@ pub(super) fn admit(
     refuse_new(ctx, (&record.owner, service.as_ref()), &record.publish, had)?;
     if let Some(name) = &record.network {
         firewall::warn(ctx, |survey| {
-            survey.ports(&firewall::served(ctx, name)?, record)
+            netpipe_tenants::firewall::ports(
+                survey,
+                &netpipe_tenants::firewall::served(ctx, name)?,
+                record,
+            )
         });
     }
     Ok(Some(lock))
@@ -329,7 +333,7 @@ impl FreePorts {
 
     /// Gives `wanted` a port of the host, other than those of `own`.
     pub fn choose(&mut self, wanted: Publish, own: &[Publish]) -> Result<Publish> {
-        let transport = netpipe_plan::router::transport(wanted.protocol);
+        let transport = netpipe_tenants::ports::wanted::transport(wanted.protocol);
         for host in CHOSEN.cycle().skip(self.next).take(CHOSEN.len()) {
             self.next = (self.next + 1) % CHOSEN.len();
             let mapping = Publish { host, ..wanted };
@@ -368,7 +372,7 @@ pub fn set(
     };
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         fabric_port::follow(ctx, before, after)?;
-        router::converge(ctx, router::Scope::Attachments(&[before, after]))?;
+        netpipe_tenants::converge(ctx, Scope::Attachments(&[before, after]))?;
         let gets_flag = after.bridge_flags.len() > before.bridge_flags.len();
         let port = after.host_ifname.iter().filter(|_| gets_flag);
         let steps = Vec::from_iter(port.map(|port| Step::flag(port, BridgeFlag::Hairpin)));
@@ -382,9 +386,9 @@ pub(super) fn withdraw(ctx: &Context, records: &[&AttachmentRecord]) -> Result<(
     if records
         .iter()
         .copied()
-        .any(netpipe_plan::router::is_in_tables)
+        .any(netpipe_tenants::ports::wanted::is_in_tables)
     {
-        router::converge(&ctx.uninterruptible(), router::Scope::Attachments(records))?;
+        netpipe_tenants::converge(&ctx.uninterruptible(), Scope::Attachments(records))?;
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::{addr, bridge_vlan, elsewhere, ovsdb};
-use netpipe_tenants::router;
+use netpipe_tenants::{Scope, lookup};
 
 #[derive(Debug, Clone)]
 pub struct Stray {
@@ -168,7 +168,7 @@ pub fn refuse_in(
     ctx: &Context,
     is_meant: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
-    for (name, spec) in router::lookup::networks(ctx)?.networks {
+    for (name, spec) in lookup::networks(ctx)?.networks {
         let Some(tenant) = spec.tenant.as_ref().filter(|_| is_meant(&name, &spec)) else {
             continue;
         };
@@ -233,7 +233,7 @@ impl Stray {
         if all(ctx)?.iter().any(|one| one.mark == self.mark) {
             ctx.registry()?.adopt(&record)?;
             // A repair withdraws the ports that have no record.
-            router::converge(ctx, router::Scope::Attachments(&[&record]))?;
+            netpipe_tenants::converge(ctx, Scope::Attachments(&[&record]))?;
         }
         Ok(record)
     }
@@ -306,14 +306,14 @@ impl Stray {
         let Some(port) = self.router_port() else {
             return Ok(None);
         };
-        for tenant in router::lookup::routers(ctx)? {
+        for tenant in lookup::routers(ctx)? {
             let found =
                 router(ctx, &tenant)?.map(|mut router| links::find(&mut router.netlink, &port));
             if found.transpose()?.flatten().is_none() {
                 continue;
             }
             let has = |subnet: &IpNetwork| all.iter().any(|own| subnet.contains(own.ip()));
-            let served = router::lookup::networks(ctx)?;
+            let served = lookup::networks(ctx)?;
             let mut networks = served.networks_of(&tenant);
             let Some((name, _)) =
                 networks.find(|(_, it)| it.is_routed() && it.subnets.iter().any(has))
@@ -325,7 +325,7 @@ impl Stray {
             };
             let plug = Plug {
                 kind: LinkKind::Routed,
-                link: router::lookup::gateway(ctx, Some(name))?.0,
+                link: lookup::gateway(ctx, Some(name))?.0,
                 vlan: None,
                 nic: None,
             };

@@ -40,10 +40,10 @@ pub use wire::{
     refusal, subject,
 };
 
-pub use netpipe_host::name_server::{
+pub use netpipe_host::dns::server::{
     ANSWERS, LABEL, asks_itself, is_served, needs_agent, server_for, servers,
 };
-pub use netpipe_host::upstream::Upstream;
+pub use netpipe_host::dns::upstream::Upstream;
 
 use std::net::IpAddr;
 

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use crate::container::{Container, Link};
 use crate::directory::Directory;
 use crate::names::Names;
-use netpipe_plan::router::access::Learnt;
 use netpipe_spec::access::Where;
 use netpipe_spec::{OutList, TenantName};
+use netpipe_tenants::access::wanted::Learnt;
 
 /// A link with a list `out`, its own or its network's.
 #[derive(Debug, Clone)]

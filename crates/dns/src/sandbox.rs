@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::rationed::Rationed;
-use netpipe_exec::dns_divert::DOCKERS;
-use netpipe_exec::resolver::{self, ResolvConf};
+use netpipe_exec::dns::divert::DOCKERS;
+use netpipe_exec::dns::resolver::{self, ResolvConf};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::starting;
 use netpipe_spec::Target;

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use crate::message::{self, Message, code, flag};
 use crate::{Hosts, View};
-use netpipe_exec::resolver::DOMAIN;
-use netpipe_host::name_server::{ITSELF, asks_itself};
+use netpipe_exec::dns::resolver::DOMAIN;
+use netpipe_host::dns::server::{ITSELF, asks_itself};
 
 /// A short TTL in seconds, since a replaced container may get another address.
 const TTL: u32 = 5;

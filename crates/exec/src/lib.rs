@@ -2,16 +2,14 @@
 
 #![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 
+pub mod dns;
+
 pub mod access;
 mod announce;
 mod apply;
 pub mod dhcp;
-pub mod dns_divert;
-pub mod dns_guard;
-pub mod dns_port;
 mod exit;
 pub mod fault;
-pub mod hosts_file;
 mod lan;
 mod new_link;
 mod nic;
@@ -22,7 +20,6 @@ mod policy;
 pub mod pretend;
 mod recorded_lease;
 mod refusal;
-pub mod resolver;
 mod router;
 mod services;
 pub mod shape;

@@ -17,7 +17,7 @@ use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
 use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{self, Element, LastingTable, Layer, Transport, lasting, patch};
+use netpipe_sys::firewall::{self, Edit, Element, LastingTable, Layer, Transport, lasting, patch};
 use netpipe_sys::link::{self, NewVeth};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -124,14 +124,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             name,
             edit,
             is_quiet,
-        } => {
-            let done = match is_quiet {
-                true => lasting::edit_quietly(name, edit),
-                false => lasting::edit(name, edit),
-            };
-            done.map_err(|error| no_table(name, error))?;
-            forget(netlink, &edit.gone, &edit.new, &[])?;
-        }
+        } => edit_table(netlink, name, edit, *is_quiet)?,
         RouterStep::PatchTable(patch, Stale::Flows(stale)) => {
             patch::apply(patch).map_err(|error| no_table(patch.table(), error))?;
             services::forget_flows(stale)?;
@@ -142,6 +135,15 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
         RouterStep::DelRules(rules) => firewall::remove_all(rules)?,
     }
     Ok(true)
+}
+
+fn edit_table(netlink: &mut NetlinkSocket, name: &str, edit: &Edit, is_quiet: bool) -> Result<()> {
+    let done = match is_quiet {
+        true => lasting::edit_quietly(name, edit),
+        false => lasting::edit(name, edit),
+    };
+    done.map_err(|error| no_table(name, error))?;
+    forget(netlink, &edit.gone, &edit.new, &[])
 }
 
 /// Returns false if the kernel lacks the table's family.

@@ -23,7 +23,8 @@ use netpipe_store::{Kv as _, LocalKv};
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::lock::{self, Lock};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::router;
+use netpipe_tenants::hub::peers;
+use netpipe_tenants::{Part, Scope, lookup};
 
 /// How long to wait for a store that was just started.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -176,7 +177,7 @@ impl<'o> Host<'o> {
             process::start(state_dir)?;
         }
         let ctx = await_store(&ctx)?;
-        router::converge(&ctx, router::Scope::Part(&router::Part::Hub))?;
+        netpipe_tenants::converge(&ctx, Scope::Part(&Part::Hub))?;
         if let Some((plan, starts)) = setup {
             let was_running = agent::process(state_dir).is_some();
             plan.run(starts)?;
@@ -194,9 +195,11 @@ impl<'o> Host<'o> {
         underlay::warn_of_older_hosts(&ctx, own);
         firewall::warn(&ctx, |survey| {
             survey.fabric()?;
-            let served = router::lookup::networks(&ctx)?;
+            let served = lookup::networks(&ctx)?;
             let mut names = served.networks.keys();
-            names.try_for_each(|name| survey.way_out(&served, name))
+            names.try_for_each(|name| {
+                netpipe_tenants::firewall::outbound_access(survey, &served, name)
+            })
         });
         Ok((ctx, has_units))
     }
@@ -211,7 +214,7 @@ impl<'o> Host<'o> {
         process::stop(state_dir)?;
         membership::remove_all(&membership::directory(state_dir))?;
         // A command that was killed may have left the hub.
-        if had_membership || router::lookup::has_hub(&self.alone)? {
+        if had_membership || lookup::has_hub(&self.alone)? {
             let ctx = self.alone.uninterruptible();
             follow(&ctx);
             ctx.warnings()
@@ -244,7 +247,7 @@ pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Optio
     ports
         .into_iter()
         .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
-    let private = router::wireguard::new_key()?;
+    let private = peers::new_key()?;
     let mut vtep = VtepRecord {
         version: VERSION,
         address: own.address,
@@ -272,7 +275,8 @@ pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Optio
         },
         vtep.clone(),
     );
-    let hub = own.overlay().hub(
+    let hub = netpipe_tenants::hub::wanted::hub(
+        &own.overlay(),
         &Hosts([(String::new(), dummy_peer)].into()),
         netpipe_spec::StoreId::random(),
     );
@@ -327,7 +331,7 @@ fn with_port_hint(ctx: &Context, error: Error) -> Error {
 /// Brings the host's routers and devices to the store that it has now. The agent or `check --repair` does
 /// what fails here.
 pub(super) fn follow(ctx: &Context) {
-    if let Err(error) = router::converge(ctx, router::Scope::Host) {
+    if let Err(error) = netpipe_tenants::converge(ctx, Scope::Host) {
         ctx.warn(format!(
             "the host did not follow: {error}; see `netpipe check`"
         ));

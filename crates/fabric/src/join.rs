@@ -17,7 +17,7 @@ use netpipe_registry::own::Pairs;
 use netpipe_registry::record::VERSION;
 use netpipe_spec::Transport;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
 
 /// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
 fn refuse_older_manager(records: &Pairs) -> Result<()> {

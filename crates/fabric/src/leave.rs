@@ -27,7 +27,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::router::{drain, mesh};
+use netpipe_tenants::{drain, mesh};
 
 /// How long to wait for another host to replace a leaving manager.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(40);

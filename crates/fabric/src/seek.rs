@@ -17,7 +17,7 @@ use netpipe_context::records::removed;
 use netpipe_registry::fabric::FabricRecord;
 use netpipe_registry::lease::now;
 use netpipe_spec::Hex32;
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
 
 /// The interval between two rounds of questions, and the most hosts that one round asks.
 const INTERVAL: Duration = Duration::from_secs(4);

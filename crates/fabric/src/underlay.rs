@@ -18,7 +18,7 @@ use netpipe_store::Cache;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{link, reach, way};
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
 
 /// The maximum number of subnets that a host publishes.
 const MAX_SUBNETS: usize = 16;

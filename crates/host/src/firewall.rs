@@ -1,7 +1,6 @@
 //! Says what the host's firewall has to allow for bridges, tunnels, routes and NAT. netpipe opens
 //! nothing there by itself: that is the administrator's decision.
 
-use std::collections::BTreeSet;
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::net::UnixStream;
@@ -9,32 +8,31 @@ use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
-use crate::exposure;
 use netpipe_base::Result;
-use netpipe_context::{Context, agent, links, uplink_range};
-use netpipe_plan::router::{Forward, Forwards, Networks, names};
+use netpipe_context::{Context, agent, links};
+use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Encap, NetworkName, NetworkSpec, Protocol};
+use netpipe_spec::{Encap, Protocol};
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::{Family, Flow, Hook, Obstacle, Probe, Scope, Service};
+use netpipe_sys::firewall::{Flow, Hook, Obstacle, Probe, Scope, Service};
 use netpipe_sys::link::Link;
 use netpipe_sys::{procfile, way};
 
 const DHCP_SERVER: u16 = 67;
 
 /// The published ports of an attachment that are looked at. A range may have thousands.
-const PORTS: usize = 16;
+pub const PORTS: usize = 16;
 
 /// Collects the obstacles to the traffic of several objects, each once.
 pub struct Survey<'a> {
     ctx: &'a Context,
-    probe: Probe,
+    pub probe: Probe,
     links: Vec<Link>,
     addresses: Vec<Address>,
     /// The links of the default routes of IPv4 and IPv6, once they are known.
-    exits: [Option<String>; 2],
+    pub exits: [Option<String>; 2],
     pub found: Vec<Obstacle>,
 }
 
@@ -44,19 +42,6 @@ pub fn warn(ctx: &Context, look: impl FnOnce(&mut Survey<'_>) -> Result<()>) {
         let _ = look(&mut survey);
         let found = survey.found.iter();
         found.for_each(|obstacle| ctx.warn_once(obstacle.to_string()));
-    }
-}
-
-/// Warns of what stops a network's bridge or its outbound access.
-pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
-    if let Some(bridge) = &spec.bridge {
-        warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
-    }
-    if spec.has_way_out() {
-        warn(ctx, |survey| survey.way_out(&served(ctx, name)?, name));
-    }
-    if spec.nat {
-        warn_of_routes_to_nat(ctx);
     }
 }
 
@@ -72,10 +57,8 @@ pub fn warn_of_routes_to_nat(ctx: &Context) {
             return Ok(());
         };
         let records = registry.each_network()?.into_iter();
-        let records = records.filter_map(|(name, record)| Some((name, record.ok()?)));
-        let served = Networks::from_records(records);
-        for (name, spec) in &served.networks {
-            if spec.nat && !served.open.contains(name) {
+        for (name, record) in records {
+            if record.is_ok_and(|it| it.spec.nat && !it.is_for_cni()) {
                 ctx.warn_once(format!(
                     "network `{name}` has NAT, so other hosts, such as that of {route}, reach only its published \
                      ports; to route to its containers, use a bridge without --nat, or a fabric"
@@ -89,7 +72,7 @@ pub fn warn_of_routes_to_nat(ctx: &Context) {
 }
 
 /// An address of the subnet for a sample packet; the subnet's own, unless that names no host.
-fn host_of(subnet: IpNetwork) -> IpAddr {
+pub fn host_of(subnet: IpNetwork) -> IpAddr {
     match subnet.ip() {
         IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
             Ipv4Addr::from_bits(ip.to_bits() | 2).into()
@@ -158,7 +141,7 @@ impl<'a> Survey<'a> {
         self.probe.obstacles(flow, own)
     }
 
-    fn keep(&mut self, obstacles: Vec<Obstacle>) {
+    pub fn keep(&mut self, obstacles: Vec<Obstacle>) {
         for obstacle in obstacles {
             if !self.found.iter().any(|known| known.fix == obstacle.fix) {
                 self.found.push(obstacle);
@@ -166,7 +149,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn check(&mut self, flow: &Flow) -> Result<()> {
+    pub fn check(&mut self, flow: &Flow) -> Result<()> {
         self.obstacles(flow).map(|found| self.keep(found))
     }
 
@@ -249,7 +232,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The interface and the own address by which the host reaches another.
-    fn way(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
+    pub fn way(&self, to: IpAddr) -> Result<(String, Option<IpAddr>)> {
         let mut netlink = self.ctx.host_netlink()?;
         let Ok(way) = way::get(&mut netlink, to, None) else {
             return Ok((String::new(), None));
@@ -351,144 +334,6 @@ impl<'a> Survey<'a> {
         }
         Ok(())
     }
-
-    /// A served network's traffic to the outside as the host sees it, for each subnet.
-    fn outbound(&mut self, served: &Networks, name: &NetworkName) -> Result<Vec<Flow>> {
-        let Some(spec) = served.networks.get(name).filter(|spec| spec.has_way_out()) else {
-            return Ok(Vec::new());
-        };
-        let number = spec
-            .tenant
-            .as_ref()
-            .and_then(|name| served.tenants.get(name));
-        let mut flows = Vec::new();
-        for &own in &spec.subnets {
-            let ipv6 = own.is_ipv6();
-            // One rule serves all tenants.
-            let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
-                (Some(&number), _) => (
-                    "tenants".to_owned(),
-                    (names::uplink(number), served.uplinks.address(number, ipv6)),
-                    (names::UPLINKS, served.uplinks.subnet(ipv6)),
-                ),
-                (None, Some(bridge)) => (
-                    format!("network `{name}`"),
-                    (bridge.clone(), host_of(own)),
-                    (bridge.as_str(), own),
-                ),
-                (None, None) => continue,
-            };
-            if self.exits[usize::from(ipv6)].is_none() {
-                self.exits[usize::from(ipv6)] = Some(self.way(anybody(ipv6))?.0);
-            }
-            let exit = self.exits[usize::from(ipv6)].as_deref().unwrap_or_default();
-            flows.push(Flow {
-                what: format!("{} from {who} to an external network", Family::of(sample)),
-                scope: Scope {
-                    input: Some(links.to_owned()),
-                    source: Some(subnet),
-                    ..Scope::default()
-                },
-                gets_rule: true,
-                ..Flow::routed((link.as_str(), sample), (exit, anybody(ipv6)))
-            });
-        }
-        Ok(flows)
-    }
-
-    /// A network's outbound access, if netpipe provides it.
-    pub fn way_out(&mut self, served: &Networks, name: &NetworkName) -> Result<()> {
-        for flow in self.outbound(served, name)? {
-            self.check(&flow)?;
-            self.check(&flow.answers())?;
-        }
-        Ok(())
-    }
-
-    /// Connections from other hosts to the ports that an attachment publishes.
-    pub fn ports(&mut self, served: &Networks, record: &AttachmentRecord) -> Result<()> {
-        let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
-            return Ok(());
-        };
-        // On this host, a port on every host meets the same rules as any other.
-        let mut record = record.clone();
-        for port in &mut record.publish {
-            port.fabric = false;
-        }
-        self.forwards(served, name, served.forwards(&[record]))
-    }
-
-    /// The same for the ports that this host opens for the backends of all hosts.
-    pub fn fabric_ports(&mut self, served: &Networks, open: &BTreeSet<Forward>) -> Result<()> {
-        for (name, spec) in &served.networks {
-            let number = spec.tenant.as_ref().and_then(|it| served.tenants.get(it));
-            let is_its = |port: &Forward| {
-                number.is_some_and(|it| {
-                    served.uplinks.address(*it, port.to.is_ipv6()) == port.to.ip()
-                })
-            };
-            let forwards = Forwards {
-                host: open.iter().copied().filter(is_its).collect(),
-                ..Forwards::default()
-            };
-            if !forwards.host.is_empty() {
-                self.forwards(served, name, forwards)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn forwards(&mut self, served: &Networks, name: &NetworkName, all: Forwards) -> Result<()> {
-        let outbound = self.outbound(served, name)?;
-        let Forwards {
-            host,
-            routers,
-            shared,
-        } = all;
-        let open = host
-            .into_iter()
-            .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
-        for forward in open.take(PORTS) {
-            let (to, port) = (forward.to.ip(), forward.to.port());
-            let is_its = |flow: &&Flow| flow.scope.source.is_some_and(|subnet| subnet.contains(to));
-            let Some(flow) = outbound.iter().find(is_its) else {
-                continue;
-            };
-            let what = format!(
-                "{} to the published ports of network `{name}`",
-                Family::of(to)
-            );
-            let flow = Flow {
-                destination: to,
-                service: exposure::service(&forward),
-                is_translated: true,
-                ..reversed(flow.clone(), what, Hook::Forward)
-            };
-            let mut found = self.obstacles(&flow)?;
-            let is_next = |next: &&Forward| {
-                (next.transport, next.port, next.to.is_ipv6())
-                    == (forward.transport, port, to.is_ipv6())
-            };
-            let shared = shared.values().flatten().map(|(_, forward)| forward);
-            let next = routers.values().flatten().chain(shared).find(is_next);
-            if let Some(next) = next.filter(|_| found.is_empty()) {
-                let chain = exposure::missed_rule(&mut self.probe, &flow, next)?;
-                found.extend(chain.map(|chain| Obstacle::missed(&flow, &chain, forward.port)));
-            }
-            self.keep(found);
-        }
-        Ok(())
-    }
-}
-
-/// One registered network, as far as it is served.
-pub fn served(ctx: &Context, name: &NetworkName) -> Result<Networks> {
-    let record = ctx.registry()?.network_record(name)?;
-    let named = record.map(|record| (name.clone(), record));
-    Ok(Networks {
-        uplinks: uplink_range::current(ctx),
-        ..Networks::from_records(named)
-    })
 }
 
 /// An agent that systemd has yet to start, perhaps after this very command, counts as serving.

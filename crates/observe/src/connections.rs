@@ -1,9 +1,10 @@
 //! Tracked connections: what the tenants use, and what helps when they run out.
 
-use netpipe_plan::router::{ROUTER_TABLE, limit};
 use netpipe_sys::conntrack::{self, Usage};
 use netpipe_sys::firewall::{self, Stopping};
 use netpipe_sys::netns::Netns;
+use netpipe_tenants::router::limit;
+use netpipe_tenants::rules::ROUTER_TABLE;
 
 /// What a tenant's router has counted.
 pub(super) struct Counts {

@@ -9,7 +9,8 @@ use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, ServiceId, State};
 use netpipe_spec::{listed, shown};
-use netpipe_tenants::router::{mesh, unreachable};
+use netpipe_tenants::mesh;
+use netpipe_tenants::mesh::unreachable;
 
 /// The usual limit of the wait.
 pub const TIMEOUT: Duration = Duration::from_mins(1);

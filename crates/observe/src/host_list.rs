@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent};
 use netpipe_registry::host::{self, AgentRecord};
-use netpipe_tenants::router::drain;
+use netpipe_tenants::drain;
 
 /// The store's hosts, each with its agent if one is running.
 pub fn list(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {

@@ -13,7 +13,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Target, TenantName};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_tenants::router::lookup::open_router;
+use netpipe_tenants::lookup::open_router;
 
 /// The kernel state of the end on the host or in the router, or else of the link in the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

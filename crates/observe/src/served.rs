@@ -5,9 +5,10 @@ use std::net::IpAddr;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::{Networks, names};
+use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
-use netpipe_tenants::router;
+use netpipe_tenants::lookup;
+use netpipe_tenants::served::Networks;
 
 pub(super) struct Network {
     pub name: NetworkName,
@@ -23,7 +24,7 @@ impl Served {
     pub fn read(ctx: &Context) -> Result<Self> {
         let Networks {
             networks, tenants, ..
-        } = router::lookup::networks(ctx)?;
+        } = lookup::networks(ctx)?;
         let served = networks.into_iter().map(|(name, spec)| Network {
             router: spec.tenant.as_ref().and_then(|it| tenants.get(it)).copied(),
             name,

@@ -7,12 +7,13 @@ use netpipe_attach::check::Checker;
 use netpipe_attach::fabric_port;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_tenants::router::{fabric_ports, port_claims};
+use netpipe_tenants::mesh::port_claims;
+use netpipe_tenants::ports::every_host;
 
 struct Ports;
 
 pub(super) fn all(ctx: &Context) -> Result<Objects> {
-    Ok(objects(fabric_ports::exist(ctx)?.then_some(Ok(Ports))))
+    Ok(objects(every_host::exist(ctx)?.then_some(Ok(Ports))))
 }
 
 impl Object for Ports {
@@ -30,7 +31,7 @@ impl Object for Ports {
         let mut diff = Diff::of(Vec::from_iter(
             lost.map(|it| format!("the store does not have a port of {it}")),
         ));
-        for conflict in fabric_ports::conflicts(checker.ctx)? {
+        for conflict in every_host::conflicts(checker.ctx)? {
             diff.lines.push(conflict.to_string());
             diff.remedy.get_or_insert(Remedy::FreePort);
         }

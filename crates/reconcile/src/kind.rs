@@ -7,7 +7,7 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_spec::TenantName;
-use netpipe_tenants::router::Part;
+use netpipe_tenants::Part;
 
 /// A kind is repaired after those before it, and pruned before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -87,7 +87,7 @@ fn chosen(ctx: &Context, scope: Scope<'_>) -> Result<Vec<(Kind, Box<dyn Object>)
         let mut bridges = Kind::Bridge.objects(ctx)?;
         bridges.retain(|one| one.topics(ctx).first().is_some_and(|it| used.contains(it)));
         all.extend(bridges.into_iter().map(of_kind(Kind::Bridge)));
-        let served = netpipe_tenants::router::lookup::networks(ctx)?.networks;
+        let served = netpipe_tenants::lookup::networks(ctx)?.networks;
         let networks = found
             .records
             .iter()

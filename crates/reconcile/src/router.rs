@@ -14,14 +14,14 @@ use netpipe_context::records::membership::File;
 use netpipe_plan::router::names;
 use netpipe_spec::{Exit, HOST_WORD, NETNS_DIR, TenantName};
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::router::{self, Part, Scope, lookup, member};
+use netpipe_tenants::{Part, Scope, access, host_member, lookup};
 
 /// NAT is an object while a network needs it, or something is left of it. So is the host's part as a member.
 pub(super) fn nat(ctx: &Context) -> Result<Objects> {
     let is_needed = lookup::networks(ctx)?.nat().is_needed();
-    let is_there = is_needed || !router::plan(ctx, &Part::Nat)?.is_empty();
-    let is_member =
-        !member::records(ctx)?.is_empty() || !router::plan(ctx, &Part::Member)?.is_empty();
+    let is_there = is_needed || !netpipe_tenants::plan(ctx, &Part::Nat)?.is_empty();
+    let is_member = !host_member::compare::records(ctx)?.is_empty()
+        || !netpipe_tenants::plan(ctx, &Part::Member)?.is_empty();
     let all = [(is_there, Part::Nat), (is_member, Part::Member)].into_iter();
     let mut all = objects(all.filter_map(|(is_there, part)| is_there.then_some(Ok(part))));
     if is_needed {
@@ -61,20 +61,20 @@ impl Object for Part {
 
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff> {
         Ok(Diff::of(
-            router::plan_to(checker.ctx, self, checker.depth)?.lines(),
+            netpipe_tenants::plan_to(checker.ctx, self, checker.depth)?.lines(),
         ))
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
-        router::converge(ctx, Scope::Part(self)).map(drop)
+        netpipe_tenants::converge(ctx, Scope::Part(self)).map(drop)
     }
 
     fn preview(&self, ctx: &Context) -> Result<Vec<String>> {
-        Ok(router::plan(ctx, self)?.commands())
+        Ok(netpipe_tenants::plan(ctx, self)?.commands())
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
-        router::await_commands(ctx, self)
+        netpipe_tenants::await_commands(ctx, self)
     }
 
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
@@ -135,7 +135,7 @@ fn router_topics(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec
         return all;
     };
     // `lan` and `host` follow the host's addresses.
-    if router::access::has_table(ctx, tenant).unwrap_or(true) {
+    if access::has_table(ctx, tenant).unwrap_or(true) {
         all.push(Topic::Routing);
     }
     all.extend(Topic::links(router.uplink.iter().map(|pair| &pair.outside)));
@@ -178,7 +178,7 @@ pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) ->
             // A record that cannot be read may be this tenant's network.
             continue;
         };
-        let done = router::converge(ctx, Scope::UnusedRouter { tenant, force });
+        let done = netpipe_tenants::converge(ctx, Scope::UnusedRouter { tenant, force });
         let done = done.map_err(|error| error.while_doing(&format!("router of {tenant}")));
         pruned.note(format!("router of {tenant}: removed, {reason}"), done);
     }
@@ -186,10 +186,10 @@ pub(super) fn remove_routers(ctx: &Context, force: bool, pruned: &mut Pruned) ->
 }
 
 pub(super) fn remove_nat(ctx: &Context, pruned: &mut Pruned) {
-    let done = router::converge(ctx, Scope::UnusedNat);
+    let done = netpipe_tenants::converge(ctx, Scope::UnusedNat);
     pruned.note("NAT: removed, no network needs it".into(), done);
-    if member::records(ctx).is_ok_and(|all| all.is_empty()) {
-        let done = router::converge(ctx, Scope::Part(&Part::Member));
+    if host_member::compare::records(ctx).is_ok_and(|all| all.is_empty()) {
+        let done = netpipe_tenants::converge(ctx, Scope::Part(&Part::Member));
         pruned.note(
             "table netpipe-host: removed, the host is no member".into(),
             done,

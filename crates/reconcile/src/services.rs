@@ -3,14 +3,14 @@
 use serde_json::{Value, json};
 
 use crate::object::{Diff, Object, Objects, Pruned, Topic, objects};
-use netpipe_attach::backend;
 use netpipe_attach::check::Checker;
+use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::Owner;
 use netpipe_registry::service::Service;
 use netpipe_spec::{TenantName, listed};
-use netpipe_tenants::ipam::service;
+use netpipe_tenants::services;
 
 /// A service that the store does not have as a backend of this host has recorded it.
 struct Lost {
@@ -86,7 +86,7 @@ pub(super) fn collect(ctx: &Context, pruned: &mut Pruned) -> Result<()> {
     if ctx.records.awaits_hosts()? {
         return Ok(());
     }
-    match service::remove_unused(ctx, |_| true, &pruned.released) {
+    match services::admit::remove_unused(ctx, |_| true, &pruned.released) {
         Ok(removed) => pruned
             .done
             .extend(removed.iter().map(|((tenant, name), record)| {

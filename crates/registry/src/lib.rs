@@ -60,7 +60,8 @@ use segment::room;
 
 use record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
 
-const TRIES: u32 = 64;
+/// The attempts of a change while other processes change the same records.
+pub const TRIES: u32 = 64;
 
 #[derive(Clone, Copy)]
 pub struct Registry<'a> {

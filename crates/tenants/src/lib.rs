@@ -1,5 +1,34 @@
-//! Tenants.
+//! Tenants: their networks and routers, and the host's NAT. It must not know containers' links or engines.
+//!
+//! Each subject has a folder. In it, `admit` checks a request and writes its records, `wanted` computes the state of
+//! the kernel from the records without I/O, and the other files compare the kernel with that state. [`converge`] makes
+//! every change of a router. docs/design/routers.md has the reasons.
 
+pub mod access;
+mod change;
 pub mod compose;
+mod converge;
+pub mod drain;
+pub mod exit;
+mod exposure;
+pub mod firewall;
+pub mod host_member;
+pub mod hub;
+mod inside;
 pub mod ipam;
+pub mod lookup;
+pub mod mesh;
+pub mod nat;
+pub mod ports;
 pub mod router;
+pub mod rules;
+pub mod served;
+pub mod services;
+mod tables;
+pub mod transport;
+
+pub use change::Plan;
+pub use converge::{Depth, Part, Scope, await_commands, converge, plan, plan_to};
+
+#[cfg(test)]
+mod tests;

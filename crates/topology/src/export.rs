@@ -12,7 +12,6 @@ use netpipe_host::bridge::host_bridge::own_mac;
 use netpipe_host::bridge::ovs_owner::{OWN_PORT, is_ours};
 use netpipe_host::bridge::{self, Found, ovs_bridge, port};
 use netpipe_host::tunnel::ovs_tunnel;
-use netpipe_plan::router;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_registry::port::PortRecord;
@@ -234,7 +233,8 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
         .map(|it| it.addresses)
         .unwrap_or_default();
     let networks = registry.networks()?;
-    let mut lent = router::gateways_on(networks.iter().map(|(_, spec)| spec), name);
+    let mut lent =
+        netpipe_tenants::served::gateways_on(networks.iter().map(|(_, spec)| spec), name);
     lent.retain(|ip| !recorded.contains(ip));
     let own = found.addresses.iter().map(|address| address.ip);
     out.all(

@@ -18,7 +18,7 @@ use liveness::{Answer, Liveness};
 use netpipe_base::Result;
 use netpipe_context::agent::{Event, What};
 use netpipe_context::{Context, Settings};
-use netpipe_plan::router::{Hub, names};
+use netpipe_plan::router::names;
 use netpipe_reconcile::Kind;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::fabric::NodeRecord;
@@ -28,7 +28,9 @@ use netpipe_resolve::router;
 use netpipe_store::Change;
 use netpipe_sys::lock::locked;
 use netpipe_sys::reach;
-use netpipe_tenants::router::{mesh, services, unreachable};
+use netpipe_tenants::hub::wanted::Hub;
+use netpipe_tenants::mesh::unreachable;
+use netpipe_tenants::{mesh, services};
 
 /// The length of a round of probes.
 const ROUND: Duration = Duration::from_secs(1);

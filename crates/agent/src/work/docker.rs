@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Work;
 use crate::inbox::{GRACE, Hint, Key};
 use crate::queue::Outcome;
-use netpipe_attach::labels::unguarded;
+use netpipe_attach::access::labels::unguarded;
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{Event, What};

@@ -7,8 +7,8 @@ use super::{Work, docker, leases, real};
 use crate::inbox::{GRACE, Hint, IDLE, Key};
 use crate::queue::{GATHER, Outcome};
 use crate::status::Subject;
-use netpipe_attach::backend;
 use netpipe_attach::check::Checker;
+use netpipe_attach::services::backend;
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::What;
@@ -17,8 +17,7 @@ use netpipe_reconcile::{Diff, Id, Object, Remedy, Removal};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{Health, LinkKind, Target, TenantName};
 use netpipe_sys::lock::locked;
-use netpipe_tenants::router;
-use netpipe_tenants::router::Depth;
+use netpipe_tenants::{Depth, Scope, access, lookup, services};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
 const LOCKED: Duration = Duration::from_secs(5);
@@ -304,7 +303,7 @@ pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
         let record = ctx.registry()?.attachment(owner)?;
         let record = record.filter(|it| !it.is_unfinished());
         record.map_or(Ok(false), |it| {
-            Ok(router::access::differs(&ctx, &it)? || router::services::differs(&ctx, &it)?)
+            Ok(access::differs(&ctx, &it)? || services::differs(&ctx, &it)?)
         })
     };
     if differs().unwrap_or(true) {
@@ -319,11 +318,11 @@ pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
     if let Some(paused) = work.paused(&[tenant.to_string()])? {
         return Ok(paused);
     }
-    if !router::lookup::needs_router(&work.reader(None)?, tenant)? {
+    if !lookup::needs_router(&work.reader(None)?, tenant)? {
         let ctx = work.context(None)?;
         let force = false;
-        let scope = router::Scope::UnusedRouter { tenant, force };
-        work.finish(&ctx, router::converge(&ctx, scope))?;
+        let scope = Scope::UnusedRouter { tenant, force };
+        work.finish(&ctx, netpipe_tenants::converge(&ctx, scope))?;
     }
     Ok(Outcome::Done)
 }

@@ -8,8 +8,8 @@ use crate::queue::Outcome;
 use netpipe_attach::fabric_port;
 use netpipe_base::Result;
 use netpipe_reconcile::{Kind, Topic};
-use netpipe_tenants::router::fabric_ports::Share;
-use netpipe_tenants::router::port_claims;
+use netpipe_tenants::mesh::port_claims;
+use netpipe_tenants::ports::every_host::Share;
 
 /// The interval at which a port is tried that a local holder has. The kernel has no event for the end of a socket.
 const RETRY: Duration = Duration::from_secs(2);

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use super::Work;
 use crate::queue::Outcome;
-use netpipe_attach::backend;
+use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::service::DrainRecord;
 use netpipe_spec::Health;
 use netpipe_sys::boot::{self, Phase};
-use netpipe_tenants::router::{self, Part, Scope, drain, lookup, readiness};
+use netpipe_tenants::services::readiness;
+use netpipe_tenants::{Part, Scope, drain, hub, lookup};
 
 /// The time between two looks at the backends that start while the store is unreachable.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -26,7 +27,7 @@ pub(super) fn correct(work: &Work) -> Result<Outcome> {
 fn is_withheld(ctx: &Context) -> Result<bool> {
     let hub = ctx.overlay().map(|_| lookup::open_hub(ctx)).transpose()?;
     hub.flatten()
-        .map_or(Ok(false), |hub| readiness::is_withheld(&hub))
+        .map_or(Ok(false), |hub| hub::compare::is_withheld(&hub))
 }
 
 fn is_due(ctx: &Context) -> Result<bool> {
@@ -49,7 +50,7 @@ fn run(ctx: &Context) -> Result<Outcome> {
         return Ok(Outcome::Again(AGAIN));
     }
     if is_withheld(ctx)? {
-        router::converge(ctx, Scope::Part(&Part::Hub))?;
+        netpipe_tenants::converge(ctx, Scope::Part(&Part::Hub))?;
     }
     // The store's return starts a full pass, which comes here again.
     if !ctx.records.is_offline() {

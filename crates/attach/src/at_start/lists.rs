@@ -1,6 +1,7 @@
 //! The access lists of a starting container, on the links that earlier starts or commands have recorded.
 
-use crate::{access, labels};
+use crate::access;
+use crate::access::labels;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;

@@ -5,10 +5,11 @@ mod lists;
 
 use ipnetwork::IpNetwork;
 
+use crate::access::labels;
 use crate::attach::compare::{counterpart, keep_shape};
 use crate::attach::{self, Change, Outcome};
 use crate::change::remove;
-use crate::{check, labels};
+use crate::check;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
@@ -16,7 +17,8 @@ use netpipe_context::targets::target_state::Presence;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
 use netpipe_spec::{AddressRange, Attachment, Target};
-use netpipe_tenants::ipam::service::{self, Claimed};
+use netpipe_tenants::services;
+use netpipe_tenants::services::admit::Claimed;
 
 /// Makes all attachments that the container requests, or none. Recorded attachments that were made
 /// by hand are restored if possible, but do not block the start.
@@ -114,7 +116,7 @@ fn all_or_none(
     let mut outcomes: Vec<Outcome> = Vec::with_capacity(requests.len());
     let mut new = Claimed::default();
     for request in &requests {
-        new.add(service::missing(
+        new.add(services::admit::missing(
             ctx,
             request.network.as_ref(),
             &request.services,

@@ -7,8 +7,10 @@ pub use super::segment::{Common, Segment};
 use super::addresses::{Source, check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::{gateway, member, served};
+use crate::access::labels;
 use crate::link::{displaced, names, nic, phys, steps, veth};
-use crate::{health, labels, multihomed, offer};
+use crate::multihomed;
+use crate::services::{health, offer};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::site::{Far, Site};
 use netpipe_context::{Context, links};
@@ -24,7 +26,8 @@ use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{Attachment, IfName, LinkKind, Mac, NetworkSpec, NicMode};
 use netpipe_sys::firewall::BridgeRule;
-use netpipe_tenants::ipam::{access, network, service};
+use netpipe_tenants::ipam::network;
+use netpipe_tenants::{access, services};
 
 /// A new attachment's interface name: the requested one, or the first free one.
 pub fn ifname(
@@ -126,8 +129,8 @@ impl Draft {
             named.map_or(Ok(()), member::check_network)?;
             member::refuse_second(&record, records)?;
         }
-        access::admit(ctx, &record.lists(), named)?;
-        service::admit(ctx, &record.service_names(), named)?;
+        access::admit::admit(ctx, &record.lists(), named)?;
+        services::admit::admit(ctx, &record.service_names(), named)?;
         health::begin(ctx, site.place, &mut record);
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),

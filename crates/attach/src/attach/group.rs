@@ -24,7 +24,8 @@ use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{Attachment, Target, shown};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::Lock;
-use netpipe_tenants::ipam::service::{self, Claimed};
+use netpipe_tenants::services;
+use netpipe_tenants::services::admit::Claimed;
 
 /// The maximum number of operations in a transaction (etcd's default of --max-txn-ops).
 pub const OPERATIONS: usize = 128;
@@ -124,8 +125,9 @@ pub fn make(
     }
     let mut claimed = Claimed::default();
     let mut records = plans.iter_mut().flat_map(|plan| &mut plan.records);
-    let claim =
-        |record: &mut AttachmentRecord| service::claim(ctx, record).map(|new| claimed.add(new));
+    let claim = |record: &mut AttachmentRecord| {
+        services::admit::claim(ctx, record).map(|new| claimed.add(new))
+    };
     let admitted = records.try_for_each(claim);
     let done = admitted.and_then(|()| run(ctx, all, plans, locks));
     if !matches!(&done, Ok(Ok(all)) if all.iter().all(Result::is_ok)) {

@@ -10,7 +10,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
     AddressSpec, Attachment, LinkConfig, LinkKind, NetworkName, NetworkSpec, Target, overlap,
 };
-use netpipe_tenants::router::{lookup, member};
+use netpipe_tenants::{host_member, lookup};
 
 /// The options that the host may have. All others are refused, also those that are added later.
 const OPTIONS: [&str; 11] = [
@@ -113,7 +113,7 @@ pub(super) fn refuse_second(record: &AttachmentRecord, others: &[AttachmentRecor
 /// Refuses subnets that the host already routes. Returns a warning for each other subnet of the tenant that stays out
 /// of its reach for that reason.
 pub(super) fn admit_subnets(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
-    let reached = member::reached(ctx, record)?;
+    let reached = host_member::compare::reached(ctx, record)?;
     let obstacle = |subnet| {
         let found = reached.iter().find(|(to, _)| overlap(*to, subnet));
         found.map(|(_, what)| what)

@@ -27,7 +27,8 @@ use ipnetwork::IpNetwork;
 use crate::change::transaction::{self, Reservation};
 use crate::change::{recover, remove, repair};
 use crate::link::veth;
-use crate::{access, backend, dhcp, offer};
+use crate::services::{backend, offer};
+use crate::{access, dhcp};
 use compare::{Difference, conflict, counterpart};
 use extend::extension;
 use group::{New, Replaced};
@@ -43,8 +44,7 @@ use netpipe_registry::Taken;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
 use netpipe_spec::Attachment;
-use netpipe_tenants::ipam::service;
-use netpipe_tenants::router;
+use netpipe_tenants::{Scope, services};
 use open::open;
 
 /// The number of `auto` attempts when another process takes the address first.
@@ -212,7 +212,7 @@ fn in_target(
             let records = recover::target(ctx, &place)?;
             let link = &request.link.name;
             let revived = bridge_upkeep::revive(ctx, link)?;
-            router::converge(ctx, router::Scope::ForRequest(request))?;
+            netpipe_tenants::converge(ctx, Scope::ForRequest(request))?;
             recover::free_ports(ctx, &place.target, request)?;
             let site = open(ctx, (&place, far), &[request], &records);
             let done = site.and_then(|site| work(site, request, &records));
@@ -331,8 +331,8 @@ fn in_place(
         record.network.as_ref(),
         services.as_deref().unwrap_or_default(),
     );
-    service::admit_in(ctx, names, network)?;
-    let new = service::missing(ctx, network, names)?;
+    services::admit::admit_in(ctx, names, network)?;
+    let new = services::admit::missing(ctx, network, names)?;
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {
@@ -428,14 +428,14 @@ fn replace(
         true => error,
         false => error.hint("a replacement keeps the access lists; to drop them, detach first"),
     })?;
-    service::admit_in(ctx, &request.services, request.network.as_ref()).map_err(|error| {
-        match request.services == record.service_names() {
+    services::admit::admit_in(ctx, &request.services, request.network.as_ref()).map_err(
+        |error| match request.services == record.service_names() {
             true => {
                 error.hint("a replacement keeps the services; to leave them, pass --no-service")
             }
             false => error,
-        }
-    })?;
+        },
+    )?;
     let place = site.place;
     let far = site.far.map(|far| far.place);
     // The old attachment's far end may be in a third target.

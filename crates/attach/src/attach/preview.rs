@@ -20,7 +20,7 @@ use netpipe_plan::{Step, lease};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{Attachment, LinkKind};
-use netpipe_tenants::ipam::service;
+use netpipe_tenants::services;
 
 /// The steps an attach would run, as commands. Nothing is changed or reserved.
 pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Vec<String>> {
@@ -53,7 +53,7 @@ pub fn preview(
                 ctx.origin.may_change(record)?;
                 let network = common.network(record.network.as_ref())?;
                 let network = record.network.as_ref().zip(network.as_ref());
-                service::foresee(ctx, services, network, &[])?;
+                services::admit::foresee(ctx, services, network, &[])?;
             }
             if difference.is_same_link() {
                 return Ok(Vec::new());
@@ -76,7 +76,7 @@ pub fn preview(
             let draft = Draft::new(ctx, &mut site, request, &records, segment, &common)?;
             let mut planned = draft.finish(ctx, &mut site, request)?;
             address::foresee(ctx, &planned.record, &common.networks, |_| false)?;
-            service::foresee_record(ctx, &planned.record, &common.networks)?;
+            services::admit::foresee_record(ctx, &planned.record, &common.networks)?;
             let foreseen = lease::foreseen(&planned.record, &site.inside)?;
             planned.steps.extend(foreseen);
             planned.steps
@@ -136,7 +136,7 @@ fn replacement(
     draft.record.host_ifname = keep.or(draft.record.host_ifname);
     draft.record.home = home.cloned().or(draft.record.home);
     let planned = draft.finish(ctx, site, &anew)?;
-    service::foresee_record(ctx, &planned.record, &common.networks)?;
+    services::admit::foresee_record(ctx, &planned.record, &common.networks)?;
     steps.extend(planned.steps);
     steps.extend(lease::foreseen(&planned.record, &site.inside)?);
     Ok(steps)

@@ -9,10 +9,10 @@ use crate::link::names;
 use crate::multihomed::{self, BEHIND, INTERNAL};
 use crate::publish;
 use netpipe_base::{Error, Result};
-use netpipe_plan::router;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
+use netpipe_tenants::served;
 
 type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
@@ -157,7 +157,7 @@ pub fn route(
         record.metric.get_or_insert(INTERNAL);
     }
     let is_used = |to: IpNetwork| record.addresses.iter().any(|own| own.contains(to.ip()));
-    let mut routes = router::routes_inside(spec);
+    let mut routes = served::routes_inside(spec);
     routes.retain(|route| is_used(route.destination) && !record.routes.contains(route));
     record.routes.splice(..0, routes);
     if record.backend.is_some() {
@@ -184,7 +184,7 @@ pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> Attach
         |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);
     if let Some(spec) = spec.filter(|spec| is_member(record, spec) || is_given(spec)) {
         let implied = [
-            router::routes_inside(spec),
+            served::routes_inside(spec),
             multihomed::answers(record, spec),
         ]
         .concat();

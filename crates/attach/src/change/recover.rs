@@ -15,7 +15,7 @@ use netpipe_registry::lifecycle::Phase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_resolve::Place;
 use netpipe_spec::{Attachment, NetworkName, Target};
-use netpipe_tenants::router;
+use netpipe_tenants::Scope;
 
 #[derive(Debug)]
 pub enum Recovered {
@@ -132,7 +132,7 @@ pub fn recover(
     let host = inspect::host_side(ctx, &mut site.host, record)?;
     let others = ctx.registry()?.all_of_target(&record.owner.target)?.records;
     if drift(ctx.boot_id()?, record, &others, &host, &site.inside).is_empty() {
-        router::converge(ctx, router::Scope::Attachments(&[record]))?;
+        netpipe_tenants::converge(ctx, Scope::Attachments(&[record]))?;
         return transaction::finish(ctx, record).map(Recovered::Completed);
     }
     roll_back(ctx, Some(site), record)

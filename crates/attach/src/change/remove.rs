@@ -11,7 +11,7 @@ use netpipe_context::undo::collected;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, Leftover, fault};
 use netpipe_host::bridge::{filtering, host_bridge};
-use netpipe_host::dns_guard;
+use netpipe_host::dns::guard;
 use netpipe_plan::kind::ovs as plan;
 use netpipe_plan::{Side, Step, lease, teardown};
 use netpipe_registry::ends::moved_from;
@@ -22,7 +22,7 @@ use netpipe_spec::{Attachment, LinkKind, Target};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
-use netpipe_tenants::router::services;
+use netpipe_tenants::services;
 
 /// Removes the link itself, wherever it is. Returns the failed steps.
 fn take_down(
@@ -323,7 +323,7 @@ pub fn record(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     unplug(ctx, presence, &record)?;
     publish::withdraw(ctx, &[&record])?;
     if let Presence::Here(place) = presence {
-        dns_guard::release(&record, &place.netns)?;
+        guard::release(&record, &place.netns)?;
     }
     displaced::bequeath(ctx, &record)?;
     registry.release(&record)?;

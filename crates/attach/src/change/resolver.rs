@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use netpipe_base::{Kind, Result};
 use netpipe_context::{Context, agent};
-use netpipe_exec::resolver::{Listed, ResolvConf};
-use netpipe_host::dns_guard;
-use netpipe_host::name_server::{self, is_refused, needs_agent, server_for};
+use netpipe_exec::dns::resolver::{Listed, ResolvConf};
+use netpipe_host::dns::server::{is_refused, needs_agent, server_for};
+use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::starting;
 use netpipe_spec::LinkKind;
-use netpipe_tenants::router;
+use netpipe_tenants::access;
 
 /// Lists the agent first for a running container on a served network, unless the container asks the agent
 /// already. One with servers of its own gets the agent only in the place of Docker's server. A list `out` that
@@ -23,12 +23,12 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     if is_engines
         || ctx.origin.is_engine()
         || record.container.is_none()
-        || name_server::served(ctx, record).is_none()
+        || server::served(ctx, record).is_none()
     {
         return;
     }
     let is_alone = needs_agent(ctx, record);
-    if !is_alone && !name_server::agent_answers(ctx) {
+    if !is_alone && !server::agent_answers(ctx) {
         return;
     }
     let listed = list(ctx, record, is_alone);
@@ -117,7 +117,7 @@ fn note(
     change(&mut noted);
     if noted != now {
         registry.update(&now, &noted)?;
-        router::access::renamed(ctx, &now, &noted)?;
+        access::renamed(ctx, &now, &noted)?;
     }
     Ok(Some(noted))
 }
@@ -141,11 +141,11 @@ pub fn forget(ctx: &Context, former: &AttachmentRecord) {
             && let Ok(left) = left()
             && !left.iter().any(reaches)
         {
-            let next = left.iter().find_map(|it| name_server::gateway_for(ctx, it));
+            let next = left.iter().find_map(|it| server::gateway_for(ctx, it));
             conf.listed = next.map(|server| Listed { server, ..listed });
         }
     });
-    dns_guard::hide_others(ctx, former);
+    guard::hide_others(ctx, former);
 }
 
 fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {

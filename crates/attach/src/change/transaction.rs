@@ -13,7 +13,7 @@ use netpipe_context::undo::with_leftover;
 use netpipe_context::{Context, agent};
 use netpipe_exec::{Executor, fault};
 use netpipe_host::bridge::filtering;
-use netpipe_host::dns_guard;
+use netpipe_host::dns::guard;
 use netpipe_plan::Step;
 use netpipe_plan::router::names;
 use netpipe_registry::Taken;
@@ -22,8 +22,8 @@ use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{NetworkSpec, OutList};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::ipam::service;
-use netpipe_tenants::router;
+use netpipe_tenants::mesh::port_claims;
+use netpipe_tenants::{Scope, services};
 
 /// A pending record to be written.
 pub struct Reservation<'a> {
@@ -216,9 +216,9 @@ impl<'a> Begun<'a> {
                     .try_for_each(|record| begun.prepare(ctx, record))
             })
             // Before the links, so that the tables are ready for the first packet.
-            .and_then(|()| router::converge(ctx, router::Scope::NewAttachments(&pending)))
+            .and_then(|()| netpipe_tenants::converge(ctx, Scope::NewAttachments(&pending)))
             .and_then(|_| begun.executor.run(made))
-            .and_then(|()| router::converge(ctx, router::Scope::Linked(&pending)))
+            .and_then(|()| netpipe_tenants::converge(ctx, Scope::Linked(&pending)))
             .and_then(|_| begun.ask(asked, bridges))
             .and_then(|()| place.still_there())
             .and_then(|()| far_place.map_or(Ok(()), Place::still_there))
@@ -232,13 +232,13 @@ impl<'a> Begun<'a> {
     /// Confirms a link's network and services, and guards the container's DNS before the link exists.
     fn prepare(&mut self, ctx: &Context, record: &AttachmentRecord) -> Result<()> {
         let network = confirm_network(ctx, record)?;
-        service::confirm(ctx, record)?;
-        router::port_claims::claim(ctx, record)?;
+        services::admit::confirm(ctx, record)?;
+        port_claims::claim(ctx, record)?;
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
         self.needs_agent |=
             !record.awaits_engine() && (uses_exit || list.is_some_and(OutList::needs_agent));
-        dns_guard::prepare(record, network.as_ref(), self.netns)
+        guard::prepare(record, network.as_ref(), self.netns)
     }
 
     fn apply_leases(&mut self, ctx: &Context, inside: &Inside) -> Result<()> {
@@ -254,7 +254,7 @@ impl<'a> Begun<'a> {
         let leftover = self.executor.roll_back();
         let new = self.reservations.iter().filter(|one| one.known.is_none());
         for one in new.filter(|_| self.needs_agent) {
-            if let Err(error) = dns_guard::release(one.pending, self.netns) {
+            if let Err(error) = guard::release(one.pending, self.netns) {
                 ctx.warn(error.to_string());
             }
         }

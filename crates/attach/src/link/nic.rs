@@ -24,8 +24,7 @@ pub fn attach_point_of(
     known: Option<Option<Link>>,
 ) -> Result<AttachPoint> {
     if request.link.kind == Some(LinkKind::Routed) {
-        let (link, router) =
-            netpipe_tenants::router::lookup::gateway(ctx, request.network.as_ref())?;
+        let (link, router) = netpipe_tenants::lookup::gateway(ctx, request.network.as_ref())?;
         if link != request.link.name || request.port_vlan().is_some() {
             return Err(Error::usage(
                 "a routed link has no other network than its own, and no VLAN",
@@ -47,7 +46,7 @@ pub fn attach_point_of_record(
     record: &AttachmentRecord,
 ) -> Result<AttachPoint> {
     if record.kind == LinkKind::Routed {
-        let (_, router) = netpipe_tenants::router::lookup::gateway(ctx, record.network.as_ref())?;
+        let (_, router) = netpipe_tenants::lookup::gateway(ctx, record.network.as_ref())?;
         let now = netpipe_plan::router::names::tenant_of(&router.netns, ctx.store_id()?);
         if now != record.tenant {
             return Err(Error::conflict("its network belongs to another tenant now")

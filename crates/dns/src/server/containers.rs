@@ -18,8 +18,9 @@ use super::sockets::Sockets;
 use crate::Notice;
 use crate::sandbox::Sandbox;
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_exec::dns_divert::{self, DOCKERS};
-use netpipe_exec::dns_port::OWN;
+use netpipe_exec::dns::divert;
+use netpipe_exec::dns::divert::DOCKERS;
+use netpipe_exec::dns::port::OWN;
 use netpipe_sys::firewall::OwnTable;
 use netpipe_sys::lock::locked;
 use netpipe_sys::watch;
@@ -148,7 +149,7 @@ async fn listen(server: &Arc<Server>, cookie: u64, sandbox: Sandbox) -> Result<O
     let opened = spawn_blocking(move || {
         sandbox.run(|| {
             let sockets = Sockets::bind(own).or_failed(cannot)?;
-            Ok::<_, Error>((sockets, dns_divert::create()?))
+            Ok::<_, Error>((sockets, divert::create()?))
         })
     });
     let Some((sockets, table)) = opened.await.or_failed(cannot)?.transpose()? else {

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::sandbox::Sandbox;
 use crate::{DATAGRAM, Message, SMALLEST, Upstream, Verdict};
-use netpipe_exec::dns_divert::{DOCKERS, FORWARDER};
+use netpipe_exec::dns::divert::{DOCKERS, FORWARDER};
 
 /// The least time for which a server is heard. A libc with a shorter one takes a late answer during
 /// its next attempt.

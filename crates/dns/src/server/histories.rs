@@ -1,13 +1,12 @@
 //! The lookups of the containers with a list `out`, and the socket at which commands talk to the DNS server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fs, io};
 
 use ipnetwork::IpNetwork;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,10 +18,10 @@ use super::names::Known;
 use crate::lookups::Lookups;
 use crate::{History, Policy, Resolves, to_learn};
 use netpipe_context::agent::DnsRequest;
-use netpipe_exec::resolver;
-use netpipe_plan::router::access::Learnt;
+use netpipe_exec::dns::resolver;
 use netpipe_spec::{OutList, TenantName};
 use netpipe_sys::lock::locked;
+use netpipe_tenants::access::wanted::Learnt;
 
 /// The time for a request and its answer.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -10,12 +10,12 @@ use tokio::task::spawn_blocking;
 use crate::Newest;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Purpose, Settings};
-use netpipe_plan::router::access::{LEARNT_FOR, Learnt};
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::lock::locked;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::router::access::learn;
+use netpipe_tenants::access::learn;
+use netpipe_tenants::access::wanted::{LEARNT_FOR, Learnt};
 
 /// The most learnt addresses of one address of a container. docs/access.md states this number.
 const MOST: usize = 1024;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use super::Server;
 use super::serve::{At, Place};
 use super::sockets::Sockets;
-use netpipe_exec::dns_port::{DNS, OWN, Redirect, Wanted};
+use netpipe_exec::dns::port::{DNS, OWN, Redirect, Wanted};
 
 #[derive(Default)]
 pub(super) struct Listeners {

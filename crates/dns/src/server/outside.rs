@@ -6,7 +6,7 @@ use super::Server;
 use super::forward::Client;
 use crate::sandbox::Sandbox;
 use crate::{Asker, Container, Message, Policy, Resolves, Subject, Verdict};
-use netpipe_tenants::router::access::lan;
+use netpipe_tenants::access::lan;
 
 /// A query that the agent has no own answer for.
 pub(super) struct Outside {

@@ -22,7 +22,7 @@ use super::sockets::Sockets;
 use crate::sandbox::Sandbox;
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Purpose;
-use netpipe_exec::dns_port::DNS;
+use netpipe_exec::dns::port::DNS;
 use netpipe_plan::router::names;
 use netpipe_spec::{NETNS_DIR, StoreId, TenantName};
 use netpipe_sys::lock::locked;

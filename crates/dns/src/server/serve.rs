@@ -16,7 +16,7 @@ use super::Server;
 use super::exchange::{receive, send};
 use super::limits::Backlog;
 use crate::{Account, Asker, DATAGRAM};
-use netpipe_exec::dns_divert::RECEIPTS;
+use netpipe_exec::dns::divert::RECEIPTS;
 use netpipe_spec::TenantName;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.

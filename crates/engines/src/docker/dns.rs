@@ -12,10 +12,10 @@ use ipnetwork::IpNetwork;
 use super::{Driver, records};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
-use netpipe_exec::hosts_file;
-use netpipe_exec::resolver::{Listed, ResolvConf};
-use netpipe_host::dns_guard;
-use netpipe_host::name_server::{self, ANSWERS, is_refused, needs_agent, server_for};
+use netpipe_exec::dns::hosts_file;
+use netpipe_exec::dns::resolver::{Listed, ResolvConf};
+use netpipe_host::dns::server::{ANSWERS, is_refused, needs_agent, server_for};
+use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::Starting;
 use netpipe_resolve::connected::{Endpoint, Endpoints};
@@ -68,7 +68,7 @@ pub fn guard(
     let Some(netns) = netns else { return Ok(()) };
     // The labels have been recorded since the caller has read the record.
     let now = ctx.registry()?.attachment(&record.owner)?;
-    dns_guard::prepare(now.as_ref().unwrap_or(record), network, &netns)
+    guard::prepare(now.as_ref().unwrap_or(record), network, &netns)
 }
 
 /// Gives a container its names in Docker's last call before the first instruction. Docker keeps the container
@@ -94,7 +94,7 @@ pub fn has_joined(
     if !ANSWERS.load(Ordering::Relaxed)
         || starting.is_none()
         || cookie.is_some_and(|cookie| driver.sandboxes.is_answered_in(cookie))
-        || name_server::served(ctx, record).is_none()
+        || server::served(ctx, record).is_none()
     {
         return Ok(());
     }
@@ -103,7 +103,7 @@ pub fn has_joined(
     };
     edit(&file, |conf| {
         if conf.has_only_dockers() && conf.listed.is_none() {
-            let (server, process) = (name_server::server_in(ctx, record, &netns), None);
+            let (server, process) = (server::server_in(ctx, record, &netns), None);
             conf.listed = server.map(|server| Listed { server, process });
         }
     })

@@ -42,7 +42,7 @@ use netpipe_plan::DevRoute;
 use netpipe_spec::{NetworkName, shown};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::ipam::service::Claimed;
+use netpipe_tenants::services::admit::Claimed;
 
 const NETWORK: &str = "NetworkDriver";
 const IPAM: &str = "IpamDriver";

@@ -9,8 +9,9 @@ use std::sync::atomic::Ordering;
 
 use super::{Driver, ifname, records};
 use crate::one_line;
-use netpipe_attach::offer::{self, Other};
-use netpipe_attach::{backend, multihomed, publish};
+use netpipe_attach::services::backend;
+use netpipe_attach::services::offer::{self, Other};
+use netpipe_attach::{multihomed, publish};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
@@ -22,7 +23,7 @@ use netpipe_resolve::{Place, Starting, Wait, created};
 use netpipe_spec::{Health, NetworkSpec, Offer, Publish, RouteSpec, Target, shown};
 use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::ipam::service;
+use netpipe_tenants::services;
 
 /// The other links that the container with this id has, or is getting, in the namespace with this cookie.
 fn other_links(
@@ -87,7 +88,7 @@ pub(super) fn join(
         };
         let network = offer::network_of(ctx, record)?;
         let own = choose(&offer, &network, &Other::of_records(ctx, &links)?);
-        let claimed = service::missing(ctx, record.network.as_ref(), &own.services)?;
+        let claimed = services::admit::missing(ctx, record.network.as_ref(), &own.services)?;
         locked(&driver.new_services).insert(records::endpoint_id(record).into(), claimed);
         let attempt = || give(ctx, (record, &links), &own, Health::Starting);
         let new = match attempt() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::{Args, FromArgMatches};
 
 use crate::options::{OF_COMMANDS, only_for_commands};
-use netpipe_attach::offer::{self, Other};
+use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{attach, engine_host, multihomed};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;

@@ -24,7 +24,7 @@ use netpipe_registry::restored::Restored;
 use netpipe_registry::trust::Removed;
 use netpipe_spec::{Hex32, is_name, shown};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
-use netpipe_tenants::router::awaited::Saved;
+use netpipe_tenants::mesh::awaited::Saved;
 
 /// The allowed clock skew between two hosts, in seconds.
 const MAX_SKEW: u64 = 5 * 60;

@@ -10,7 +10,7 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::{Hosts, VtepRecord};
 use netpipe_resolve::router;
 use netpipe_sys::store_id;
-use netpipe_tenants::router::wireguard;
+use netpipe_tenants::hub::peers;
 
 /// The time between two rounds of pings.
 pub const INTERVAL: Duration = Duration::from_secs(4);
@@ -39,11 +39,11 @@ impl Hearing {
         if self.ended.is_some_and(|at| at.elapsed() < INTERVAL) {
             return Ok(self.hears.clone());
         }
-        let mut watched = own.overlay().wireguard_peers(hosts);
+        let mut watched = netpipe_tenants::hub::wireguard::peers(&own.overlay(), hosts);
         watched.retain(|_, peer| peer.is_watched);
         let store = store_id::read(state_dir).or_failed(|| "cannot read the store's id".into())?;
         let hub = store.map_or(Ok(None), |store| router::find(&names::hub(store)))?;
-        let answering = hub.map(|hub| wireguard::answering(&hub, &watched));
+        let answering = hub.map(|hub| peers::answering(&hub, &watched));
         let answering = answering.transpose()?.unwrap_or_default();
         let missed = BTreeSet::from_iter(watched.into_keys().filter(|it| !answering.contains(it)));
         let spared = missed.difference(&self.missed);

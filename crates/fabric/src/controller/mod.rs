@@ -31,7 +31,7 @@ use netpipe_store::{Cache, KeyRange, Location};
 use netpipe_sys::events::RouteEvents;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
 
 /// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
 /// hosts), and on any other host.

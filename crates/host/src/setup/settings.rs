@@ -108,7 +108,6 @@ mod tests {
         );
     }
 
-    #[cfg(feature = "cluster")]
     #[test]
     fn a_member_stays_unless_another_is_given() {
         let before = "[member]\nname = 'a' # one\n";

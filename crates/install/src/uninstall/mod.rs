@@ -23,7 +23,7 @@ use netpipe_spec::shown;
 use netpipe_store::local::taken::was_taken;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::mesh;
 
 /// The time that an agent without systemd gets to exit.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);

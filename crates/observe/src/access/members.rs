@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use crate::served::Served;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_plan::router::access::{Direction, Lan};
 use netpipe_plan::router::{names, uplinks};
 use netpipe_registry::note::Note;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{Client, Destination, Traffic, Who};
 use netpipe_spec::{InList, OutList, Target, TenantName, listed, shown};
+use netpipe_tenants::access::wanted::{Direction, Lan};
 
 /// What a list does with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]

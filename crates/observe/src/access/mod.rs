@@ -22,11 +22,11 @@ use members::Members;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
-use netpipe_plan::router::access::{MOST_NOTED, NOTED_AT_ONCE};
 use netpipe_registry::record::decode;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{Target, near_miss, shown};
-use netpipe_tenants::router::mesh;
+use netpipe_tenants::access::wanted::{MOST_NOTED, NOTED_AT_ONCE};
+use netpipe_tenants::mesh;
 use notes::Notes;
 
 /// The notes of all hosts that have answered, and the records to read them by.

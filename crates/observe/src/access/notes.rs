@@ -12,11 +12,11 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
 use netpipe_dns::lookups::{self, Lookups};
-use netpipe_plan::router::access::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
 use netpipe_registry::record::{VERSION, encode};
 use netpipe_spec::access::Traffic;
 use netpipe_spec::{Alias, TenantName};
-use netpipe_tenants::router::{access, lookup};
+use netpipe_tenants::access::wanted::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
+use netpipe_tenants::{access, lookup};
 
 /// The most bytes of the pairs in an answer. Every agent's watch of the store receives it.
 const LONGEST: usize = 256 << 10;

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::saved;
 use netpipe_context::Context;
-use netpipe_plan::router::access::NOTED_FOR;
 use netpipe_registry::lease::now;
 use netpipe_spec::TenantName;
 use netpipe_spec::access::Traffic;
+use netpipe_tenants::access::wanted::NOTED_FOR;
 
 const FILE: &str = "probes.json";
 

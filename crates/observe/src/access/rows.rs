@@ -8,9 +8,9 @@ use serde::Serialize;
 use super::Survey;
 use super::members::State;
 use super::seen::Seen;
-use netpipe_plan::router::access::Direction;
 use netpipe_spec::access::Traffic;
 use netpipe_spec::{Target, TenantName};
+use netpipe_tenants::access::wanted::Direction;
 
 /// The traffic from one client to one destination and port. Replicas and address families are added up.
 #[derive(Debug, Serialize)]

@@ -7,9 +7,9 @@ use serde::Serialize;
 use super::Survey;
 use super::members::{Member, Peer, State};
 use super::seen::Seen;
-use netpipe_plan::router::access::Direction;
 use netpipe_spec::access::{ECHO_PORT, Fit, List, MOST_ENTRIES, Traffic};
 use netpipe_spec::{InList, OutList, Target, TenantName, listed};
+use netpipe_tenants::access::wanted::Direction;
 
 /// The most entries that one note repeats.
 const MOST_NAMED: usize = 8;

@@ -3,9 +3,9 @@
 use super::{Check, Status};
 use crate::connections::{Counts, enlarge, full, raise_limit};
 use netpipe_context::Context;
-use netpipe_plan::router::Networks;
 use netpipe_sys::conntrack::{self, Usage};
-use netpipe_tenants::router::lookup;
+use netpipe_tenants::lookup;
+use netpipe_tenants::served::Networks;
 
 const NAME: &str = "connections";
 

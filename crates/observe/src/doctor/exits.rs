@@ -2,12 +2,13 @@
 
 use super::{Check, Status};
 use netpipe_context::Context;
-use netpipe_tenants::router::exit_faults::{self, Fault};
+use netpipe_tenants::exit::faults;
+use netpipe_tenants::exit::faults::Fault;
 
 const NAME: &str = "exit";
 
 pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
-    let reports = match has_store.then(|| exit_faults::reports(ctx, None)) {
+    let reports = match has_store.then(|| faults::reports(ctx, None)) {
         None => return Vec::new(),
         Some(Err(error)) => return vec![Check::of_error(NAME, Status::Warn, &error)],
         Some(Ok(reports)) => reports,

@@ -5,7 +5,7 @@ use crate::fabric::{self, Fault};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::shown;
-use netpipe_tenants::ipam::access;
+use netpipe_tenants::access;
 
 const NAME: &str = "fabric";
 const STATUS: &str = "netpipe fabric status";
@@ -23,7 +23,7 @@ pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Conte
         Ok(status) => of_status(status),
         Err(error) => return vec![Check::of_error(NAME, Status::Warn, &error)],
     };
-    for host in access::older_hosts(ctx).unwrap_or_default() {
+    for host in access::admit::older_hosts(ctx).unwrap_or_default() {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
             shown(&host)

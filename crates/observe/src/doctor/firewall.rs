@@ -11,8 +11,9 @@ use netpipe_host::firewall::Survey;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
-use netpipe_tenants::router;
-use netpipe_tenants::router::fabric_ports::Share;
+use netpipe_tenants::lookup;
+use netpipe_tenants::ports::every_host;
+use netpipe_tenants::ports::every_host::Share;
 
 /// The records are read only if the store `answers`.
 pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
@@ -44,7 +45,7 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
         let check = Check::new("firewall", Status::Warn, one.detail).fix(one.fix);
         check.if_used(real.is_none_or(|real| nth < real))
     });
-    let conflicts = answers.then(|| router::fabric_ports::conflicts(ctx).unwrap_or_default());
+    let conflicts = answers.then(|| every_host::conflicts(ctx).unwrap_or_default());
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
         Check::new("ports", Status::Warn, conflict.to_string())
             .fix("move the holder of the port, or publish the service at another one")
@@ -75,14 +76,14 @@ fn recorded(
         }
     }
     survey.fabric()?;
-    let served = router::lookup::networks(ctx)?;
+    let served = lookup::networks(ctx)?;
     for name in served.networks.keys() {
-        survey.way_out(&served, name)?;
+        netpipe_tenants::firewall::outbound_access(survey, &served, name)?;
     }
     for record in ctx.registry()?.published()? {
-        survey.ports(&served, &record)?;
+        netpipe_tenants::firewall::ports(survey, &served, &record)?;
     }
-    survey.fabric_ports(&served, &Share::of_host(ctx)?.forwards)?;
+    netpipe_tenants::firewall::fabric_ports(survey, &served, &Share::of_host(ctx)?.forwards)?;
     for tunnel in registry.tunnels()? {
         let name = tunnel.name.as_str();
         survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use netpipe_attach::labels::unguarded;
+use netpipe_attach::access::labels::unguarded;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, HostOptions, Purpose};
 use netpipe_host::setup::Places;

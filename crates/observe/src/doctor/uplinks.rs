@@ -7,10 +7,12 @@ use ipnetwork::IpNetwork;
 use super::{Check, Status};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links, uplink_range};
-use netpipe_plan::router::{Networks, names};
+use netpipe_plan::router::names;
 use netpipe_spec::overlap;
 use netpipe_sys::policy::{self, Selector};
-use netpipe_tenants::router::{lookup, uplinks};
+use netpipe_tenants::lookup;
+use netpipe_tenants::nat::uplinks;
+use netpipe_tenants::served::Networks;
 
 const NAME: &str = "uplinks";
 

@@ -5,7 +5,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Transport};
 use netpipe_sys::probe::{Discipline, Feature};
-use netpipe_tenants::router::lookup;
+use netpipe_tenants::lookup;
 
 #[derive(Debug, Default)]
 pub struct Used {

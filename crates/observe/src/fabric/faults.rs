@@ -13,7 +13,7 @@ use netpipe_registry::keys;
 use netpipe_registry::lease::now;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::listed;
-use netpipe_tenants::router;
+use netpipe_tenants::Part;
 
 /// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
 pub(super) fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
@@ -155,7 +155,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
             START.into(),
         );
     }
-    if let Some(line) = router::plan(ctx, &router::Part::Hub)?
+    if let Some(line) = netpipe_tenants::plan(ctx, &Part::Hub)?
         .lines()
         .first()
         .filter(|_| agent::process(&ctx.state_dir).is_none())

@@ -14,12 +14,13 @@ use serde::Serialize;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::{File, Membership};
-use netpipe_plan::router::{names, relay, relays};
+use netpipe_plan::router::names;
 use netpipe_registry::fabric::{NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_spec::Transport;
 use netpipe_sys::reach::{self, Connection};
-use netpipe_tenants::router::{self, drain, mesh};
+use netpipe_tenants::hub::wireguard::{relay, relays};
+use netpipe_tenants::{drain, lookup, mesh};
 
 /// The hosts that are probed at once.
 const AT_ONCE: usize = 64;
@@ -138,7 +139,7 @@ fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
 
 /// Probes hosts, given by number and MTU. None without a hub.
 fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
-    let Some(hub) = router::lookup::open_hub(ctx)? else {
+    let Some(hub) = lookup::open_hub(ctx)? else {
         return Ok(None);
     };
     // A thread is in the namespace of the one that starts it.

@@ -5,7 +5,7 @@ use super::model::{Edge, EdgeKind, NodeKind, State};
 use crate::fabric;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_tenants::router::lookup::open_hub;
+use netpipe_tenants::lookup::open_hub;
 
 pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
     let Some(overlay) = ctx.overlay() else {

@@ -7,7 +7,7 @@ use netpipe_context::Context;
 use netpipe_context::hints::complete;
 use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
-use netpipe_tenants::router::lookup::{needs_router, open_router};
+use netpipe_tenants::lookup::{needs_router, open_router};
 
 /// Adds the served networks of this host, also those without containers.
 pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) {

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::list::Listed;
 use crate::served::Served;
 use netpipe_context::Context;
-use netpipe_plan::router::access::Direction;
 use netpipe_spec::TenantName;
 use netpipe_store::prometheus::{Kind, Labels, Text};
-use netpipe_tenants::router::access;
+use netpipe_tenants::access;
+use netpipe_tenants::access::wanted::Direction;
 
 /// Writes nothing on a host without lists.
 pub(super) fn write(

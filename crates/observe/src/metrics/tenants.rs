@@ -12,7 +12,7 @@ use netpipe_context::Context;
 use netpipe_spec::{Target, TenantName};
 use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_sys::conntrack;
-use netpipe_tenants::router::lookup::{self, needs_router, open_router};
+use netpipe_tenants::lookup::{self, needs_router, open_router};
 
 struct Tenant<'a> {
     networks: usize,

@@ -13,12 +13,13 @@ use serde::Serialize;
 use crate::list::{self, Kernel};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_plan::router::services::Offer;
 use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
 use netpipe_spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
-use netpipe_tenants::router::{mesh, unreachable};
+use netpipe_tenants::mesh;
+use netpipe_tenants::mesh::services::Offer;
+use netpipe_tenants::mesh::unreachable;
 
 #[derive(Debug, Default)]
 pub struct Services {

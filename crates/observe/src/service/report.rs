@@ -12,8 +12,9 @@ use netpipe_registry::record::{AttachmentRecord, Owner, VERSION, decode, encode}
 use netpipe_registry::{host, keys};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
-use netpipe_tenants::router::fabric_ports::{self, Conflict};
-use netpipe_tenants::router::lookup::open_router;
+use netpipe_tenants::lookup::open_router;
+use netpipe_tenants::ports::every_host;
+use netpipe_tenants::ports::every_host::Conflict;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -37,7 +38,7 @@ impl Report {
         Ok(Self {
             version: VERSION,
             connections: connections(ctx)?,
-            conflicts: fabric_ports::conflicts(ctx)?,
+            conflicts: every_host::conflicts(ctx)?,
         })
     }
 }

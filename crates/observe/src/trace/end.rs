@@ -12,7 +12,7 @@ use netpipe_spec::Target;
 use netpipe_sys::addr::Address;
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::router::lookup::open_router;
+use netpipe_tenants::lookup::open_router;
 
 pub(super) struct End {
     pub name: String,

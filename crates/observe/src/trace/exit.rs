@@ -2,16 +2,16 @@
 
 use super::{Stop, Walk};
 use netpipe_base::Result;
-use netpipe_plan::router::exit::Outbound;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::Flow;
-use netpipe_tenants::router::exit_faults::Fault;
-use netpipe_tenants::router::{exit, lookup};
+use netpipe_tenants::exit::faults::Fault;
+use netpipe_tenants::exit::wanted::Outbound;
+use netpipe_tenants::{exit, lookup};
 
 impl Walk<'_> {
     /// The way of the destination's family, if the tenant has an exit.
     pub(super) fn exit_of(&self, tenant: &TenantName) -> Result<Option<Outbound>> {
-        let mut all = exit::outbound(self.ctx, &lookup::networks(self.ctx)?)?.into_iter();
+        let mut all = exit::compare::outbound(self.ctx, &lookup::networks(self.ctx)?)?.into_iter();
         Ok(all.find(|it| it.tenant == *tenant && it.address.is_ipv6() == self.address.is_ipv6()))
     }
 

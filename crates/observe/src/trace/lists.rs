@@ -16,15 +16,15 @@ use crate::access::members::{Member, Peer, Zone};
 use crate::access::probes::{self, Probe};
 use netpipe_context::Context;
 use netpipe_dns::lookups;
-use netpipe_host::name_server::agent_answers;
-use netpipe_plan::router::access::{Direction, LOOPBACK, Lan};
+use netpipe_host::dns::server::agent_answers;
 use netpipe_plan::router::names;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{Destination, Ports, Traffic};
 use netpipe_spec::{Alias, Protocol, listed, shown};
 use netpipe_sys::reach;
-use netpipe_tenants::router::{access, mesh};
+use netpipe_tenants::access::wanted::{Direction, LOOPBACK, Lan};
+use netpipe_tenants::{access, mesh};
 
 /// The most packets of a probe that passes, in both directions: a connection that is greeted and closed at once.
 const OF_CONNECTION: u64 = 8;

@@ -7,14 +7,14 @@ use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::connections;
 use netpipe_base::Result;
-use netpipe_plan::router::{
-    NAT_TABLE, NEIGHBOURS_TABLE, ROUTER_TABLE, TRANSPORT_TABLE, access, exit,
-};
 use netpipe_sys::firewall::{self, Stopping};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::reach::{self, Connection};
 use netpipe_sys::{conntrack, counters, neigh, neighbour, sysctl};
+use netpipe_tenants::router::neighbours::NEIGHBOURS_TABLE;
+use netpipe_tenants::rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
+use netpipe_tenants::{access, exit};
 
 /// Sends probes and explains why they do not arrive. `expected` is the stop that the configuration
 /// predicts.
@@ -280,12 +280,12 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
             format!("tenant `{tenant}` has reached its limit on outbound connections"),
             connections::raise_limit(tenant),
         ),
-        _ if rule.table == access::TABLE => (
+        _ if rule.table == access::wanted::TABLE => (
             "an access list in the router denies them, although the recorded lists do not"
                 .to_owned(),
             "netpipe check --repair".to_owned(),
         ),
-        _ if rule.table == exit::TABLE => (
+        _ if rule.table == exit::wanted::TABLE => (
             format!(
                 "tenant `{tenant}` may send only through its exit, and the packets would take \
                  another route"

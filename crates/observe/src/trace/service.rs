@@ -13,11 +13,12 @@ use super::wiring::Wiring;
 use super::{Spot, Stop, Trace, Walk, follow, named};
 use crate::service::{Backend, Service, lack};
 use netpipe_base::{Error, Result};
-use netpipe_plan::router::services::Front as InRouter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Protocol, Target, listed};
 use netpipe_sys::reach::{self, Connection};
-use netpipe_tenants::router::{fabric_ports, mesh, services};
+use netpipe_tenants::ports::every_host;
+use netpipe_tenants::services::wanted::Front as InRouter;
+use netpipe_tenants::{mesh, services};
 
 /// The traces to a service's name or address; none if the destination is no service of the source's tenants.
 pub(super) fn at_address(
@@ -257,7 +258,7 @@ impl Front<'_> {
     /// The stop at a port on every host that this host has left to another holder.
     fn taken(&self, port: u16) -> Option<Stop> {
         let ctx = self.wiring.ctx;
-        let mut all = fabric_ports::conflicts(ctx).ok()?.into_iter();
+        let mut all = every_host::conflicts(ctx).ok()?.into_iter();
         let found =
             all.find(|one| one.protocol == Protocol::Tcp && one.port == port && !one.is_open)?;
         let (name, holder) = (&self.service.name, found.holder);

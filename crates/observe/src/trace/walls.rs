@@ -11,8 +11,8 @@ use crate::served::Network;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, Protocol, TenantName};
 use netpipe_sys::link::Link;
-use netpipe_tenants::router::lookup::open_router;
-use netpipe_tenants::router::{self, Part, mesh};
+use netpipe_tenants::lookup::open_router;
+use netpipe_tenants::{Part, mesh};
 
 pub(super) fn has(record: &AttachmentRecord, ip: IpAddr) -> bool {
     record.own_addresses().iter().any(|held| held.ip() == ip)
@@ -66,7 +66,7 @@ impl Wiring<'_> {
             .into_iter()
             .filter(|it| self.network_of(it).is_some())
             .collect();
-        let lines = |part| Some(router::plan(self.ctx, &part).ok()?.lines());
+        let lines = |part| Some(netpipe_tenants::plan(self.ctx, &part).ok()?.lines());
         let first = |part| lines(part)?.into_iter().next();
         let mut tenants = served.iter().filter_map(|record| record.tenant.as_ref());
         let of_router = tenants.find_map(|tenant| {

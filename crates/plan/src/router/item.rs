@@ -67,7 +67,7 @@ impl Item {
         key.starts_with("net/ipv6/") || key.starts_with("net/bridge/")
     }
 
-    pub(super) fn global(key: &str, value: &'static str) -> Self {
+    pub fn global(key: &str, value: &'static str) -> Self {
         let (link, key) = (None, format!("net/{key}"));
         Self::Setting { link, key, value }
     }

@@ -1,23 +1,15 @@
 //! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a route
 //! for each container.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde::{Deserialize, Serialize};
-
-use super::access::Member;
-use super::services::Offers;
 use super::{Item, names};
 use netpipe_registry::fabric::{Hosts, NodeRecord, VtepRecord};
-use netpipe_registry::record::AddressRecord;
-use netpipe_spec::{
-    Encap, IfName, LEAST_MTU_OF_IPV6, Mac, NetworkName, StoreId, TenantName, Transport, TunnelKind,
-};
+use netpipe_spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, StoreId, Transport, TunnelKind};
 use netpipe_sys::static_route::StaticRoute;
 
 /// That of the outer packets. An inherited one would end multicast at the first router.
-pub(super) const TTL: u8 = 64;
+pub const TTL: u8 = 64;
 
 /// That of a link of layer 2. A bridge would drop a larger frame in silence; VXLAN fragments it, or tells
 /// its sender what fits (`skb_tunnel_check_pmtu`, since Linux 5.9).
@@ -47,24 +39,6 @@ pub struct Tunnel {
     pub mtu: u32,
     /// That other namespace; none for the host's.
     pub below: Option<String>,
-}
-
-/// All hosts of a fabric, and on which of the others each address is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mesh {
-    pub hosts: Hosts,
-    pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
-    /// The names of the other hosts' containers. They are read only for access lists.
-    #[serde(default)]
-    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, Member>>,
-    /// The services, and their backends on the other hosts. They are read only for the table of services.
-    #[serde(default)]
-    pub services: Offers,
-}
-
-/// The other host that has an address. One that this host has too stays here.
-pub fn place<'h>(held: &'h AddressRecord, own: &str) -> Option<&'h str> {
-    held.host().filter(|_| !held.involves(own))
 }
 
 impl Overlay {
@@ -117,7 +91,7 @@ impl Overlay {
         }
     }
 
-    pub(super) fn vxlan(&self, name: IfName, vni: u32, mac: Mac, store: StoreId) -> Tunnel {
+    pub fn vxlan(&self, name: IfName, vni: u32, mac: Mac, store: StoreId) -> Tunnel {
         let is_carried = self.transport != Transport::Vxlan;
         let is_routed = name == names::overlay() || name == names::probes();
         let port = self.port.filter(|_| !is_carried);
@@ -144,7 +118,7 @@ impl Overlay {
     }
 
     /// The link for the routes to other hosts, with its state. Tenant 0 is the hub.
-    pub(super) fn routed(&self, tenant: u16, store: StoreId) -> (Tunnel, [Item; 2]) {
+    pub fn routed(&self, tenant: u16, store: StoreId) -> (Tunnel, [Item; 2]) {
         let name = if tenant == 0 {
             names::probes()
         } else {
@@ -193,15 +167,5 @@ impl Overlay {
             link: Some(names::overlay()),
             mtu: (mtu < self.routed_mtu()).then_some(mtu),
         }
-    }
-
-    /// The routes to the containers of a network.
-    pub fn routes<'m>(
-        &'m self,
-        mesh: &'m Mesh,
-        network: &NetworkName,
-    ) -> impl Iterator<Item = StaticRoute<IfName>> + use<'m> {
-        let all = mesh.places.get(network).into_iter().flatten();
-        all.filter_map(|(ip, host)| Some(self.route(*ip, mesh.hosts.0.get(host)?)))
     }
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
-use super::{Item, names, tenant};
+use super::{Item, names, port};
 use netpipe_spec::overlap;
 
 const PREFIX: u8 = 18;
@@ -66,7 +66,7 @@ impl UplinkRange {
         let [_, router] = names::uplink_ends(number, false);
         let (to, link) = (self.address(number, false), names::uplink(number));
         self.0
-            .map(|_| tenant::route(to.into(), Some(&link), Some(router.ip())))
+            .map(|_| port::route(to.into(), Some(&link), Some(router.ip())))
     }
 }
 

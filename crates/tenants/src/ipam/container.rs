@@ -9,14 +9,12 @@ use super::stale;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
+use netpipe_registry::TRIES;
 use netpipe_registry::pool::Pool;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
-
-/// The number of attempts when a chosen address turns out to be taken.
-const TRIES: u32 = 64;
 
 /// One container's request in a network.
 pub struct Request<'a> {

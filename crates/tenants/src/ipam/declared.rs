@@ -3,12 +3,12 @@
 //! Its `users` name the records of those Docker networks. A user counts for as long as its record exists, so
 //! removing a host's records is all that a host's removal has to do.
 
-use super::network;
-use super::register::{self, TRIES};
+use super::{network, register};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::listed;
 use netpipe_host::setup;
+use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec};

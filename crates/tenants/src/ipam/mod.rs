@@ -1,15 +1,12 @@
 //! Address management. This file serves engines that create the links themselves: their addresses
 //! are reservations whose note names the holder.
 
-pub mod access;
 pub mod container;
 pub mod declared;
 pub mod defaults;
-pub mod exit;
 pub mod network;
 mod register;
 pub mod served;
-pub mod service;
 pub mod stale;
 mod stopped;
 pub mod tenant;

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
-use super::{access, exit, stopped};
-use crate::router;
+use super::stopped;
+use crate::{Scope, access, exit, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::listed;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted};
 use netpipe_host::bridge::ovs_bridge;
-use netpipe_host::{firewall, setup};
+use netpipe_host::setup;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_resolve::host;
@@ -49,7 +49,7 @@ pub fn add_for(
     };
     let admit = |spec: &NetworkSpec| {
         if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
-            exit::refuse_other(ctx, tenant, Some(wanted))?;
+            exit::admit::refuse_other(ctx, tenant, Some(wanted))?;
         }
         admit_unused(ctx, name, spec)
     };
@@ -79,8 +79,8 @@ pub fn add_for(
     }
     if spec.is_served() {
         let new = [(name.clone(), spec.clone())];
-        router::converge(ctx, router::Scope::Networks(&[], &new))?;
-        firewall::warn_of_network(ctx, name, &spec);
+        crate::converge(ctx, Scope::Networks(&[], &new))?;
+        crate::firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
 }
@@ -104,8 +104,8 @@ pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Resul
 }
 
 fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
-    access::admit_defaults(ctx, name, None, spec)?;
-    exit::admit(ctx, name, spec)?;
+    access::admit::admit_defaults(ctx, name, None, spec)?;
+    exit::admit::admit(ctx, name, spec)?;
     refuse_members(ctx, name, spec.tenant.is_some())?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
@@ -117,7 +117,7 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     } else if by_user && let Some(podman) = setup::devices::podman_of(ctx) {
         podman.warn_if_none(ctx, name);
     }
-    firewall::warn_of_network(ctx, name, spec);
+    crate::firewall::warn_of_network(ctx, name, spec);
     let is_joined = spec.tenant.is_some() && ctx.overlay().is_some();
     if spec.is_served() && !is_joined && ctx.records.knows_other_hosts() {
         ctx.warn(format!(
@@ -151,8 +151,8 @@ pub fn admit_change(
     old: &NetworkSpec,
     spec: &NetworkSpec,
 ) -> Result<()> {
-    access::admit_defaults(ctx, name, Some(old), spec)?;
-    exit::admit(ctx, name, spec)?;
+    access::admit::admit_defaults(ctx, name, Some(old), spec)?;
+    exit::admit::admit(ctx, name, spec)?;
     let place = |one: &NetworkSpec| {
         (
             one.tenant.clone(),
@@ -262,7 +262,7 @@ pub fn del(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let registry = ctx.registry()?;
     let Some(record) = registry.network_record(name)? else {
         registry.del_networks(&[name])?;
-        return router::converge(ctx, router::Scope::Leftovers).map(|_| false);
+        return crate::converge(ctx, Scope::Leftovers).map(|_| false);
     };
     register::delete(ctx, &[(name.clone(), record)])?;
     setup::refresh(ctx);
@@ -336,10 +336,7 @@ fn link_of(ctx: &Context, name: NetworkName) -> Result<Meant> {
                 false => (LinkKind::Bridge, bridge),
             }
         }
-        None if spec.is_routed() => (
-            LinkKind::Routed,
-            router::lookup::gateway(ctx, Some(&name))?.0,
-        ),
+        None if spec.is_routed() => (LinkKind::Routed, lookup::gateway(ctx, Some(&name))?.0),
         None => {
             return Err(Error::usage(format!("network `{name}` names no bridge"))
                 .hint("specify the link itself, with --network for the addresses")

@@ -1,23 +1,21 @@
 //! Writes and deletes the records of networks, and has the host follow those that it serves. If it cannot, the
 //! records are put back, and the host follows again.
 
-use super::{exit, served, stopped};
-use crate::router;
+use super::{served, stopped};
+use crate::{Scope, exit};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
-use netpipe_host::{dns_guard, setup};
+use netpipe_host::dns::guard;
+use netpipe_host::setup;
 use netpipe_plan::router::{choose, renumber};
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::host;
 use netpipe_registry::lease::now;
 use netpipe_registry::numbers::Numbers;
 use netpipe_registry::record::NetworkRecord;
+use netpipe_registry::{TRIES, host};
 use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
 use netpipe_sys::capability::{self, Capability};
-
-/// The attempts while other processes change networks.
-pub(super) const TRIES: usize = 64;
 
 type Named = (NetworkName, NetworkRecord);
 
@@ -43,7 +41,7 @@ pub(super) fn put(
         let mut spec = served::complete(ctx, name, request.clone(), &all)?;
         let known = registry.network_record(name)?;
         // The change of another network of the tenant may have brought the wanted exit along.
-        let with_exit = before.map(|one| exit::with(one, spec.exit.as_ref()));
+        let with_exit = before.map(|one| exit::admit::with(one, spec.exit.as_ref()));
         match &known {
             _ if known.as_ref() == before || known == with_exit => {}
             Some(known) if before.is_none() => {
@@ -60,7 +58,7 @@ pub(super) fn put(
             refuse_unprivileged()?;
         }
         admit(&spec)?;
-        let siblings = exit::share((name, &mut spec), before, &all);
+        let siblings = exit::admit::share((name, &mut spec), before, &all);
         let chosen = spec.tenant.as_ref().map(|it| number(ctx, it, &all));
         let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
@@ -74,8 +72,12 @@ pub(super) fn put(
             ..record.clone()
         };
         ctx.interrupt.check()?;
-        let follower =
-            |(name, one): &Named| (name.clone(), exit::with(one, record.spec.exit.as_ref()));
+        let follower = |(name, one): &Named| {
+            (
+                name.clone(),
+                exit::admit::with(one, record.spec.exit.as_ref()),
+            )
+        };
         let mut written = vec![(name.clone(), record.clone())];
         written.extend(siblings.iter().map(follower));
         if !registry.put_networks(&written, numbers.flatten().as_ref(), revision)? {
@@ -83,7 +85,7 @@ pub(super) fn put(
         }
         let old = Vec::from_iter(known.map(|one| (name.clone(), one)));
         follow_or_undo(ctx, (&old, &written[..1]), &siblings)?;
-        exit::warn(ctx, &record.spec);
+        exit::admit::warn(ctx, &record.spec);
         return Ok(Put::Written(Box::new(record.spec)));
     }
     Err(Error::failed("other processes keep changing the networks").hint("try again"))
@@ -191,10 +193,10 @@ pub(super) fn refuse_unprivileged() -> Result<()> {
 fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
     let spec = |(name, record): &Named| (name.clone(), record.spec.clone());
     let [before, after] = &[old, new].map(|records| Vec::from_iter(records.iter().map(spec)));
-    let converge = || router::converge(ctx, router::Scope::Networks(before, after)).map(drop);
+    let converge = || crate::converge(ctx, Scope::Networks(before, after)).map(drop);
     match (before.as_slice(), after.as_slice()) {
         ([(_, old)], [(name, new)]) if old.outbound != new.outbound => {
-            dns_guard::change_network(ctx, name, new, converge)
+            guard::change_network(ctx, name, new, converge)
         }
         _ => converge(),
     }
@@ -215,7 +217,7 @@ fn follow_or_undo(
     let with_new_exit = with_new_exit.filter(|_| old.iter().chain(siblings).any(has_other_exit));
     let follow = |ctx: &Context, from: &[Named], to: &[Named]| {
         follow(ctx, from, to)?;
-        with_new_exit.map_or(Ok(()), |tenant| dns_guard::change_tenant(ctx, tenant))
+        with_new_exit.map_or(Ok(()), |tenant| guard::change_tenant(ctx, tenant))
     };
     let Err(error) = fault::point("the record").and_then(|()| follow(ctx, old, new)) else {
         return Ok(());

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{filtering, ovs_bridge};
-use netpipe_host::upstream::Upstream;
+use netpipe_host::dns::upstream::Upstream;
 use netpipe_plan::router::choose;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::{defaults, register};
-use crate::router;
+use crate::{Part, Scope, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
 use netpipe_host::setup;
 use netpipe_plan::router::names;
+use netpipe_registry::TRIES;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Exit, IfName, NetworkName, NetworkSpec, TenantName, near_miss};
 
@@ -32,7 +33,7 @@ pub struct Tenant {
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
-    let served = router::lookup::networks(ctx)?;
+    let served = lookup::networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
         attachments
@@ -49,8 +50,8 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
         Ok(Tenant {
             name: name.clone(),
             router: names::netns(name, ctx.store_id()?),
-            is_up: router::lookup::open_router(ctx, name)?.is_some(),
-            is_needed: router::lookup::needs_router(ctx, name)?,
+            is_up: lookup::open_router(ctx, name)?.is_some(),
+            is_needed: lookup::needs_router(ctx, name)?,
             uplink: has_way_out.then(|| names::uplink(*number)),
             max_connections: served.max_connections(name),
             exit: served.exits.get(name).cloned(),
@@ -96,14 +97,14 @@ pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<
     while_doing(&format!("cannot change tenant `{name}`"), || {
         register::refuse_unprivileged()?;
         let before = write_limit(ctx, name, most)?;
-        let part = router::Part::Router(name.clone());
-        let Err(error) = router::converge(ctx, router::Scope::Part(&part)) else {
+        let part = Part::Router(name.clone());
+        let Err(error) = crate::converge(ctx, Scope::Part(&part)) else {
             return Ok(());
         };
         let ctx = ctx.uninterruptible();
         write_limit(&ctx, name, before)?;
         // What has failed may fail again, and has then left the earlier limit in force.
-        let _ = router::converge(&ctx, router::Scope::Part(&part));
+        let _ = crate::converge(&ctx, Scope::Part(&part));
         Err(error.hint("the limit has not changed"))
     })
 }
@@ -111,7 +112,7 @@ pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<
 /// Writes the limit into all networks of a tenant, and returns the earlier one.
 fn write_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<Option<u32>> {
     let registry = ctx.registry()?;
-    for _ in 0..register::TRIES {
+    for _ in 0..TRIES {
         let (revision, mut all) = registry.networks_now()?;
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         let mut before = None;
@@ -132,7 +133,7 @@ pub fn del(ctx: &Context, name: &TenantName) -> Result<Vec<NetworkName>> {
         all.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         if all.is_empty() {
             // A command that was killed may have left the router.
-            return router::converge(ctx, router::Scope::Leftovers).map(|_| Vec::new());
+            return crate::converge(ctx, Scope::Leftovers).map(|_| Vec::new());
         }
         register::delete(ctx, &all)?;
         setup::refresh(ctx);

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use super::change::Change;
-use super::{Named, pair};
+use super::pair;
+use super::wanted::{Leg, Router};
+use crate::change::Change;
+use crate::served::Named;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{filtering, host_bridge, ovs_bridge};
 use netpipe_plan::kind::{self, bridge, ovs};
-use netpipe_plan::router::{Leg, Router, names};
+use netpipe_plan::router::names;
 use netpipe_plan::{OvsStep, RouterStep, Side, Step, VlanStep, Within};
-use netpipe_registry::record::{auto_bridge, is_auto_bridge};
+use netpipe_registry::record::auto_bridge;
 use netpipe_resolve::host::{self, AttachPoint, Bridge};
 use netpipe_resolve::ovs::OvsBridge;
 use netpipe_resolve::router::Contents;
@@ -22,17 +24,11 @@ use netpipe_sys::ovsdb::{self, NewPort};
 use netpipe_sys::{bridge_vlan, firewall};
 
 /// The bridges that earlier changes of a plan will have made or prepared.
-pub(super) type Prepared = BTreeSet<IfName>;
-
-/// Whether a bridge is there by somebody's choice, and not only for its users. It may have a trunk.
-pub(super) fn is_chosen(ctx: &Context, name: &IfName) -> Result<bool> {
-    let found = links::find(&mut ctx.host_netlink()?, name)?;
-    Ok(found.is_some_and(|link| !link.alias.as_deref().is_some_and(is_auto_bridge)))
-}
+pub(crate) type Prepared = BTreeSet<IfName>;
 
 /// A network's bridge, and the steps that make it or set it up. A missing one is made as for an attachment,
 /// so it goes when it has no port and no address.
-pub(super) fn bridge(
+pub(crate) fn bridge(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &IfName,
@@ -68,7 +64,7 @@ pub(super) fn bridge(
 }
 
 /// The change that a leg needs, and whether its pair is made anew.
-pub(super) fn plan(
+pub(crate) fn plan(
     ctx: &Context,
     host: &mut NetlinkSocket,
     router: (&Router, &Contents),
@@ -218,20 +214,20 @@ fn unplug(ctx: &Context, name: &IfName, mark: &str) -> Step {
 }
 
 /// The step that takes a leg out of Open vSwitch, if it is in there. Its row outlasts the link.
-pub(super) fn leave_switch(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
+pub(crate) fn leave_switch(ctx: &Context, name: &IfName, mark: &str) -> Option<Step> {
     let mut client = ctx.has_switch().then(|| ctx.switch().ok())??;
     let (_, port) = ovsdb::port_of(&mut client, name.as_str()).ok()??;
     (port.mark() == Some(mark)).then(|| unplug(ctx, name, mark))
 }
 
 /// The legs of networks that are gone.
-pub(super) fn legs_of(gone: &[Named]) -> impl Iterator<Item = IfName> {
+pub(crate) fn legs_of(gone: &[Named]) -> impl Iterator<Item = IfName> {
     let bridged = gone.iter().filter(|(_, spec)| spec.vlan.is_some());
     bridged.map(|(name, _)| names::leg(name))
 }
 
 /// Removes the bridges that were there only for networks that are gone.
-pub(super) fn leave_bridges(ctx: &Context, gone: &[Named]) -> Result<()> {
+pub(crate) fn leave_bridges(ctx: &Context, gone: &[Named]) -> Result<()> {
     let bridges: BTreeSet<_> = gone
         .iter()
         .filter_map(|(_, spec)| spec.bridge.as_ref())
@@ -246,7 +242,7 @@ pub(super) fn leave_bridges(ctx: &Context, gone: &[Named]) -> Result<()> {
 
 /// The steps that remove a bridge's firewall rules if nothing needs them, and the bridge if it was made for
 /// its users and is unused by then.
-pub(super) fn leave_bridge(
+pub(crate) fn leave_bridge(
     ctx: &Context,
     host: &mut NetlinkSocket,
     name: &IfName,

@@ -1,22 +1,23 @@
 //! The veth pairs between a router and the host.
 
+use super::wanted::{Pair, Router};
 use netpipe_base::{Error, Result};
 use netpipe_context::links;
-use netpipe_plan::router::{Pair, Router, names};
+use netpipe_plan::router::names;
 use netpipe_plan::{RouterStep, Side, Step, Within};
 use netpipe_resolve::router::Contents;
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// A pair's end on the host.
-pub(super) struct End {
+pub(crate) struct End {
     /// None if the pair is to be made.
     pub link: Option<Link>,
     /// The steps that make the pair and mark it, as far as that is needed. Its end on the host is down.
     pub steps: Vec<Step>,
 }
 
-pub(super) fn plan(
+pub(crate) fn plan(
     host: &mut NetlinkSocket,
     (router, there): (&Router, &Contents),
     pair: &Pair,

@@ -12,13 +12,13 @@ use netpipe_context::messages::{commands, listed};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, NewBridge, addresses, port};
 use netpipe_host::lifecycle;
-use netpipe_plan::router;
 use netpipe_reconcile::Kind;
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::place::canonical;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{Attachment, IfName};
+use netpipe_tenants::served;
 
 /// The work for one bridge.
 #[derive(Debug)]
@@ -208,7 +208,7 @@ fn leaving(
         all.extend(&made.addresses);
     }
     let specs = survey.networks.iter().map(|(_, record)| &record.spec);
-    let gateways = router::gateways_on(specs, &item.name);
+    let gateways = served::gateways_on(specs, &item.name);
     all.retain(|ip| !item.addresses.contains(ip) && !gateways.contains(ip));
     all.sort();
     all.dedup();

@@ -217,7 +217,7 @@ fn foreseen(
             let (spec, store) = (common.network(request.network.as_ref())?, ctx.store_id()?);
             let gateway = request.network.as_ref().zip(spec);
             let gateway = gateway.and_then(|(name, spec)| {
-                netpipe_plan::router::gateway(name, spec, store, ctx.overlay())
+                netpipe_tenants::served::gateway(name, spec, store, ctx.overlay())
             });
             gateway.map(AttachPoint::Router)
         }

@@ -10,7 +10,8 @@ use netpipe_attach::attach::group::{self, Job, OPERATIONS};
 use netpipe_attach::attach::{self, Change, Outcome};
 use netpipe_attach::change::{recover, remove};
 use netpipe_attach::detach::{self, Which};
-use netpipe_attach::{access, backend, publish, shape};
+use netpipe_attach::services::backend;
+use netpipe_attach::{access, publish, shape};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
@@ -21,7 +22,8 @@ use netpipe_registry::record::{AttachmentRecord, State};
 use netpipe_resolve::Place;
 use netpipe_spec::{IfName, Publish, Shape, Target};
 use netpipe_sys::lock;
-use netpipe_tenants::ipam::service::{self, Claimed};
+use netpipe_tenants::services;
+use netpipe_tenants::services::admit::Claimed;
 
 /// Runs the plans, and reports each item.
 pub(super) fn attachments(
@@ -265,7 +267,7 @@ fn act(
     let request = &item.request;
     let unknown = || Error::failed("there is no record of it");
     let mut record = item.record.clone();
-    let new = service::missing(ctx, request.network.as_ref(), &request.services)?;
+    let new = services::admit::missing(ctx, request.network.as_ref(), &request.services)?;
     undos.extend((!new.is_empty()).then_some(Undo::Unclaim(new)));
     if let Some((before, lists)) = item.record.as_ref().zip(item.lists.clone()) {
         record = Some(access::set(ctx, before, lists, |_| {})?);

@@ -4,10 +4,12 @@ mod in_place;
 mod name_clash;
 
 use super::transaction::{self, Reservation};
+use crate::access::labels;
+use crate::dhcp;
 use crate::inspect::drift::{Drift, needs_rebuild};
 use crate::inspect::{drift, host_side, missing_rules};
 use crate::link::{displaced, names, nic, phys, steps, veth};
-use crate::{backend, dhcp, health, labels};
+use crate::services::{backend, health};
 use in_place::{mending, mending_far};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -16,7 +18,8 @@ use netpipe_context::targets::site::{Far, Site};
 use netpipe_context::undo::commit_or_undo;
 use netpipe_host::address::neighbours;
 use netpipe_host::bridge::filtering;
-use netpipe_host::{dns_guard, firewall};
+use netpipe_host::dns::guard;
+use netpipe_host::firewall;
 use netpipe_plan::kind::ovs;
 use netpipe_plan::{Step, default_routes, lease, policy_step, teardown};
 use netpipe_registry::record::{AttachmentRecord, State};
@@ -25,7 +28,7 @@ use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::BridgeRule;
 use netpipe_sys::link::Link;
-use netpipe_tenants::router;
+use netpipe_tenants::Scope;
 
 /// If a missing firewall rule is to be restored, warns about other rules that drop the same
 /// packets.
@@ -53,10 +56,10 @@ pub fn record(
         .then(|| backend::reclaim(ctx, &record.owner))
         .transpose()?;
     let record = claimed.as_ref().unwrap_or(record);
-    router::converge(ctx, router::Scope::ForRecord(record))?;
+    netpipe_tenants::converge(ctx, Scope::ForRecord(record))?;
     let is_in_place = !record.awaits_engine() && record.is_of(ctx.boot_id()?, site.inside.cookie);
-    if is_in_place && dns_guard::set(ctx, record, &site.place.netns)? {
-        dns_guard::hide_others(ctx, record);
+    if is_in_place && guard::set(ctx, record, &site.place.netns)? {
+        guard::hide_others(ctx, record);
     }
     let repaired = loop {
         match attempt(ctx, site, record, all) {
@@ -65,7 +68,7 @@ pub fn record(
         }
     };
     if repaired.is_some() {
-        router::converge(ctx, router::Scope::Linked(&[record]))?;
+        netpipe_tenants::converge(ctx, Scope::Linked(&[record]))?;
         // Check this last, since the attachment is useful without that route.
         policy_step::refuse_clash(record, &site.inside)?;
     }

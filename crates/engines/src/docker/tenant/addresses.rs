@@ -15,7 +15,7 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
-use netpipe_exec::hosts_file;
+use netpipe_exec::dns::hosts_file;
 use netpipe_plan::{Side, Step};
 use netpipe_registry::pool::Pool;
 use netpipe_registry::record::AttachmentRecord;

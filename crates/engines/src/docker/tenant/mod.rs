@@ -15,6 +15,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::docker::{Declaration, DockerNetwork, UNNAMED};
 use netpipe_spec::{AddressRange, Lists, NetworkName, NetworkSpec, TenantName, shown};
+use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{self, declared};
 
 /// `CreateNetwork`: records what the network asks for.
@@ -32,10 +33,10 @@ pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<(
         })?;
         // The tenant keeps an exit whose link is down or missing at the moment.
         if let Some(exit) = &wanted.exit
-            && ipam::exit::of(ctx, &tenant)?.as_ref() != Some(exit)
+            && exit::admit::of(ctx, &tenant)?.as_ref() != Some(exit)
         {
-            ipam::exit::refuse_other(ctx, &tenant, Some(exit))?;
-            ipam::exit::refuse_unknown(ctx, exit)?;
+            exit::admit::refuse_other(ctx, &tenant, Some(exit))?;
+            exit::admit::refuse_unknown(ctx, exit)?;
         }
         let _lock = network::lock(ctx)?;
         let declaration = Declaration {

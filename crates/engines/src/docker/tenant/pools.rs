@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_exec::resolver;
+use netpipe_exec::dns::resolver;
 use netpipe_spec::overlap;
 use netpipe_sys::procfile;
 

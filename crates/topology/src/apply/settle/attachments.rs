@@ -17,7 +17,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::topology::{AttachmentItem, Problems};
 use netpipe_spec::{Attachment, NetworkName, NetworkSpec, Topology};
-use netpipe_tenants::ipam::{access, network, service};
+use netpipe_tenants::ipam::network;
+use netpipe_tenants::{access, services};
 
 /// An attachment of the file, and its record.
 struct Asked<'s> {
@@ -142,9 +143,9 @@ fn in_network(
         found => {
             let network = found.map(|(name, spec)| (name, spec));
             served::foresee(request, network)?;
-            access::admit(ctx, &request.lists(), network)?;
+            access::admit::admit(ctx, &request.lists(), network)?;
             let own = Vec::from_iter(request.static_addresses().map(|address| address.ip));
-            service::foresee(ctx, &request.services, network, &own)
+            services::admit::foresee(ctx, &request.services, network, &own)
         }
     }
 }

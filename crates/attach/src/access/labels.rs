@@ -1,0 +1,197 @@
+//! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
+
+use std::collections::BTreeMap;
+
+use crate::access;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::labels::Labelled;
+use netpipe_resolve::{Engine, Place};
+use netpipe_spec::access::labels::{IN, OUT, is_list};
+use netpipe_spec::{Lists, Offer, Publish, ServiceLabel, ServiceName, shown};
+
+/// The lists in the labels of a target. Its engine is asked only if it has such labels.
+pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
+    let engine = || Engine::connect(place.engine.as_deref());
+    Lists::of_labels(&place.labels.without_images(engine, &ctx.interrupt)?)
+}
+
+/// The lists of a link for which `asked` were given. Such an option takes precedence over a label.
+pub fn complete(ctx: &Context, place: &Place, asked: Lists) -> Result<Lists> {
+    let labelled = lists_of(ctx, place)?;
+    let lists = asked.or(labelled.clone());
+    if !ctx.origin.is_engine() && labelled.or(lists.clone()) != lists {
+        ctx.warn_once(format!(
+            "the specified access list replaces the label of `{}` on this link, but the label may \
+             apply again at the container's next start",
+            place.target
+        ));
+    }
+    Ok(lists)
+}
+
+/// Gives the record of an earlier container the lists in the labels of the one that has its name now. Returns the
+/// record if it may have changed.
+pub(crate) fn hand_over(
+    ctx: &Context,
+    place: &Place,
+    record: &AttachmentRecord,
+) -> Result<Option<AttachmentRecord>> {
+    if place.container == record.container || !place.labels.has_lists() {
+        return Ok(None);
+    }
+    let lists = lists_of(ctx, place)?.or(record.lists());
+    access::set(ctx, record, lists, |_| {}).map(Some)
+}
+
+/// A warning for each way in which the labels of a running container have no effect. With `id`, only that
+/// container is looked at.
+pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
+    let mut containers = ctx.engine()?.labelled(id, &ctx.interrupt)?;
+    containers.retain(|container| container.is_running);
+    let mut warnings = Vec::new();
+    for container in &containers {
+        let labels = &container.labels;
+        let own = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+        let mut found = Vec::new();
+        for name in labels.names().filter(|name| !own.contains_key(*name)) {
+            let remedy = match is_list(name) {
+                true => "the list, write it differently, such as with a comma at its end",
+                false => "it, write it differently, such as with a space at its end",
+            };
+            found.push(format!(
+                "its label `{}` has no effect, because its image has the same label; to keep {remedy}",
+                shown(name)
+            ));
+        }
+        if !own.is_empty() {
+            let links = links(ctx, container)?;
+            if own.keys().any(|name| is_list(name)) {
+                found.extend(gaps(container, &own, &links));
+            }
+            found.extend(unoffered(ctx, container, &own, &links)?);
+        }
+        let name = shown(&container.name);
+        warnings.extend(found.iter().map(|why| format!("container `{name}`: {why}")));
+    }
+    Ok(warnings)
+}
+
+/// The start of a container's id, which is one of its names on Docker's networks.
+fn short(id: &str) -> &str {
+    id.get(..12).unwrap_or(id)
+}
+
+/// The attachments in a container's network namespace.
+fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
+    if !ctx.records.exist() {
+        return Ok(Vec::new());
+    }
+    let owner = container.network_mode.strip_prefix("container:");
+    let endpoints = container.networks.values().map(String::as_str);
+    let mut words: Vec<_> = endpoints.filter(|id| short(id).len() == 12).collect();
+    words.push(short(owner.unwrap_or(&container.id)));
+    ctx.registry()?.attachments_naming(&words)
+}
+
+fn gaps(
+    container: &Labelled,
+    labels: &BTreeMap<String, String>,
+    links: &[AttachmentRecord],
+) -> Vec<String> {
+    let lists = match Lists::of_labels(labels) {
+        Ok(lists) => lists,
+        Err(error) => return vec![format!("{error}; {}", error.hints().join("; "))],
+    };
+    if container.network_mode == "host" {
+        return vec!["its access lists have no effect, because it uses the host's network".into()];
+    }
+    if container.network_mode.starts_with("container:") {
+        let differ = links.is_empty() || !links.iter().all(|link| has_all(link, &lists));
+        return Vec::from_iter(differ.then(|| SHARED.to_owned()));
+    }
+    let mut found = Vec::new();
+    for (network, endpoint) in &container.networks {
+        let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
+        let is_netpipes = own.any(|own| {
+            let name = own.engine_and_name().map(|(_, name)| name);
+            own.container == *endpoint || name == Some(network.as_str())
+        });
+        found.extend((!is_netpipes).then(|| {
+            format!(
+                "its access lists have no effect on network `{}`, which is not netpipe's; connect \
+                 it only to networks created with `netpipe network add`",
+                shown(network)
+            )
+        }));
+    }
+    for link in links {
+        let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
+        let lacks_out = lists.outbound.is_some() && link.outbound.is_none();
+        let labels = [(IN, lacks_in), (OUT, lacks_out)].into_iter();
+        found.extend(labels.filter(|(_, lacks)| *lacks).map(|(label, _)| {
+            let ifname = &link.owner.ifname;
+            format!(
+                "its label {label} is not in force on `{ifname}`; restart it on a routed network of a tenant"
+            )
+        }));
+    }
+    found
+}
+
+/// Why a container is no backend, or lacks the ports of its label.
+fn unoffered(
+    ctx: &Context,
+    container: &Labelled,
+    labels: &BTreeMap<String, String>,
+    links: &[AttachmentRecord],
+) -> Result<Option<String>> {
+    let offer = match Offer::of_labels(labels) {
+        Ok(offer) => offer,
+        Err(error) => return Ok(Some(format!("{error}; {}", error.hints().join("; ")))),
+    };
+    let is_served = |name: &ServiceName| {
+        links
+            .iter()
+            .flat_map(AttachmentRecord::services)
+            .any(|it| it.name == *name)
+    };
+    let is_published = |port: &&Publish| {
+        let mut all = links.iter().flat_map(|link| &link.publish);
+        all.any(|other| other.clash(port).is_some())
+    };
+    if offer.services.iter().all(is_served) {
+        let mut closed = offer.ports.iter().filter(|port| !is_published(port));
+        let label = Offer::PUBLISH;
+        return Ok(closed
+            .next()
+            .map(|port| format!("port {port} of its label {label} is not published")));
+    }
+    let mut can_serve = false;
+    for name in links.iter().filter_map(|link| link.network.as_ref()) {
+        let network = ctx.registry()?.network(name)?;
+        can_serve |= network.is_some_and(|it| it.why_unrouted().is_none());
+    }
+    let why = if container.network_mode.starts_with("container:") {
+        "it uses the network of another container or of a pod; give the label to that container or pod"
+    } else if can_serve {
+        "it was not applied at the start; restart the container, or for a link of `netpipe attach`, pass --service"
+    } else {
+        "none of its networks is a routed network of a tenant; connect it to one created with `netpipe network add`"
+    };
+    let label = ServiceLabel::NAME;
+    Ok(Some(format!(
+        "its label {label} has no effect, because {why}"
+    )))
+}
+
+/// Why the lists of a sidecar, or of a member of a pod, have no effect.
+pub(crate) const SHARED: &str = "its access lists cannot be enforced, because it uses the network \
+                                 of another container or of a pod; give the labels to that \
+                                 container or pod";
+
+/// Whether a link has exactly these lists, as far as they are given.
+pub(crate) fn has_all(link: &AttachmentRecord, lists: &Lists) -> bool {
+    lists.clone().or(link.lists()) == link.lists()
+}

@@ -1,0 +1,116 @@
+//! Changes the access lists and the names of an attachment in place, and finds entries that match nothing.
+
+pub mod labels;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::amend;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::dns::guard;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::access::Who;
+use netpipe_spec::{InList, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss};
+use netpipe_tenants::{Scope, access};
+
+/// Gives an attachment exactly these lists of its own, and whatever names `name` adds to its record, all or
+/// nothing. Its link stays. Returns the new record.
+pub fn set(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    lists: Lists,
+    name: impl FnOnce(&mut AttachmentRecord),
+) -> Result<AttachmentRecord> {
+    let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+        let lists = lists.of_target(&before.owner.target);
+        if lists != before.lists() {
+            admit(ctx, &lists, before.network.as_ref())?;
+        }
+        (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
+        name(after);
+        Ok(None)
+    };
+    amend::run(ctx, &record.owner, "the access lists", change, follow)
+}
+
+/// Has the router and the container's DNS follow a record that has been written.
+fn follow(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
+    let converge =
+        || netpipe_tenants::converge(ctx, Scope::Attachments(&[before, after])).map(drop);
+    match before.outbound == after.outbound || after.awaits_engine() {
+        true => converge(),
+        false => guard::change(ctx, after, converge),
+    }
+}
+
+/// [`ipam::access::admit`] for a network that is known by its name.
+pub(super) fn admit(ctx: &Context, lists: &Lists, network: Option<&NetworkName>) -> Result<()> {
+    let spec = match network.filter(|_| !lists.is_empty()) {
+        Some(name) => ctx.registry()?.network(name)?,
+        None => None,
+    };
+    access::admit::admit(ctx, lists, network.zip(spec.as_ref()))
+}
+
+/// A warning for each name or network in a list `in` that its tenant does not have on any host. It covers the
+/// lists of one target, or else those of this host's attachments and of all networks.
+pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<String>> {
+    let registry = ctx.registry()?;
+    let networks = registry.readable_networks()?;
+    let mut own = registry.attachments_naming(&["\"in\":"])?;
+    own.retain(|record| target.is_none_or(|target| record.owner.target == *target));
+    let defaults = networks.iter().filter(|_| target.is_none());
+    let defaults = defaults.filter_map(|(name, spec)| {
+        let subject = format!("network `{name}`");
+        Some((subject, spec.tenant.as_ref()?, spec.inbound.as_ref()?))
+    });
+    let own = own.iter().filter_map(|record| {
+        let subject = format!("`{}`", record.owner.target);
+        Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
+    });
+    let lists: BTreeSet<_> = defaults.chain(own).collect();
+    if lists.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut names: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
+    let (here, elsewhere) = (registry.attachments()?, registry.attachments_elsewhere()?);
+    for record in here.records.iter().chain(&elsewhere.records) {
+        if let Some(tenant) = &record.tenant {
+            let of_tenant = names.entry(tenant.clone()).or_default();
+            of_tenant.extend(record.names());
+        }
+    }
+    let (mut warnings, none) = (Vec::new(), BTreeSet::new());
+    for (subject, tenant, list) in lists {
+        let names = names.get(tenant).unwrap_or(&none);
+        let found = unknown(list, (tenant, names), &networks).into_iter();
+        warnings.extend(found.map(|what| format!("the list `in` of {subject} names {what}")));
+    }
+    Ok(warnings)
+}
+
+fn unknown(
+    list: &InList,
+    (tenant, names): (&TenantName, &BTreeSet<String>),
+    networks: &[(NetworkName, NetworkSpec)],
+) -> Vec<String> {
+    let networks = networks.iter();
+    let networks = networks.filter(|(_, spec)| spec.tenant.as_ref() == Some(tenant));
+    let networks: BTreeSet<_> = networks.map(|(name, _)| format!("net:{name}")).collect();
+    let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
+    let describe = |client: &Who| {
+        let (known, kind) = match client {
+            Who::Name(_) => (names, "attached container"),
+            Who::Network(_) => (&networks, "network"),
+            _ => return None,
+        };
+        let word = Some(client.to_string()).filter(|word| !known.contains(word))?;
+        let near = near_miss(&word, known.iter().map(String::as_str));
+        let near = near.map(|near| format!("; did you mean `{near}`?"));
+        Some(format!(
+            "`{word}`, but tenant `{tenant}` has no such {kind}{}",
+            near.unwrap_or_default()
+        ))
+    };
+    clients.into_iter().filter_map(describe).collect()
+}

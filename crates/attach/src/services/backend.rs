@@ -1,0 +1,94 @@
+//! Changes the services and the health of an attachment in place.
+
+use crate::{amend, fabric_port, publish};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::{Health, ServiceName};
+use netpipe_tenants::services::admit::Claimed;
+use netpipe_tenants::{Scope, services};
+
+/// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
+pub fn set(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    services: &[ServiceName],
+    health: Health,
+) -> Result<AttachmentRecord> {
+    change(ctx, &record.owner, |record| {
+        record.set_services(services);
+        record.set_health(health);
+        Ok(())
+    })
+}
+
+/// Gives an attachment the services and the health of its earlier record back.
+pub fn restore(ctx: &Context, before: &AttachmentRecord) -> Result<AttachmentRecord> {
+    change(ctx, &before.owner, |now| {
+        now.backend.clone_from(&before.backend);
+        Ok(())
+    })
+}
+
+/// Gives the store those services of a backend that it has lost, and the backend the addresses that they have now.
+pub fn reclaim(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
+    change(ctx, owner, |_| Ok(()))
+}
+
+/// Edits the record in one change: claims its services, admits its ports, and has the router follow.
+pub fn change(
+    ctx: &Context,
+    owner: &Owner,
+    edit: impl FnOnce(&mut AttachmentRecord) -> Result<()>,
+) -> Result<AttachmentRecord> {
+    let mut claimed = Claimed::default();
+    let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
+        edit(after)?;
+        claimed = services::admit::claim(ctx, after)?;
+        match before.service_of_ports() == after.service_of_ports()
+            && before.publish == after.publish
+        {
+            true => Ok(None),
+            false => publish::admit(ctx, after, Some(before)),
+        }
+    };
+    let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
+        services::admit::confirm(ctx, after)?;
+        fabric_port::follow(ctx, before, after)?;
+        netpipe_tenants::converge(ctx, Scope::Attachments(&[before, after])).map(drop)
+    };
+    amend::run(ctx, owner, "its services", change, follow).inspect_err(|_| claimed.undo(ctx))
+}
+
+/// Records a backend's health, and has this host's router follow. Returns the record, or none if it is no backend.
+///
+/// The health is a fact and no request, so a failure of the router does not take it back.
+pub fn set_health(
+    ctx: &Context,
+    owner: &Owner,
+    health: Health,
+) -> Result<Option<AttachmentRecord>> {
+    let after = record_health(ctx, owner, health)?;
+    services::attachments(ctx, &Vec::from_iter(&after))?;
+    Ok(after)
+}
+
+/// The same without the router, for a caller that has it follow several backends at once.
+pub fn record_health(
+    ctx: &Context,
+    owner: &Owner,
+    health: Health,
+) -> Result<Option<AttachmentRecord>> {
+    let _target = ctx.lock_target(&owner.target)?;
+    let registry = ctx.registry()?;
+    let before = registry.attachment(owner)?;
+    let Some(before) = before.filter(|record| record.backend.is_some()) else {
+        return Ok(None);
+    };
+    let mut after = before.clone();
+    after.set_health(health);
+    if after != before {
+        registry.update(&before, &after)?;
+    }
+    Ok(Some(after))
+}

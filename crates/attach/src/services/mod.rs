@@ -1,0 +1,5 @@
+//! An attachment as a backend of services.
+
+pub mod backend;
+pub mod health;
+pub mod offer;

@@ -1,0 +1,245 @@
+//! Chooses the links that get the services and ports in a container's labels.
+//!
+//! Engines connect a container's networks one by one. The container is a backend once in each tenant, and one link
+//! has the ports. A backend's ports belong to its service, so both are on the same link.
+
+use std::net::IpAddr;
+
+use crate::services::{backend, health};
+use crate::{multihomed, publish};
+use netpipe_base::Result;
+use netpipe_context::targets::site::Site;
+use netpipe_context::{Context, Origin};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{Attachment, NetworkSpec, Offer, Publish, ServiceName, TenantName};
+
+/// Another link of the same container.
+#[derive(Debug, Default)]
+pub struct Other {
+    /// The tenant in which it is a backend.
+    backend_in: Option<TenantName>,
+    has_way_out: bool,
+    ports: Vec<Publish>,
+}
+
+impl Other {
+    pub fn of_request(request: &Attachment, network: &NetworkSpec) -> Self {
+        let is_backend = !request.services.is_empty();
+        Self {
+            backend_in: network.tenant.clone().filter(|_| is_backend),
+            has_way_out: network.has_way_out(),
+            ports: request.publish.clone(),
+        }
+    }
+
+    pub fn is_backend_in(&self, network: &NetworkSpec) -> bool {
+        self.backend_in.is_some() && self.backend_in == network.tenant
+    }
+
+    pub fn of_records(ctx: &Context, all: &[AttachmentRecord]) -> Result<Vec<Self>> {
+        let each = all.iter().map(|record| {
+            Ok(Self {
+                backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
+                has_way_out: network_of(ctx, record)?.has_way_out(),
+                ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
+            })
+        });
+        each.collect()
+    }
+}
+
+/// The network of an attachment, which is also internal if the engine's network is.
+pub fn network_of(ctx: &Context, record: &AttachmentRecord) -> Result<NetworkSpec> {
+    let mut network = match &record.network {
+        Some(name) => ctx.registry()?.network(name)?.unwrap_or_default(),
+        None => NetworkSpec::default(),
+    };
+    network.internal |= record.engine_network.as_ref().is_some_and(|it| it.internal);
+    Ok(network)
+}
+
+/// The part of an offer that a link in `network` gets. A link with outbound access takes the services from an
+/// internal one, which cannot have ports.
+pub fn share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Offer {
+    let is_preferred = |other: &Other| {
+        other.is_backend_in(network) && (other.has_way_out || !network.has_way_out())
+    };
+    let serves = network.why_unrouted().is_none() && !others.iter().any(is_preferred);
+    let publishes = network.has_way_out() && (serves || offer.services.is_empty());
+    Offer {
+        services: Vec::from_iter(offer.services.iter().filter(|_| serves).cloned()),
+        ports: match publishes {
+            true => left(offer, others).ports,
+            false => Vec::new(),
+        },
+    }
+}
+
+/// The part of an offer that none of these links has.
+pub fn left(offer: &Offer, links: &[Other]) -> Offer {
+    let mut left = offer.clone();
+    if links.iter().any(|link| link.backend_in.is_some()) {
+        left.services.clear();
+    }
+    let held = || links.iter().flat_map(|link| &link.ports);
+    left.ports
+        .retain(|port| held().all(|other| other.clash(port).is_none()));
+    left
+}
+
+/// [`share`] for a container's last link. It also gets all that no link can have, so that the checks of its
+/// network refuse the container with the cause.
+pub fn last_share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Offer {
+    let (own, mut left) = (share(offer, network, others), left(offer, others));
+    if !own.services.is_empty() {
+        left.services = own.services;
+    }
+    left
+}
+
+/// The attachments that engines' networks have in the network namespace with this cookie.
+pub fn connected(ctx: &Context, cookie: u64) -> Result<Vec<AttachmentRecord>> {
+    let boot_id = ctx.boot_id()?;
+    let mut links = ctx.registry()?.attachments_naming(&[&cookie.to_string()])?;
+    links.retain(|link| link.is_of(boot_id, cookie) && link.engine_network.is_some());
+    Ok(links)
+}
+
+/// Adds its share of an offer to the request of a plugin. Returns the container's other links, for [`retire`].
+pub fn add(
+    ctx: &Context,
+    offer: &Offer,
+    (request, network): (&mut Attachment, &NetworkSpec),
+    is_last: bool,
+) -> Result<Vec<AttachmentRecord>> {
+    if offer.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut links = connected(ctx, ctx.place(&request.target, None)?.netns.cookie()?)?;
+    links.retain(|link| Some(&link.owner.ifname) != request.ifname.as_ref());
+    let choose = if is_last { last_share } else { share };
+    let own = choose(offer, network, &Other::of_records(ctx, &links)?);
+    if !own.services.is_empty() {
+        request.services = own.services;
+    }
+    let bound = request.publish.len();
+    Offer::add_ports(&mut request.config.publish, &own.ports);
+    // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
+    let mut labelled = request.publish[bound..].to_vec();
+    // The attach checks a port on every host, unless the service has it already.
+    labelled.retain(|port| !port.fabric);
+    publish::refuse_hosts(&ctx.for_origin(Origin::Netpipe), &labelled)?;
+    Ok(links)
+}
+
+/// Takes the services from a container's other links in the tenant of a new backend. A failure is a warning,
+/// because the container then only counts twice.
+pub fn retire(ctx: &Context, new: &AttachmentRecord, others: &[AttachmentRecord]) {
+    let is_rival = |other: &&AttachmentRecord| {
+        let is_engines = other.engine_network.is_some() || other.at_start.is_some();
+        is_engines && other.tenant == new.tenant && other.service_names() == new.service_names()
+    };
+    for other in others.iter().filter(is_rival) {
+        if let Some(own) = &other.backend
+            && let Err(error) = backend::set(ctx, other, &[], own.health)
+        {
+            ctx.warn(format!("{} stays a backend: {error}", other.owner));
+        }
+    }
+}
+
+/// The addresses of those services that exist. The others will get theirs in the network of their first backend.
+pub fn addresses(
+    ctx: &Context,
+    network: &NetworkSpec,
+    services: &[ServiceName],
+) -> Result<Vec<IpAddr>> {
+    let mut all = Vec::new();
+    for (tenant, name) in network.tenant.iter().cycle().zip(services) {
+        let found = ctx.registry()?.service(tenant, name)?;
+        all.extend(found.into_iter().flat_map(|it| it.addresses));
+    }
+    Ok(all)
+}
+
+/// Changes the services of an attachment. A new backend with further links gets the routes for its answers, which the
+/// repair then adds.
+pub(crate) fn with_services(
+    ctx: &Context,
+    site: &Site<'_>,
+    record: &AttachmentRecord,
+    services: &[ServiceName],
+) -> Result<AttachmentRecord> {
+    let (network, inside) = (network_of(ctx, record)?, &site.inside);
+    let own = inside.link(&record.owner.ifname).map(|link| link.index);
+    let has_others = inside.routes.iter().any(|route| Some(route.link) != own);
+    let addresses = addresses(ctx, &network, services)?;
+    let others = ctx.registry()?.of_target(&record.owner.target)?;
+    backend::change(ctx, &record.owner, |now| {
+        let is_new = now.backend.is_none();
+        now.set_services(services);
+        if is_new {
+            health::begin(ctx, site.place, now);
+        }
+        if is_new && has_others {
+            multihomed::add_answers(now, &network);
+        }
+        if has_others {
+            multihomed::add_service_routes(now, &network, &addresses, &others);
+        }
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NetworkSpec, Offer, Other, last_share, share};
+
+    fn network(tenant: &str, internal: bool, layer2: bool) -> NetworkSpec {
+        NetworkSpec {
+            tenant: tenant.parse().ok(),
+            internal,
+            layer2,
+            ..NetworkSpec::default()
+        }
+    }
+
+    #[test]
+    fn a_container_is_a_backend_once_in_each_tenant() {
+        let offer = Offer {
+            services: vec!["api".parse().unwrap()],
+            ports: vec!["80:80".parse().unwrap()],
+        };
+        let backend = |has_way_out: bool| Other {
+            backend_in: "a".parse().ok(),
+            has_way_out,
+            ports: offer.ports[..usize::from(has_way_out)].to_vec(),
+        };
+        let (open, inner) = (network("a", false, false), network("a", true, false));
+        let (far, flat) = (network("b", false, false), network("a", false, true));
+        let count = |it: Offer| (it.services.len(), it.ports.len());
+        for (case, network, other, own, as_last) in [
+            ("the first", &open, None, (1, 1), (1, 1)),
+            ("the second", &open, Some(backend(true)), (0, 0), (0, 0)),
+            ("another tenant", &far, Some(backend(true)), (1, 0), (1, 0)),
+            ("internal", &inner, None, (1, 0), (1, 1)),
+            (
+                "after an internal one",
+                &open,
+                Some(backend(false)),
+                (1, 1),
+                (1, 1),
+            ),
+            ("only layer 2", &flat, None, (0, 0), (1, 1)),
+            ("also layer 2", &flat, Some(backend(true)), (0, 0), (0, 0)),
+        ] {
+            let others = other.as_slice();
+            assert_eq!(count(share(&offer, network, others)), own, "{case}");
+            assert_eq!(
+                count(last_share(&offer, network, others)),
+                as_last,
+                "{case}"
+            );
+        }
+    }
+}

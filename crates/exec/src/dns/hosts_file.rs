@@ -1,0 +1,44 @@
+//! The hosts(5) file that an engine has made for a container.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use crate::dns::resolver;
+use crate::pretend;
+
+/// Gives the names of the first address of each pair to the second.
+pub fn replace(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
+    let (file, before) = resolver::open(path, true)?;
+    let after = replaced(&before, pairs);
+    if after == before || pretend::is_on() {
+        return Ok(());
+    }
+    // The engine has mounted this very file, so it is written and not replaced.
+    file.write_all_at(after.as_bytes(), 0)?;
+    file.set_len(after.len() as u64)
+}
+
+fn replaced(text: &str, pairs: &[(IpAddr, IpAddr)]) -> String {
+    let line = |line: &str| {
+        let (address, names) = line.split_once('\t')?;
+        let address: IpAddr = address.parse().ok()?;
+        let (_, new) = pairs.iter().find(|(old, _)| *old == address)?;
+        Some(format!("{new}\t{names}"))
+    };
+    let lines = text.split_inclusive('\n');
+    lines
+        .map(|old| line(old).unwrap_or_else(|| old.into()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_whole_addresses_are_replaced() {
+        let pair = ([172, 18, 0, 2].into(), [10, 64, 0, 9].into());
+        let text = super::replaced("172.18.0.22\tdb\n172.18.0.2\tweb\n", &[pair]);
+        assert_eq!(text, "172.18.0.22\tdb\n10.64.0.9\tweb\n");
+    }
+}

@@ -1,0 +1,53 @@
+//! A router's port for a container.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::Item;
+use netpipe_spec::IfName;
+use netpipe_sys::static_route::StaticRoute;
+
+/// The router's port for a container with these addresses, in a network with these gateways.
+///
+/// The port has the gateways' addresses too: IPv6 answers only for those of the receiving link, and ARP and
+/// errors then come from the address that the container knows.
+///
+/// In a network of layer 2, it is only a port of the network's bridge.
+pub fn port_items(
+    port: &IfName,
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+    bridge: Option<&IfName>,
+) -> BTreeSet<Item> {
+    if let Some(bridge) = bridge {
+        return port_of(port, bridge).into();
+    }
+    let mut items = BTreeSet::from([
+        Item::Up(port.clone()),
+        Item::of_link("ipv4/conf", port, "proxy_arp", "1"),
+        Item::of_link("ipv4/neigh", port, "proxy_delay", "0"),
+    ]);
+    let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
+    let used = gateways.iter().filter(is_used);
+    items.extend(used.map(|ip| Item::Address(port.clone(), (*ip).into())));
+    items.extend(
+        addresses
+            .iter()
+            .map(|own| route(own.ip().into(), Some(port), None)),
+    );
+    items
+}
+
+pub fn port_of(port: &IfName, bridge: &IfName) -> [Item; 2] {
+    [
+        Item::Master(port.clone(), bridge.clone()),
+        Item::Up(port.clone()),
+    ]
+}
+
+pub fn route(to: IpNetwork, link: Option<&IfName>, via: Option<IpAddr>) -> Item {
+    let (link, mtu) = (link.cloned(), None);
+    Item::Route(StaticRoute { via, to, link, mtu })
+}

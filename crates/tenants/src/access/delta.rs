@@ -1,0 +1,276 @@
+//! Replaces all that a router's table has for single addresses. The cost does not grow with the table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::Path;
+
+use super::table::{self, cannot_read, has_table};
+use super::wanted::{Holder, Holding};
+use super::whole;
+use crate::change::{Change, Plan};
+use crate::mesh::member::Member;
+use crate::served::Networks;
+use crate::{access, lookup};
+use netpipe_base::{Context as _, Result};
+use netpipe_context::Context;
+use netpipe_plan::Within;
+use netpipe_plan::router::names;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_resolve::router::find;
+use netpipe_spec::{StoreId, TenantName};
+use netpipe_sys::firewall::patch::{OpenTable, Patch, Pieces, Seen};
+use netpipe_sys::netlink::KernelResult;
+use netpipe_sys::signal::Interrupt;
+
+/// The holder of an address, and the chains and elements that the table has for it.
+fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, Seen)> {
+    let mut seen = Seen::default();
+    for (set, key) in (0..).map(|position| access::wanted::index_key(ip, position)) {
+        let Some(element) = table.get_element(&set, &key)? else {
+            break;
+        };
+        seen.elements.insert(element);
+    }
+    let holding = Holding::read(&seen.elements).remove(&ip);
+    let names = holding.iter().flat_map(|it| it.name_keys(ip));
+    for (set, key) in names.chain(access::wanted::list_keys(ip)) {
+        seen.elements.extend(table.get_element(&set, &key)?);
+    }
+    for chain in access::wanted::chains_of(ip) {
+        seen.chains
+            .extend(table.read_chain(&chain)?.map(|found| (chain, found)));
+    }
+    Ok((holding, seen))
+}
+
+/// Converges the lists and names of these attachments, and of those that they replace.
+pub fn attachments(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
+    let mut by_tenant: BTreeMap<&TenantName, Vec<&AttachmentRecord>> = BTreeMap::new();
+    for record in records
+        .iter()
+        .flat_map(|it| [Some(*it), it.replaces.as_deref()])
+        .flatten()
+    {
+        if let Some(tenant) = &record.tenant {
+            by_tenant.entry(tenant).or_default().push(record);
+        }
+    }
+    let mut changed = false;
+    for (tenant, records) in by_tenant {
+        if has_table(ctx, tenant)? || need_table(ctx, &records, are_new)? {
+            let _lock = ctx.lock_routes()?;
+            changed |= update(ctx, tenant, &records)?;
+        }
+    }
+    Ok(changed)
+}
+
+/// Converges an attachment whose record has been changed or renamed, if its names or its owner differ.
+pub fn renamed(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
+    // A record that is detaching may still have its link, and so needs its lists.
+    if after.detaching || Member::of(before) == Member::of(after) {
+        return Ok(());
+    }
+    attachments(ctx, &[before, after], false).map(drop)
+}
+
+/// A new attachment also looks at its network, whose lists the agent may not have written yet.
+fn need_table(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
+    let has_own = |it: &&AttachmentRecord| it.inbound.is_some() || it.outbound.is_some();
+    if records.iter().filter(|it| !it.detaching).any(has_own) {
+        return Ok(true);
+    }
+    let networks = records.iter().filter_map(|it| it.network.as_ref());
+    for name in BTreeSet::from_iter(networks.filter(|_| are_new)) {
+        let spec = ctx.registry()?.network(name)?;
+        if spec.is_some_and(|it| it.inbound.is_some() || it.outbound.is_some()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The records as they are now, without those whose links a detach has removed.
+fn reread(
+    ctx: &Context,
+    tenant: &TenantName,
+    given: &[&AttachmentRecord],
+) -> Result<Vec<AttachmentRecord>> {
+    let is_gone = |owner: &Owner| given.iter().any(|it| it.detaching && it.owner == *owner);
+    let owners = given.iter().map(|it| &it.owner).filter(|it| !is_gone(it));
+    let mut all = Vec::new();
+    for owner in BTreeSet::from_iter(owners) {
+        all.extend(ctx.registry()?.attachment(owner)?);
+    }
+    all.retain(|record| record.tenant.as_ref() == Some(tenant));
+    Ok(all)
+}
+
+fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Result<bool> {
+    let router = names::netns(tenant, ctx.store_id()?);
+    let Some(mut table) = table::open(&router)? else {
+        return whole::converge(ctx, tenant);
+    };
+    let (now, mut served) = (reread(ctx, tenant, given)?, Networks::default());
+    if !now.is_empty() {
+        served = lookup::networks(ctx)?;
+        if served.tenants.contains_key(tenant)
+            && !whole::has_frame(ctx, &mut table, &served, tenant)?
+        {
+            return whole::converge(ctx, tenant);
+        }
+    }
+    let mut addresses = BTreeMap::new();
+    let former = given.iter().map(|record| (*record, None));
+    for (record, holder) in former.chain(now.iter().map(|record| (record, Some(record)))) {
+        addresses.extend(
+            record
+                .routed_addresses()
+                .iter()
+                .map(|own| (own.ip(), holder)),
+        );
+    }
+    let (mut seen, mut wanted) = (Seen::default(), Pieces::default());
+    for (ip, record) in addresses {
+        let (found, mut pieces) = read(&mut table, ip).or_failed(cannot_read)?;
+        let is_given = |holder: &Holder| given.iter().any(|it| holder.is(&it.owner, true));
+        let other = found.map(|it| it.holder).filter(|it| !is_given(it));
+        match (other, record) {
+            // The address has passed to another attachment.
+            (Some(_), None) => continue,
+            (Some(other), Some(record)) if is_lost_to(ctx, record, ip, other)? => continue,
+            (_, Some(record)) => add_address((&mut wanted, &mut pieces), &served, record, ip),
+            (None, None) => {}
+        }
+        seen.chains.extend(pieces.chains);
+        seen.elements.extend(pieces.elements);
+    }
+    let is_last = wanted.chains.is_empty()
+        && !seen.chains.is_empty()
+        && table.size <= access::wanted::bare_size() + seen.chains.len();
+    drop(table);
+    let patch = Patch::between(access::wanted::layout(ctx.store_id()?), &seen, wanted);
+    // The last patch too makes the router forget the connections of its addresses.
+    let mut changes = Vec::new();
+    if !patch.is_empty() {
+        let (line, within) = (access::wanted::describe(&patch), Within::Router(router));
+        changes.push(Change::step(line, &within, super::table::step(patch)));
+    }
+    if is_last && is_unneeded(ctx, tenant)? {
+        changes.push(whole::removal(ctx, tenant)?);
+    }
+    Plan::from(changes).run(ctx, None)
+}
+
+/// Adds the wanted pieces for an address of a local attachment. Those that have to stay go out of `seen`.
+fn add_address(
+    (wanted, seen): (&mut Pieces, &mut Seen),
+    served: &Networks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) {
+    let holding = Holding::new(&Member::of(record), true);
+    wanted.elements.extend(holding.elements(ip));
+    access::wanted::add_lists(wanted, served, record, ip);
+    access::wanted::keep_copies(seen, served, record, ip);
+}
+
+/// Whether the router has other lists or names for an attachment than its record. It takes no lock.
+pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(tenant) = &record.tenant else {
+        return Ok(false);
+    };
+    let store = ctx.store_id()?;
+    let Some(mut table) = table::open(&names::netns(tenant, store))? else {
+        return need_table(ctx, &[record], false);
+    };
+    let served = lookup::networks(ctx)?;
+    for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
+        let (_, mut seen) = read(&mut table, ip).or_failed(cannot_read)?;
+        let mut wanted = Pieces::default();
+        add_address((&mut wanted, &mut seen), &served, record, ip);
+        if !Patch::between(access::wanted::layout(store), &seen, wanted).is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether the registry has given a recorded address to the attachment that the table has for it.
+fn is_lost_to(ctx: &Context, record: &AttachmentRecord, ip: IpAddr, other: Holder) -> Result<bool> {
+    let Some(network) = &record.network else {
+        return Ok(false);
+    };
+    let owner = ctx
+        .registry()?
+        .holder(network, ip)?
+        .and_then(|held| held.owner);
+    Ok(owner.is_some_and(|owner| other.is(&owner, owner.host == ctx.host)))
+}
+
+fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    let served = lookup::networks(ctx)?;
+    let routed = whole::routed(ctx, &served, tenant, true)?;
+    Ok(!access::wanted::has_lists(
+        &served,
+        tenant,
+        routed.iter().filter(|it| !it.detaching),
+    ))
+}
+
+/// A change of an address on another host.
+#[derive(Debug)]
+pub enum Moved {
+    Held(IpAddr, Member),
+    /// This attachment no longer has it.
+    Left(IpAddr, Owner),
+}
+
+/// Applies changes on other hosts to the names in a tenant's router, in their order. Returns false if an attachment of
+/// this host has one of the addresses: only a whole comparison can tell which of the two is right.
+pub fn follow(
+    (state_dir, store): (&Path, StoreId),
+    tenant: &TenantName,
+    all: &[Moved],
+) -> Result<bool> {
+    let router = names::netns(tenant, store);
+    if table::open(&router)?.is_none() {
+        return Ok(true);
+    }
+    // A whole comparison that has read the store before these changes ends first.
+    let _lock = Context::lock_routes_in(state_dir, &Interrupt::default())?;
+    let (Some(netns), Some(mut table)) = (find(&router)?, table::open(&router)?) else {
+        return Ok(true);
+    };
+    let (mut seen, mut holdings, mut is_complete) = (Seen::default(), BTreeMap::new(), true);
+    for moved in all {
+        let (Moved::Held(ip, _) | Moved::Left(ip, _)) = moved;
+        if !holdings.contains_key(ip) {
+            let (found, pieces) = read(&mut table, *ip).or_failed(cannot_read)?;
+            if !pieces.chains.is_empty() || found.as_ref().is_some_and(|it| it.holder.is_local()) {
+                is_complete &= matches!(moved, Moved::Left(..));
+                continue;
+            }
+            seen.elements.extend(pieces.elements);
+            holdings.insert(*ip, found);
+        }
+        let holding = holdings.entry(*ip).or_default();
+        match moved {
+            Moved::Held(_, member) => *holding = Some(Holding::new(member, false)),
+            // A renamed record is written before its former key is deleted.
+            Moved::Left(_, owner) => drop(holding.take_if(|it| it.holder.is(owner, false))),
+        }
+    }
+    drop(table);
+    let mut wanted = Pieces::default();
+    for (ip, holding) in holdings {
+        wanted
+            .elements
+            .extend(holding.iter().flat_map(|it| it.elements(ip)));
+    }
+    let patch = Patch::between(access::wanted::layout(store), &seen, wanted);
+    if !patch.is_empty() {
+        netns.run(|| netpipe_exec::access::patch(&patch, &access::wanted::stale(&patch)))??;
+    }
+    Ok(is_complete)
+}

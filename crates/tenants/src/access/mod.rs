@@ -1,0 +1,14 @@
+//! Keeps the table of a router's access lists as the records want it, and reads what the table has noted.
+//!
+//! Every change of the table but that of learnt addresses holds the lock of the routes.
+
+pub mod admit;
+mod delta;
+mod table;
+pub mod wanted;
+mod whole;
+
+pub(crate) use delta::attachments;
+pub use delta::{Moved, differs, follow, renamed};
+pub use table::{denied, has_table, lan, learn, noted};
+pub(crate) use whole::{catch_up, host_addresses, plan, routed};

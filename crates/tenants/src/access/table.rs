@@ -1,0 +1,90 @@
+//! Opens a router's table, and reads and writes those parts of it that follow from no record.
+
+use ipnetwork::IpNetwork;
+
+use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets, stale};
+use netpipe_base::{Context as _, Result};
+use netpipe_context::{Context, links};
+use netpipe_plan::RouterStep;
+use netpipe_plan::router::names;
+use netpipe_plan::router::stale::Stale;
+use netpipe_resolve::router::find;
+use netpipe_spec::TenantName;
+use netpipe_sys::addr::Address;
+use netpipe_sys::firewall::patch::{OpenTable, Patch};
+use netpipe_sys::firewall::timed;
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::netns::Netns;
+
+pub(super) fn cannot_read() -> String {
+    format!("cannot read the nftables table `{TABLE}`")
+}
+
+pub(super) fn open_in(netns: &Netns) -> Result<Option<OpenTable>> {
+    netns.run(|| OpenTable::open(TABLE))?.or_failed(cannot_read)
+}
+
+/// The table of the router with this name. None if either is missing.
+pub(super) fn open(router: &str) -> Result<Option<OpenTable>> {
+    find(router)?.map_or(Ok(None), |netns| open_in(&netns))
+}
+
+fn of_tenant(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenTable>> {
+    open(&names::netns(tenant, ctx.store_id()?))
+}
+
+pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
+    Ok(of_tenant(ctx, tenant)?.is_some())
+}
+
+/// The LAN of the host whose namespace this thread is in.
+pub fn lan() -> Result<Lan> {
+    let netlink = NetlinkSocket::open().or_failed(|| "cannot read the host's addresses".into());
+    let all = links::outer_addresses(&mut netlink?)?;
+    Ok(Lan::new(all.iter().map(with_subnet)))
+}
+
+/// DHCPv6 gives an address without its subnet, which is a /64 (RFC 4291 section 2.5.1).
+fn with_subnet(address: &Address) -> IpNetwork {
+    match address.temporary && address.ip.prefix() == 128 {
+        true => names::prefixed(address.ip.ip(), 64),
+        false => address.ip,
+    }
+}
+
+/// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone`. It takes no
+/// lock, and does nothing in a router without lists.
+pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
+    let [new, gone] = [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
+    open(router)?.map_or(Ok(()), |table| {
+        netpipe_exec::access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
+            format!("cannot write learnt addresses into the nftables table `{TABLE}`")
+        })
+    })
+}
+
+/// The pairs that a tenant's lists have denied or watched on this host.
+pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
+    let mut all = Vec::new();
+    if let Some(mut table) = of_tenant(ctx, tenant)? {
+        for set in noted_sets() {
+            let counted = timed::read(&mut table, &set).or_failed(cannot_read)?;
+            all.extend(counted.iter().filter_map(Noted::read));
+        }
+    }
+    Ok(all)
+}
+
+/// The totals of those packets. None if the tenant has no lists on this host.
+pub fn denied(ctx: &Context, tenant: &TenantName) -> Result<Option<Denied>> {
+    let read = |mut table: OpenTable| Denied::read(|chain| table.get_packets(chain));
+    of_tenant(ctx, tenant)?
+        .map(read)
+        .transpose()
+        .or_failed(cannot_read)
+}
+
+pub(super) fn step(patch: Patch) -> RouterStep {
+    let stale = Stale::Holders(stale(&patch));
+    RouterStep::PatchTable(patch, stale)
+}

@@ -1,0 +1,308 @@
+//! The chain of a list: a rule for each entry, for one address or one subnet.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use ipnetwork::IpNetwork;
+
+use super::lan::{LOOPBACK, host_set, lan_set, uplinks};
+use super::members::is_named;
+use super::notes::Ending;
+use super::{Digest, Direction, goto, icmp};
+use crate::ports::ingress;
+use crate::ports::wanted::transport;
+use crate::rules::rule;
+use crate::served::Networks;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::TenantName;
+use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
+use netpipe_sys::firewall::End::{self, Destination, Source};
+use netpipe_sys::firewall::patch::{Pieces, Seen};
+use netpipe_sys::firewall::{
+    Connection, Element, Family, Field, LastingRule, Set, Term, Type, Value, Verdict,
+};
+
+/// How long an address is kept after an answer of DNS. Clients use answers long after their TTL.
+pub const LEARNT_FOR: Duration = Duration::from_secs(60 * 60);
+
+/// Set in the marks of connections that a DNS name has allowed. The lower marks are free for other uses.
+const BY_NAME: u32 = 1 << 31;
+
+/// An address that DNS has given a container for a name in its list `out`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Learnt {
+    pub domain: Domain,
+    pub client: IpAddr,
+    pub address: IpAddr,
+}
+
+impl Learnt {
+    /// None if the two addresses are of different families.
+    pub fn element(&self) -> Option<Element> {
+        let family = Family::of(self.client);
+        let ends = [self.client, self.address].map(Value::Address);
+        let key = [Digest::of(&self.domain.to_string()).values(), ends].concat();
+        (family == Family::of(self.address))
+            .then(|| Element::new(learnt_set(family).name, &key, &[]))
+    }
+}
+
+pub(super) fn learnt_set(family: Family) -> Set {
+    let address = Type::Address(family);
+    let key = [Type::Number, Type::Number, address, address];
+    Set::timed(Set::name_for("learnt", family), &key, None)
+}
+
+/// The map from a guarded address to its chain.
+pub(super) fn list_map(direction: Direction, family: Family) -> Set {
+    let name = Set::name_for(&format!("lists-{}", direction.word()), family);
+    Set::new(name, &[Type::Address(family)], &[Type::Verdict])
+}
+
+/// The set of the local backends, each as client and server. nftables cannot compare two fields of a packet.
+pub(super) fn selves_set(family: Family) -> Set {
+    let key = [Type::Address(family); 2];
+    Set::new(Set::name_for("selves", family), &key, &[])
+}
+
+/// The keys that an address may have in those maps and in that set.
+pub fn list_keys(ip: IpAddr) -> [(Set, Vec<Value>); 3] {
+    let (family, key) = (Family::of(ip), |parts| vec![Value::Address(ip); parts]);
+    let [inbound, outbound] = Direction::BOTH.map(|it| (list_map(it, family), key(1)));
+    [inbound, outbound, (selves_set(family), key(2))]
+}
+
+/// The chain for an address or a subnet. nft reads no colon in a name.
+pub(super) fn chain_name(direction: Direction, guarded: impl std::fmt::Display) -> String {
+    format!("{}-{guarded}", direction.word()).replace(':', "_")
+}
+
+/// The direction of a list's chain, and its address or subnet as text.
+pub(super) fn guarded_by(chain: &str) -> Option<(Direction, String)> {
+    let (word, guarded) = chain.split_once('-')?;
+    let direction = Direction::BOTH.into_iter().find(|it| it.word() == word)?;
+    Some((direction, guarded.replace('_', ":")))
+}
+
+/// The chains that an address may have.
+pub fn chains_of(ip: IpAddr) -> [String; 2] {
+    Direction::BOTH.map(|direction| chain_name(direction, ip))
+}
+
+/// Adds the chains of one address of a local attachment. Its network's lists hold by subnet, so only an address
+/// outside those subnets needs a copy of them.
+pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentRecord, ip: IpAddr) {
+    let Some(tenant) = &record.tenant else {
+        return;
+    };
+    let network = record
+        .network
+        .as_ref()
+        .and_then(|name| served.networks.get(name));
+    let network = network.filter(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
+    let lists = (
+        network.map_or(record.inbound.as_ref(), |spec| record.inbound_list(spec)),
+        network.map_or(record.outbound.as_ref(), |spec| record.outbound_list(spec)),
+    );
+    let family = Family::of(ip);
+    if record.backend.is_some() {
+        let key = [ip; 2].map(Value::Address);
+        let itself = Element::new(selves_set(family).name, &key, &[]);
+        pieces.elements.insert(itself);
+    }
+    for (direction, rules) in compile((served, tenant), lists, family) {
+        let chain = chain_name(direction, ip);
+        let verdict = Value::Verdict(Verdict::Goto(chain.clone()));
+        let map = list_map(direction, family).name;
+        pieces
+            .elements
+            .insert(Element::new(map, &[Value::Address(ip)], &[verdict]));
+        pieces.chains.insert(chain, rules);
+    }
+}
+
+/// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
+/// out of `seen`, so that they stay. Returns whether it has any.
+pub fn keep_copies(
+    seen: &mut Seen,
+    served: &Networks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> bool {
+    let network = record.network.as_ref();
+    if network.is_none_or(|name| served.networks.contains_key(name)) {
+        return false;
+    }
+    let (own, mut has_any) = ([record.inbound.is_some(), record.outbound.is_some()], false);
+    for (direction, has_own) in Direction::BOTH.into_iter().zip(own) {
+        if !has_own && seen.chains.remove(&chain_name(direction, ip)).is_some() {
+            let map = list_map(direction, Family::of(ip)).name;
+            seen.elements
+                .retain(|it| it.set != map || it.key != [Value::Address(ip)]);
+            has_any = true;
+        }
+    }
+    has_any
+}
+
+/// The rules of those lists that are given.
+pub(super) fn compile(
+    tenant: (&Networks, &TenantName),
+    (inbound, outbound): (Option<&InList>, Option<&OutList>),
+    family: Family,
+) -> Vec<(Direction, Vec<LastingRule>)> {
+    let inbound = inbound.map(|list| {
+        (
+            Direction::In,
+            list.watch,
+            inbound_rules(tenant, list, family),
+        )
+    });
+    let outbound = outbound.map(|list| (Direction::Out, list.watch, outbound_rules(list, family)));
+    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<LastingRule>)| {
+        let end = Ending {
+            direction,
+            is_watched,
+        };
+        rules.push(rule!("all others" => goto(end.chain(family))));
+        (direction, rules)
+    };
+    inbound.into_iter().chain(outbound).map(ended).collect()
+}
+
+fn allow(why: &'static str, parts: &[&[Term]]) -> LastingRule {
+    let mut terms = parts.concat();
+    terms.push(Term::Accept);
+    LastingRule { why, terms }
+}
+
+fn to_ports(ports: Ports) -> Vec<Term> {
+    vec![
+        Term::Protocol(transport(ports.protocol) as u8),
+        Term::Connection(Connection::Ports(ports.first, ports.last)),
+    ]
+}
+
+/// None for a subnet of the other family.
+fn within(family: Family, end: End, subnet: IpNetwork) -> Option<Vec<Term>> {
+    let is_all = subnet.prefix() == 0;
+    let term = (!is_all).then_some(Term::Connection(Connection::Within(end, subnet)));
+    (Family::of(subnet.ip()) == family).then(|| Vec::from_iter(term))
+}
+
+fn in_lan(family: Family, end: End) -> Term {
+    Term::In(lan_set(family).name, vec![Field::Peer(family, end)])
+}
+
+fn not_in_lan(family: Family, end: End) -> Term {
+    Term::NotIn(lan_set(family).name, vec![Field::Peer(family, end)])
+}
+
+/// The ways in which a client can match.
+fn clients(
+    (served, tenant): (&Networks, &TenantName),
+    who: &Who,
+    family: Family,
+) -> Vec<Vec<Term>> {
+    let outside = |subnet| Term::Connection(Connection::Outside(Source, subnet));
+    let published = |terms: &[Term]| [&[ingress::is_from_outside()][..], terms].concat();
+    match who {
+        Who::Any => vec![Vec::new()],
+        Who::Lan => vec![published(&[
+            in_lan(family, Source),
+            outside(uplinks(family)),
+        ])],
+        Who::Internet if family == Family::V4 => {
+            let loopback = IpAddr::from(LOOPBACK).into();
+            vec![published(&[not_in_lan(family, Source), outside(loopback)])]
+        }
+        Who::Internet => {
+            let containers = Term::Connection(Connection::Within(Source, uplinks(family)));
+            vec![
+                published(&[not_in_lan(family, Source)]),
+                published(&[containers]),
+            ]
+        }
+        Who::Host => {
+            let own = Term::In(host_set(family).name, vec![Field::Peer(family, Source)]);
+            // Through another host's port, the containers of all tenants have this host's address too.
+            let directly = Term::Connection(Connection::HasMark(ingress::OUTSIDE));
+            vec![vec![directly, own], vec![is_named(family, "host")]]
+        }
+        Who::Subnet(subnet) => Vec::from_iter(within(family, Source, *subnet)),
+        Who::Network(name) => {
+            let spec = served.networks.get(name);
+            let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant));
+            let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
+            subnets
+                .filter_map(|it| within(family, Source, *it))
+                .collect()
+        }
+        Who::Name(name) => vec![vec![is_named(family, name.as_str())]],
+    }
+}
+
+fn inbound_rules(
+    tenant: (&Networks, &TenantName),
+    list: &InList,
+    family: Family,
+) -> Vec<LastingRule> {
+    let (mut rules, mut pings) = (Vec::new(), Vec::new());
+    for entry in &list.entries {
+        for client in entry
+            .from
+            .iter()
+            .flat_map(|who| clients(tenant, who, family))
+        {
+            if entry.ports.is_empty() {
+                rules.push(allow("entry", &[&client]));
+                continue;
+            }
+            let ports = entry.ports.iter().copied().map(to_ports);
+            rules.extend(ports.map(|ports| allow("entry", &[&ports, &client])));
+            let ping = allow("ping", &[&[Term::Protocol(icmp(family))], &client]);
+            if !pings.contains(&ping) {
+                pings.push(ping);
+            }
+        }
+    }
+    rules.extend(pings);
+    rules
+}
+
+fn outbound_rules(list: &OutList, family: Family) -> Vec<LastingRule> {
+    let mut rules = Vec::new();
+    for entry in &list.entries {
+        let ports = entry.ports.map(to_ports).unwrap_or_default();
+        let to = match &entry.to {
+            Where::Any => Some(Vec::new()),
+            Where::Lan => Some(vec![in_lan(family, Destination)]),
+            Where::Internet => Some(vec![not_in_lan(family, Destination)]),
+            Where::Subnet(subnet) => within(family, Destination, *subnet),
+            Where::Domain(domain) => {
+                rules.extend(domain_rules(domain, &ports, family));
+                continue;
+            }
+        };
+        rules.extend(to.map(|to| allow("entry", &[&ports, &to])));
+    }
+    rules
+}
+
+/// The mark keeps a connection when its learnt address expires.
+fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [LastingRule; 2] {
+    let digest = Digest::of(&domain.to_string());
+    let mark = digest.0[0] | BY_NAME;
+    // Whoever controls one name below the domain could point it at the LAN.
+    let public = Vec::from_iter(domain.is_wildcard.then(|| not_in_lan(family, Destination)));
+    let key = digest.key(&[Source, Destination].map(|end| Field::Peer(family, end)));
+    let marked = [Term::Connection(Connection::HasMark(mark))];
+    let learnt = [
+        Term::In(learnt_set(family).name, key),
+        Term::Connection(Connection::SetMark(mark)),
+    ];
+    [
+        allow("open connections to a DNS name", &[ports, &public, &marked]),
+        allow("addresses of a DNS name", &[ports, &public, &learnt]),
+    ]
+}

@@ -1,0 +1,186 @@
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde_json::{Value as Json, json};
+
+use super::*;
+use crate::mesh::member::Member;
+use crate::served::Networks;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::TenantName;
+use netpipe_spec::access::Who;
+use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn lan(addresses: &[&str]) -> Lan {
+    Lan::new(addresses.iter().map(|it| it.parse().unwrap()))
+}
+
+#[test]
+fn each_client_at_a_published_port_has_its_words() {
+    let lan = lan(&[
+        "198.51.100.2/24",
+        "2001:db8::2/64",
+        "169.254.64.2/31",
+        "127.0.0.1/8",
+    ]);
+    for (client, wanted) in [
+        ("192.168.0.1", "lan"),
+        ("100.127.0.1", "lan"),
+        ("198.51.100.9", "lan"),
+        ("2001:db8::9", "lan"),
+        ("198.51.100.2", "lan host"),
+        ("169.254.64.0", "host"),
+        ("169.254.64.2", "internet"),
+        ("fd6e:6574:7069:7065::2", "internet"),
+        ("2001:db8:1::9", "internet"),
+    ] {
+        let words = [Who::Lan, Who::Internet, Who::Host].into_iter();
+        let words = words.filter(|who| lan.admits(who, ip(client)));
+        let words = Vec::from_iter(words.map(|who| who.to_string()));
+        assert_eq!(words.join(" "), wanted, "{client}");
+    }
+}
+
+#[test]
+fn subnets_that_touch_or_overlap_are_one_range() {
+    let lan = lan(&["11.0.0.1/8", "192.168.1.2/24", "255.255.255.1/24"]);
+    let bounds = lan.elements().into_iter().filter(|it| it.set == "lan4");
+    let bounds = bounds.map(|it| match it.key[..] {
+        [Value::Address(ip)] if it.value.is_empty() => format!("{ip}-"),
+        [Value::Address(ip)] => format!("{ip} "),
+        _ => String::new(),
+    });
+    assert_eq!(
+        String::from_iter(bounds),
+        "0.0.0.0 10.0.0.0-12.0.0.0 100.64.0.0-100.128.0.0 172.16.0.0-172.32.0.0 \
+         192.168.0.0-192.169.0.0 255.255.255.0-"
+    );
+}
+
+fn record(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecord {
+    let mut record = json!({
+        "version": 1, "host": host, "target": name, "ifname": "eth1", "state": "active", "boot_id": "b",
+        "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
+        "network": "shop", "tenant": "acme", "router_port": name, "addresses": [format!("{address}/24")],
+    });
+    let fields = record.as_object_mut().unwrap();
+    fields.extend(more.as_object().unwrap().clone());
+    serde_json::from_value(record).unwrap()
+}
+
+/// The table of a router that has `db` at 10.0.0.5, with a list.
+fn wanted(seen: &mut Seen, change: impl FnOnce(&mut Facts<'_>)) -> Option<Pieces> {
+    let (served, tenant): (_, TenantName) = (Networks::default(), "acme".parse().unwrap());
+    let mut facts = Facts {
+        served: &served,
+        tenant: &tenant,
+        lan: Lan::default(),
+        records: vec![record(
+            "h1",
+            "db",
+            "10.0.0.5",
+            &json!({ "in": "80 from api" }),
+        )],
+        links: ["db".into()].into(),
+        routes: [(ip("10.0.0.5"), "db".into())].into(),
+        far: BTreeMap::new(),
+        is_current: true,
+    };
+    change(&mut facts);
+    facts.wanted(seen)
+}
+
+fn seen(pieces: Pieces) -> Seen {
+    Seen {
+        chains: pieces
+            .chains
+            .into_keys()
+            .map(|it| (it, Vec::new()))
+            .collect(),
+        elements: pieces.elements,
+    }
+}
+
+#[test]
+fn names_of_other_hosts_go_only_if_the_store_says_so() {
+    let api = Member::of_other_host(&record("h2", "api", "10.0.0.6", &json!({})));
+    let before = seen(wanted(&mut Seen::default(), |it| it.far = api).unwrap());
+    for (is_current, count) in [(false, 2), (true, 1)] {
+        let after = wanted(&mut before.clone(), |it| it.is_current = is_current);
+        assert_eq!(Holding::read(&after.unwrap().elements).len(), count);
+    }
+}
+
+#[test]
+fn a_list_stays_as_long_as_its_port() {
+    let before = seen(wanted(&mut Seen::default(), |_| {}).unwrap());
+    let detaching = wanted(&mut before.clone(), |it| it.records[0].detaching = true);
+    assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
+
+    let mut compared = before.clone();
+    assert!(wanted(&mut compared, |it| it.records.clear()).is_some());
+    assert!(!compared.chains.contains_key("in-10.0.0.5"));
+
+    let gone = wanted(&mut before.clone(), |it| {
+        it.records[0].detaching = true;
+        (it.links, it.routes) = (BTreeSet::new(), BTreeMap::new());
+    });
+    assert_eq!(gone, None);
+    assert_eq!(
+        before.chains.len() - 1 + layout(netpipe_spec::StoreId::random()).sets.len(),
+        bare_size()
+    );
+}
+
+#[test]
+fn an_address_has_the_names_of_the_container_that_it_leads_to() {
+    let former = record("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
+    let alone = wanted(&mut Seen::default(), |_| {});
+    assert_eq!(
+        wanted(&mut Seen::default(), |it| it.records.push(former)),
+        alone
+    );
+}
+
+#[test]
+fn a_rename_vacates_no_address() {
+    let before = seen(wanted(&mut Seen::default(), |_| {}).unwrap());
+    let vacates = |name: &str, port: &str| {
+        let now = record(
+            "h1",
+            name,
+            "10.0.0.5",
+            &json!({ "in": "none", "router_port": port }),
+        );
+        let after = wanted(&mut Seen::default(), |it| {
+            (it.records, it.links) = (vec![now], [String::from(port)].into());
+        });
+        let layout = layout(netpipe_spec::StoreId::random());
+        stale(&Patch::between(layout, &before, after.unwrap()))
+            .vacated
+            .contains(&ip("10.0.0.5"))
+    };
+    assert!(!vacates("db", "db") && !vacates("renamed", "db"));
+    assert!(vacates("heir", "heir"));
+}
+
+#[test]
+fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
+    let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
+    let mut compared = Seen::default();
+    compared
+        .chains
+        .extend(names.map(|it| (it.to_owned(), Vec::new())));
+    let pieces = wanted(&mut compared, |it| it.records[0].inbound = None).unwrap();
+    assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
+    let jump = goto(names[0].into());
+    assert!(
+        pieces.chains["forward"]
+            .iter()
+            .any(|it| it.terms.contains(&jump))
+    );
+}

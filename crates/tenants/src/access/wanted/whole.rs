@@ -1,0 +1,167 @@
+//! The whole table, and its differences in words.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::frame::frame;
+use super::lists::{add_lists, chains_of, guarded_by, keep_copies};
+use super::members::{Holding, address_in};
+use super::notes::noting_chains;
+use super::{Direction, Lan, TABLE};
+use crate::mesh::member::Member;
+use crate::served::Networks;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{TenantName, shown};
+use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
+use netpipe_sys::firewall::{Element, Value};
+
+/// Whether a network of the tenant, or one of these attachments, has a list.
+pub fn has_lists<'r>(
+    served: &Networks,
+    tenant: &TenantName,
+    records: impl IntoIterator<Item = &'r AttachmentRecord>,
+) -> bool {
+    let mut networks = served.networks_of(tenant);
+    networks.any(|(_, it)| it.inbound.is_some() || it.outbound.is_some())
+        || (records.into_iter()).any(|it| it.inbound.is_some() || it.outbound.is_some())
+}
+
+/// All that a router's table follows from.
+pub struct Facts<'f> {
+    pub served: &'f Networks,
+    pub tenant: &'f TenantName,
+    pub lan: Lan,
+    /// The tenant's attachments on this host.
+    pub records: Vec<AttachmentRecord>,
+    /// The names of the router's links.
+    pub links: BTreeSet<String>,
+    /// The addresses that the router leads to containers' ports, each with its port.
+    pub routes: BTreeMap<IpAddr, String>,
+    /// The tenant's members on other hosts.
+    pub far: BTreeMap<IpAddr, Member>,
+    /// Whether those were just read from the store. Otherwise the kernel may know better.
+    pub is_current: bool,
+}
+
+impl Facts<'_> {
+    /// The local attachment of each address. The record of a container that is gone may still list an address that
+    /// another has got since.
+    fn local(&self) -> BTreeMap<IpAddr, &AttachmentRecord> {
+        let mut claims = Vec::new();
+        for record in &self.records {
+            let port = record.router_port.as_ref().map(|port| port.as_str());
+            let has_link = port.map_or(!record.detaching, |port| self.links.contains(port));
+            let is_starting = record.is_unfinished() && !record.detaching;
+            for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
+                let is_routed = port.is_some() && self.routes.get(&ip).map(String::as_str) == port;
+                let is_unclaimed = !self.far.contains_key(&ip) && !self.routes.contains_key(&ip);
+                if has_link || is_starting || is_unclaimed && !record.detaching {
+                    claims.push(((is_starting, is_routed, has_link), ip, record));
+                }
+            }
+        }
+        claims.sort_by_key(|(rank, ..)| *rank);
+        claims
+            .into_iter()
+            .map(|(_, ip, record)| (ip, record))
+            .collect()
+    }
+
+    /// Takes the default lists of lost or unreadable networks out of `seen`, as long as containers have routes in
+    /// their subnets.
+    fn keep_defaults(&self, seen: &mut Seen) -> Vec<(Direction, IpNetwork)> {
+        let networks = self.served.networks_of(self.tenant);
+        let known = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
+        let is_stray = |ip: &&IpAddr| !known.iter().any(|subnet| subnet.contains(**ip));
+        let strays = Vec::from_iter(self.routes.keys().filter(is_stray));
+        let default = |chain: &str| {
+            let (direction, guarded) = guarded_by(chain).filter(|(_, it)| it.contains('/'))?;
+            let subnet: IpNetwork = guarded.parse().ok()?;
+            let is_used = strays.iter().any(|ip| subnet.contains(**ip));
+            is_used.then_some((direction, subnet))
+        };
+        let mut kept = Vec::new();
+        seen.chains.retain(|chain, _| {
+            let found = default(chain);
+            kept.extend(found);
+            found.is_none()
+        });
+        kept
+    }
+
+    /// The wanted table, or none if nothing needs one. The pieces that have to stay as they are go out of `seen`.
+    pub fn wanted(&self, seen: &mut Seen) -> Option<Pieces> {
+        let local = self.local();
+        // A container whose record is lost or unreadable keeps its lists, as it keeps its port.
+        let unknown = self.routes.keys().filter(|ip| !local.contains_key(*ip));
+        let unknown = BTreeSet::from_iter(unknown.copied());
+        let mut is_needed = has_lists(self.served, self.tenant, local.values().copied());
+        for chain in unknown.iter().copied().flat_map(chains_of) {
+            is_needed |= seen.chains.remove(&chain).is_some();
+        }
+        for (ip, record) in local.iter().filter(|(ip, _)| self.routes.contains_key(*ip)) {
+            is_needed |= keep_copies(seen, self.served, record, *ip);
+        }
+        let kept = self.keep_defaults(seen);
+        if !is_needed && kept.is_empty() {
+            return None;
+        }
+        seen.elements
+            .retain(|it| subject(it).is_none_or(|ip| !unknown.contains(&ip)));
+        let far = self
+            .far
+            .iter()
+            .map(|(ip, it)| (*ip, Holding::new(it, false)));
+        let mut holdings = BTreeMap::from_iter(far);
+        if !self.is_current {
+            let known = Holding::read(&seen.elements).into_iter();
+            holdings.extend(known.filter(|(_, it)| !it.holder.is_local()));
+        }
+        holdings.retain(|ip, _| !unknown.contains(ip));
+        let mut pieces = frame(self.served, self.tenant, &self.lan, &kept);
+        pieces.chains.extend(noting_chains());
+        for (ip, record) in local {
+            holdings.insert(ip, Holding::new(&Member::of(record), true));
+            add_lists(&mut pieces, self.served, record, ip);
+        }
+        pieces
+            .elements
+            .extend(holdings.iter().flat_map(|(ip, it)| it.elements(*ip)));
+        Some(pieces)
+    }
+}
+
+/// The member's address that an element is about.
+fn subject(element: &Element) -> Option<IpAddr> {
+    match (&element.key[..], &element.value[..]) {
+        ([Value::Address(ip)], [Value::Verdict(_)])
+        | ([Value::Address(ip), Value::Address(_)], []) => Some(*ip),
+        _ => address_in(element),
+    }
+}
+
+/// The difference that a patch removes, in words.
+pub fn describe(patch: &Patch) -> String {
+    let chains = patch.written.keys().chain(patch.list_deleted());
+    let chains = chains.map(|chain| match guarded_by(chain) {
+        Some((direction, guarded)) => {
+            format!("the list `{}` of {}", direction.word(), shown(&guarded))
+        }
+        None => "the common rules".to_owned(),
+    });
+    let elements = patch.edit.new.iter().chain(&patch.edit.gone);
+    let elements = elements.map(|element| match (address_in(element), subject(element)) {
+        (Some(ip), _) => format!("the names of {ip}"),
+        (None, Some(ip)) => format!("the lists of {ip}"),
+        (None, None) => "the addresses of `lan` and `host`".to_owned(),
+    });
+    let all = BTreeSet::from_iter(chains.chain(elements));
+    let first = all.first().map_or("", String::as_str);
+    let line = format!("the access lists in the nftables table `{TABLE}` differ in {first}");
+    match all.len() {
+        0 | 1 => line,
+        count => format!("{line}, and in {} more places", count - 1),
+    }
+}

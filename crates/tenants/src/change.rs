@@ -1,0 +1,201 @@
+//! The differences between the kernel and the wanted state, with the steps that remove them.
+
+use std::collections::BTreeSet;
+
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
+use netpipe_host::lent::Lent;
+use netpipe_plan::router::stale::Stale;
+use netpipe_plan::router::{Item, names};
+use netpipe_plan::{RouterStep, Step, Within};
+use netpipe_resolve::router::OpenRouter;
+use netpipe_spec::NetworkName;
+use netpipe_sys::sysctl;
+
+/// The networks whose faults are errors; those of other networks are warnings. None stands for all.
+pub(crate) type Focus<'a> = Option<&'a [NetworkName]>;
+
+#[derive(Debug)]
+pub(crate) struct Change {
+    /// The difference in words; none if an earlier one explains it.
+    pub(crate) line: Option<String>,
+    /// The network whose bridge it is about.
+    pub(crate) network: Option<NetworkName>,
+    pub(crate) steps: Result<Vec<Step>>,
+}
+
+impl Change {
+    pub(crate) fn new(line: String, steps: Vec<Step>) -> Self {
+        Self {
+            line: Some(line),
+            network: None,
+            steps: Ok(steps),
+        }
+    }
+
+    /// A change of a single step in a router, or in the host's NAT.
+    pub(crate) fn step(line: String, within: &Within, step: RouterStep) -> Self {
+        Self::new(line, vec![within.step(step)])
+    }
+
+    pub(crate) fn add(within: &Within, item: &Item) -> Self {
+        Self::step(item.missing(), within, RouterStep::Add(item.clone()))
+    }
+
+    pub(crate) fn delete(within: &Within, item: &Item) -> Self {
+        let line = format!("no record asks for {item}");
+        Self::step(line, within, RouterStep::Del(item.clone()))
+    }
+
+    /// A change of a network's bridge, which may have failed to be planned. None without steps.
+    pub(crate) fn for_network(
+        name: &NetworkName,
+        line: String,
+        steps: Result<Vec<Step>>,
+    ) -> Option<Self> {
+        let line = match &steps {
+            Ok(steps) if steps.is_empty() => return None,
+            Ok(_) => line,
+            Err(error) => format!("network `{name}`: {error}"),
+        };
+        Some(Self {
+            line: Some(line),
+            network: Some(name.clone()),
+            steps,
+        })
+    }
+
+    pub(crate) fn writes_table(&self) -> bool {
+        self.steps.iter().flatten().any(|step| match step {
+            Step::Router(_, step) => matches!(**step, RouterStep::WriteTable { .. }),
+            _ => false,
+        })
+    }
+
+    /// Whether it creates the table of the access lists.
+    pub(crate) fn creates_lists(&self) -> bool {
+        self.steps.iter().flatten().any(|step| match step {
+            Step::Router(_, step) => {
+                matches!(&**step, RouterStep::PatchTable(it, Stale::Holders(_)) if it.is_anew)
+            }
+            _ => false,
+        })
+    }
+
+    pub(crate) fn silent(self) -> Self {
+        Self { line: None, ..self }
+    }
+}
+
+/// Those of the wanted settings that this thread's namespace has. An optional one that the kernel lacks counts.
+pub(crate) fn settings(wanted: &BTreeSet<Item>) -> BTreeSet<Item> {
+    let is_set = |item: &&Item| match item {
+        Item::Setting { key, value, .. } => {
+            sysctl::get(key).map_or_else(|| Item::is_optional(key), |now| now == *value)
+        }
+        _ => false,
+    };
+    wanted.iter().filter(is_set).cloned().collect()
+}
+
+/// The differences of a scope, in the order in which they are applied.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub(crate) changes: Vec<Change>,
+    /// NAT's note of what it has changed on other links, before the changes and after them.
+    pub(crate) lent: [Option<Lent>; 2],
+}
+
+impl From<Vec<Change>> for Plan {
+    fn from(changes: Vec<Change>) -> Self {
+        let lent = [None, None];
+        Self { changes, lent }
+    }
+}
+
+impl Plan {
+    /// Whether the kernel is as wanted.
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.is_empty() && self.lent[0] == self.lent[1]
+    }
+
+    /// The differences in words.
+    pub fn lines(self) -> Vec<String> {
+        Vec::from_iter(self.changes.into_iter().filter_map(|change| change.line))
+    }
+
+    /// The commands that equal the steps.
+    pub fn commands(self) -> Vec<String> {
+        let steps = self.changes.into_iter().flat_map(|change| change.steps);
+        steps.flatten().map(|step| step.command("")).collect()
+    }
+
+    /// Runs the changes, and returns whether there was anything to do. The note lists a thing from before it is
+    /// made until after it is gone.
+    pub(crate) fn run(self, ctx: &Context, focus: Focus<'_>) -> Result<bool> {
+        if self.is_done() {
+            return Ok(false);
+        }
+        let [before, after] = self.lent;
+        let both = match (&before, &after) {
+            (Some(before), Some(after)) => Some(before.and(after)),
+            _ => before.clone().or_else(|| after.clone()),
+        };
+        if both != before {
+            Lent::write(ctx, both.as_ref())?;
+        }
+        run(ctx, self.changes, focus)?;
+        if after != both {
+            Lent::write(ctx, after.as_ref())?;
+        }
+        Ok(true)
+    }
+}
+
+/// Runs the changes in order. One that could not be planned fails after the others have run.
+fn run(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<()> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let mut host = ctx.host_netlink()?;
+    let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
+    let mut outcome = Ok(());
+    for Change { network, steps, .. } in changes {
+        let is_aside = matches!((focus, network), (Some(all), Some(own)) if !all.contains(&own));
+        match steps {
+            Ok(steps) => match executor.run(&steps) {
+                Err(_) if is_for_lost_port(&steps) => {}
+                done => done?,
+            },
+            Err(error) if is_aside => ctx.warn_once(format!("{error}; see `netpipe check`")),
+            Err(error) => outcome = outcome.and(Err(error)),
+        }
+    }
+    outcome
+}
+
+/// Whether the steps are for a container's port that no longer exists. The kernel deletes a port with its
+/// container's namespace, and no lock prevents that.
+fn is_for_lost_port(steps: &[Step]) -> bool {
+    let [Step::Router(Within::Router(router), step)] = steps else {
+        return false;
+    };
+    let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {
+        return false;
+    };
+    let Some(port) = item
+        .link()
+        .filter(|link| !names::is_routers_own(link.as_str()))
+    else {
+        return false;
+    };
+    let Ok(Some(mut router)) = OpenRouter::open(router) else {
+        return false;
+    };
+    matches!(links::find(&mut router.netlink, port), Ok(None))
+}

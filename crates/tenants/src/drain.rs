@@ -1,0 +1,94 @@
+//! Begins and ends the drain of a host. This host's routers follow at once, and the others through their agents.
+
+use std::collections::BTreeMap;
+
+use crate::services;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::keys;
+use netpipe_registry::lease::now;
+use netpipe_registry::record::{VERSION, decode, encode};
+use netpipe_registry::service::DrainRecord;
+use netpipe_store::{Compare, Op, Txn};
+
+/// The drained hosts.
+pub fn all(ctx: &Context) -> Result<BTreeMap<String, DrainRecord>> {
+    let pairs = ctx.records.kv()?.prefix(&keys::drains())?.into_iter();
+    let read =
+        pairs.filter_map(|it| keys::parse_drain(&it.key).zip(decode(&it.key, &it.value).ok()));
+    Ok(read.collect())
+}
+
+/// Drains a host until somebody undoes it, or with `boot` until that boot is over. Returns whether anything changed.
+pub fn begin(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
+    change(ctx, host, |before| Some(begun(before, boot, now())))
+}
+
+/// Ends a host's drain if `is_over` says so. Returns whether anything changed.
+pub fn end(ctx: &Context, host: &str, is_over: impl Fn(&DrainRecord) -> bool) -> Result<bool> {
+    change(ctx, host, |before| {
+        before.filter(|it| !is_over(it)).cloned()
+    })
+}
+
+/// A shutdown leaves an administrator's drain as it is, because the next boot would otherwise end it.
+fn begun(before: Option<&DrainRecord>, boot: Option<&str>, now: u64) -> DrainRecord {
+    match before {
+        Some(before) if before.boot.is_none() => before.clone(),
+        _ => DrainRecord {
+            version: VERSION,
+            since: now,
+            boot: boot.map(Into::into),
+        },
+    }
+}
+
+fn change(
+    ctx: &Context,
+    host: &str,
+    wanted: impl Fn(Option<&DrainRecord>) -> Option<DrainRecord>,
+) -> Result<bool> {
+    let (kv, key) = (ctx.records.kv()?, keys::drain(host));
+    let write = |value: Option<Vec<u8>>| match value {
+        Some(value) => Op::put(key.clone(), value),
+        None => Op::delete(key.clone()),
+    };
+    let unchanged_since = |revision| Txn::when([Compare::mod_revision(key.clone(), revision)]);
+    let (before, written) = loop {
+        let pair = kv.get(&key)?;
+        let before = pair.as_ref().and_then(|it| decode(&key, &it.value).ok());
+        let after = wanted(before.as_ref());
+        if after == before && pair.is_some() == after.is_some() {
+            // An earlier command may have been killed between the record and the routers.
+            return services::converge_all(ctx).map(|_| false);
+        }
+        let value = after.as_ref().map(encode).transpose()?;
+        let txn = unchanged_since(pair.as_ref().map_or(0, |it| it.mod_revision));
+        let answer = kv.txn(&txn.then([write(value)]))?;
+        if answer.succeeded {
+            break (pair, after.map_or(0, |_| answer.revision));
+        }
+        ctx.interrupt.check()?;
+    };
+    let Err(error) = services::converge_all(ctx) else {
+        return Ok(true);
+    };
+    kv.txn(&unchanged_since(written).then([write(before.map(|it| it.value))]))?;
+    // The routers that have refused the change may refuse this too, and then still have the earlier backends.
+    let _ = services::converge_all(&ctx.uninterruptible());
+    Err(error.hint("nothing has changed; `netpipe check` shows what is wrong with the routers"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::begun;
+
+    #[test]
+    fn an_administrators_drain_outlasts_a_shutdown_and_replaces_its_drain() {
+        let (lasting, passing) = (begun(None, None, 1), begun(None, Some("a"), 1));
+        assert_eq!(begun(Some(&lasting), Some("a"), 2), lasting);
+        assert_eq!(begun(Some(&passing), None, 2).boot, None);
+        let later = begun(Some(&passing), Some("b"), 2);
+        assert_eq!(later.boot.as_deref(), Some("b"));
+    }
+}

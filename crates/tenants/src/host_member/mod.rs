@@ -1,0 +1,4 @@
+//! The host as a member of a tenant's network.
+
+pub mod compare;
+pub mod wanted;

@@ -1,0 +1,167 @@
+//! Compares what is in one of netpipe's namespaces, a router or the hub, with what is wanted there.
+
+use std::collections::BTreeSet;
+
+use crate::change::{self, Change};
+use netpipe_base::Result;
+use netpipe_plan::router::{Item, Tunnel, names};
+use netpipe_plan::{RouterStep, Step, Within};
+use netpipe_resolve::router::{Contents, OpenRouter};
+use netpipe_spec::IfName;
+use netpipe_sys::addr::Address;
+use netpipe_sys::netns_file;
+
+pub(crate) fn is_given(address: &Address) -> bool {
+    !address.is_automatic() && !address.ip.ip().is_loopback()
+}
+
+/// The change that makes a missing namespace.
+pub(crate) fn namespace(name: &str) -> Change {
+    let old = netns_file::exists(name).then(|| Step::DelNetns { name: name.into() });
+    let steps = old
+        .into_iter()
+        .chain([Step::AddNetns { name: name.into() }]);
+    let line = format!("its network namespace `{name}` is missing");
+    Change::new(line, steps.collect())
+}
+
+/// The names of the links that `is_meant` picks.
+pub(crate) fn links(there: &Contents, is_meant: fn(&str) -> bool) -> BTreeSet<IfName> {
+    let links = there.links.values().filter(|link| is_meant(&link.name));
+    links.filter_map(|link| link.name.parse().ok()).collect()
+}
+
+fn items(there: &Contents) -> BTreeSet<Item> {
+    let name = |index: u32| there.links.get(&index)?.name.parse::<IfName>().ok();
+    let mut all = BTreeSet::new();
+    for link in there.links.values() {
+        let Some(own) = name(link.index) else {
+            continue;
+        };
+        let master = link.master.and_then(name);
+        all.extend(master.map(|bridge| Item::Master(own.clone(), bridge)));
+        all.extend(link.is_bridge().then(|| Item::Bridge(own.clone())));
+        let is_uplink = link.name == names::UPLINK;
+        all.extend(is_uplink.then(|| Item::Mtu(own.clone(), link.mtu)));
+        all.extend(link.up.then_some(Item::Up(own)));
+    }
+    let addresses = there.addresses.iter().filter(|address| is_given(address));
+    all.extend(addresses.filter_map(|held| Some(Item::Address(name(held.link)?, held.ip))));
+    all.extend(there.routes.iter().filter_map(|route| {
+        let link = route
+            .link
+            .map_or(Some(None), |index| name(index).map(Some))?;
+        Some(Item::Route(route.on(link)))
+    }));
+    all.extend(there.marked.iter().filter_map(|(mark, route)| {
+        Some(Item::MarkedRoute(*mark, route.on(Some(name(route.link?)?))))
+    }));
+    let (fdb, neighbours) = (there.fdb.iter(), there.neighbours.iter());
+    all.extend(fdb.filter_map(|(link, mac, to)| Some(Item::Fdb(name(*link)?, *mac, *to))));
+    all.extend(
+        neighbours.filter_map(|(link, ip, mac)| Some(Item::Neighbour(name(*link)?, *ip, *mac))),
+    );
+    all
+}
+
+pub(crate) struct Comparison {
+    within: Within,
+    pub wanted: BTreeSet<Item>,
+    has: BTreeSet<Item>,
+    /// The links that are made anew, and so have nothing.
+    pub new: BTreeSet<IfName>,
+}
+
+impl Comparison {
+    pub fn new(
+        netns: &str,
+        wanted: BTreeSet<Item>,
+        (open, there): (Option<&OpenRouter>, &Contents),
+    ) -> Result<Self> {
+        let mut has = items(there);
+        if let Some(open) = open {
+            has.extend(open.netns.run(|| change::settings(&wanted))?);
+        }
+        Ok(Self {
+            within: Within::Router(netns.into()),
+            wanted,
+            has,
+            new: BTreeSet::new(),
+        })
+    }
+
+    /// The settings of the namespace. They come first, because new links copy them.
+    pub fn settings(&self) -> Vec<Change> {
+        let missing = self.wanted.difference(&self.has);
+        let global = missing.filter(|item| item.is_global());
+        Vec::from_iter(global.map(|item| Change::add(&self.within, item)))
+    }
+
+    /// Makes the tunnels that are missing or differ.
+    pub fn tunnels(&mut self, wanted: &[Tunnel], there: &Contents) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for tunnel in wanted {
+            let name = &tunnel.name;
+            let found = there.named(name);
+            let is_same = found.is_some_and(|link| {
+                there.encaps.get(&link.index) == tunnel.encap.as_ref()
+                    && link.mtu == tunnel.mtu
+                    && tunnel.mac.is_none_or(|mac| link.mac == Some(mac))
+            });
+            if is_same {
+                continue;
+            }
+            let old = found.map(|_| RouterStep::DelPort(name.clone()));
+            let steps = old
+                .into_iter()
+                .chain([RouterStep::AddTunnel(tunnel.clone())]);
+            let how = found.map_or("is missing", |_| "has other settings");
+            let steps = steps.map(|step| self.within.step(step)).collect();
+            changes.push(Change::new(format!("its tunnel `{name}` {how}"), steps));
+            self.new.insert(name.clone());
+        }
+        changes
+    }
+
+    /// All other differences. Unless the other hosts are known for certain, what leads to them stays.
+    pub fn rest(mut self, is_current: bool) -> Vec<Change> {
+        let is_on_new = |item: &Item| item.link().is_some_and(|link| self.new.contains(link));
+        self.has.retain(|item| !is_on_new(item));
+        let is_far = |item: &Item| {
+            item.link()
+                .is_some_and(|link| names::is_tunnel(link.as_str()))
+        };
+        let slots =
+            |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
+        let mut changes = Vec::new();
+        let taken = if is_current {
+            BTreeSet::new()
+        } else {
+            slots(&self.has)
+        };
+        for item in self.wanted.difference(&self.has) {
+            if item.is_global()
+                || is_far(item) && item.slot().is_some_and(|slot| taken.contains(&slot))
+            {
+                continue;
+            }
+            let change = Change::add(&self.within, item);
+            changes.push(if is_on_new(item) {
+                change.silent()
+            } else {
+                change
+            });
+        }
+        // The items of a port without a record stay, like the port itself.
+        let known: BTreeSet<_> = self.wanted.iter().filter_map(Item::link).collect();
+        let replaced = slots(&self.wanted);
+        let is_surplus = |item: &&Item| {
+            item.link().is_none_or(|link| known.contains(link))
+                && item.slot().is_none_or(|slot| !replaced.contains(&slot))
+                && (is_current || !is_far(item))
+        };
+        let surplus = self.has.difference(&self.wanted).filter(is_surplus);
+        changes.extend(surplus.map(|item| Change::delete(&self.within, item)));
+        changes
+    }
+}

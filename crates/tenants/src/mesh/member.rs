@@ -1,0 +1,40 @@
+//! A container as the access lists of other containers know it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::IfName;
+
+/// An attachment as the lists of others know it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    pub owner: Owner,
+    /// The outer end of its link, which a rename keeps.
+    #[serde(default)]
+    pub port: Option<IfName>,
+    pub names: BTreeSet<String>,
+}
+
+impl Member {
+    pub fn of(record: &AttachmentRecord) -> Self {
+        Self {
+            owner: record.owner.clone(),
+            port: record
+                .router_port
+                .as_ref()
+                .or(record.host_ifname.as_ref())
+                .cloned(),
+            names: record.names(),
+        }
+    }
+
+    /// The addresses of another host's attachment. It loses its names as soon as it begins to detach, so they are
+    /// gone before the address is free.
+    pub fn of_other_host(record: &AttachmentRecord) -> BTreeMap<IpAddr, Self> {
+        let addresses = record.addresses.iter().filter(|_| !record.detaching);
+        addresses.map(|own| (own.ip(), Self::of(record))).collect()
+    }
+}

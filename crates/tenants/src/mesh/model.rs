@@ -1,0 +1,44 @@
+//! The hosts of a fabric and their containers, as the routers of this host need them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::member::Member;
+use super::services::Offers;
+use netpipe_plan::router::Overlay;
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::record::AddressRecord;
+use netpipe_spec::{IfName, NetworkName, TenantName};
+use netpipe_sys::static_route::StaticRoute;
+
+/// All hosts of a fabric, and on which of the others each address is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mesh {
+    pub hosts: Hosts,
+    pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
+    /// The names of the other hosts' containers. They are read only for access lists.
+    #[serde(default)]
+    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, Member>>,
+    /// The services, and their backends on the other hosts. They are read only for the table of services.
+    #[serde(default)]
+    pub services: Offers,
+}
+
+/// The other host that has an address. One that this host has too stays here.
+pub fn place<'h>(held: &'h AddressRecord, own: &str) -> Option<&'h str> {
+    held.host().filter(|_| !held.involves(own))
+}
+
+impl Mesh {
+    /// The routes to the containers of a network.
+    pub fn routes<'m>(
+        &'m self,
+        overlay: &'m Overlay,
+        network: &NetworkName,
+    ) -> impl Iterator<Item = StaticRoute<IfName>> + use<'m> {
+        let all = self.places.get(network).into_iter().flatten();
+        all.filter_map(|(ip, host)| Some(overlay.route(*ip, self.hosts.0.get(host)?)))
+    }
+}

@@ -1,0 +1,83 @@
+//! The services and their backends, as the routers of all hosts see them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
+
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::service::{Catalog, FabricPort};
+use netpipe_spec::{Publish, TenantName};
+
+/// A backend as the routers of all hosts see it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub tenant: TenantName,
+    pub owner: Owner,
+    pub addresses: Vec<IpAddr>,
+    /// The addresses of its services.
+    pub services: Vec<IpAddr>,
+    /// Its ports that every host opens.
+    pub ports: Vec<Publish>,
+}
+
+impl Offer {
+    /// None for an attachment that is no backend. Its health does not count.
+    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+        let services = &record.backend.as_ref()?.services;
+        Some(Self {
+            tenant: record.tenant.clone()?,
+            owner: record.owner.clone(),
+            addresses: record.addresses.iter().map(IpNetwork::ip).collect(),
+            services: services
+                .iter()
+                .flat_map(|it| &it.addresses)
+                .copied()
+                .collect(),
+            ports: record
+                .publish
+                .iter()
+                .filter(|it| it.fabric)
+                .copied()
+                .collect(),
+        })
+    }
+
+    /// The offer of another host's attachment, if its record lets it have new connections.
+    pub fn if_healthy(record: &AttachmentRecord) -> Option<Self> {
+        Self::of(record).filter(|_| record.is_healthy_backend())
+    }
+}
+
+/// The services of all tenants. The agent saves them with the mesh.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offers {
+    pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
+    pub ports: Vec<FabricPort>,
+    pub drained: BTreeSet<String>,
+    /// The healthy backends of the other hosts, also of those that are drained or unreachable.
+    pub backends: Vec<Offer>,
+}
+
+impl Offers {
+    /// The caller leaves out the backends of its own host.
+    pub fn of(catalog: Catalog) -> Self {
+        let mut all = Self {
+            ports: catalog.ports,
+            drained: catalog.drained.into_keys().collect(),
+            ..Self::default()
+        };
+        for ((tenant, name), entry) in catalog.services {
+            if let Some(record) = entry.record {
+                let addresses = all.addresses.entry(tenant).or_default();
+                addresses.extend(record.addresses);
+            }
+            // A backend of several services is in the entry of each.
+            let backends = entry.backends.iter();
+            let backends = backends.filter(|it| it.service_of_ports() == Some(&name));
+            all.backends.extend(backends.filter_map(Offer::if_healthy));
+        }
+        all
+    }
+}

@@ -1,0 +1,5 @@
+//! Published ports, on one host or on every host of a fabric.
+
+pub mod every_host;
+pub mod ingress;
+pub mod wanted;

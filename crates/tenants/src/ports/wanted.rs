@@ -1,0 +1,149 @@
+//! Published ports as elements of the kernel's maps.
+//!
+//! Tenants may have the same addresses, so the host translates a port to a router's uplink, and the router
+//! translates it again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnetwork::IpNetwork;
+
+use crate::served::Networks;
+use netpipe_plan::router::Forward;
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::{Protocol, Publish, ServiceName, TenantName};
+use netpipe_sys::firewall::Transport;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Forwards {
+    pub host: BTreeSet<Forward>,
+    pub routers: BTreeMap<TenantName, BTreeSet<Forward>>,
+    /// The ports of backends in each router. They are in the table of services, and several backends may have one.
+    pub shared: BTreeMap<TenantName, Vec<(Owner, Forward)>>,
+}
+
+pub fn transport(protocol: Protocol) -> Transport {
+    match protocol {
+        Protocol::Tcp => Transport::Tcp,
+        Protocol::Udp => Transport::Udp,
+    }
+}
+
+/// Whether an attachment, or the one that it replaces, puts elements into a table.
+pub fn has_elements(record: &AttachmentRecord) -> bool {
+    !record.publish.is_empty() || record.replaces.as_deref().is_some_and(has_elements)
+}
+
+/// The same, or whether one of the two is in a tenant, whose access lists may name it.
+pub fn is_in_tables(record: &AttachmentRecord) -> bool {
+    let is_own = record.tenant.is_some() || !record.publish.is_empty();
+    is_own || record.replaces.as_deref().is_some_and(is_in_tables)
+}
+
+/// These ports as if the host reached them directly, at the first of the addresses in each family.
+pub(crate) fn direct<'p>(
+    ports: impl IntoIterator<Item = &'p Publish>,
+    addresses: &[IpAddr],
+) -> Vec<Forward> {
+    let first = [false, true].map(|ipv6| addresses.iter().find(|own| own.is_ipv6() == ipv6));
+    let mut all = Vec::new();
+    for publish in ports {
+        let served = first.iter().flatten();
+        for own in served.filter(|own| publish.serves(own.is_ipv6())) {
+            let ports = publish.host_ports().zip(publish.port..=u16::MAX);
+            all.extend(ports.map(|(port, inside)| Forward {
+                address: publish.address.filter(|own| !own.is_unspecified()),
+                transport: transport(publish.protocol),
+                port,
+                to: SocketAddr::new(**own, inside),
+            }));
+        }
+    }
+    all
+}
+
+/// The attachments that have one port of the host: a single one, or backends of one service.
+struct Users<'u> {
+    tenant: Option<&'u TenantName>,
+    service: Option<&'u ServiceName>,
+    /// Not empty.
+    all: Vec<(&'u Owner, Forward)>,
+}
+
+/// A port of the host, by whether it is of IPv6, and with the one address that is meant.
+type HostPort = (bool, Transport, u16, Option<IpAddr>);
+
+impl Networks {
+    /// If a store that was wrong has given a port twice, the first keeps it.
+    fn users<'u>(&'u self, attachments: &'u [AttachmentRecord]) -> BTreeMap<HostPort, Users<'u>> {
+        let mut ports = BTreeMap::new();
+        for record in attachments.iter().filter(|record| !record.detaching) {
+            let network = record.network.as_ref();
+            let spec = network.and_then(|name| self.networks.get(name));
+            let Some(spec) = spec.filter(|spec| spec.has_way_out()) else {
+                continue;
+            };
+            let (tenant, service) = (spec.tenant.as_ref(), record.service_of_ports());
+            let own = record.publish.iter().filter(|it| !it.fabric);
+            let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
+            for forward in direct(own, &addresses) {
+                let ipv6 = forward.to.is_ipv6();
+                let key = (ipv6, forward.transport, forward.port, forward.address);
+                let users = ports.entry(key).or_insert(Users {
+                    tenant,
+                    service,
+                    all: Vec::new(),
+                });
+                let shares =
+                    service.is_some() && (users.tenant, users.service) == (tenant, service);
+                if users.all.is_empty() || shares {
+                    users.all.push((&record.owner, forward));
+                }
+            }
+        }
+        ports
+    }
+
+    /// The maps for these attachments of one host, without the ports that every host opens.
+    pub fn forwards(&self, attachments: &[AttachmentRecord]) -> Forwards {
+        let all = self.users(attachments);
+        let (mut given, mut forwards) = (BTreeSet::new(), Forwards::default());
+        let asked: BTreeSet<_> = all
+            .iter()
+            .map(|(&(ipv6, transport, port, _), users)| (users.tenant, ipv6, transport, port))
+            .collect();
+        for (&(ipv6, transport, wanted, _), users) in &all {
+            let forward = users.all[0].1;
+            let numbered = users.tenant.and_then(|it| self.tenants.get_key_value(it));
+            let Some((tenant, number)) = numbered else {
+                forwards.host.insert(forward);
+                continue;
+            };
+            // Two addresses of the host may publish one port to the same tenant. The second gets another
+            // port of the uplink.
+            let at_router = |port| (users.tenant, ipv6, transport, port);
+            let spare = (1..=u16::MAX).rev();
+            let spare = spare.filter(|port| !asked.contains(&at_router(*port)));
+            let mut ports = std::iter::once(wanted).chain(spare);
+            let Some(port) = ports.find(|port| given.insert(at_router(*port))) else {
+                continue;
+            };
+            let to = SocketAddr::new(self.uplinks.address(*number, ipv6), port);
+            forwards.host.insert(Forward { to, ..forward });
+            let inside = |forward| Forward {
+                address: None,
+                port,
+                ..forward
+            };
+            if users.service.is_some() {
+                let each = users.all.iter();
+                let shared = forwards.shared.entry(tenant.clone()).or_default();
+                shared.extend(each.map(|&(owner, it)| (owner.clone(), inside(it))));
+            } else {
+                let own = forwards.routers.entry(tenant.clone()).or_default();
+                own.insert(inside(forward));
+            }
+        }
+        forwards
+    }
+}

@@ -1,0 +1,88 @@
+//! The nftables table of a tenant's router.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
+
+use crate::ports::ingress;
+use crate::rules::{
+    DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, chain, closed, link, link_local, other, rule, table,
+};
+use crate::transport;
+use netpipe_plan::router::names::{UPLINK, prefixed};
+use netpipe_plan::router::{Overlay, PortMap};
+use netpipe_spec::StoreId;
+use netpipe_sys::firewall::End::{Destination, Source};
+use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
+use netpipe_sys::firewall::{At, Family, Helper, LastingChain, LastingTable, Set};
+
+/// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
+/// answers without a look at them.
+pub(crate) fn router_table(
+    store: StoreId,
+    (translated, internal): (&[IpNetwork], &[IpNetwork]),
+    (private, helpers): (Option<Ipv4Addr>, &[Helper]),
+    overlay: Option<&Overlay>,
+    (limit, groups): (LastingChain, Set),
+) -> LastingTable {
+    let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
+    let mut source = Vec::from_iter(overlay.and_then(transport::wanted::unchecked));
+    source.extend(overlay.map(|_| ingress::exemption()));
+    source.push(rule!("nobody sends as another" => other(Source, "lo"), Term::WrongWay, Drop));
+    // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
+    let help = |way: Term| {
+        let port = |it: &Helper| Term::Port(it.transport, Destination, it.port);
+        Vec::from_iter(
+            helpers
+                .iter()
+                .map(|it| rule!("helper" => way.clone(), port(it), Term::Help(*it))),
+        )
+    };
+    let mut ports = help(from());
+    ports.extend(Family::ALL.map(|family| {
+        let by_address = false;
+        rule!("published ports" => from(), PortMap { family, by_address }.dnat())
+    }));
+    let mut forward = Vec::from_iter(overlay.and_then(transport::wanted::sent_by_tenant));
+    forward.extend([
+        rule!("answers" => Term::Established, Accept),
+        rule!("no connection" => Term::Invalid, Drop),
+        rule!("published ports" => from(), Translated, Accept),
+        rule!("no way in" => from(), Drop),
+    ]);
+    // Amazon's metadata service has an address for IPv6 that is not link-local.
+    let metadata = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+    let metadata = prefixed(metadata.into(), 128);
+    for subnet in link_local().into_iter().chain([metadata]) {
+        forward.push(rule!("link-local addresses" => to(), Within(Destination, subnet), Drop));
+    }
+    for subnet in internal {
+        // The client gets an error at once, as in Docker. The second rule is for a kernel that cannot reject.
+        let from = || Within(Source, *subnet);
+        forward
+            .extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), from(), end)));
+    }
+    if !internal.is_empty() {
+        // A container of an internal network may have a second address, from Docker's allocator.
+        let allowed = |from| rule!("outbound access" => to(), Within(Source, from), Accept);
+        forward.extend(translated.iter().copied().map(allowed));
+        forward.extend([Term::Reject, Drop].map(|end| rule!("internal network" => to(), end)));
+    }
+    // A chain of NAT sees only the first packet of each connection.
+    let mut translate = vec![rule!("new connections" => to(), Term::Jump(limit.name))];
+    translate.extend(help(to()));
+    translate.extend(private.map(|ip| rule!("outbound access" => to(), Term::Snat(ip))));
+    translate.push(rule!("way out" => to(), Masquerade));
+    let chains = vec![
+        chain("source", At::Prerouting, RAW, source),
+        chain("publish", At::Prerouting, DSTNAT, ports),
+        chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
+        chain("forward", At::Forward, FILTER, forward),
+        chain("translate", At::Postrouting, SRCNAT, translate),
+        limit,
+    ];
+    LastingTable {
+        sets: [PortMap::sets(), vec![groups]].concat(),
+        ..table(ROUTER_TABLE, store, chains)
+    }
+}

@@ -1,0 +1,289 @@
+//! Finds or creates the services of a backend, and removes those without backends. Every way to become a backend
+//! passes [`claim`].
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::access::admit::older_hosts;
+use crate::services;
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::{Context, agent};
+use netpipe_registry::TRIES;
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::pool::Pool;
+use netpipe_registry::record::{AttachmentRecord, Owner, VERSION};
+use netpipe_registry::segment::Networks;
+use netpipe_registry::service::{Service, ServiceId, ServiceRecord};
+use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
+
+type Network<'n> = (&'n NetworkName, &'n NetworkSpec);
+
+/// The services that a change creates.
+#[derive(Debug, Default)]
+pub struct Claimed(Vec<ServiceId>);
+
+impl Claimed {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Removes the services after the change has been rolled back, unless they have got other backends. The caller
+    /// holds no lock of a link.
+    pub fn undo(&self, ctx: &Context) {
+        if self.is_empty() {
+            return;
+        }
+        if let Err(error) = remove_unused(&ctx.uninterruptible(), |id| self.0.contains(id), &[]) {
+            ctx.warn(format!(
+                "a new service without backends is left for `netpipe gc`: {error}"
+            ));
+        }
+    }
+}
+
+/// The services that a backend in this network would create. A change of several steps asks before the first.
+pub fn missing(
+    ctx: &Context,
+    network: Option<&NetworkName>,
+    names: &[ServiceName],
+) -> Result<Claimed> {
+    let mut missing = Claimed::default();
+    let Some(network) = network.filter(|_| !names.is_empty()) else {
+        return Ok(missing);
+    };
+    let registry = ctx.registry()?;
+    if let Some(tenant) = registry.network(network)?.and_then(|spec| spec.tenant) {
+        for name in names {
+            if registry.service(&tenant, name)?.is_none() {
+                missing.0.push((tenant.clone(), name.clone()));
+            }
+        }
+    }
+    Ok(missing)
+}
+
+/// Refuses backends of these services where they cannot work. Changes nothing.
+pub fn admit(ctx: &Context, names: &[ServiceName], network: Option<Network<'_>>) -> Result<()> {
+    let Some(first) = names.first() else {
+        return Ok(());
+    };
+    ServiceName::check_all(names)?;
+    let why = match network {
+        Some((name, spec)) => spec
+            .why_unrouted()
+            .map(|why| format!("network `{name}` {why}")),
+        None => Some("this link belongs to no tenant".into()),
+    };
+    if let Some(why) = why {
+        return Err(Error::usage(format!(
+            "service `{first}` cannot have a backend here: {why}"
+        ))
+        .hint(
+            "services need a tenant's network without --bridge and --layer2: \
+                 netpipe network add NAME --tenant TENANT",
+        ));
+    }
+    if agent::is_outdated(&ctx.state_dir) {
+        return Err(Error::conflict(
+            "the agent of this host is of an earlier release, which does not support services",
+        )
+        .hint("restart it: systemctl restart netpipe-agent"));
+    }
+    Ok(())
+}
+
+/// [`admit`] for a network that is known by its name.
+pub fn admit_in(ctx: &Context, names: &[ServiceName], network: Option<&NetworkName>) -> Result<()> {
+    let spec = match network.filter(|_| !names.is_empty()) {
+        Some(name) => ctx.registry()?.network(name)?,
+        None => None,
+    };
+    admit(ctx, names, network.zip(spec.as_ref()))
+}
+
+/// For a preview: refuses all that [`claim`] would. `used` has the backend's own addresses.
+pub fn foresee(
+    ctx: &Context,
+    names: &[ServiceName],
+    network: Option<Network<'_>>,
+    used: &[IpNetwork],
+) -> Result<()> {
+    admit(ctx, names, network)?;
+    let Some((network, tenant)) = network.zip(network.and_then(|(_, it)| it.tenant.as_ref()))
+    else {
+        return Ok(());
+    };
+    let mut used = Vec::from_iter(used.iter().map(IpNetwork::ip));
+    for name in names {
+        if ctx.registry()?.service(tenant, name)?.is_none() {
+            Hosts::refuse_services(&older_hosts(ctx)?, name)?;
+            used.extend(choose(ctx, name, network, &used, 0)?.addresses);
+        }
+    }
+    Ok(())
+}
+
+/// [`foresee`] for a drafted record among these networks.
+pub fn foresee_record(ctx: &Context, record: &AttachmentRecord, all: &Networks) -> Result<()> {
+    let network = network_of(record, all);
+    foresee(ctx, &record.service_names(), network, &record.addresses)
+}
+
+fn network_of<'n>(record: &AttachmentRecord, all: &'n Networks) -> Option<Network<'n>> {
+    let mut all = all.iter().map(|(name, spec)| (name, spec));
+    all.find(|(name, _)| record.network.as_ref() == Some(*name))
+}
+
+/// Finds or creates each service of a backend, and fills in its addresses. A service that the store has lost gets the
+/// addresses in the record back, if they are free. A failure leaves no new service.
+///
+/// The caller writes the record, and then calls [`confirm`].
+pub fn claim(ctx: &Context, record: &mut AttachmentRecord) -> Result<Claimed> {
+    let mut claimed = Claimed::default();
+    if record.services().any(|it| it.addresses.is_empty()) {
+        if record.is_host() {
+            return Err(Error::usage("the host cannot be a backend of a service")
+                .hint("give the service to a container"));
+        }
+        admit_in(ctx, &record.service_names(), record.network.as_ref())?;
+    }
+    let mut found = Vec::new();
+    for (id, service) in record.service_ids().zip(record.services()) {
+        match addresses(ctx, record, (id, service), &mut claimed) {
+            Ok(addresses) => found.push(addresses),
+            Err(error) => {
+                // No router has them yet.
+                let is_new = |id: &ServiceId, _: &ServiceRecord| claimed.0.contains(id);
+                if !claimed.is_empty() {
+                    let _ = ctx.registry()?.remove_unused_services(is_new, &[]);
+                }
+                return Err(error);
+            }
+        }
+    }
+    let services = record.backend.iter_mut().flat_map(|it| &mut it.services);
+    for (service, addresses) in services.zip(found) {
+        service.addresses = addresses;
+    }
+    Ok(claimed)
+}
+
+/// Makes sure that no `gc` has removed a service between its claim and the write of the backend's record. From now on
+/// the record keeps the service.
+pub fn confirm(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if record.backend.is_none() {
+        return Ok(());
+    }
+    let mut now = record.clone();
+    claim(ctx, &mut now)?;
+    let mut both = record.services().zip(now.services());
+    match both.find(|(before, now)| before != now) {
+        None => Ok(()),
+        Some((service, _)) => Err(Error::conflict(format!(
+            "another process has given service `{}` other addresses",
+            service.name
+        ))
+        .hint("try again")),
+    }
+}
+
+/// The addresses of one service, which is added to `claimed` if it is created.
+fn addresses(
+    ctx: &Context,
+    backend: &AttachmentRecord,
+    (id, Service { name, addresses }): (ServiceId, &Service),
+    claimed: &mut Claimed,
+) -> Result<Vec<IpAddr>> {
+    let registry = ctx.registry()?;
+    // The local copy may be older than the record.
+    if ctx.records.is_offline() && !addresses.is_empty() {
+        return Ok(addresses.clone());
+    }
+    let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
+    for lost in 0..TRIES {
+        if let Some(found) = registry.service(&id.0, name)? {
+            return Ok(found.addresses);
+        }
+        if let Some(outage) = ctx.records.outage() {
+            return Err(outage.while_doing(&format!("cannot create service `{name}`")));
+        }
+        if addresses.is_empty() {
+            Hosts::refuse_services(&older_hosts(ctx)?, name)?;
+        }
+        let networks = registry.readable_networks()?;
+        let earlier = ServiceRecord::among(&networks, &id.0, addresses).filter(|_| lost == 0);
+        let record = match (earlier, network_of(backend, &networks)) {
+            (Some(earlier), _) => earlier,
+            (None, Some(network)) if network.1.tenant == backend.tenant => {
+                choose(ctx, name, network, &used, lost)?
+            }
+            (None, _) => {
+                let why = format!("service `{name}` cannot be created: its network was removed");
+                return Err(Error::conflict(why).hint("see `netpipe network list`"));
+            }
+        };
+        if registry.add_service(&id, &record)? {
+            claimed.0.push(id);
+            return Ok(record.addresses);
+        }
+    }
+    Err(Error::failed("other processes keep taking the chosen addresses").hint("try again"))
+}
+
+/// Chooses the highest free address of each family, which is far from those that `auto` and most users choose.
+fn choose(
+    ctx: &Context,
+    service: &ServiceName,
+    (name, spec): Network<'_>,
+    used: &[IpAddr],
+    lost: u32,
+) -> Result<ServiceRecord> {
+    let (registry, mut addresses) = (ctx.registry()?, Vec::new());
+    for is_ipv6 in [false, true] {
+        let mut chosen = Ok(Vec::new());
+        for subnet in spec.subnets.iter().filter(|it| it.is_ipv6() == is_ipv6) {
+            let network = NetworkSpec {
+                subnets: vec![*subnet],
+                ..spec.clone()
+            };
+            let pool = Pool {
+                from_top: true,
+                ..Pool::new(name, &network, used)
+            };
+            chosen = pool.choose(&registry, lost);
+            if !matches!(&chosen, Err(full) if full.kind() == Kind::Conflict) {
+                break;
+            }
+        }
+        let doing = format!("cannot give service `{service}` an address");
+        let chosen = chosen.map_err(|error| error.while_doing(&doing))?;
+        addresses.extend(chosen.iter().map(IpNetwork::ip));
+    }
+    Ok(ServiceRecord {
+        version: VERSION,
+        network: name.clone(),
+        addresses,
+    })
+}
+
+/// Removes the chosen services that have no backends but `gone`, also from this host's routers, and returns them.
+pub fn remove_unused(
+    ctx: &Context,
+    is_meant: impl Fn(&ServiceId) -> bool,
+    gone: &[Owner],
+) -> Result<Vec<(ServiceId, ServiceRecord)>> {
+    // The local copy has no backends of other hosts.
+    let Some(registry) = ctx.records.current()? else {
+        return Ok(Vec::new());
+    };
+    let removed = registry.remove_unused_services(|id, _| is_meant(id), gone)?;
+    if !removed.is_empty() {
+        services::converge_all(ctx)?;
+    }
+    Ok(removed)
+}

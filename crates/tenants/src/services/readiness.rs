@@ -1,0 +1,41 @@
+//! Whether other hosts may trust the records of this host's backends.
+//!
+//! After a power cut, the store still calls them healthy. Until that is corrected, the hub says so in each answer to
+//! a probe. That is state of the kernel, so it needs no running agent and no store, and no reboot is too quick for it.
+
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::keys;
+use netpipe_registry::record::AttachmentRecord;
+
+/// Whether a record describes a healthy backend of an earlier boot.
+pub fn is_outdated(record: &AttachmentRecord, boot: &str) -> bool {
+    record.is_healthy_backend() && record.boot_id != boot
+}
+
+/// This host's backends.
+pub fn backends(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+    let pairs = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
+    let found = pairs.iter();
+    let found = found.filter_map(|it| AttachmentRecord::backend_at(&it.key, &it.value));
+    Ok(found.collect())
+}
+
+/// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
+/// backends may have returned as they were.
+pub fn is_ready(ctx: &Context) -> Result<bool> {
+    let (now, boot) = (backends(ctx)?, ctx.boot_id()?);
+    let is_back = |old: &AttachmentRecord| {
+        now.iter().any(|new| {
+            new.is_healthy_backend()
+                && (&new.tenant, &new.addresses) == (&old.tenant, &old.addresses)
+                && new.services().eq(old.services())
+        })
+    };
+    let stored = ctx.records.before_outage(&keys::attachments(&ctx.host))?;
+    let mut stored = stored
+        .iter()
+        .filter_map(|(key, value)| AttachmentRecord::backend_at(key, value));
+    Ok(!now.iter().any(|it| is_outdated(it, boot))
+        && stored.all(|old| !is_outdated(&old, boot) || is_back(&old)))
+}

@@ -1,0 +1,225 @@
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+use serde_json::{Value, json};
+
+use crate::mesh::model::Mesh;
+use crate::ports::wanted::Forwards;
+use crate::served::Networks;
+use netpipe_plan::router::{Forward, Item, Overlay, choose, names};
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_spec::{NetworkName, StoreId};
+
+fn records(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
+    let record = |(name, fields): &(&str, Value)| {
+        let mut fields = fields.clone();
+        fields["version"] = 1.into();
+        (
+            name.parse().unwrap(),
+            serde_json::from_value(fields).unwrap(),
+        )
+    };
+    all.iter().map(record).collect()
+}
+
+fn routed(tenant: &str, number: u16, third: u8) -> Value {
+    let (subnet, gateway) = (format!("10.1.{third}.0/24"), format!("10.1.{third}.1"));
+    json!({ "tenant": tenant, "router": number, "subnets": [subnet], "gateways": [gateway] })
+}
+
+fn attachment(network: &str, address: &str, ports: &[&str]) -> AttachmentRecord {
+    let fields = json!({
+        "version": 1, "host": "h", "target": "web", "ifname": "eth1", "state": "active", "boot_id": "b",
+        "netns_cookie": 1, "kind": "routed", "link": "npr1", "mac": "02:00:00:00:00:01", "mtu": 1500,
+        "network": network, "addresses": [address], "publish": ports,
+    });
+    serde_json::from_value(fields).unwrap()
+}
+
+fn store() -> StoreId {
+    "0123abcd".parse().unwrap()
+}
+
+fn overlay(mtu: u32) -> Overlay {
+    Overlay {
+        transport: netpipe_spec::Transport::Vxlan,
+        port: Some(4789),
+        fabric_port: Some(4789),
+        number: 1,
+        local: [172, 16, 0, 1].into(),
+        behind_nat: false,
+        mtu,
+    }
+}
+
+#[test]
+fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_host() {
+    let host = |number: u16| {
+        let [high, low] = number.to_be_bytes();
+        let node =
+            json!({ "version": 1, "number": number, "key": "00".repeat(32), "manager": false });
+        let vtep = json!({
+            "version": 1, "address": format!("172.16.{high}.{low}"), "mtu": 1500,
+            "behind_nat": false, "leaving": false, "member_fails": false, "subnets": [],
+        });
+        (
+            format!("h{number}"),
+            serde_json::from_value(json!([node, vtep])).unwrap(),
+        )
+    };
+    let place = |nth: u32| {
+        let ip = std::net::Ipv4Addr::from_bits(0x0a01_0002 + nth);
+        (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
+    };
+    let mesh = Mesh {
+        hosts: netpipe_registry::fabric::Hosts((1..=5000).map(host).collect()),
+        places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
+        ..Mesh::default()
+    };
+    let overlay = overlay(1500);
+    let served = Networks {
+        overlay: Some(overlay),
+        ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
+    };
+    let items = BTreeSet::from_iter(served.far_items(&"acme".parse().unwrap(), &mesh));
+    assert_eq!(items.len(), 50_000 + 2 * 4999);
+    // One container's route needs only its own host, and is the same.
+    let (ip, name) = place(49_999);
+    assert!(items.contains(&Item::Route(overlay.route(ip, &mesh.hosts.0[&name]))));
+}
+
+#[test]
+fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
+    let one = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
+    let two = Networks::from_records(records(&[
+        ("shop", routed("acme", 1, 0)),
+        ("blog", routed("emca", 2, 0)),
+    ]));
+    assert_eq!(one.nat(), two.nat());
+    let [acme, emca] =
+        ["acme", "emca"].map(|name| two.router(&name.parse().unwrap(), store()).unwrap());
+    assert_eq!(
+        one.router(&"acme".parse().unwrap(), store()),
+        Some(acme.clone())
+    );
+    assert!(acme.outside.is_disjoint(&emca.outside));
+}
+
+#[test]
+fn a_tenant_with_only_internal_networks_has_no_uplink_and_needs_no_nat() {
+    let mut network = routed("acme", 1, 0);
+    network["internal"] = true.into();
+    let served = Networks::from_records(records(&[("shop", network)]));
+    let router = served.router(&"acme".parse().unwrap(), store()).unwrap();
+    assert!(router.uplink.is_none() && router.outside.is_empty());
+    assert!(!served.nat().is_needed());
+    assert_eq!(
+        served.forwards(&[attachment("shop", "10.1.0.5/24", &["80:80"])]),
+        Forwards::default()
+    );
+}
+
+#[test]
+fn a_network_without_a_valid_number_has_no_router() {
+    let served = Networks::from_records(records(&[
+        ("a", routed("a", 0, 0)),
+        ("b", routed("b", 9000, 0)),
+    ]));
+    assert!(served.tenants.is_empty() && served.networks.is_empty());
+}
+
+#[test]
+fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
+    let served = Networks::from_records(records(&[("shop", routed("acme", 1, 0))]));
+    let forwards = served.forwards(&[
+        attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
+        attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
+    ]);
+    let inside = forwards.routers.values().next().unwrap();
+    for forward in forwards.host.iter().chain(inside) {
+        assert_eq!(Forward::from_element(&forward.element()), Some(*forward));
+    }
+    let reached = |outer: &Forward| {
+        assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
+        let inner = inside
+            .iter()
+            .find(|inner| inner.port == outer.to.port())
+            .unwrap();
+        (
+            outer.address.map(|ip| ip.to_string()),
+            outer.port,
+            inner.to.to_string(),
+        )
+    };
+    let mut all: Vec<_> = forwards.host.iter().map(reached).collect();
+    all.sort();
+    let wanted = [
+        (None, 65535, "10.1.0.5:1"),
+        (Some("192.0.2.1"), 80, "10.1.0.5:81"),
+        (Some("192.0.2.2"), 80, "10.1.0.6:82"),
+    ];
+    assert_eq!(
+        all,
+        wanted.map(|(at, port, to)| (at.map(String::from), port, to.to_owned()))
+    );
+}
+
+#[test]
+fn uplinks_stay_in_their_range() {
+    for (number, ipv6) in [
+        (1, false),
+        (names::MOST_TENANTS, false),
+        (names::MOST_TENANTS, true),
+    ] {
+        let [host, router] = names::uplink_ends(number, ipv6);
+        assert!(names::uplinks(ipv6).contains(router.ip()) && host.contains(router.ip()));
+    }
+}
+
+#[test]
+fn a_chosen_subnet_avoids_all_that_is_used() {
+    let chosen = |used: &[&str]| {
+        let used: Vec<IpNetwork> = used.iter().map(|text| text.parse().unwrap()).collect();
+        choose::subnet(false, &used, "").map(|subnet| subnet.to_string())
+    };
+    assert_eq!(
+        chosen(&["10.64.3.9/32", "10.64.4.0/22"]).unwrap(),
+        "10.64.8.0/22"
+    );
+    assert_eq!(chosen(&["10.0.0.0/8"]).unwrap(), "172.16.0.0/22");
+    assert_eq!(
+        chosen(&["10.0.0.0/8", "172.16.0.0/12", "198.18.0.0/15"]),
+        None
+    );
+    let first = choose::subnet(true, &[], "seed").unwrap();
+    assert!(first.to_string().starts_with("fd") && first.ip() == first.network());
+    assert_ne!(choose::subnet(true, &[first], "seed"), Some(first));
+}
+
+#[test]
+fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
+    let all = records(&[("a", routed("a", 1, 0)), ("c", routed("c", 3, 0))]);
+    let number = |name: &str| {
+        choose::number(
+            &name.parse().unwrap(),
+            &all,
+            &netpipe_registry::numbers::Numbers::default(),
+        )
+        .unwrap()
+    };
+    assert_eq!([number("c"), number("new")], [3, 2]);
+}
+
+#[test]
+fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
+    for (path, uplink) in [(9000, 8950), (1400, 1500)] {
+        let served = Networks {
+            overlay: Some(overlay(path)),
+            ..Networks::from_records(records(&[("shop", routed("acme", 1, 0))]))
+        };
+        let router = served.router(&"acme".parse().unwrap(), StoreId::random());
+        let wanted = Item::Mtu(names::uplink(1), uplink);
+        assert!(router.unwrap().outside.contains(&wanted));
+    }
+}
