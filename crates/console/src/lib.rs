@@ -1,6 +1,7 @@
-//! The options and helpers that every subcommand has.
+//! The global options, the output and the log, which all subcommands share. It must not know any subcommand.
 
 pub mod layout;
+mod log_target;
 pub mod output;
 pub mod telemetry;
 

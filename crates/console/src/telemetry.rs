@@ -8,8 +8,9 @@ use serde_json::{Map, Value, json};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
+
+use crate::log_target::{Line, by_target};
 
 /// Starts tracing if `-v` was given (once: the steps, twice: all details) or NETPIPE_LOG is
 /// set (`TARGET=LEVEL,…`). Else it costs nothing.
@@ -33,12 +34,13 @@ pub fn start_server(level: &str, write: fn(&Value)) {
 }
 
 fn trace(filter: &str) {
-    let filter: Targets = filter.parse().unwrap_or_default();
     let lines = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
-        .without_time();
-    let subscriber = tracing_subscriber::registry().with(filter).with(lines);
+        .event_format(Line);
+    let subscriber = tracing_subscriber::registry()
+        .with(by_target(filter))
+        .with(lines);
     // Fails only if a subscriber is set already, and then that one serves.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
@@ -46,9 +48,8 @@ fn trace(filter: &str) {
 /// Hands warnings and errors on as objects with the fields of the agent's events, for programs that
 /// collect them. Serves only where the log has not been started for a person.
 pub fn collected(level: &str, write: fn(&Value)) {
-    let filter: Targets = format!("netpipe={level}").parse().unwrap_or_default();
     let subscriber = tracing_subscriber::registry()
-        .with(filter)
+        .with(by_target(&format!("netpipe={level}")))
         .with(Collected(write));
     let _ = tracing::subscriber::set_global_default(subscriber);
 }

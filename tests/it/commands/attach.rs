@@ -27,6 +27,28 @@ fn a_missing_bridge_is_made_and_the_container_plugged_in() {
 }
 
 #[test]
+fn the_log_names_the_steps_under_a_released_target() {
+    let host = Host::new();
+    let _blue = host.container("blue");
+    let log = |options: &str, filter: Option<&str>| {
+        let call = host.call(format!("{options} attach netns:blue br0 10.0.0.5/24"));
+        let stderr = call
+            .envs(filter.map(|it| ("NETPIPE_LOG", it)))
+            .run()
+            .status(0)
+            .err;
+        host.netpipe("detach netns:blue").status(0);
+        stderr
+    };
+    let steps = log("-v", None);
+    assert!(steps.starts_with("DEBUG netpipe::exec::"), "{steps}");
+    assert!(steps.contains("10.0.0.5/24"), "{steps}");
+    let filtered = log("", Some("netpipe::exec=debug"));
+    assert_eq!(filtered.lines().count(), steps.lines().count());
+    assert_eq!(log("", Some("netpipe::agent=debug")), "");
+}
+
+#[test]
 fn two_containers_reach_each_other() {
     let host = Host::new();
     let (blue, red) = (host.container("blue"), host.container("red"));
