@@ -1,4 +1,5 @@
-//! The agent holds the host to its records, and serves DNS, metrics and Docker's calls.
+//! The agent keeps the host as its records say, and serves metrics and Docker's calls. It must not know how a thing is
+//! compared or repaired: `netpipe_reconcile` does that.
 //!
 //! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
 //! compares the current record with the current host. Everything else works without the agent.

@@ -1,12 +1,13 @@
-//! The links of containers and namespaces. Each layer uses only those below it:
+//! The links of containers and namespaces: attach, detach, check and repair. It must not know any engine's protocol.
+//!
+//! Each layer uses only those below it:
 //!
 //! - for engines: `at_start` (the hook), `engine_network` with `engine_host` and `engine_nat` (the
 //!   plugins), and `multihomed` for both
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
 //! - `change`: create, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
-//! - `labels`: the access lists in a container's labels; `offer`: its services and ports; `health`: a new backend's
-//! - `access`, `backend` and `publish` change a part of the record in place, through `amend`
+//! - `access`, `services` and `publish` change a part of the record in place, through `amend`
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;

@@ -1,4 +1,5 @@
-//! What every operation works with: the host's settings, its records, locks, signals and warnings.
+//! The context of a request: the host's settings, its records, targets, locks, signals and warnings. It must not know
+//! any operation.
 
 pub mod agent;
 pub mod hints;

@@ -1,4 +1,5 @@
-//! The names of attached containers and of services, which the agent serves by DNS (RFC 1035).
+//! The agent's DNS server, and the names of containers and services that it serves (RFC 1035). It must not know the
+//! agent's queue, or how containers are attached.
 //!
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
 //! Each tenant has names of its own, and all networks without a tenant have theirs together.

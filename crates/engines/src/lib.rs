@@ -1,4 +1,5 @@
-//! The protocols of container engines: each turns a call into a typed request, and returns the answer.
+//! The protocols of container engines: each turns a call into a typed request, and returns the answer. It must not know
+//! the agent or the command line.
 
 mod bridge;
 mod builtin;

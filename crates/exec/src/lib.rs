@@ -1,4 +1,5 @@
-//! The only module that changes the system: runs steps, keeps the undo stack.
+//! Runs steps, and keeps the undo stack. No other crate changes the system. It must not know why a step is wanted, or
+//! the name of any router's table.
 
 #![allow(clippy::disallowed_methods, reason = "the rule is for other modules")]
 

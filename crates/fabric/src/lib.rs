@@ -1,4 +1,5 @@
-//! The control plane of a fabric: its hosts, its certificates, and the members of its store.
+//! The control plane of a fabric: its hosts, its certificates, and the members of its store. It must not know container
+//! engines or the agent.
 //!
 //! Each host runs one `controller`. The managers' controllers accept joins, and one of them adds and removes the
 //! store's voters. Container traffic does not depend on the control plane. See docs/design/fabric.md.

@@ -1,4 +1,5 @@
-//! Runs properties: functions that panic on an input for which a claim is false.
+//! Runs properties: functions that panic on an input for which a claim is false. Only tests use it, and it must not
+//! know the code that they test.
 //!
 //! In a test, proptest gives a property some hundred inputs from a fixed seed. Under `scripts/fuzz`
 //! the same property gets inputs until the time is up, guided by coverage.

@@ -1,4 +1,5 @@
-//! The host's own network: bridges, ports, VLANs, tunnels, routes and namespaces.
+//! The host's own network and files: bridges, ports, VLANs, tunnels, routes, addresses and `setup`. It must not know
+//! tenants' routers, or how containers are attached.
 
 pub mod address;
 pub mod bridge;

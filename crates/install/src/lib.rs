@@ -1,4 +1,5 @@
-//! Installs and removes netpipe.
+//! Installs and upgrades netpipe on other hosts over SSH, and removes it from this one. It must not know the command
+//! line's options or output.
 
 #[cfg(feature = "cluster")]
 pub mod deploy;

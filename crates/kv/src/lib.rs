@@ -1,4 +1,4 @@
-//! `netpipe kv`
+//! `netpipe kv` and `netpipe service`: the commands of the store. It must not know tenants or containers.
 
 mod client;
 #[cfg(feature = "cluster")]

@@ -1,4 +1,5 @@
-//! netpipe's own cluster: members that agree by Raft and answer as etcd v3 does.
+//! netpipe's own cluster: members that agree by Raft and answer as etcd v3 does. It must not know networks or netpipe's
+//! records.
 //!
 //! A request comes in at `service`, is checked there, and becomes a [`Command`] if it changes
 //! anything. [`Node`] has it replicated (`types`: openraft, behind this module alone; `log`: what

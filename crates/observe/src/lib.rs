@@ -1,4 +1,5 @@
-//! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses.
+//! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses. It must not change anything,
+//! or know how a view is printed.
 
 pub mod access;
 mod connections;

@@ -1,5 +1,5 @@
-//! Pure functions from what is wanted and what is there to the steps between them.
-//! Nothing here does I/O, so plans are tested without root and shown by `--dry-run`.
+//! Pure functions from the wanted and the current state to the steps between them. It must not do I/O, so plans are
+//! tested without root and shown by `--dry-run`.
 
 pub mod addressing;
 mod command;

@@ -1,4 +1,5 @@
-//! The reconciler: compares, repairs and prunes every kind of recorded thing, in one order.
+//! The reconciler: compares, repairs and prunes every kind of recorded thing, in one order. It must not know who calls
+//! it, or when.
 //!
 //! [`Object`] is the interface and [`Kind`] the order. `check`, `gc`, `apply`, the boot unit and the
 //! agent differ only in the objects that they choose, and in when they act.

@@ -1,5 +1,5 @@
-//! The owners of addresses, and the attachments: records in the store, changed only by
-//! compare-and-swap.
+//! The records in the store, with their keys and queries; they change only by compare-and-swap. It must not know how
+//! records become links, routes or rules. No other crate knows their JSON.
 
 mod access;
 pub mod announced;

@@ -1,4 +1,5 @@
-//! Read-only facts: which namespace a target is, what the host has, what is inside.
+//! Reads facts: a target's namespace, the engines' containers, the host's links. It must not change anything, or open
+//! the store.
 
 pub mod abilities;
 mod api;

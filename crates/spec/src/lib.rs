@@ -1,5 +1,5 @@
-//! The validated nouns and their grammars. No I/O happens here: what has one of
-//! these types is well-formed, and everything that changes the system takes these.
+//! The validated types and their grammars. A value of one of these types is well-formed, and all code that changes the
+//! system takes them. It must not do I/O, or know the kernel or the store.
 
 pub mod access;
 mod address;

@@ -1,4 +1,4 @@
-//! The key-value store: etcd v3's data model behind one trait.
+//! The key-value store: etcd v3's data model behind one trait. It must not know networks or netpipe's records.
 //!
 //! [`Kv`] is what the rest of netpipe calls. [`LocalKv`] is the embedded form (one file, no
 //! server); [`Access`] opens a store that many hosts share. `state` is the state machine behind

@@ -1,6 +1,6 @@
-//! Adapters to the kernel, without policy: each function does one thing to one object and reports
-//! what the kernel said. Only `exec` calls the functions that change the system; `resolve` only
-//! reads. clippy.toml lists those functions.
+//! Adapters to the kernel: each function does one thing to one object, and reports the kernel's answer. It must not
+//! know records, or decide anything. Only `netpipe_exec` calls the functions that change the system, which clippy.toml
+//! lists.
 
 #![allow(clippy::disallowed_methods, reason = "they are defined here")]
 
