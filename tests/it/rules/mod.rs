@@ -1,9 +1,9 @@
 //! Rules for the repository that the compiler does not check. Each check is a function of files, and has a
 //! second test in which it finds a planted violation.
 
+mod circles;
 mod fresh_machine;
 mod generated;
-mod imports;
 mod modules;
 mod scripts;
 mod stdout;
@@ -42,6 +42,17 @@ fn files(directory: impl AsRef<Path>, ending: &str) -> Files {
     }
     assert!(!found.is_empty(), "no *{ending} in {}", top.display());
     found
+}
+
+/// The code of the programs and of all crates, by its path in the repository.
+fn product() -> Files {
+    let mut all = Files::new();
+    for top in ["src", "crates"] {
+        let found = files(top, ".rs").into_iter();
+        all.extend(found.map(|(name, text)| (format!("{top}/{name}"), text)));
+    }
+    all.retain(|name, _| name.starts_with("src/") || name.split('/').nth(2) == Some("src"));
+    all
 }
 
 fn sample(files: &[(&str, &str)]) -> Files {

@@ -121,3 +121,24 @@ fn every_script_says_why_it_ends() {
         (Some(0), String::new())
     );
 }
+
+#[test]
+fn a_crate_that_is_too_large_or_states_no_limits_is_found() {
+    let checkout = tempfile::tempdir().unwrap();
+    let header = "//! A crate. It must\n//! not know others.\n";
+    let check = |code: &str| {
+        for (directory, code) in [("src", header), ("crates/new/src", code)] {
+            let directory = checkout.path().join(directory);
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(directory.join("lib.rs"), code).unwrap();
+        }
+        let mut script = Command::new(root().join("scripts/check-crates"));
+        let output = script.arg(checkout.path()).output().unwrap();
+        assert_eq!(output.status.success(), output.stderr.is_empty());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let with_lines = |count: usize| format!("{header}{}", "\n".repeat(count - 2));
+    assert_eq!(check(&with_lines(25_000)), "");
+    assert!(check(&with_lines(25_001)).contains("crates/new/src has 25001 lines"));
+    assert!(check("//! A crate.\n\n// It must not.\n").contains("crates/new/src/lib.rs"));
+}

@@ -1,8 +1,8 @@
-//! Only `cli::output` writes to stdout.
+//! Only `netpipe_console::output` writes to stdout.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-use super::{Files, files, is_mark, sample};
+use super::{Files, is_mark, product, sample};
 
 /// Whether code has a macro, a function or a constant that reaches stdout. The method `Command::stdout` does not.
 fn uses_stdout(code: TokenStream) -> bool {
@@ -33,9 +33,9 @@ fn writers(files: &Files) -> Vec<&str> {
 #[test]
 fn only_output_writes_to_stdout() {
     assert_eq!(
-        writers(&files("src", ".rs")),
-        ["cli/output.rs"],
-        "use cli::output"
+        writers(&product()),
+        ["crates/console/src/output.rs"],
+        "use netpipe_console::output"
     );
 }
 

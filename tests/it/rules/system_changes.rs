@@ -7,21 +7,25 @@ use std::process::Command;
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-use super::{Files, files, is_mark, sample};
+use super::{Files, files, is_mark, product, sample};
 use crate::checkout::{provided, root};
 
 /// A function whose name starts with one of these words only reads, and needs no entry in either list.
 const READING: [&str; 7] = ["as", "find", "get", "has", "is", "list", "read"];
 
-/// The files below `src` that may switch the lint off.
-const EXEMPT: [&str; 3] = ["exec/mod.rs", "observe/doctor/kinds.rs", "sys/mod.rs"];
+/// The files that may switch the lint off.
+const EXEMPT: [&str; 3] = [
+    "crates/exec/src/lib.rs",
+    "crates/observe/src/doctor/kinds.rs",
+    "crates/sys/src/lib.rs",
+];
 
 /// The paths, below `sys`, that clippy.toml disallows.
 fn disallowed() -> BTreeSet<String> {
     let config = fs::read_to_string(root().join("clippy.toml")).unwrap();
     let paths = config.lines().filter_map(|line| {
         line.trim()
-            .strip_prefix("\"netpipe::sys::")?
+            .strip_prefix("\"netpipe_sys::")?
             .strip_suffix("\",")
     });
     paths.map(String::from).collect()
@@ -88,7 +92,7 @@ fn collect(path: &str, code: TokenStream, in_trait: bool, found: &mut BTreeSet<S
     }
 }
 
-/// The mistakes in the two lists, given the files below `src/sys`.
+/// The mistakes in the two lists, given the files below `crates/sys/src`.
 fn mistakes(sys: &Files, disallowed: &BTreeSet<String>, allowed: &BTreeSet<String>) -> Vec<String> {
     let mut functions = BTreeSet::new();
     for (file, text) in sys {
@@ -140,7 +144,7 @@ fn exempt(files: &Files) -> Vec<&str> {
 #[test]
 fn every_function_of_sys_is_classified() {
     let allowed = allowed(include_str!("sys_allowed.txt"));
-    let found = mistakes(&files("src/sys", ".rs"), &disallowed(), &allowed);
+    let found = mistakes(&files("crates/sys/src", ".rs"), &disallowed(), &allowed);
     assert!(
         found.is_empty(),
         "a function that changes the system belongs in clippy.toml, any other in tests/it/rules/sys_allowed.txt: {found:#?}"
@@ -176,7 +180,7 @@ fn a_new_a_renamed_and_a_twice_listed_function_are_found() {
 #[test]
 fn only_exec_changes_the_system() {
     assert_eq!(
-        exempt(&files("src", ".rs")),
+        exempt(&product()),
         EXEMPT,
         "make the change a step of a plan"
     );
@@ -192,41 +196,40 @@ fn an_exemption_is_found() {
     assert_eq!(exempt(&files), ["a.rs", "b.rs"]);
 }
 
-/// Runs clippy with the repository's configuration on a small crate of the same name.
+/// Runs clippy with the repository's configuration on a small crate that uses one with the name of `sys`.
 #[test]
 fn clippy_refuses_a_change_outside_exec() {
-    let code = "
-        pub mod sys {
-            pub mod link { pub fn set_up() {} pub fn list() {} }
-            pub mod netlink { pub struct NetlinkSocket; impl NetlinkSocket { pub fn change(&self) {} } }
-        }
-        #[cfg(test)] mod tests {}
-        pub mod ops {
-            use crate::sys::link::{list, set_up as renamed};
-            pub fn planted() { list(); renamed(); crate::sys::netlink::NetlinkSocket.change(); }
-        }";
+    let sys = "
+        #![allow(clippy::all)]
+        pub mod link { pub fn set_up() {} pub fn list() {} }
+        pub mod netlink { pub struct NetlinkSocket; impl NetlinkSocket { pub fn change(&self) {} } }";
+    let planted = "
+        use netpipe_sys::link::{list, set_up as renamed};
+        pub fn planted() { list(); renamed(); netpipe_sys::netlink::NetlinkSocket.change(); }";
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("netpipe.rs"), code).unwrap();
-    let mut clippy = Command::new(provided("NETPIPE_TEST_CLIPPY"));
-    clippy.args([
-        "netpipe.rs",
-        "--edition=2024",
-        "--crate-type=lib",
-        "--emit=metadata",
-        "-Dwarnings",
-    ]);
-    clippy
-        .env("CLIPPY_CONF_DIR", root())
-        .current_dir(&directory);
-    let output = clippy.output().unwrap();
+    let lint = |file: &str, code: &str, options: &[&str]| {
+        fs::write(directory.path().join(file), code).unwrap();
+        let mut clippy = Command::new(provided("NETPIPE_TEST_CLIPPY"));
+        clippy.args([
+            file,
+            "--edition=2024",
+            "--crate-type=lib",
+            "--emit=metadata",
+        ]);
+        clippy.env("CLIPPY_CONF_DIR", root()).args(options);
+        clippy.current_dir(&directory).output().unwrap()
+    };
+    assert!(lint("netpipe_sys.rs", sys, &[]).status.success());
+    let options = ["--extern=netpipe_sys=libnetpipe_sys.rmeta", "-Dwarnings"];
+    let output = lint("planted.rs", planted, &options);
     let errors = String::from_utf8(output.stderr).unwrap();
     let refused: Vec<_> = errors
         .lines()
         .filter_map(|line| line.strip_prefix("error: use of a disallowed method "))
         .collect();
     let expected = [
-        "`netpipe::sys::link::set_up`",
-        "`netpipe::sys::netlink::NetlinkSocket::change`",
+        "`netpipe_sys::link::set_up`",
+        "`netpipe_sys::netlink::NetlinkSocket::change`",
     ];
     assert_eq!(refused, expected, "{errors}");
     assert!(!output.status.success());

@@ -1,0 +1,117 @@
+//! Cargo refuses a circle of crates. These tests find the circles of modules inside a crate.
+
+mod graph;
+
+use super::{Files, files};
+use graph::{Crate, Import, circles};
+
+/// The crates in which no children of a module import each other in a circle, at any depth.
+const CRATES: [&str; 10] = [
+    "agent",
+    "attach",
+    "context",
+    "dns",
+    "engines",
+    "host",
+    "observe",
+    "reconcile",
+    "tenants",
+    "topology",
+];
+
+/// The circles of a crate, from the files below its `src`.
+fn circles_in(files: &Files) -> Vec<String> {
+    let mut library = Crate::default();
+    for (name, text) in files {
+        library.add(name, text);
+    }
+    let mut imports = library.imports();
+    // A subject's `admit` calls `converge`, which calls the subject's other files. So it counts as a folder of its own.
+    for path in imports.iter_mut().flat_map(|it| [&mut it.from, &mut it.to]) {
+        if path.get(1).is_some_and(|name| name == "admit") {
+            *path = vec![path[..2].join("::")];
+        }
+    }
+    let in_words = |circle: &Vec<&Import>| Vec::from_iter(circle.iter().map(ToString::to_string));
+    let found = circles(&imports);
+    found.values().map(|it| in_words(it).join("; ")).collect()
+}
+
+#[test]
+fn no_modules_import_each_other_in_a_circle() {
+    for name in CRATES {
+        let found = circles_in(&files(format!("crates/{name}/src"), ".rs"));
+        assert!(found.is_empty(), "{name}: {found:#?}");
+    }
+}
+
+/// The circles of a crate in which `room::b::inner` imports `room::a`, with these files added.
+fn sample(files: &[(&str, &str)]) -> Vec<String> {
+    let mut all = super::sample(&[
+        ("lib.rs", ""),
+        ("room/mod.rs", "use a::Own; pub use b::inner::Thing;"),
+        ("room/a.rs", ""),
+        ("room/b/mod.rs", "use inner::Thing;"),
+        ("room/b/inner.rs", "use crate::room::a::Own;"),
+    ]);
+    all.extend(super::sample(files));
+    circles_in(&all)
+}
+
+#[test]
+fn only_admit_may_call_the_caller_of_its_folder() {
+    let converge = ("converge.rs", "use crate::room::a;");
+    let call = "use crate::converge;";
+    assert_eq!(sample(&[converge, ("room/admit.rs", call)]), [""; 0]);
+    assert_eq!(sample(&[converge, ("room/table.rs", call)]).len(), 1);
+}
+
+#[test]
+fn every_form_of_import_closes_a_circle() {
+    for (text, written) in [
+        ("use crate::room::b;", "crate::room::b"),
+        ("use crate::{room::{b::{self}}, x};", "crate::room::b"),
+        ("use super::{\n x,\n b::{X as Y},\n};", "super::b::X"),
+        ("pub use self::super::b::X;", "self::super::b::X"),
+        ("use crate::room::Thing;", "crate::room::Thing"),
+        ("use super::*;", "super::*"),
+        ("use crate::room as r; type T = r::b::X;", "r::b::X"),
+        ("fn f() { use super::b; }", "super::b"),
+        ("fn f(x: Vec<super::b::X>) {}", "super::b::X"),
+        ("fn f() { m!(0..super::b::g::<u8>()) }", "super::b::g"),
+    ] {
+        let circle = format!("room::a uses {written}; room::b::inner uses crate::room::a::Own");
+        assert_eq!(sample(&[("room/a.rs", text)]), [circle], "{text}");
+    }
+    let inline = sample(&[("room/a.rs", "mod tests { use super::super::b; }")]);
+    assert!(inline[0].starts_with("room::a::tests uses"), "{inline:?}");
+}
+
+#[test]
+fn parents_comments_strings_and_other_crates_close_no_circle() {
+    for text in [
+        "use super::OfParent; pub(in crate::room) struct Own;",
+        "/// [`super::b`]\nfn f() {} // use super::b;",
+        r#"const TEXT: &str = "use super::b;";"#,
+        "use ::b::X; fn f() -> impl Sized + use<> {}",
+        "use b::b; use other::room::b as c; fn f() { b::g() }",
+    ] {
+        assert_eq!(sample(&[("room/a.rs", text)]), [""; 0], "{text}");
+    }
+}
+
+#[test]
+fn the_shortest_circle_of_each_parent_is_shown() {
+    let found = sample(&[
+        ("room/a.rs", "use super::c;"),
+        ("room/c.rs", "use super::{b, d};"),
+        ("room/d.rs", "use super::c;"),
+        ("room/b/inner.rs", "use super::outer;"),
+        ("room/b/outer.rs", "use super::inner;"),
+    ]);
+    let expected = [
+        "room::c uses super::d; room::d uses super::c",
+        "room::b::inner uses super::outer; room::b::outer uses super::inner",
+    ];
+    assert_eq!(found, expected);
+}
