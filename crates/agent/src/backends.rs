@@ -16,7 +16,7 @@ use netpipe_registry::service::{ServiceRecord, may_be_backend};
 use netpipe_spec::TenantName;
 use netpipe_store::Change;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::mesh::services::Offer;
+use netpipe_tenants::mesh::services::MeshBackend;
 use netpipe_tenants::services::{self, Moved};
 
 enum Changed {
@@ -98,7 +98,7 @@ fn moves(changes: &[Changed]) -> BTreeMap<TenantName, Vec<Moved>> {
         match changed {
             Changed::Backend(key, values) => {
                 let [before, now] = values.each_ref().map(|value| {
-                    Offer::if_healthy(&AttachmentRecord::backend_at(key, value.as_ref()?)?)
+                    MeshBackend::if_healthy(&AttachmentRecord::backend_at(key, value.as_ref()?)?)
                 });
                 if before == now {
                     continue;

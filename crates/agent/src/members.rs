@@ -13,7 +13,7 @@ use netpipe_registry::{found, keys};
 use netpipe_spec::TenantName;
 use netpipe_store::Change;
 use netpipe_tenants::access::{self, Moved};
-use netpipe_tenants::mesh::member::Member;
+use netpipe_tenants::mesh::member::MeshMember;
 
 /// The time in which changes gather that only the reconciler can judge.
 const DOUBT: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ fn moves(changes: impl Iterator<Item = Changed>) -> BTreeMap<TenantName, Vec<Mov
     {
         let [before, now] = values.map(|value| {
             let record = found::read(&key, &value?).ok()?;
-            Some((record.tenant.clone()?, Member::of_other_host(&record)))
+            Some((record.tenant.clone()?, MeshMember::of_other_host(&record)))
         });
         if before == now {
             continue;

@@ -18,7 +18,7 @@ use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
 use netpipe_spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
 use netpipe_tenants::mesh;
-use netpipe_tenants::mesh::services::Offer;
+use netpipe_tenants::mesh::services::MeshBackend;
 use netpipe_tenants::mesh::unreachable;
 
 #[derive(Debug, Default)]
@@ -102,7 +102,7 @@ impl Services {
     }
 
     /// The local copy lacks the other hosts' backends, but the agent has saved the healthy ones for the routers.
-    fn add_saved(&mut self, saved: &[Offer], unreachable: &BTreeSet<String>) {
+    fn add_saved(&mut self, saved: &[MeshBackend], unreachable: &BTreeSet<String>) {
         for offer in saved
             .iter()
             .filter(|it| !self.states.contains_key(&it.owner))

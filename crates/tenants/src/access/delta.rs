@@ -8,7 +8,7 @@ use super::table::{self, cannot_read, has_table};
 use super::wanted::{Holder, Holding};
 use super::whole;
 use crate::change::{Change, Plan};
-use crate::mesh::member::Member;
+use crate::mesh::member::MeshMember;
 use crate::served::Networks;
 use crate::{access, lookup};
 use netpipe_base::{Context as _, Result};
@@ -68,7 +68,7 @@ pub fn attachments(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) 
 /// Converges an attachment whose record has been changed or renamed, if its names or its owner differ.
 pub fn renamed(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
     // A record that is detaching may still have its link, and so needs its lists.
-    if after.detaching || Member::of(before) == Member::of(after) {
+    if after.detaching || MeshMember::of(before) == MeshMember::of(after) {
         return Ok(());
     }
     attachments(ctx, &[before, after], false).map(drop)
@@ -169,7 +169,7 @@ fn add_address(
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    let holding = Holding::new(&Member::of(record), true);
+    let holding = Holding::new(&MeshMember::of(record), true);
     wanted.elements.extend(holding.elements(ip));
     access::wanted::add_lists(wanted, served, record, ip);
     access::wanted::keep_copies(seen, served, record, ip);
@@ -221,7 +221,7 @@ fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
 /// A change of an address on another host.
 #[derive(Debug)]
 pub enum Moved {
-    Held(IpAddr, Member),
+    Held(IpAddr, MeshMember),
     /// This attachment no longer has it.
     Left(IpAddr, Owner),
 }

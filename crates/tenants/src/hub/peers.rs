@@ -62,7 +62,7 @@ pub(crate) fn plan(
     ctx: &Context,
     (overlay, hub): (&Overlay, &Hub),
     kept: Option<&Netns>,
-    known: &mesh::Known,
+    known: &mesh::KnownMesh,
 ) -> Result<Option<Change>> {
     let mut there = device(kept)?;
     let mut moved = hub.peers.clone();

@@ -9,7 +9,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::model::Mesh;
-use super::services::Offers;
+use super::services::MeshServices;
 use netpipe_base::Result;
 use netpipe_context::records::RECOVERY_PERIOD;
 use netpipe_context::records::membership::File;
@@ -100,9 +100,9 @@ impl Awaited {
         });
         let mut backends = std::mem::take(&mut services.backends);
         backends.retain(|it| hosts.0.contains_key(&it.owner.host));
-        *services = Offers {
+        *services = MeshServices {
             backends,
-            ..Offers::default()
+            ..MeshServices::default()
         };
     }
 

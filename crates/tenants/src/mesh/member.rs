@@ -10,7 +10,7 @@ use netpipe_spec::IfName;
 
 /// An attachment as the lists of others know it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MeshMember {
     pub owner: Owner,
     /// The outer end of its link, which a rename keeps.
     #[serde(default)]
@@ -18,7 +18,7 @@ pub struct Member {
     pub names: BTreeSet<String>,
 }
 
-impl Member {
+impl MeshMember {
     pub fn of(record: &AttachmentRecord) -> Self {
         Self {
             owner: record.owner.clone(),

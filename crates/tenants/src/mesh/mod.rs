@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use awaited::{Awaited, Saved};
-use member::Member;
+use member::MeshMember;
 use model::{Mesh, place};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -25,11 +25,11 @@ use netpipe_registry::service::Catalog;
 use netpipe_registry::{found, host, keys};
 use netpipe_spec::{NetworkName, TenantName};
 use netpipe_store::{Cache, Contents};
-use services::Offers;
+use services::MeshServices;
 
-pub struct Known {
+pub struct KnownMesh {
     pub mesh: Mesh,
-    /// Whether it was just read from the store. Otherwise the kernel may know better, and only gets what it lacks.
+    /// False if the mesh may be stale. Callers then add missing routes to other hosts, but replace and delete none.
     pub is_current: bool,
 }
 
@@ -51,7 +51,7 @@ fn members<'k>(
     own: &str,
     pairs: impl Iterator<Item = (&'k [u8], impl AsRef<[u8]>)>,
     held: impl Fn(&[u8]) -> Option<AddressRecord>,
-) -> BTreeMap<TenantName, BTreeMap<IpAddr, Member>> {
+) -> BTreeMap<TenantName, BTreeMap<IpAddr, MeshMember>> {
     let (mut all, own) = (BTreeMap::new(), keys::attachments(own));
     for (key, value) in pairs.filter(|(key, _)| !key.starts_with(&own)) {
         let Ok(record) = found::read(key, value.as_ref()) else {
@@ -61,7 +61,7 @@ fn members<'k>(
             continue;
         };
         let members: &mut BTreeMap<_, _> = all.entry(tenant.clone()).or_default();
-        for (ip, member) in Member::of_other_host(&record) {
+        for (ip, member) in MeshMember::of_other_host(&record) {
             // The record of a container that is gone may still list an address that another has got since.
             let is_its = |held: AddressRecord| held.owner.as_ref() == Some(&record.owner);
             if !members.contains_key(&ip) || held(&keys::address(network, ip)).is_some_and(is_its) {
@@ -91,17 +91,17 @@ fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path
 }
 
 /// All hosts, and the containers of these networks: from the store, or as the agent last knew them.
-pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<Known> {
+pub fn read(ctx: &Context, networks: &[&NetworkName]) -> Result<KnownMesh> {
     gather(ctx, networks, None)
 }
 
 /// All hosts, and the names of their containers.
-pub(crate) fn read_members(ctx: &Context) -> Result<Known> {
+pub(crate) fn read_members(ctx: &Context) -> Result<KnownMesh> {
     gather(ctx, &[], Some(Extra::Members))
 }
 
 /// All hosts, the services, and their backends on the other hosts. It also serves a host that is in no fabric.
-pub fn read_services(ctx: &Context) -> Result<Known> {
+pub fn read_services(ctx: &Context) -> Result<KnownMesh> {
     let mut known = gather(ctx, &[], Some(Extra::Services))?;
     if ctx.overlay().is_none() {
         known.mesh.services.backends.clear();
@@ -121,7 +121,7 @@ enum Extra {
     Services,
 }
 
-fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Result<Known> {
+fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Result<KnownMesh> {
     let (kv, with_members) = (ctx.records.kv()?, extra == Some(Extra::Members));
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
@@ -131,7 +131,7 @@ fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Res
             let copied = cache.read(|all| Copied::of(all, own, with_members));
             copied.finish(cache, own).0.mesh
         });
-        return Ok(Known {
+        return Ok(KnownMesh {
             mesh: mesh.or_else(|| saved(&ctx.state_dir)).unwrap_or_default(),
             is_current: false,
         });
@@ -162,12 +162,12 @@ fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Res
         mesh.members = members(&ctx.host, all, held);
     }
     if extra == Some(Extra::Services) {
-        mesh.services = Offers::of(Catalog::read(kv)?);
+        mesh.services = MeshServices::of(Catalog::read(kv)?);
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
     let mesh = completed(mesh, awaited.as_ref(), (&ctx.state_dir, &ctx.host));
-    Ok(Known { mesh, is_current })
+    Ok(KnownMesh { mesh, is_current })
 }
 
 /// The hosts of the store alone, or during an outage those that the agent last knew.
@@ -257,7 +257,7 @@ impl Copied {
         let mut catalog = Catalog::of(each(&self.services).chain(each(&self.attachments)));
         // The drain of this host's shutdown is over at the next boot, even if the store cannot be told then.
         (catalog.drained).retain(|host, drain| host != own || drain.boot.is_none());
-        mesh.services = Offers::of(catalog);
+        mesh.services = MeshServices::of(catalog);
         let mesh = completed(mesh, self.awaited.as_ref(), (state_dir, own));
         (Saved { mesh, moment }, self.awaited)
     }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::member::Member;
-use super::services::Offers;
+use super::member::MeshMember;
+use super::services::MeshServices;
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::record::AddressRecord;
@@ -20,10 +20,10 @@ pub struct Mesh {
     pub places: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
     /// The names of the other hosts' containers. They are read only for access lists.
     #[serde(default)]
-    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, Member>>,
+    pub members: BTreeMap<TenantName, BTreeMap<IpAddr, MeshMember>>,
     /// The services, and their backends on the other hosts. They are read only for the table of services.
     #[serde(default)]
-    pub services: Offers,
+    pub services: MeshServices,
 }
 
 /// The other host that has an address. One that this host has too stays here.

@@ -12,7 +12,7 @@ use netpipe_spec::{Publish, TenantName};
 
 /// A backend as the routers of all hosts see it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct MeshBackend {
     pub tenant: TenantName,
     pub owner: Owner,
     pub addresses: Vec<IpAddr>,
@@ -22,7 +22,7 @@ pub struct Offer {
     pub ports: Vec<Publish>,
 }
 
-impl Offer {
+impl MeshBackend {
     /// None for an attachment that is no backend. Its health does not count.
     pub fn of(record: &AttachmentRecord) -> Option<Self> {
         let services = &record.backend.as_ref()?.services;
@@ -44,7 +44,7 @@ impl Offer {
         })
     }
 
-    /// The offer of another host's attachment, if its record lets it have new connections.
+    /// The same, but none unless the backend is healthy.
     pub fn if_healthy(record: &AttachmentRecord) -> Option<Self> {
         Self::of(record).filter(|_| record.is_healthy_backend())
     }
@@ -52,15 +52,15 @@ impl Offer {
 
 /// The services of all tenants. The agent saves them with the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offers {
+pub struct MeshServices {
     pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
     pub ports: Vec<FabricPort>,
     pub drained: BTreeSet<String>,
     /// The healthy backends of the other hosts, also of those that are drained or unreachable.
-    pub backends: Vec<Offer>,
+    pub backends: Vec<MeshBackend>,
 }
 
-impl Offers {
+impl MeshServices {
     /// The caller leaves out the backends of its own host.
     pub fn of(catalog: Catalog) -> Self {
         let mut all = Self {
@@ -76,7 +76,8 @@ impl Offers {
             // A backend of several services is in the entry of each.
             let backends = entry.backends.iter();
             let backends = backends.filter(|it| it.service_of_ports() == Some(&name));
-            all.backends.extend(backends.filter_map(Offer::if_healthy));
+            all.backends
+                .extend(backends.filter_map(MeshBackend::if_healthy));
         }
         all
     }

@@ -8,7 +8,7 @@ use super::table::{self, cannot_read};
 use super::wanted::{Front, Fronts, Holder, hairpin};
 use super::{local, whole};
 use crate::change::{Change, Plan};
-use crate::mesh::services::Offer;
+use crate::mesh::services::MeshBackend;
 use crate::mesh::unreachable;
 use crate::{lookup, mesh, services};
 use netpipe_base::{Context as _, Error, Kind, Result};
@@ -32,7 +32,7 @@ struct Delta {
 }
 
 /// The outcome of a look at some fronts.
-enum Found {
+enum DeltaPlan {
     Changes(Vec<Change>),
     /// The table is missing or damaged.
     NeedsWhole,
@@ -44,14 +44,14 @@ impl Delta {
         ctx: &Context,
         tenant: &TenantName,
         wanted: impl FnOnce(&mut Self) -> Result<Fronts>,
-    ) -> Result<Found> {
+    ) -> Result<DeltaPlan> {
         let store = ctx.store_id()?;
         let name = names::netns(tenant, store);
         let Some(router) = OpenRouter::open(&name)? else {
-            return Ok(Found::Changes(Vec::new()));
+            return Ok(DeltaPlan::Changes(Vec::new()));
         };
         let Some(table) = table::open(&router.netns)?.filter(|it| !it.is_dormant) else {
-            return Ok(Found::NeedsWhole);
+            return Ok(DeltaPlan::NeedsWhole);
         };
         let seen = Seen::default();
         let mut delta = Self {
@@ -67,7 +67,7 @@ impl Delta {
         let mut pieces = fronts.pieces(&delta.seen);
         pieces.chains.extend(frame);
         let patch = Patch::between(services::wanted::layout(store), &delta.seen, pieces);
-        Ok(Found::Changes(table::changes(
+        Ok(DeltaPlan::Changes(table::changes(
             &Within::Router(name),
             (services::wanted::describe(&patch), patch),
             [before.routes(), fronts.routes()],
@@ -150,8 +150,8 @@ impl Delta {
 
 /// Makes the changes. If they do not fit the table, somebody has changed it, and a whole comparison repairs that. The
 /// caller holds the lock of the services.
-fn apply(ctx: &Context, tenant: &TenantName, found: Found) -> Result<bool> {
-    if let Found::Changes(changes) = found {
+fn apply(ctx: &Context, tenant: &TenantName, found: DeltaPlan) -> Result<bool> {
+    if let DeltaPlan::Changes(changes) = found {
         match Plan::from(changes).run(ctx, None) {
             Err(error) if is_misfit(&error) => {
                 tracing::debug!(%error, "a change of backends has failed");
@@ -197,14 +197,14 @@ fn of_attachments(
         now.extend(registry.attachment(owner)?);
     }
     let changed = Vec::from_iter(given.iter().copied().chain(&now));
-    let offers = Vec::from_iter(changed.iter().filter_map(|it| Offer::of(it)));
+    let offers = Vec::from_iter(changed.iter().filter_map(|it| MeshBackend::of(it)));
     let holders = BTreeSet::from_iter(changed.iter().map(|it| Holder::local(it)));
     // One attachment's ports may move the others to other ports of the uplink.
     let with_ports = changed.iter().any(|it| has_own_ports(it));
     if with_ports {
         delta.read_shared().or_failed(cannot_read)?;
     }
-    let fronts = delta.read(offers.iter().flat_map(Offer::fronts));
+    let fronts = delta.read(offers.iter().flat_map(MeshBackend::fronts));
     let (mut fronts, is_drained) = (fronts.or_failed(cannot_read)?, is_drained(ctx)?);
     fronts.remove(|holder| holders.contains(&holder));
     let counts = |record: &&AttachmentRecord| {
@@ -278,7 +278,7 @@ pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
         return is_in_force(ctx, tenant, record);
     }
     let found = Delta::plan(ctx, tenant, |it| of_attachments(ctx, it, tenant, &[record]))?;
-    Ok(!matches!(found, Found::Changes(changes) if changes.is_empty()))
+    Ok(!matches!(found, DeltaPlan::Changes(changes) if changes.is_empty()))
 }
 
 /// Whether an address of an attachment of this host is in any service.
@@ -300,8 +300,8 @@ pub enum Moved {
     /// A service has got this address.
     Opened(IpAddr),
     /// A backend of another host is healthy.
-    Joined(Offer),
-    Left(Offer),
+    Joined(MeshBackend),
+    Left(MeshBackend),
 }
 
 /// Applies changes in the store to a tenant's router, in their order.

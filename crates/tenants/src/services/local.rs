@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::wanted::{Front, Fronts, Holder};
-use crate::mesh::services::Offer;
+use crate::mesh::services::MeshBackend;
 use crate::served::Networks;
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -24,7 +24,7 @@ pub(super) type Judged<'r> = [(&'r AttachmentRecord, bool)];
 /// Adds the backends to their service addresses, and to their ports that every host opens.
 pub(super) fn add(fronts: &mut Fronts, all: &Judged<'_>) {
     for (record, is_in) in all.iter().filter(|(record, _)| !record.detaching) {
-        let Some(offer) = Offer::of(record) else {
+        let Some(offer) = MeshBackend::of(record) else {
             continue;
         };
         offer.fronts().for_each(|front| fronts.open(front));

@@ -8,7 +8,7 @@ use super::local;
 use super::table::{self, cannot_read};
 use super::wanted::{Front, Fronts, TABLE, hairpin};
 use crate::change::{Change, Plan};
-use crate::mesh::{self, Known, unreachable};
+use crate::mesh::{self, KnownMesh, unreachable};
 use crate::served::Networks;
 use crate::{access, inside, lookup, services};
 use netpipe_base::{Context as _, Result};
@@ -84,7 +84,7 @@ impl Site<'_> {
             && (ctx.overlay().is_none() || kv.get(&keys::node(&ctx.host))?.is_some()))
     }
 
-    fn wanted(&self, ctx: &Context, known: &Known, seen: &Seen) -> Result<Fronts> {
+    fn wanted(&self, ctx: &Context, known: &KnownMesh, seen: &Seen) -> Result<Fronts> {
         let kept = match known.is_current {
             true => Fronts::default(),
             false => Fronts::read(&seen.elements),
@@ -110,7 +110,7 @@ impl Site<'_> {
         &self,
         ctx: &Context,
         table: Option<OpenTable>,
-        known: &OnceCell<Known>,
+        known: &OnceCell<KnownMesh>,
     ) -> Result<Vec<Change>> {
         if table.is_none() && self.has_none(ctx)? {
             return Ok(Vec::new());
@@ -159,7 +159,7 @@ pub(super) fn converge(
     ctx: &Context,
     served: &Networks,
     tenant: &TenantName,
-    known: &OnceCell<Known>,
+    known: &OnceCell<KnownMesh>,
 ) -> Result<bool> {
     let router = OpenRouter::open(&names::netns(tenant, ctx.store_id()?))?;
     // A router without networks stays as it is, for the store may be the wrong one.

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::Digest;
 use super::notes::{NOTED_FOR, noted_sets};
-use crate::mesh::member::Member;
+use crate::mesh::member::MeshMember;
 use netpipe_plan::router::stale::StaleHolders;
 use netpipe_registry::record::Owner;
 use netpipe_sys::firewall::patch::Patch;
@@ -20,7 +20,7 @@ use netpipe_sys::firewall::{Element, End, Family, Field, Set, Term, Type, Value}
 pub struct Holder(Digest);
 
 impl Holder {
-    fn new(member: &Member, is_local: bool) -> Self {
+    fn new(member: &MeshMember, is_local: bool) -> Self {
         let Digest([port, _]) = Digest::of(member.port.as_ref().map_or("", |it| it.as_str()));
         Self(Digest([port, Self::word(&member.owner, is_local)]))
     }
@@ -80,7 +80,7 @@ pub(super) fn address_in(element: &Element) -> Option<IpAddr> {
 }
 
 impl Holding {
-    pub fn new(member: &Member, is_local: bool) -> Self {
+    pub fn new(member: &MeshMember, is_local: bool) -> Self {
         Self {
             holder: Holder::new(member, is_local),
             names: member.names.iter().map(|name| Digest::of(name)).collect(),

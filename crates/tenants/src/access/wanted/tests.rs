@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::mesh::member::Member;
+use crate::mesh::member::MeshMember;
 use crate::served::Networks;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
@@ -107,7 +107,7 @@ fn seen(pieces: Pieces) -> Seen {
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
-    let api = Member::of_other_host(&record("h2", "api", "10.0.0.6", &json!({})));
+    let api = MeshMember::of_other_host(&record("h2", "api", "10.0.0.6", &json!({})));
     let before = seen(wanted(&mut Seen::default(), |it| it.far = api).unwrap());
     for (is_current, count) in [(false, 2), (true, 1)] {
         let after = wanted(&mut before.clone(), |it| it.is_current = is_current);

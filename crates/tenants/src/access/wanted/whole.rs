@@ -10,7 +10,7 @@ use super::lists::{add_lists, chains_of, guarded_by, keep_copies};
 use super::members::{Holding, address_in};
 use super::notes::noting_chains;
 use super::{Direction, Lan, TABLE};
-use crate::mesh::member::Member;
+use crate::mesh::member::MeshMember;
 use crate::served::Networks;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TenantName, shown};
@@ -40,7 +40,7 @@ pub struct Facts<'f> {
     /// The addresses that the router leads to containers' ports, each with its port.
     pub routes: BTreeMap<IpAddr, String>,
     /// The tenant's members on other hosts.
-    pub far: BTreeMap<IpAddr, Member>,
+    pub far: BTreeMap<IpAddr, MeshMember>,
     /// Whether those were just read from the store. Otherwise the kernel may know better.
     pub is_current: bool,
 }
@@ -123,7 +123,7 @@ impl Facts<'_> {
         let mut pieces = frame(self.served, self.tenant, &self.lan, &kept);
         pieces.chains.extend(noting_chains());
         for (ip, record) in local {
-            holdings.insert(ip, Holding::new(&Member::of(record), true));
+            holdings.insert(ip, Holding::new(&MeshMember::of(record), true));
             add_lists(&mut pieces, self.served, record, ip);
         }
         pieces

@@ -6,12 +6,12 @@ use std::ops::RangeInclusive;
 
 use super::fronts::Fronts;
 use super::maps::{Front, Holder};
-use crate::mesh::services::{Offer, Offers};
+use crate::mesh::services::{MeshBackend, MeshServices};
 use crate::ports::wanted::{direct, transport};
 use netpipe_spec::{Protocol, TenantName};
 use netpipe_sys::firewall::Family;
 
-impl Offer {
+impl MeshBackend {
     /// The fronts that it serves, each with the address to which that front sends.
     pub fn targets(&self) -> Vec<(Front, SocketAddr)> {
         let target = |service: &IpAddr| {
@@ -42,7 +42,7 @@ impl Offer {
     }
 }
 
-impl Offers {
+impl MeshServices {
     /// A tenant's fronts with the backends of the other hosts. `kept` is what the router has while the store cannot
     /// tell which of those are gone.
     pub fn fronts(

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{Front, Fronts, Holder, layout};
-use crate::mesh::services::Offers;
+use crate::mesh::services::MeshServices;
 use netpipe_plan::router::stale::StaleFlows;
 use netpipe_registry::record::Owner;
 use netpipe_spec::StoreId;
@@ -75,9 +75,9 @@ fn untranslated_flows_are_stale_when_the_first_backend_comes() {
 
 #[test]
 fn without_the_store_only_drained_and_unreachable_hosts_lose_their_backends() {
-    let offers = Offers {
+    let offers = MeshServices {
         drained: ["h1".to_owned()].into(),
-        ..Offers::default()
+        ..MeshServices::default()
     };
     let (tenant, unreachable) = ("acme".parse().unwrap(), BTreeSet::from(["h2".to_owned()]));
     let left = offers.fronts(&tenant, &unreachable, fronts(&[1, 2, 3]));
