@@ -16,7 +16,7 @@ use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
-use netpipe_tenants::access;
+use netpipe_tenants::{Scope, converge};
 
 /// Refuses to connect a container that already has the interface.
 pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
@@ -186,7 +186,7 @@ fn under(ctx: &Context, former: &AttachmentRecord, target: Target) -> Result<Att
     let mut aside = former.clone();
     aside.owner.target = target;
     ctx.registry()?.rename(former, &aside)?;
-    access::renamed(ctx, former, &aside)?;
+    converge(ctx, Scope::Renamed(former, &aside))?;
     Ok(aside)
 }
 

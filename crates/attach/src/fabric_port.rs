@@ -8,7 +8,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{Claims, ServiceId};
 use netpipe_spec::{Protocol, Publish};
 use netpipe_tenants::mesh::port_claims;
-use netpipe_tenants::{Part, Scope, lookup, mesh, services};
+use netpipe_tenants::{Part, Scope, converge, lookup, mesh};
 
 /// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
 pub fn may_share(
@@ -134,7 +134,7 @@ pub(super) fn take_back(ctx: &Context, records: &[&AttachmentRecord]) -> Result<
 
 fn release(ctx: &Context) -> Result<()> {
     if !port_claims::prune(ctx)?.is_empty() {
-        services::converge_all(ctx)?;
+        converge(ctx, Scope::Services)?;
     }
     Ok(())
 }
@@ -160,7 +160,7 @@ fn converge(ctx: &Context, changed: &Claims) -> Result<()> {
     let mut routers = lookup::routers(ctx)?;
     routers.retain(|tenant| changed.has_tenant(tenant));
     for part in routers.into_iter().map(Part::Router).chain([Part::Nat]) {
-        netpipe_tenants::converge(ctx, Scope::Part(&part))?;
+        converge(ctx, Scope::Part(&part))?;
     }
     Ok(())
 }

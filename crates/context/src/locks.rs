@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::rc::{Rc, Weak};
 
 use crate::Context;
@@ -125,12 +124,7 @@ impl Context {
 
     /// Locks the host's routes, forwarding sysctls and their firewall rules.
     pub fn lock_routes(&self) -> Result<Lock> {
-        Self::lock_routes_in(&self.state_dir, &self.interrupt)
-    }
-
-    /// The same for a thread that has no context.
-    pub fn lock_routes_in(state_dir: &Path, interrupt: &Interrupt) -> Result<Lock> {
-        lock::take(state_dir, "routes", "all", interrupt)
+        lock::take(&self.state_dir, "routes", "all", &self.interrupt)
     }
 
     /// Locks the routers' tables of services. A stopping backend must not wait for the routes, which every start and

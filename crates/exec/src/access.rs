@@ -11,7 +11,7 @@ use netpipe_sys::firewall::{Element, Value, timed};
 use netpipe_sys::netlink::KernelResult;
 
 /// Applies a patch in the namespace of this thread.
-pub fn patch(patch: &Patch, stale: &StaleHolders) -> Result<()> {
+pub(super) fn patch(patch: &Patch, stale: &StaleHolders) -> Result<()> {
     // The next holder of an address would get packets as replies. This comes first, because after the patch nothing
     // tells that it is due.
     conntrack::forget_addresses(&stale.vacated)

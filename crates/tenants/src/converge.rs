@@ -1,6 +1,8 @@
 //! Brings the hub, the host's NAT and the tenants' routers to the state that the records ask for.
 //!
-//! Callers use [`plan`] and [`converge`]; this file has all locks, and the order of all changes. The hub's rules
+//! Callers use [`plan`] and [`converge`]; nothing else changes a router.
+//!
+//! Locks are taken in the order links, routes, services. The hub's rules
 //! come before any tunnel, and before NAT, which would let a container send as this host. NAT's rules come before
 //! an uplink, which they keep from the host's services, and are removed after the last one.
 //!
@@ -10,11 +12,13 @@ use std::collections::BTreeSet;
 use std::slice::from_ref;
 
 use crate::change::{Change, Focus, Plan};
+use crate::mesh::model::MeshChange;
 use crate::ports::wanted::has_elements;
 use crate::router::compare::Leeway;
 use crate::served::{Named, Networks};
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
+use netpipe_exec::overlay;
 use netpipe_host::lent;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
@@ -63,6 +67,17 @@ pub enum Scope<'a> {
     /// The records of these attachments have been changed, renamed or deleted. One that is marked as detaching has
     /// lost its link.
     Attachments(&'a [&'a AttachmentRecord]),
+    /// An attachment's record has changed from the first to the second, in nothing but its owner or its names.
+    Renamed(&'a AttachmentRecord, &'a AttachmentRecord),
+    /// Only the services or the health of these attachments have changed. This does not wait for the lock of the routes.
+    Backends(&'a [&'a AttachmentRecord]),
+    /// An attachment leaves its services, because its link is about to be removed.
+    Leaving(&'a AttachmentRecord),
+    /// The services in all routers: a host is drained or unreachable, or a service or a port on every host has gone.
+    Services,
+    /// The agent has seen these changes of a tenant in the store. Routes take no lock, names that of the routes, and
+    /// backends that of the services.
+    Mesh(&'a TenantName, &'a [MeshChange]),
 }
 
 /// How much of a router's access lists and services a comparison reads.
@@ -137,7 +152,26 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
                 | crate::services::attachments(ctx, all)?;
             Ok(changed | elements(ctx, all)? | members(ctx, all)?)
         }
+        Scope::Renamed(before, after) => access::renamed(ctx, before, after),
+        Scope::Backends(all) => services::attachments(ctx, all),
+        Scope::Leaving(record) => services::leave(ctx, record),
+        Scope::Services => services::converge_all(ctx),
+        Scope::Mesh(tenant, all) => {
+            let changed = routes(ctx, tenant, all)? | access::follow(ctx, tenant, all)?;
+            Ok(changed | services::follow(ctx, tenant, all)?)
+        }
     }
+}
+
+/// Sets the routes among these changes. One that fails does not hold up the others.
+fn routes(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
+    let (router, mut outcome) = (names::netns(tenant, ctx.store_id()?), Ok(false));
+    for change in all {
+        if let MeshChange::Route(ip, route) = change {
+            outcome = outcome.and(overlay::follow(&router, *ip, route.as_ref()).map(|()| true));
+        }
+    }
+    outcome
 }
 
 /// Returns when no command is changing this part, so that a difference that remains is drift.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::services;
+use crate::converge::{Scope, converge};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -60,7 +60,7 @@ fn change(
         let after = wanted(before.as_ref());
         if after == before && pair.is_some() == after.is_some() {
             // An earlier command may have been killed between the record and the routers.
-            return services::converge_all(ctx).map(|_| false);
+            return converge(ctx, Scope::Services).map(|_| false);
         }
         let value = after.as_ref().map(encode).transpose()?;
         let txn = unchanged_since(pair.as_ref().map_or(0, |it| it.mod_revision));
@@ -70,12 +70,12 @@ fn change(
         }
         ctx.interrupt.check()?;
     };
-    let Err(error) = services::converge_all(ctx) else {
+    let Err(error) = converge(ctx, Scope::Services) else {
         return Ok(true);
     };
     kv.txn(&unchanged_since(written).then([write(before.map(|it| it.value))]))?;
     // The routers that have refused the change may refuse this too, and then still have the earlier backends.
-    let _ = services::converge_all(&ctx.uninterruptible());
+    let _ = converge(&ctx.uninterruptible(), Scope::Services);
     Err(error.hint("nothing has changed; `netpipe check` shows what is wrong with the routers"))
 }
 

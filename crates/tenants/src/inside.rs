@@ -6,9 +6,10 @@ use crate::change::{self, Change};
 use netpipe_base::Result;
 use netpipe_plan::router::{Item, Tunnel, names};
 use netpipe_plan::{RouterStep, Step, Within};
-use netpipe_resolve::router::{Contents, OpenRouter};
+use netpipe_resolve::router::Contents;
 use netpipe_spec::IfName;
 use netpipe_sys::addr::Address;
+use netpipe_sys::netns::Netns;
 use netpipe_sys::netns_file;
 
 pub(crate) fn is_given(address: &Address) -> bool {
@@ -74,16 +75,17 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     pub fn new(
-        netns: &str,
+        name: &str,
         wanted: BTreeSet<Item>,
-        (open, there): (Option<&OpenRouter>, &Contents),
+        netns: Option<&Netns>,
+        there: &Contents,
     ) -> Result<Self> {
         let mut has = items(there);
-        if let Some(open) = open {
-            has.extend(open.netns.run(|| change::settings(&wanted))?);
+        if let Some(netns) = netns {
+            has.extend(netns.run(|| change::settings(&wanted))?);
         }
         Ok(Self {
-            within: Within::Router(netns.into()),
+            within: Within::Router(name.into()),
             wanted,
             has,
             new: BTreeSet::new(),

@@ -19,11 +19,13 @@ pub mod ipam;
 pub mod lookup;
 pub mod mesh;
 pub mod nat;
+mod patched;
 pub mod ports;
 pub mod router;
 pub mod rules;
 pub mod served;
 pub mod services;
+mod site;
 mod tables;
 pub mod transport;
 

@@ -92,7 +92,8 @@ pub(crate) fn is_needed(ctx: &Context, served: &Networks, tenant: &TenantName) -
 /// Refuses to connect a router to a later tenant of its name, while containers of the removed one are on it.
 pub(crate) fn refuse_former(
     ctx: &Context,
-    (served, tenant): (&Networks, &TenantName),
+    served: &Networks,
+    tenant: &TenantName,
     there: &Contents,
 ) -> Result<()> {
     let tunnel = there.named(&names::overlay());

@@ -28,7 +28,7 @@ use netpipe_resolve::events::{Event, Sign};
 use netpipe_spec::Health;
 use netpipe_store::Change;
 use netpipe_sys::lock::locked;
-use netpipe_tenants::services;
+use netpipe_tenants::{Scope, converge};
 use state::State;
 
 /// The interval at which all backends are compared, because Docker drops the events of a slow reader.
@@ -271,7 +271,7 @@ impl Follower {
     fn route(&self) -> Result<Outcome> {
         let ctx = self.work.context(None)?;
         let records = std::mem::take(&mut *locked(&self.unrouted));
-        let followed = services::attachments(&ctx, &Vec::from_iter(&records));
+        let followed = converge(&ctx, Scope::Backends(&Vec::from_iter(&records)));
         self.work.finish(&ctx, followed).map(|_| Outcome::Done)
     }
 

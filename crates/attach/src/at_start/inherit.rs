@@ -8,7 +8,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::{Place, starting};
 use netpipe_spec::Target;
-use netpipe_tenants::access;
+use netpipe_tenants::{Scope, converge};
 
 /// A record that belonged to another container until this start.
 pub(super) struct Moved {
@@ -109,7 +109,7 @@ fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
         };
         let after = under(&record, &place.target)?;
         registry.rename(&record, &after)?;
-        access::renamed(ctx, &record, &after)?;
+        converge(ctx, Scope::Renamed(&record, &after))?;
     }
     Ok(())
 }

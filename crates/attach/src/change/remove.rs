@@ -22,7 +22,7 @@ use netpipe_spec::{Attachment, LinkKind, Target};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
-use netpipe_tenants::services;
+use netpipe_tenants::{Scope, converge};
 
 /// Removes the link itself, wherever it is. Returns the failed steps.
 fn take_down(
@@ -53,7 +53,7 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     let mut host = ctx.host_netlink()?;
     let mut site = link_site(ctx, presence, record)?;
     // A failure here must not keep the link. The removal of the record's ports tries again, and reports it.
-    let _ = services::leave(ctx, record);
+    let _ = converge(ctx, Scope::Leaving(record));
     let broken = give_back(ctx, presence, record, &record.leasing.asks);
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));

@@ -12,7 +12,7 @@ use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::starting;
 use netpipe_spec::LinkKind;
-use netpipe_tenants::access;
+use netpipe_tenants::{Scope, converge};
 
 /// Lists the agent first for a running container on a served network, unless the container asks the agent
 /// already. One with servers of its own gets the agent only in the place of Docker's server. A list `out` that
@@ -117,7 +117,7 @@ fn note(
     change(&mut noted);
     if noted != now {
         registry.update(&now, &noted)?;
-        access::renamed(ctx, &now, &noted)?;
+        converge(ctx, Scope::Renamed(&now, &noted))?;
     }
     Ok(Some(noted))
 }

@@ -6,7 +6,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{Health, ServiceName};
 use netpipe_tenants::services::admit::Claimed;
-use netpipe_tenants::{Scope, services};
+use netpipe_tenants::{Scope, converge, services};
 
 /// Makes an attachment a backend of exactly these services, all or nothing. Its link stays. Returns the new record.
 pub fn set(
@@ -55,7 +55,7 @@ pub fn change(
     let follow = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         services::admit::confirm(ctx, after)?;
         fabric_port::follow(ctx, before, after)?;
-        netpipe_tenants::converge(ctx, Scope::Attachments(&[before, after])).map(drop)
+        converge(ctx, Scope::Attachments(&[before, after])).map(drop)
     };
     amend::run(ctx, owner, "its services", change, follow).inspect_err(|_| claimed.undo(ctx))
 }
@@ -69,7 +69,7 @@ pub fn set_health(
     health: Health,
 ) -> Result<Option<AttachmentRecord>> {
     let after = record_health(ctx, owner, health)?;
-    services::attachments(ctx, &Vec::from_iter(&after))?;
+    converge(ctx, Scope::Backends(&Vec::from_iter(&after)))?;
     Ok(after)
 }
 

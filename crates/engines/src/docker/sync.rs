@@ -21,6 +21,7 @@ use netpipe_resolve::{Place, Wait};
 use netpipe_spec::Target;
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::locked;
+use netpipe_tenants::{Scope, converge};
 
 /// The time in which Docker takes a link or address that it asked for, unless it was killed.
 const CLAIM_TIME: Duration = Duration::from_secs(20);
@@ -189,7 +190,7 @@ fn sync_endpoint(
             ..record.clone()
         };
         registry.update(record, &after)?;
-        return netpipe_tenants::access::renamed(ctx, record, &after).map(|()| None);
+        return converge(ctx, Scope::Renamed(record, &after)).map(|_| None);
     }
     let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
@@ -199,7 +200,7 @@ fn sync_endpoint(
     let after = AttachmentRecord { dns, ..after };
     drop_former(ctx, &after.owner)?;
     registry.rename(record, &after)?;
-    netpipe_tenants::access::renamed(ctx, record, &after)?;
+    converge(ctx, Scope::Renamed(record, &after))?;
     site.executor(ctx).run(&[marked(record, &after)])?;
     if let Some(space) = &after.network {
         for ip in &after.reserved {

@@ -2,25 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::Path;
 
-use super::table::{self, cannot_read, has_table};
+use super::table::{LISTS, has_table};
 use super::wanted::{Holder, Holding};
 use super::whole;
-use crate::change::{Change, Plan};
+use crate::change::Plan;
 use crate::mesh::member::MeshMember;
+use crate::mesh::model::MeshChange;
+use crate::patched::by_tenant;
 use crate::served::Networks;
-use crate::{access, lookup};
-use netpipe_base::{Context as _, Result};
+use crate::{access, lookup, site};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
-use netpipe_plan::Within;
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::router::find;
-use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Pieces, Seen};
+use netpipe_spec::TenantName;
+use netpipe_sys::firewall::patch::{OpenTable, Pieces, Seen};
 use netpipe_sys::netlink::KernelResult;
-use netpipe_sys::signal::Interrupt;
 
 /// The holder of an address, and the chains and elements that the table has for it.
 fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, Seen)> {
@@ -44,19 +42,13 @@ fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, See
 }
 
 /// Converges the lists and names of these attachments, and of those that they replace.
-pub fn attachments(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) -> Result<bool> {
-    let mut by_tenant: BTreeMap<&TenantName, Vec<&AttachmentRecord>> = BTreeMap::new();
-    for record in records
-        .iter()
-        .flat_map(|it| [Some(*it), it.replaces.as_deref()])
-        .flatten()
-    {
-        if let Some(tenant) = &record.tenant {
-            by_tenant.entry(tenant).or_default().push(record);
-        }
-    }
+pub(crate) fn attachments(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+    are_new: bool,
+) -> Result<bool> {
     let mut changed = false;
-    for (tenant, records) in by_tenant {
+    for (tenant, records) in by_tenant(records) {
         if has_table(ctx, tenant)? || need_table(ctx, &records, are_new)? {
             let _lock = ctx.lock_routes()?;
             changed |= update(ctx, tenant, &records)?;
@@ -66,12 +58,16 @@ pub fn attachments(ctx: &Context, records: &[&AttachmentRecord], are_new: bool) 
 }
 
 /// Converges an attachment whose record has been changed or renamed, if its names or its owner differ.
-pub fn renamed(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) -> Result<()> {
+pub(crate) fn renamed(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<bool> {
     // A record that is detaching may still have its link, and so needs its lists.
     if after.detaching || MeshMember::of(before) == MeshMember::of(after) {
-        return Ok(());
+        return Ok(false);
     }
-    attachments(ctx, &[before, after], false).map(drop)
+    attachments(ctx, &[before, after], false)
 }
 
 /// A new attachment also looks at its network, whose lists the agent may not have written yet.
@@ -107,8 +103,7 @@ fn reread(
 }
 
 fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Result<bool> {
-    let router = names::netns(tenant, ctx.store_id()?);
-    let Some(mut table) = table::open(&router)? else {
+    let Some(mut table) = LISTS.of_tenant(ctx, tenant)? else {
         return whole::converge(ctx, tenant);
     };
     let (now, mut served) = (reread(ctx, tenant, given)?, Networks::default());
@@ -132,14 +127,14 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
     }
     let (mut seen, mut wanted) = (Seen::default(), Pieces::default());
     for (ip, record) in addresses {
-        let (found, mut pieces) = read(&mut table, ip).or_failed(cannot_read)?;
+        let (found, mut pieces) = read(&mut table, ip).or_failed(LISTS.cannot_read())?;
         let is_given = |holder: &Holder| given.iter().any(|it| holder.is(&it.owner, true));
         let other = found.map(|it| it.holder).filter(|it| !is_given(it));
         match (other, record) {
             // The address has passed to another attachment.
             (Some(_), None) => continue,
             (Some(other), Some(record)) if is_lost_to(ctx, record, ip, other)? => continue,
-            (_, Some(record)) => add_address((&mut wanted, &mut pieces), &served, record, ip),
+            (_, Some(record)) => add_address(&mut wanted, &mut pieces, &served, record, ip),
             (None, None) => {}
         }
         seen.chains.extend(pieces.chains);
@@ -149,22 +144,19 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
         && !seen.chains.is_empty()
         && table.size <= access::wanted::bare_size() + seen.chains.len();
     drop(table);
-    let patch = Patch::between(access::wanted::layout(ctx.store_id()?), &seen, wanted);
-    // The last patch too makes the router forget the connections of its addresses.
-    let mut changes = Vec::new();
-    if !patch.is_empty() {
-        let (line, within) = (access::wanted::describe(&patch), Within::Router(router));
-        changes.push(Change::step(line, &within, super::table::step(patch)));
-    }
+    // The last patch is applied too, because it deletes the tracked connections of its addresses.
+    let store = ctx.store_id()?;
+    let mut changes = Vec::from_iter(LISTS.patch(store, tenant, &seen, wanted));
     if is_last && is_unneeded(ctx, tenant)? {
-        changes.push(whole::removal(ctx, tenant)?);
+        changes.push(LISTS.removal(store, tenant));
     }
     Plan::from(changes).run(ctx, None)
 }
 
-/// Adds the wanted pieces for an address of a local attachment. Those that have to stay go out of `seen`.
+/// Adds the wanted pieces for an address of a local attachment. Pieces that must not be deleted are removed from `seen`.
 fn add_address(
-    (wanted, seen): (&mut Pieces, &mut Seen),
+    wanted: &mut Pieces,
+    seen: &mut Seen,
     served: &Networks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -181,15 +173,15 @@ pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
         return Ok(false);
     };
     let store = ctx.store_id()?;
-    let Some(mut table) = table::open(&names::netns(tenant, store))? else {
+    let Some(mut table) = LISTS.of_tenant(ctx, tenant)? else {
         return need_table(ctx, &[record], false);
     };
     let served = lookup::networks(ctx)?;
     for ip in record.routed_addresses().into_iter().map(|own| own.ip()) {
-        let (_, mut seen) = read(&mut table, ip).or_failed(cannot_read)?;
+        let (_, mut seen) = read(&mut table, ip).or_failed(LISTS.cannot_read())?;
         let mut wanted = Pieces::default();
-        add_address((&mut wanted, &mut seen), &served, record, ip);
-        if !Patch::between(access::wanted::layout(store), &seen, wanted).is_empty() {
+        add_address(&mut wanted, &mut seen, &served, record, ip);
+        if LISTS.patch(store, tenant, &seen, wanted).is_some() {
             return Ok(true);
         }
     }
@@ -210,7 +202,7 @@ fn is_lost_to(ctx: &Context, record: &AttachmentRecord, ip: IpAddr, other: Holde
 
 fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let served = lookup::networks(ctx)?;
-    let routed = whole::routed(ctx, &served, tenant, true)?;
+    let routed = site::routed(ctx, served.tenant(tenant), true)?;
     Ok(!access::wanted::has_lists(
         &served,
         tenant,
@@ -218,47 +210,41 @@ fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     ))
 }
 
-/// A change of an address on another host.
-#[derive(Debug)]
-pub enum Moved {
-    Held(IpAddr, MeshMember),
-    /// This attachment no longer has it.
-    Left(IpAddr, Owner),
-}
-
-/// Applies changes on other hosts to the names in a tenant's router, in their order. Returns false if an attachment of
-/// this host has one of the addresses: only a whole comparison can tell which of the two is right.
-pub fn follow(
-    (state_dir, store): (&Path, StoreId),
-    tenant: &TenantName,
-    all: &[Moved],
-) -> Result<bool> {
-    let router = names::netns(tenant, store);
-    if table::open(&router)?.is_none() {
-        return Ok(true);
+/// Applies the changes of other hosts' names to a tenant's router, in their order. It fails if an attachment of this
+/// host has one of the addresses: only a whole comparison can tell which of the two is right.
+pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
+    if !all
+        .iter()
+        .any(|it| matches!(it, MeshChange::Named(..) | MeshChange::Unnamed(..)))
+        || !has_table(ctx, tenant)?
+    {
+        return Ok(false);
     }
     // A whole comparison that has read the store before these changes ends first.
-    let _lock = Context::lock_routes_in(state_dir, &Interrupt::default())?;
-    let (Some(netns), Some(mut table)) = (find(&router)?, table::open(&router)?) else {
-        return Ok(true);
+    let _lock = ctx.lock_routes()?;
+    let Some(mut table) = LISTS.of_tenant(ctx, tenant)? else {
+        return Ok(false);
     };
-    let (mut seen, mut holdings, mut is_complete) = (Seen::default(), BTreeMap::new(), true);
-    for moved in all {
-        let (Moved::Held(ip, _) | Moved::Left(ip, _)) = moved;
+    let (mut seen, mut holdings, mut disputed) = (Seen::default(), BTreeMap::new(), None);
+    for change in all {
+        let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
+            continue;
+        };
         if !holdings.contains_key(ip) {
-            let (found, pieces) = read(&mut table, *ip).or_failed(cannot_read)?;
+            let (found, pieces) = read(&mut table, *ip).or_failed(LISTS.cannot_read())?;
             if !pieces.chains.is_empty() || found.as_ref().is_some_and(|it| it.holder.is_local()) {
-                is_complete &= matches!(moved, Moved::Left(..));
+                disputed = disputed.or(matches!(change, MeshChange::Named(..)).then_some(ip));
                 continue;
             }
             seen.elements.extend(pieces.elements);
             holdings.insert(*ip, found);
         }
         let holding = holdings.entry(*ip).or_default();
-        match moved {
-            Moved::Held(_, member) => *holding = Some(Holding::new(member, false)),
+        match change {
+            MeshChange::Named(_, member) => *holding = Some(Holding::new(member, false)),
             // A renamed record is written before its former key is deleted.
-            Moved::Left(_, owner) => drop(holding.take_if(|it| it.holder.is(owner, false))),
+            MeshChange::Unnamed(_, owner) => drop(holding.take_if(|it| it.holder.is(owner, false))),
+            _ => {}
         }
     }
     drop(table);
@@ -268,9 +254,9 @@ pub fn follow(
             .elements
             .extend(holding.iter().flat_map(|it| it.elements(ip)));
     }
-    let patch = Patch::between(access::wanted::layout(store), &seen, wanted);
-    if !patch.is_empty() {
-        netns.run(|| netpipe_exec::access::patch(&patch, &access::wanted::stale(&patch)))??;
-    }
-    Ok(is_complete)
+    let change = LISTS.patch(ctx.store_id()?, tenant, &seen, wanted);
+    let changed = Plan::from(Vec::from_iter(change)).run(ctx, None)?;
+    disputed.map_or(Ok(changed), |ip| {
+        Err(Error::conflict(format!("this host has {ip} too")))
+    })
 }

@@ -8,7 +8,7 @@ mod table;
 pub mod wanted;
 mod whole;
 
-pub(crate) use delta::attachments;
-pub use delta::{Moved, differs, follow, renamed};
+pub use delta::differs;
+pub(crate) use delta::{attachments, follow, renamed};
 pub use table::{denied, has_table, lan, learn, noted};
-pub(crate) use whole::{catch_up, host_addresses, plan, routed};
+pub(crate) use whole::{catch_up, host_addresses, plan};

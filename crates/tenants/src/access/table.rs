@@ -2,39 +2,30 @@
 
 use ipnetwork::IpNetwork;
 
+use super::wanted;
 use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets, stale};
+use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
-use netpipe_plan::RouterStep;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::patch::{OpenTable, Patch};
+use netpipe_sys::firewall::patch::OpenTable;
 use netpipe_sys::firewall::timed;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::netns::Netns;
 
-pub(super) fn cannot_read() -> String {
-    format!("cannot read the nftables table `{TABLE}`")
-}
-
-pub(super) fn open_in(netns: &Netns) -> Result<Option<OpenTable>> {
-    netns.run(|| OpenTable::open(TABLE))?.or_failed(cannot_read)
-}
-
-/// The table of the router with this name. None if either is missing.
-pub(super) fn open(router: &str) -> Result<Option<OpenTable>> {
-    find(router)?.map_or(Ok(None), |netns| open_in(&netns))
-}
-
-fn of_tenant(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenTable>> {
-    open(&names::netns(tenant, ctx.store_id()?))
-}
+pub(super) const LISTS: PatchedTable = PatchedTable {
+    name: TABLE,
+    noun: "access list",
+    layout: wanted::layout,
+    describe: wanted::describe,
+    stale: |patch| Stale::Holders(wanted::stale(patch)),
+};
 
 pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    Ok(of_tenant(ctx, tenant)?.is_some())
+    Ok(LISTS.of_tenant(ctx, tenant)?.is_some())
 }
 
 /// The LAN of the host whose namespace this thread is in.
@@ -56,7 +47,7 @@ fn with_subnet(address: &Address) -> IpNetwork {
 /// lock, and does nothing in a router without lists.
 pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
     let [new, gone] = [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
-    open(router)?.map_or(Ok(()), |table| {
+    LISTS.open(find(router)?.as_ref())?.map_or(Ok(()), |table| {
         netpipe_exec::access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
             format!("cannot write learnt addresses into the nftables table `{TABLE}`")
         })
@@ -66,9 +57,9 @@ pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
 /// The pairs that a tenant's lists have denied or watched on this host.
 pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
     let mut all = Vec::new();
-    if let Some(mut table) = of_tenant(ctx, tenant)? {
+    if let Some(mut table) = LISTS.of_tenant(ctx, tenant)? {
         for set in noted_sets() {
-            let counted = timed::read(&mut table, &set).or_failed(cannot_read)?;
+            let counted = timed::read(&mut table, &set).or_failed(LISTS.cannot_read())?;
             all.extend(counted.iter().filter_map(Noted::read));
         }
     }
@@ -78,13 +69,9 @@ pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
 /// The totals of those packets. None if the tenant has no lists on this host.
 pub fn denied(ctx: &Context, tenant: &TenantName) -> Result<Option<Denied>> {
     let read = |mut table: OpenTable| Denied::read(|chain| table.get_packets(chain));
-    of_tenant(ctx, tenant)?
+    LISTS
+        .of_tenant(ctx, tenant)?
         .map(read)
         .transpose()
-        .or_failed(cannot_read)
-}
-
-pub(super) fn step(patch: Patch) -> RouterStep {
-    let stale = Stale::Holders(stale(&patch));
-    RouterStep::PatchTable(patch, stale)
+        .or_failed(LISTS.cannot_read())
 }

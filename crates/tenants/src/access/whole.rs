@@ -3,85 +3,32 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::table::{cannot_read, has_table, lan, open_in};
-use super::wanted::{Facts, TABLE, has_lists};
+use super::table::{LISTS, has_table, lan};
+use super::wanted::{Facts, has_lists};
 use crate::change::{Change, Plan};
 use crate::served::Networks;
+use crate::site::{self, RouterSite};
 use crate::{access, lookup, mesh};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
-use netpipe_plan::{RouterStep, Within};
-use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::router::{Contents, OpenRouter};
+use netpipe_resolve::router::Contents;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
-use netpipe_sys::netns::Netns;
 
-/// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
-pub fn routed(
-    ctx: &Context,
-    served: &Networks,
-    tenant: &TenantName,
-    has_router: bool,
-) -> Result<Vec<AttachmentRecord>> {
-    let registry = ctx.registry()?;
-    match served.tenants.get(tenant).copied().map(names::uplink) {
-        Some(uplink) if has_router || registry.link_is_used(&uplink)? => {
-            registry.users_where(&uplink, |_| true)
-        }
-        _ => Ok(Vec::new()),
-    }
-}
-
-/// The change that a router's table needs. `netns` is none for a router that is yet to be created. Unless `is_whole`,
-/// a table with an intact frame needs none.
-pub(crate) fn plan(
-    ctx: &Context,
-    (served, tenant): (&Networks, &TenantName),
-    (netns, there): (Option<&Netns>, &Contents),
-    routed: &[AttachmentRecord],
-    is_whole: bool,
-) -> Result<Option<Change>> {
-    let (mut table, store) = (netns.map(open_in).transpose()?.flatten(), ctx.store_id()?);
+/// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
+pub(crate) fn plan(ctx: &Context, site: &RouterSite<'_>, is_whole: bool) -> Result<Option<Change>> {
+    let (mut table, RouterSite { served, tenant, .. }) = (LISTS.open(site.netns)?, site);
     let is_done = match &mut table {
         Some(table) => !is_whole && has_frame(ctx, table, served, tenant)?,
-        None => !has_lists(served, tenant, routed),
+        None => !has_lists(served, tenant, site.routed),
     };
     if is_done {
         return Ok(None);
     }
     tracing::debug!(%tenant, "comparing all access lists");
-    // The kernel is read before the records, so each name in it is known to the store.
-    let layout = access::wanted::layout(store);
-    let seen = table.map(|mut table| table.read_all(&layout));
-    let seen = seen.transpose().or_failed(cannot_read)?;
-    let (exists, has_layout) = (seen.is_some(), matches!(seen, Some(Some(_))));
-    let mut seen = seen.flatten().unwrap_or_default();
-    let (line, patch) = match facts(ctx, (served, tenant), there)?.wanted(&mut seen) {
-        None => return exists.then(|| removal(ctx, tenant)).transpose(),
-        Some(wanted) if has_layout => {
-            let patch = Patch::between(layout, &seen, wanted);
-            (access::wanted::describe(&patch), patch)
-        }
-        Some(wanted) => {
-            let how = if exists { "is damaged" } else { "is missing" };
-            let line = format!("the nftables table `{TABLE}` of the access lists {how}");
-            (line, Patch::anew(layout, wanted))
-        }
-    };
-    let within = Within::Router(names::netns(tenant, store));
-    Ok((!patch.is_empty()).then(|| Change::step(line, &within, super::table::step(patch))))
-}
-
-pub(super) fn removal(ctx: &Context, tenant: &TenantName) -> Result<Change> {
-    let within = Within::Router(names::netns(tenant, ctx.store_id()?));
-    let line = format!("no access list needs the nftables table `{TABLE}`");
-    Ok(Change::step(
-        line,
-        &within,
-        RouterStep::DelTable(TABLE, [].into()),
-    ))
+    let wanted = |seen: &mut Seen| Ok(facts(ctx, site)?.wanted(seen));
+    LISTS.compare(ctx.store_id()?, tenant, table, wanted)
 }
 
 /// Whether the table has all that an attachment's lists depend on. The cost does not grow with the attachments.
@@ -96,23 +43,25 @@ pub(super) fn has_frame(
         Seen::default(),
     );
     for chain in wanted.chains.keys() {
-        let found = table.read_chain(chain).or_failed(cannot_read)?;
+        let found = table.read_chain(chain).or_failed(LISTS.cannot_read())?;
         seen.chains
             .extend(found.map(|found| (chain.clone(), found)));
     }
     for set in access::wanted::frame_sets() {
         seen.elements
-            .extend(table.read_set(&set).or_failed(cannot_read)?);
+            .extend(table.read_set(&set).or_failed(LISTS.cannot_read())?);
     }
     let patch = Patch::between(access::wanted::layout(ctx.store_id()?), &seen, wanted);
     Ok(patch.is_empty() && !table.is_dormant)
 }
 
-fn facts<'f>(
-    ctx: &Context,
-    (served, tenant): (&'f Networks, &'f TenantName),
-    there: &Contents,
-) -> Result<Facts<'f>> {
+fn facts<'f>(ctx: &Context, site: &RouterSite<'f>) -> Result<Facts<'f>> {
+    let RouterSite {
+        served,
+        tenant,
+        there,
+        ..
+    } = *site;
     let word = format!("\"{tenant}\"");
     let mut records = ctx.registry()?.attachments_naming(&[&word])?;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
@@ -161,22 +110,8 @@ pub fn catch_up(ctx: &Context, tenant: &TenantName) -> Result<bool> {
 }
 
 fn compare(ctx: &Context, tenant: &TenantName) -> Result<Option<Change>> {
-    let Some(mut router) = OpenRouter::open(&names::netns(tenant, ctx.store_id()?))? else {
-        return Ok(None);
-    };
-    let (there, served) = (router.contents()?, lookup::networks(ctx)?);
-    // A router without networks stays as it is, for the store may be the wrong one.
-    if !served.tenants.contains_key(tenant) {
-        return Ok(None);
-    }
-    let routed = routed(ctx, &served, tenant, true)?;
-    plan(
-        ctx,
-        (&served, tenant),
-        (Some(&router.netns), &there),
-        &routed,
-        true,
-    )
+    let served = lookup::networks(ctx)?;
+    site::read(ctx, served.tenant(tenant), |site| plan(ctx, site, true))
 }
 
 /// Brings `lan` and `host` in all routers up to date, after a command has changed the host's addresses.

@@ -52,7 +52,12 @@ pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     if is_current {
         changes.extend(surplus(&name, &there, &hub.tunnels));
     }
-    let mut comparison = Comparison::new(&name, hub.items.clone(), (open.as_ref(), &there))?;
+    let mut comparison = Comparison::new(
+        &name,
+        hub.items.clone(),
+        open.as_ref().map(|it| &it.netns),
+        &there,
+    )?;
     let mut rest = comparison.settings();
     rest.extend(comparison.tunnels(&hub.tunnels, &there));
     if overlay.transport == Transport::Wireguard {

@@ -74,7 +74,7 @@ fn members<'k>(
 
 /// Adds the awaited hosts, and leaves out this host's addresses. A store from a backup, or from a voter that
 /// was off, may have hosts that were removed since, and those stay out.
-fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, (state_dir, own): (&Path, &str)) -> Mesh {
+fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, state_dir: &Path, own: &str) -> Mesh {
     awaited.iter().for_each(|awaited| awaited.fill(&mut mesh));
     let removed = netpipe_context::records::removed::read(state_dir).unwrap_or_default();
     let hosts = &mut mesh.hosts.0;
@@ -126,10 +126,10 @@ fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Res
     if ctx.records.is_offline() {
         let cache = ctx.records.config().cache.as_ref();
         let cache = cache.filter(|cache| cache.is_listed());
-        let own = (ctx.state_dir.as_path(), ctx.host.as_str());
         let mesh = cache.map(|cache| {
-            let copied = cache.read(|all| Copied::of(all, own, with_members));
-            copied.finish(cache, own).0.mesh
+            let copied =
+                cache.read(|all| CopiedMesh::of(all, &ctx.state_dir, &ctx.host, with_members));
+            copied.finish(cache, &ctx.state_dir, &ctx.host).0.mesh
         });
         return Ok(KnownMesh {
             mesh: mesh.or_else(|| saved(&ctx.state_dir)).unwrap_or_default(),
@@ -166,7 +166,7 @@ fn gather(ctx: &Context, networks: &[&NetworkName], extra: Option<Extra>) -> Res
     }
     // A store that was wiped or restored has lost this host too. That must cut nobody off.
     let is_current = mesh.hosts.0.contains_key(&ctx.host);
-    let mesh = completed(mesh, awaited.as_ref(), (&ctx.state_dir, &ctx.host));
+    let mesh = completed(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
     Ok(KnownMesh { mesh, is_current })
 }
 
@@ -188,7 +188,7 @@ fn each(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8], &[u8])> {
 
 /// The mesh of all tenants in a cache. Addresses and attachments are only copied, so that the cache does not wait
 /// while they are decoded.
-pub struct Copied {
+pub struct CopiedMesh {
     saved: Saved,
     addresses: BTreeMap<NetworkName, Pairs>,
     attachments: Pairs,
@@ -199,8 +199,8 @@ pub struct Copied {
     pub awaited: Option<Awaited>,
 }
 
-impl Copied {
-    pub fn of(all: &Contents, (state_dir, own): (&Path, &str), with_members: bool) -> Self {
+impl CopiedMesh {
+    pub fn of(all: &Contents, state_dir: &Path, own: &str, with_members: bool) -> Self {
         let mesh = Mesh {
             hosts: Hosts::of(all.prefix(&keys::of_fabric())),
             ..Mesh::default()
@@ -241,11 +241,7 @@ impl Copied {
     }
 
     /// Decodes what was copied, and adds the awaited hosts.
-    pub fn finish(
-        self,
-        cache: &Cache,
-        (state_dir, own): (&Path, &str),
-    ) -> (Saved, Option<Awaited>) {
+    pub fn finish(self, cache: &Cache, state_dir: &Path, own: &str) -> (Saved, Option<Awaited>) {
         let Saved { mut mesh, moment } = self.saved;
         let held = |key: &[u8]| cache.read(|all| decode::<AddressRecord>(key, &all.get(key)?).ok());
         for (name, all) in self.addresses {
@@ -258,7 +254,7 @@ impl Copied {
         // The drain of this host's shutdown is over at the next boot, even if the store cannot be told then.
         (catalog.drained).retain(|host, drain| host != own || drain.boot.is_none());
         mesh.services = MeshServices::of(catalog);
-        let mesh = completed(mesh, self.awaited.as_ref(), (state_dir, own));
+        let mesh = completed(mesh, self.awaited.as_ref(), state_dir, own);
         (Saved { mesh, moment }, self.awaited)
     }
 }

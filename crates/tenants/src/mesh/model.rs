@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::member::MeshMember;
-use super::services::MeshServices;
+use super::services::{MeshBackend, MeshServices};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::record::AddressRecord;
+use netpipe_registry::record::{AddressRecord, Owner};
 use netpipe_spec::{IfName, NetworkName, TenantName};
 use netpipe_sys::static_route::StaticRoute;
 
@@ -24,6 +24,22 @@ pub struct Mesh {
     /// The services, and their backends on the other hosts. They are read only for the table of services.
     #[serde(default)]
     pub services: MeshServices,
+}
+
+/// A change in the store that a tenant's router can apply without a whole comparison.
+#[derive(Debug)]
+pub enum MeshChange {
+    /// The route to an address; none if no other host has the address any longer.
+    Route(IpAddr, Option<StaticRoute<IfName>>),
+    /// An address belongs to this container of another host.
+    Named(IpAddr, MeshMember),
+    /// This attachment of another host no longer has the address.
+    Unnamed(IpAddr, Owner),
+    /// A new service has this address.
+    ServiceOpened(IpAddr),
+    /// A backend is healthy, on another host that is not drained.
+    BackendJoined(MeshBackend),
+    BackendLeft(MeshBackend),
 }
 
 /// The other host that has an address. One that this host has too stays here.

@@ -11,7 +11,7 @@ use super::wanted::transport;
 use crate::change::Change;
 use crate::mesh::port_claims;
 use crate::rules::NAT_TABLE;
-use crate::served::Networks;
+use crate::served::{Networks, ServedTenant};
 use crate::{lookup, mesh, tables};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -153,9 +153,13 @@ pub fn conflicts(ctx: &Context) -> Result<Vec<Conflict>> {
 /// router that is yet to be created.
 pub(crate) fn table(
     ctx: &Context,
-    (served, tenant): (&Networks, &TenantName),
+    ServedTenant {
+        served,
+        name: tenant,
+    }: ServedTenant<'_>,
     netns: Option<&Netns>,
-    (hosts, is_current): (Option<&Hosts>, bool),
+    hosts: Option<&Hosts>,
+    is_current: bool,
 ) -> Result<Option<Change>> {
     let store = ctx.store_id()?;
     let within = Within::Router(names::netns(tenant, store));
@@ -182,8 +186,15 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, tenant: &TenantName) -> Res
         return Ok(Vec::new());
     }
     let known = mesh::read(ctx, &[])?;
-    let hosts = (is_wanted.then_some(&known.mesh.hosts), known.is_current);
-    let Some(table) = table(ctx, (served, tenant), Some(&netns), hosts)? else {
+    let hosts = is_wanted.then_some(&known.mesh.hosts);
+    let Some(table) = table(
+        ctx,
+        served.tenant(tenant),
+        Some(&netns),
+        hosts,
+        known.is_current,
+    )?
+    else {
         return Ok(Vec::new());
     };
     let within = Within::Router(names::netns(tenant, ctx.store_id()?));

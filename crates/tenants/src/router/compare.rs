@@ -11,6 +11,7 @@ use crate::ports::every_host;
 use crate::ports::wanted::Forwards;
 use crate::rules::ROUTER_TABLE;
 use crate::served::{Named, Networks};
+use crate::site::{self, RouterSite};
 use crate::{access, lookup, mesh, services, tables};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, agent, links};
@@ -81,30 +82,21 @@ pub(crate) fn plan(
         return Ok(removal(name, &there, changes, force));
     };
     changes.extend(open.is_none().then(|| inside::namespace(&name)));
-    let routed = access::routed(ctx, served, tenant, open.is_some())?;
-    let router = (open.as_ref().map(|open| &open.netns), &there);
+    let site = RouterSite {
+        served,
+        tenant,
+        netns: open.as_ref().map(|open| &open.netns),
+        there: &there,
+        routed: &site::routed(ctx, served.tenant(tenant), open.is_some())?,
+    };
     // The lists come before all that forwards. A caller with one attachment converges that one's lists itself.
     let is_whole = matches!(leeway, Leeway::None | Leeway::Force);
-    let mut rest = Vec::from_iter(access::plan(
-        ctx,
-        (served, tenant),
-        router,
-        &routed,
-        is_whole,
-    )?);
-    rest.extend(furnish(
-        ctx,
-        (served, tenant),
-        (wanted, &routed),
-        (open.as_ref(), &there),
-    )?);
+    let mut rest = Vec::from_iter(access::plan(ctx, &site, is_whole)?);
+    rest.extend(furnish(ctx, &site, wanted)?);
     // The router's own table comes last, because it tells that the router is complete.
     let last = rest.iter().rposition(Change::writes_table);
-    let (last, is_whole) = (
-        last.unwrap_or(rest.len()),
-        is_whole || leeway == Leeway::Make,
-    );
-    let services = services::plan(ctx, (served, tenant), router, &routed, is_whole)?;
+    let last = last.unwrap_or(rest.len());
+    let services = services::plan(ctx, &site, is_whole || leeway == Leeway::Make)?;
     rest.splice(last..last, services);
     // A missing namespace explains all other differences.
     changes.extend(rest.into_iter().map(|change| {
@@ -186,12 +178,15 @@ fn ports(served: &Networks, routed: &[AttachmentRecord], there: &Contents) -> BT
     items
 }
 
-fn furnish(
-    ctx: &Context,
-    (served, tenant): (&Networks, &TenantName),
-    (mut router, routed): (Router, &[AttachmentRecord]),
-    (open, there): (Option<&OpenRouter>, &Contents),
-) -> Result<Vec<Change>> {
+/// Compares the links, routes and small tables of a router.
+fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<Vec<Change>> {
+    let RouterSite {
+        served,
+        tenant,
+        netns,
+        there,
+        routed,
+    } = *site;
     let mut host = ctx.host_netlink()?;
     let (mut wanted, mut is_current) = (&router.inside | &ports(served, routed, there), true);
     // The routes of service addresses are compared with the table of services.
@@ -199,7 +194,7 @@ fn furnish(
     // The hosts of the fabric, if they all open a port of the tenant.
     let mut hosts = None;
     if served.overlay.is_some() {
-        lookup::refuse_former(ctx, (served, tenant), there)?;
+        lookup::refuse_former(ctx, served, tenant, there)?;
         let networks: Vec<_> = served.networks_of(tenant).map(|(name, _)| name).collect();
         let known = mesh::read(ctx, &networks)?;
         // An address that a container has here stays here, whatever the store says.
@@ -212,7 +207,7 @@ fn furnish(
             hosts = Some(known.mesh.hosts);
         }
     }
-    let mut comparison = Comparison::new(&router.netns, wanted, (open, there))?;
+    let mut comparison = Comparison::new(&router.netns, wanted, netns, there)?;
     let mut changes = comparison.settings();
     if let Some(pair) = &router.uplink {
         let end = pair::plan(&mut host, (&router, there), pair, Pair::MTU)?;
@@ -234,15 +229,19 @@ fn furnish(
     changes.extend(comparison.tunnels(&router.tunnels, there));
     changes.extend(comparison.rest(is_current));
     let forwards = served.forwards(&published(ctx, served.tenants.get(tenant), &router)?);
-    let netns = open.map(|open| &open.netns);
     let within = Within::Router(router.netns.clone());
     suit_agent(ctx, &mut router);
     for guard in std::mem::take(&mut router.guards) {
         changes.extend(tables::guard(&within, netns, guard)?);
     }
     if served.overlay.is_some() || there.named(&names::overlay()).is_some() {
-        let hosts = (hosts.as_ref(), is_current);
-        changes.extend(every_host::table(ctx, (served, tenant), netns, hosts)?);
+        changes.extend(every_host::table(
+            ctx,
+            served.tenant(tenant),
+            netns,
+            hosts.as_ref(),
+            is_current,
+        )?);
     }
     changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)

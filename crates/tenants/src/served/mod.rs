@@ -38,7 +38,18 @@ pub struct Networks {
     pub helpers: Vec<Helper>,
 }
 
+/// One tenant among the served networks.
+#[derive(Clone, Copy)]
+pub struct ServedTenant<'s> {
+    pub served: &'s Networks,
+    pub name: &'s TenantName,
+}
+
 impl Networks {
+    pub fn tenant<'s>(&'s self, name: &'s TenantName) -> ServedTenant<'s> {
+        ServedTenant { served: self, name }
+    }
+
     /// Leaves out a tenant's network without a valid number, which something else has written.
     pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut served = Self::default();

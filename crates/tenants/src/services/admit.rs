@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use crate::access::admit::older_hosts;
+use crate::converge::{Scope, converge};
 use crate::services;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, agent};
@@ -283,7 +284,7 @@ pub fn remove_unused(
     };
     let removed = registry.remove_unused_services(|id, _| is_meant(id), gone)?;
     if !removed.is_empty() {
-        services::converge_all(ctx)?;
+        converge(ctx, Scope::Services)?;
     }
     Ok(removed)
 }

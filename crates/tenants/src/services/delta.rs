@@ -1,27 +1,27 @@
 //! Rewrites only the fronts of the backends that have changed. The cost does not grow with the other services.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 
-use super::table::{self, cannot_read};
+use super::table::{self, SERVICES};
 use super::wanted::{Front, Fronts, Holder, hairpin};
 use super::{local, whole};
 use crate::change::{Change, Plan};
+use crate::mesh::model::MeshChange;
 use crate::mesh::services::MeshBackend;
 use crate::mesh::unreachable;
+use crate::patched::by_tenant;
 use crate::{lookup, mesh, services};
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_exec::fault;
-use netpipe_plan::Within;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::Value;
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
+use netpipe_sys::firewall::patch::{OpenTable, Seen};
 use netpipe_sys::netlink::KernelResult;
 
 /// The part of a router's table that has been read.
@@ -31,7 +31,7 @@ struct Delta {
     seen: Seen,
 }
 
-/// The outcome of a look at some fronts.
+/// The result of comparing some fronts.
 enum DeltaPlan {
     Changes(Vec<Change>),
     /// The table is missing or damaged.
@@ -50,7 +50,10 @@ impl Delta {
         let Some(router) = OpenRouter::open(&name)? else {
             return Ok(DeltaPlan::Changes(Vec::new()));
         };
-        let Some(table) = table::open(&router.netns)?.filter(|it| !it.is_dormant) else {
+        let Some(table) = SERVICES
+            .open(Some(&router.netns))?
+            .filter(|it| !it.is_dormant)
+        else {
             return Ok(DeltaPlan::NeedsWhole);
         };
         let seen = Seen::default();
@@ -62,16 +65,13 @@ impl Delta {
         let fronts = wanted(&mut delta)?;
         let before = Fronts::read(&delta.seen.elements);
         let frame = services::wanted::frame().chains;
-        let read = delta.read_rest([&before, &fronts], frame.keys());
-        read.or_failed(cannot_read)?;
+        let read = delta.read_rest(&before, &fronts, frame.keys());
+        read.or_failed(SERVICES.cannot_read())?;
         let mut pieces = fronts.pieces(&delta.seen);
         pieces.chains.extend(frame);
-        let patch = Patch::between(services::wanted::layout(store), &delta.seen, pieces);
-        Ok(DeltaPlan::Changes(table::changes(
-            &Within::Router(name),
-            (services::wanted::describe(&patch), patch),
-            [before.routes(), fronts.routes()],
-        )))
+        let change = SERVICES.patch(store, tenant, &delta.seen, pieces);
+        let changes = table::with_routes(change, name, &before.routes(), &fronts.routes());
+        Ok(DeltaPlan::Changes(changes))
     }
 
     /// Reads these fronts, and returns all that have been read.
@@ -106,7 +106,8 @@ impl Delta {
     /// Reads the chains and the other elements that go with the fronts before and after the change.
     fn read_rest<'f>(
         &mut self,
-        [before, after]: [&Fronts; 2],
+        before: &Fronts,
+        after: &Fronts,
         frame: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
         let fronts = before.0.iter().chain(&after.0);
@@ -159,7 +160,7 @@ fn apply(ctx: &Context, tenant: &TenantName, found: DeltaPlan) -> Result<bool> {
             done => return done,
         }
     }
-    whole::converge(ctx, &lookup::networks(ctx)?, tenant, &OnceCell::new())
+    whole::converge(ctx, lookup::networks(ctx)?.tenant(tenant), &OnceCell::new())
 }
 
 fn is_misfit(error: &Error) -> bool {
@@ -202,10 +203,10 @@ fn of_attachments(
     // One attachment's ports may move the others to other ports of the uplink.
     let with_ports = changed.iter().any(|it| has_own_ports(it));
     if with_ports {
-        delta.read_shared().or_failed(cannot_read)?;
+        delta.read_shared().or_failed(SERVICES.cannot_read())?;
     }
     let fronts = delta.read(offers.iter().flat_map(MeshBackend::fronts));
-    let (mut fronts, is_drained) = (fronts.or_failed(cannot_read)?, is_drained(ctx)?);
+    let (mut fronts, is_drained) = (fronts.or_failed(SERVICES.cannot_read())?, is_drained(ctx)?);
     fronts.remove(|holder| holders.contains(&holder));
     let counts = |record: &&AttachmentRecord| {
         let is_gone = given
@@ -223,7 +224,7 @@ fn of_attachments(
         fronts.close_shared();
         local::add_shared(
             &mut fronts,
-            (&lookup::networks(ctx)?, tenant),
+            lookup::networks(ctx)?.tenant(tenant),
             &published,
             &judged,
         );
@@ -232,21 +233,12 @@ fn of_attachments(
 }
 
 /// Converges the services of these attachments of this host, and of those that they replace.
-pub fn attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let mut by_tenant: BTreeMap<&TenantName, Vec<&AttachmentRecord>> = BTreeMap::new();
-    let all = records
-        .iter()
-        .flat_map(|it| [Some(*it), it.replaces.as_deref()]);
-    for record in all.flatten() {
-        if let Some(tenant) = &record.tenant {
-            by_tenant.entry(tenant).or_default().push(record);
-        }
-    }
+pub(crate) fn attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
-    for (tenant, given) in by_tenant {
+    for (tenant, given) in by_tenant(records) {
         let has_ports = given.iter().any(|it| has_own_ports(it));
         if given.iter().any(|it| it.backend.is_some())
-            || has_ports && table::of_tenant(ctx, tenant)?.is_some()
+            || has_ports && SERVICES.of_tenant(ctx, tenant)?.is_some()
         {
             let _lock = ctx.lock_services()?;
             let found = Delta::plan(ctx, tenant, |it| of_attachments(ctx, it, tenant, &given))?;
@@ -257,7 +249,7 @@ pub fn attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
 }
 
 /// Takes a backend out of its services, before its link is removed.
-pub fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+pub(crate) fn leave(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.backend.is_none() {
         return Ok(false);
     }
@@ -283,57 +275,46 @@ pub fn differs(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
 
 /// Whether an address of an attachment of this host is in any service.
 fn is_in_force(ctx: &Context, tenant: &TenantName, record: &AttachmentRecord) -> Result<bool> {
-    let table = table::of_tenant(ctx, tenant)?;
+    let table = SERVICES.of_tenant(ctx, tenant)?;
     let Some((mut table, own)) = table.zip(record.addresses.first()) else {
         return Ok(false);
     };
     let (set, key) = hairpin(own.ip());
     Ok(table
         .get_element(&set, &key)
-        .or_failed(cannot_read)?
+        .or_failed(SERVICES.cannot_read())?
         .is_some())
 }
 
-/// A change that the agent has seen in the store.
-#[derive(Debug)]
-pub enum Moved {
-    /// A service has got this address.
-    Opened(IpAddr),
-    /// A backend of another host is healthy.
-    Joined(MeshBackend),
-    Left(MeshBackend),
-}
-
-/// Applies changes in the store to a tenant's router, in their order.
-pub fn follow(
-    ctx: &Context,
-    tenant: &TenantName,
-    all: &[Moved],
-    is_drained: impl Fn(&str) -> bool,
-) -> Result<bool> {
+/// Applies the changes of services and of other hosts' backends to a tenant's router, in their order.
+pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
+    let touched = Vec::from_iter(all.iter().flat_map(|change| match change {
+        MeshChange::ServiceOpened(ip) => vec![Front::Address(*ip)],
+        MeshChange::BackendJoined(it) | MeshChange::BackendLeft(it) => it.fronts().collect(),
+        _ => Vec::new(),
+    }));
+    if touched.is_empty() {
+        return Ok(false);
+    }
     // A whole comparison, or the creation of a router, that has read the store before these changes ends first.
     let _lock = ctx.lock_services()?;
     let wanted = |delta: &mut Delta| {
-        let touched = all.iter().flat_map(|moved| match moved {
-            Moved::Opened(ip) => vec![Front::Address(*ip)],
-            Moved::Joined(offer) | Moved::Left(offer) => offer.fronts().collect(),
-        });
-        let mut fronts = delta.read(touched).or_failed(cannot_read)?;
+        let mut fronts = delta.read(touched).or_failed(SERVICES.cannot_read())?;
         let unreachable = unreachable::read(&ctx.state_dir);
-        for moved in all {
-            match moved {
-                Moved::Opened(ip) => fronts.open(Front::Address(*ip)),
-                Moved::Joined(offer) => {
-                    let host = &offer.owner.host;
-                    if !unreachable.contains(host) && !is_drained(host) {
-                        offer.fronts().for_each(|front| fronts.open(front));
-                        fronts.add(Holder::far(&offer.owner), offer.targets());
-                    }
+        for change in all {
+            match change {
+                MeshChange::ServiceOpened(ip) => fronts.open(Front::Address(*ip)),
+                MeshChange::BackendJoined(backend)
+                    if !unreachable.contains(&backend.owner.host) =>
+                {
+                    backend.fronts().for_each(|front| fronts.open(front));
+                    fronts.add(Holder::far(&backend.owner), backend.targets());
                 }
-                Moved::Left(offer) => {
-                    let holder = Holder::far(&offer.owner);
+                MeshChange::BackendLeft(backend) => {
+                    let holder = Holder::far(&backend.owner);
                     fronts.remove(|it| it == holder);
                 }
+                _ => {}
             }
         }
         Ok(fronts)

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::wanted::{Front, Fronts, Holder};
 use crate::mesh::services::MeshBackend;
-use crate::served::Networks;
+use crate::served::ServedTenant;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Health, IfName, TenantName};
+use netpipe_spec::{Health, IfName};
 use netpipe_sys::firewall::Family;
 
 /// The port of a backend that gets new connections if that port exists and its host is not drained. The phase of the
@@ -38,13 +38,13 @@ pub(super) fn add(fronts: &mut Fronts, all: &Judged<'_>) {
 /// has `published`.
 pub(super) fn add_shared(
     fronts: &mut Fronts,
-    (served, tenant): (&Networks, &TenantName),
+    tenant: ServedTenant<'_>,
     published: &[AttachmentRecord],
     all: &Judged<'_>,
 ) {
     let serving = all.iter().filter(|(_, is_in)| *is_in);
     let holders = BTreeMap::from_iter(serving.map(|(it, _)| (&it.owner, Holder::local(it))));
-    let shared = served.forwards(published).shared.remove(tenant);
+    let shared = tenant.served.forwards(published).shared.remove(tenant.name);
     for (owner, forward) in shared.unwrap_or_default() {
         let front = Front::Port(Family::of(forward.to.ip()), forward.transport, forward.port);
         fronts.open(front);

@@ -10,8 +10,8 @@ mod table;
 pub mod wanted;
 mod whole;
 
-pub use delta::{Moved, attachments, differs, follow, leave};
+pub use delta::differs;
+pub(crate) use delta::{attachments, follow, leave};
 pub use table::in_force;
 pub(crate) use table::routes;
-pub use whole::converge_all;
-pub(crate) use whole::plan;
+pub(crate) use whole::{converge_all, plan};

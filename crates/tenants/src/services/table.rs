@@ -3,34 +3,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::wanted::{Front, Fronts, TABLE, layout, stale};
+use super::wanted::{Front, Fronts, TABLE, describe, layout, stale};
 use crate::change::Change;
-use crate::lookup;
+use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
+use netpipe_plan::Within;
 use netpipe_plan::router::stale::Stale;
 use netpipe_plan::router::{Item, names};
-use netpipe_plan::{RouterStep, Within};
 use netpipe_resolve::router::Contents;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Patch};
-use netpipe_sys::netns::Netns;
 
-pub(super) fn cannot_read() -> String {
-    format!("cannot read the nftables table `{TABLE}`")
-}
-
-pub(super) fn open(netns: &Netns) -> Result<Option<OpenTable>> {
-    netns.run(|| OpenTable::open(TABLE))?.or_failed(cannot_read)
-}
-
-/// None if the router or its table is missing.
-pub(super) fn of_tenant(ctx: &Context, tenant: &TenantName) -> Result<Option<OpenTable>> {
-    lookup::open_router(ctx, tenant)?.map_or(Ok(None), |netns| open(&netns))
-}
+pub(super) const SERVICES: PatchedTable = PatchedTable {
+    name: TABLE,
+    noun: "service",
+    layout,
+    describe,
+    stale: |patch| Stale::Flows(stale(&patch.edit)),
+};
 
 /// The routes that a router has for service addresses.
-pub fn routes(there: &Contents) -> BTreeSet<Item> {
+pub(crate) fn routes(there: &Contents) -> BTreeSet<Item> {
     let Some(index) = there.named(&names::loopback()).map(|link| link.index) else {
         return BTreeSet::new();
     };
@@ -39,42 +32,30 @@ pub fn routes(there: &Contents) -> BTreeSet<Item> {
         .collect()
 }
 
-/// A patch with its description, and the changes from the routes `before` to those `after`. A route exists only while
-/// the table has its address, because it leads nowhere.
-pub(super) fn changes(
-    within: &Within,
-    (line, patch): (String, Patch),
-    [before, after]: [BTreeSet<Item>; 2],
+/// A change of the table, with the changes from the routes `before` to those `after`. A route exists only while the
+/// table has its address, because the route alone leads nowhere.
+pub(super) fn with_routes(
+    change: Option<Change>,
+    router: String,
+    before: &BTreeSet<Item>,
+    after: &BTreeSet<Item>,
 ) -> Vec<Change> {
-    let gone = before.difference(&after);
-    let mut all = Vec::from_iter(gone.map(|route| Change::delete(within, route)));
-    let is_explained = !patch.is_empty();
-    if is_explained {
-        let stale = Stale::Flows(stale(&patch.edit));
-        all.push(Change::step(
-            line,
-            within,
-            RouterStep::PatchTable(patch, stale),
-        ));
-    }
-    for route in after.difference(&before) {
-        let change = Change::add(within, route);
-        all.push(if is_explained {
-            change.silent()
-        } else {
-            change
-        });
-    }
-    all
+    let (within, is_explained) = (Within::Router(router), change.is_some());
+    let gone = before
+        .difference(after)
+        .map(|it| Change::delete(&within, it));
+    let new = after.difference(before).map(|it| Change::add(&within, it));
+    let new = new.map(|it| if is_explained { it.silent() } else { it });
+    gone.chain(change).chain(new).collect()
 }
 
 /// The fronts of a tenant's router on this host, each with the backends that get new connections now.
 pub fn in_force(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<Front, Vec<SocketAddr>>> {
-    let Some(mut table) = of_tenant(ctx, tenant)? else {
+    let Some(mut table) = SERVICES.of_tenant(ctx, tenant)? else {
         return Ok(BTreeMap::new());
     };
     let seen = table.read_all(&layout(ctx.store_id()?));
-    let seen = seen.or_failed(cannot_read)?.unwrap_or_default();
+    let seen = seen.or_failed(SERVICES.cannot_read())?.unwrap_or_default();
     let all = Fronts::read(&seen.elements).0.into_iter();
     Ok(all
         .map(|(front, backends)| (front, backends.into_keys().collect()))

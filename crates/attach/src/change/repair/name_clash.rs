@@ -14,7 +14,7 @@ use netpipe_exec::Executor;
 use netpipe_plan::teardown;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, LinkKind};
-use netpipe_tenants::access;
+use netpipe_tenants::{Scope, converge};
 
 /// Moves the record to a free name, if its own is taken in the target's new namespace and was not
 /// requested explicitly. Removes what is left of its link in the old namespace.
@@ -47,7 +47,7 @@ pub fn renamed(
         old_netns::leave(ctx, record)?;
     }
     registry.rename(record, &after)?;
-    access::renamed(ctx, record, &after)?;
+    converge(ctx, Scope::Renamed(record, &after))?;
     ctx.warn(format!(
         "`{}` of `{}` is another interface by now: the attachment has `{}`",
         record.owner.ifname, record.owner.target, after.owner.ifname

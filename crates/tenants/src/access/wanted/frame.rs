@@ -73,7 +73,8 @@ pub fn frame(
     for (_, spec) in served.networks_of(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
         for subnet in &spec.subnets {
-            for (direction, rules) in compile((served, tenant), lists, Family::of(subnet.ip())) {
+            for (direction, rules) in compile(served.tenant(tenant), lists, Family::of(subnet.ip()))
+            {
                 defaults.push((direction, *subnet));
                 pieces.chains.insert(chain_name(direction, subnet), rules);
             }

@@ -12,9 +12,8 @@ use super::{Digest, Direction, goto, icmp};
 use crate::ports::ingress;
 use crate::ports::wanted::transport;
 use crate::rules::rule;
-use crate::served::Networks;
+use crate::served::{Networks, ServedTenant};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::TenantName;
 use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::patch::{Pieces, Seen};
@@ -110,7 +109,7 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
         let itself = Element::new(selves_set(family).name, &key, &[]);
         pieces.elements.insert(itself);
     }
-    for (direction, rules) in compile((served, tenant), lists, family) {
+    for (direction, rules) in compile(served.tenant(tenant), lists, family) {
         let chain = chain_name(direction, ip);
         let verdict = Value::Verdict(Verdict::Goto(chain.clone()));
         let map = list_map(direction, family).name;
@@ -147,7 +146,7 @@ pub fn keep_copies(
 
 /// The rules of those lists that are given.
 pub(super) fn compile(
-    tenant: (&Networks, &TenantName),
+    tenant: ServedTenant<'_>,
     (inbound, outbound): (Option<&InList>, Option<&OutList>),
     family: Family,
 ) -> Vec<(Direction, Vec<LastingRule>)> {
@@ -199,11 +198,7 @@ fn not_in_lan(family: Family, end: End) -> Term {
 }
 
 /// The ways in which a client can match.
-fn clients(
-    (served, tenant): (&Networks, &TenantName),
-    who: &Who,
-    family: Family,
-) -> Vec<Vec<Term>> {
+fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family) -> Vec<Vec<Term>> {
     let outside = |subnet| Term::Connection(Connection::Outside(Source, subnet));
     let published = |terms: &[Term]| [&[ingress::is_from_outside()][..], terms].concat();
     match who {
@@ -231,8 +226,8 @@ fn clients(
         }
         Who::Subnet(subnet) => Vec::from_iter(within(family, Source, *subnet)),
         Who::Network(name) => {
-            let spec = served.networks.get(name);
-            let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant));
+            let spec = tenant.served.networks.get(name);
+            let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
             subnets
                 .filter_map(|it| within(family, Source, *it))
@@ -242,11 +237,7 @@ fn clients(
     }
 }
 
-fn inbound_rules(
-    tenant: (&Networks, &TenantName),
-    list: &InList,
-    family: Family,
-) -> Vec<LastingRule> {
+fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<LastingRule> {
     let (mut rules, mut pings) = (Vec::new(), Vec::new());
     for entry in &list.entries {
         for client in entry

@@ -1,0 +1,65 @@
+//! One tenant's router, as a comparison sees it.
+
+use crate::served::{Networks, ServedTenant};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_plan::router::names;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::router::{Contents, OpenRouter};
+use netpipe_spec::TenantName;
+use netpipe_sys::netns::Netns;
+
+pub(crate) struct RouterSite<'s> {
+    pub served: &'s Networks,
+    pub tenant: &'s TenantName,
+    /// None for a router that is yet to be created.
+    pub netns: Option<&'s Netns>,
+    /// The links, addresses and routes in the kernel.
+    pub there: &'s Contents,
+    /// The tenant's routed attachments on this host.
+    pub routed: &'s [AttachmentRecord],
+}
+
+/// Reads a tenant's router for `compare`. A missing router has no differences. Nor has one without networks, because
+/// the store may be the wrong one.
+pub(crate) fn read<T: Default>(
+    ctx: &Context,
+    tenant: ServedTenant<'_>,
+    compare: impl FnOnce(&RouterSite<'_>) -> Result<T>,
+) -> Result<T> {
+    let router = OpenRouter::open(&names::netns(tenant.name, ctx.store_id()?))?;
+    let Some(mut router) = router.filter(|_| tenant.served.tenants.contains_key(tenant.name))
+    else {
+        return Ok(T::default());
+    };
+    // The kernel is read before the records, so each link that a command has created has its record.
+    let there = router.contents()?;
+    compare(&RouterSite {
+        served: tenant.served,
+        tenant: tenant.name,
+        netns: Some(&router.netns),
+        there: &there,
+        routed: &routed(ctx, tenant, true)?,
+    })
+}
+
+/// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
+pub(crate) fn routed(
+    ctx: &Context,
+    tenant: ServedTenant<'_>,
+    has_router: bool,
+) -> Result<Vec<AttachmentRecord>> {
+    let registry = ctx.registry()?;
+    match tenant
+        .served
+        .tenants
+        .get(tenant.name)
+        .copied()
+        .map(names::uplink)
+    {
+        Some(uplink) if has_router || registry.link_is_used(&uplink)? => {
+            registry.users_where(&uplink, |_| true)
+        }
+        _ => Ok(Vec::new()),
+    }
+}
