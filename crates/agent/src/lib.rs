@@ -4,11 +4,9 @@
 //! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
 //! compares the current record with the current host. Everything else works without the agent.
 
-mod backends;
+mod follower;
 mod health;
 mod inbox;
-mod members;
-mod mesh;
 pub mod metrics;
 mod probes;
 #[cfg(feature = "cluster")]
@@ -74,11 +72,8 @@ pub fn run(
     netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
-    mesh::start(&ctx, &cache, inbox.clone())?;
-    members::start(&ctx, &cache, inbox.clone())?;
-    backends::start(&ctx, &settings, &cache, inbox.clone());
-    probes::start((&ctx, &settings), &cache, inbox.clone(), reporter.clone())?;
-    let host = ctx.host;
+    let backends = follower::start(&ctx, &settings, &cache, &inbox);
+    probes::start(&ctx, &cache, backends, reporter.clone())?;
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
     let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));
@@ -89,7 +84,8 @@ pub fn run(
     let state_dir = settings.state_dir.clone();
     sources::store::start(
         &cache,
-        (host.clone(), state_dir),
+        ctx.host,
+        state_dir,
         engines.clone(),
         to_inbox,
         to_reporter,
@@ -111,7 +107,7 @@ pub fn run(
     // A failure is reported by the full pass, which tries again.
     let _ = work.catch_up(BOOT_TIMEOUT);
     ready(docker);
-    follow_engines(&work, &host)?;
+    follow_engines(&work)?;
     inbox.add(Key::All, Duration::ZERO);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().build();
@@ -127,8 +123,8 @@ pub fn run(
     end
 }
 
-fn follow_engines(work: &Arc<Work>, host: &str) -> Result<()> {
-    let follower = health::start(work.clone(), host)?;
+fn follow_engines(work: &Arc<Work>) -> Result<()> {
+    let follower = health::start(work.clone())?;
     for socket in &work.engines {
         let (docker, follower) = (work.docker.clone(), follower.clone());
         let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use ipnetwork::IpNetwork;
 
-use crate::record::{AddressRecord, decode};
+use crate::change::{CacheEvent, RecordChange, Versions};
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::{MARK, NetworkName};
-use netpipe_store::{Cache, Change, KeyRange, Location};
+use netpipe_store::{Cache, Change, Contents, KeyRange, Location};
+use netpipe_sys::lock::locked;
 
 /// A [`Cache`] of the records of all hosts, except other hosts' indices. Clones share it.
 #[derive(Clone)]
@@ -20,32 +21,37 @@ pub struct RecordCache {
     cache: Cache,
     addresses: Arc<Mutex<Addresses>>,
     is_silent: Arc<AtomicBool>,
+    subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
+
+type Subscriber = Box<dyn FnMut(&CacheEvent<'_>, &Contents) + Send>;
 
 impl RecordCache {
     pub fn start(location: Location, host: &str) -> Result<Self> {
         let cache = Cache::start(location, keys::cached(host).map(KeyRange::prefix))?;
+        let (own, subscribers) = (host.to_owned(), Arc::<Mutex<Vec<Subscriber>>>::default());
+        let all = Arc::clone(&subscribers);
+        cache.subscribe(move |change, contents| tell(&own, change, contents, &mut locked(&all)));
         let addresses = Arc::new(Mutex::new(Addresses::new(host)));
-        let index = Arc::clone(&addresses);
-        cache.subscribe(move |change, contents| {
-            let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
-            match change {
-                Change::Key { key, now, .. } => index.set(key, now),
-                Change::Listed => {
-                    index.spaces.clear();
-                    for (key, value) in contents.prefix(&keys::all_addresses()) {
-                        index.set(key, Some(&value));
-                    }
-                }
-                Change::Lost | Change::Resumed => {}
-            }
-        });
-        let is_silent = Arc::default();
-        Ok(Self {
+        let cache = Self {
             cache,
-            addresses,
-            is_silent,
-        })
+            addresses: Arc::clone(&addresses),
+            is_silent: Arc::default(),
+            subscribers,
+        };
+        cache.subscribe(move |event, contents| locked(&addresses).follow(event, contents));
+        Ok(cache)
+    }
+
+    /// As [`Cache::subscribe`], with typed records. All subscribers share the decoding of a change.
+    pub fn subscribe(&self, subscriber: impl FnMut(&CacheEvent<'_>, &Contents) + Send + 'static) {
+        let late: [Subscriber; 1] = [Box::new(subscriber)];
+        // A late subscriber is told of no key, so the host does not matter.
+        let replay = |late: &mut [Subscriber; 1], change: Change<'_>, all: &Contents| {
+            tell("", change, all, late);
+        };
+        self.cache
+            .catch_up(late, replay, |late| locked(&self.subscribers).extend(late));
     }
 
     /// Notes whether work has waited for the store in vain, which it does long before the watch ends.
@@ -66,9 +72,24 @@ impl RecordCache {
     /// Reads the index of addresses; `None` if it is that of another host, or not filled yet.
     pub fn addresses<T>(&self, host: &str, read: impl FnOnce(&Addresses) -> T) -> Option<T> {
         let is_listed = self.is_listed();
-        let index = self.addresses.lock();
-        let index = index.unwrap_or_else(PoisonError::into_inner);
+        let index = locked(&self.addresses);
         (is_listed && index.note_start == note_start(host)).then(|| read(&index))
+    }
+}
+
+fn tell(own: &str, change: Change<'_>, contents: &Contents, subscribers: &mut [Subscriber]) {
+    let record;
+    let event = match change {
+        Change::Key { key, before, now } => {
+            record = RecordChange::new(own, key, before, now);
+            CacheEvent::Changed(key, &record)
+        }
+        Change::Listed => CacheEvent::Listed,
+        Change::Lost => CacheEvent::Lost,
+        Change::Resumed => CacheEvent::Resumed,
+    };
+    for subscriber in subscribers {
+        subscriber(&event, contents);
     }
 }
 
@@ -113,25 +134,39 @@ impl Addresses {
         }
     }
 
-    /// Takes in the value of a key, or its deletion. Other keys than addresses are ignored.
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
-        let Some((name, ip)) = keys::parse_address(key) else {
+    fn follow(&mut self, event: &CacheEvent<'_>, contents: &Contents) {
+        match event {
+            CacheEvent::Changed(_, change) => self.apply(change),
+            CacheEvent::Listed => {
+                self.spaces.clear();
+                for (key, value) in contents.prefix(&keys::all_addresses()) {
+                    self.apply(&RecordChange::new("", key, None, Some(&value)));
+                }
+            }
+            CacheEvent::Lost | CacheEvent::Resumed => {}
+        }
+    }
+
+    fn apply(&mut self, change: &RecordChange<'_>) {
+        let RecordChange::Address(name, ip, Versions { now, .. }) = change else {
             return;
         };
         let space = self.spaces.entry(name.clone()).or_default();
-        space.noted.remove(&ip);
-        let Some(value) = value else {
-            space.taken.remove(&ip);
+        space.noted.remove(ip);
+        if !now.exists() {
+            space.taken.remove(ip);
             if space.taken.is_empty() {
-                self.spaces.remove(&name);
+                self.spaces.remove(name);
             }
             return;
-        };
-        space.taken.insert(ip);
-        let held = decode::<AddressRecord>(key, value).ok();
-        let note = held.and_then(|held| held.note.filter(|_| held.owner.is_none()));
+        }
+        space.taken.insert(*ip);
+        let note = now
+            .get()
+            .filter(|held| held.owner.is_none())
+            .and_then(|held| held.note.clone());
         let note = note.filter(|note| note.starts_with(&self.note_start));
-        space.noted.extend(note.map(|note| (ip, note)));
+        space.noted.extend(note.map(|note| (*ip, note)));
     }
 
     pub fn taken(&self, network: &NetworkName) -> impl Iterator<Item = IpAddr> {
@@ -170,7 +205,7 @@ impl Registry<'_> {
     pub fn addresses(&self) -> Result<Addresses> {
         let mut index = Addresses::new(self.host);
         for pair in self.kv.prefix(&keys::all_addresses())? {
-            index.set(&pair.key, Some(&pair.value));
+            index.apply(&RecordChange::new("", &pair.key, None, Some(&pair.value)));
         }
         Ok(index)
     }

@@ -7,6 +7,7 @@ mod as_read;
 mod attachment;
 pub mod bridge;
 pub mod cache;
+pub mod change;
 pub mod compose;
 pub mod docker;
 pub mod ends;

@@ -92,8 +92,13 @@ fn is_of(host: &str, address: &KeyValue) -> bool {
 
 /// Whether a key is an address that an engine of this host has reserved.
 pub fn is_reserved_by(host: &str, key: &[u8], value: &[u8]) -> bool {
-    let note = || decode::<AddressRecord>(key, value).ok()?.note;
-    is_address(key) && note().is_some_and(|note| note.starts_with(&note_start(host)))
+    is_address(key) && decode(key, value).is_ok_and(|held| is_reservation_of(host, &held))
+}
+
+pub fn is_reservation_of(host: &str, held: &AddressRecord) -> bool {
+    held.note
+        .as_ref()
+        .is_some_and(|note| note.starts_with(&note_start(host)))
 }
 
 /// What [`read`] would give differently from a copy, as far as that can be found cheaply.

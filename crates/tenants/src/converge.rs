@@ -16,6 +16,7 @@ use crate::mesh::model::MeshChange;
 use crate::ports::wanted::has_elements;
 use crate::router::compare::Leeway;
 use crate::served::{Named, Networks};
+use crate::{access, services};
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
@@ -135,7 +136,7 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         Scope::ForRequest(request) => for_request(ctx, request),
         Scope::ForRecord(record) => for_record(ctx, record),
         Scope::HostRouting if lent::exists(ctx) => {
-            Ok(whole_nat(ctx, Some(&[]))? | crate::access::host_addresses(ctx)?)
+            Ok(whole_nat(ctx, Some(&[]))? | access::host_addresses(ctx)?)
         }
         Scope::HostRouting => {
             Ok(ctx.overlay().is_some() && converge(ctx, Scope::Part(&Part::Hub))?)
@@ -143,13 +144,12 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => {
             let changed = missing_routers(ctx, all)? | members(ctx, all)?;
-            let changed = changed | crate::access::attachments(ctx, all, true)?;
-            Ok(changed | crate::services::attachments(ctx, all)? | elements(ctx, all)?)
+            let changed = changed | access::attachments(ctx, all, true)?;
+            Ok(changed | services::attachments(ctx, all)? | elements(ctx, all)?)
         }
-        Scope::Linked(all) => Ok(members(ctx, all)? | crate::services::attachments(ctx, all)?),
+        Scope::Linked(all) => Ok(members(ctx, all)? | services::attachments(ctx, all)?),
         Scope::Attachments(all) => {
-            let changed = crate::access::attachments(ctx, all, false)?
-                | crate::services::attachments(ctx, all)?;
+            let changed = access::attachments(ctx, all, false)? | services::attachments(ctx, all)?;
             Ok(changed | elements(ctx, all)? | members(ctx, all)?)
         }
         Scope::Renamed(before, after) => access::renamed(ctx, before, after),
@@ -302,7 +302,7 @@ fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
     }
     // The gateway of such a network is an address of the host.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {
-        changed |= crate::access::host_addresses(ctx)?;
+        changed |= access::host_addresses(ctx)?;
     }
     Ok(changed)
 }
@@ -455,7 +455,7 @@ fn run_tenant(
 ) -> Result<bool> {
     let creates_lists = changes.iter().any(Change::creates_lists);
     let changed = run_router(ctx, changes, focus);
-    let caught_up = creates_lists.then(|| crate::access::catch_up(ctx, tenant));
+    let caught_up = creates_lists.then(|| access::catch_up(ctx, tenant));
     changed.and_then(|changed| caught_up.transpose().map(|_| changed))
 }
 

@@ -20,13 +20,12 @@ use netpipe_attach::services::backend;
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, What};
-use netpipe_registry::keys;
+use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::awake;
 use netpipe_resolve::created::SHORT;
 use netpipe_resolve::events::{Event, Sign};
 use netpipe_spec::Health;
-use netpipe_store::Change;
 use netpipe_sys::lock::locked;
 use netpipe_tenants::{Scope, converge};
 use state::State;
@@ -73,7 +72,7 @@ pub struct Follower {
     questions: UnboundedSender<Message<Job>>,
 }
 
-pub fn start(work: Arc<Work>, host: &str) -> Result<Arc<Follower>> {
+pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
     let ((writes, to_write), (questions, to_ask)) = (unbounded_channel(), unbounded_channel());
     let follower = Arc::new(Follower {
         work,
@@ -96,22 +95,20 @@ pub fn start(work: Arc<Work>, host: &str) -> Result<Arc<Follower>> {
             }
         });
     });
-    let (weak, own) = (Arc::downgrade(&follower), keys::attachments(host));
-    follower.work.cache.subscribe(move |change, _| {
+    let weak = Arc::downgrade(&follower);
+    follower.work.cache.subscribe(move |event, _| {
         let Some(follower) = weak.upgrade() else {
             return;
         };
-        match change {
-            Change::Key {
-                key,
-                now: Some(now),
-                ..
-            } if key.starts_with(&own) => {
-                if let Some(record) = AttachmentRecord::backend_at(key, now) {
-                    follower.doubt(&record);
-                }
+        match event {
+            CacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
+                record
+                    .now
+                    .backend()
+                    .into_iter()
+                    .for_each(|it| follower.doubt(it));
             }
-            Change::Listed | Change::Resumed => follower.add(Job::Review, Duration::ZERO),
+            CacheEvent::Listed | CacheEvent::Resumed => follower.add(Job::Review, Duration::ZERO),
             _ => {}
         }
     });

@@ -6,31 +6,28 @@ mod liveness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::backends::context;
-use crate::inbox::{Inbox, Key};
-use crate::members::knows;
+use crate::follower::{Task, is_in_store};
 use crate::status::Reporter;
 use liveness::{Answer, Liveness};
 use netpipe_base::Result;
+use netpipe_context::Context;
 use netpipe_context::agent::{Event, What};
-use netpipe_context::{Context, Settings};
 use netpipe_plan::router::names;
-use netpipe_reconcile::Kind;
 use netpipe_registry::cache::RecordCache;
+use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::fabric::NodeRecord;
 use netpipe_registry::keys;
-use netpipe_registry::record::{AttachmentRecord, decode};
+use netpipe_registry::record::decode;
 use netpipe_resolve::router;
-use netpipe_store::Change;
 use netpipe_sys::lock::locked;
 use netpipe_sys::reach;
 use netpipe_tenants::hub::wanted::Hub;
+use netpipe_tenants::mesh;
 use netpipe_tenants::mesh::unreachable;
-use netpipe_tenants::{mesh, services};
 
 /// The length of a round of probes.
 const ROUND: Duration = Duration::from_secs(1);
@@ -40,11 +37,13 @@ const ROUND: Duration = Duration::from_secs(1);
 struct Backends(BTreeMap<String, BTreeSet<Vec<u8>>>);
 
 impl Backends {
-    fn set(&mut self, own: &str, key: &[u8], value: Option<&[u8]>) {
-        let Some(owner) = keys::parse_attachment(key).filter(|it| it.host != own) else {
+    fn apply(&mut self, key: &[u8], change: &RecordChange<'_>) {
+        let (RecordChange::OtherAttachment(record), Some(owner)) =
+            (change, keys::parse_attachment(key))
+        else {
             return;
         };
-        if value.is_some_and(|value| AttachmentRecord::backend_at(key, value).is_some()) {
+        if record.now.backend().is_some() {
             self.0.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(all) = self.0.get_mut(&owner.host) {
             all.remove(key);
@@ -74,9 +73,9 @@ struct Prober {
 }
 
 pub fn start(
-    (ctx, settings): (&Context, &Settings),
+    ctx: &Context,
     cache: &RecordCache,
-    inbox: Arc<Inbox>,
+    routers: Sender<Task>,
     reporter: Arc<Reporter>,
 ) -> Result<()> {
     if ctx.overlay().is_none() {
@@ -84,16 +83,14 @@ pub fn start(
     }
     let (backends, (wake, woken)) = (Arc::<Mutex<Backends>>::default(), mpsc::sync_channel(1));
     let (index, own, attachments) = (backends.clone(), ctx.host.clone(), keys::all_attachments());
-    cache.subscribe(move |change, all| {
+    cache.subscribe(move |event, all| {
         let mut index = locked(&index);
-        match change {
-            Change::Key { key, now, .. } if key.starts_with(&attachments) => {
-                index.set(&own, key, now);
-            }
-            Change::Listed => {
+        match event {
+            CacheEvent::Changed(key, change) => index.apply(key, change),
+            CacheEvent::Listed => {
                 index.0.clear();
                 for (key, value) in all.prefix(&attachments) {
-                    index.set(&own, key, Some(&value));
+                    index.apply(key, &RecordChange::new(&own, key, None, Some(&value)));
                 }
             }
             _ => {}
@@ -113,19 +110,7 @@ pub fn start(
         reporter,
         written,
     };
-    let (settings, cache) = (settings.clone(), cache.clone());
-    let (changed, changes) = mpsc::sync_channel(1);
-    std::thread::spawn(move || prober.run(&woken, &changed));
-    // The routers may wait for a lock, which must not hold up the probes.
-    std::thread::spawn(move || {
-        for () in changes {
-            let ctx = context(&settings, &cache);
-            if let Err(error) = ctx.and_then(|ctx| services::converge_all(&ctx)) {
-                tracing::debug!(%error, "the reconciler is to follow the unreachable hosts");
-                inbox.add(Key::Kind(Kind::Router), Duration::ZERO);
-            }
-        }
-    });
+    std::thread::spawn(move || prober.run(&woken, &routers));
     Ok(())
 }
 
@@ -144,13 +129,13 @@ fn saved(ctx: &Context, unreachable: &BTreeSet<String>) -> BTreeMap<String, Prob
 }
 
 impl Prober {
-    fn run(mut self, woken: &Receiver<()>, changed: &SyncSender<()>) {
+    fn run(mut self, woken: &Receiver<()>, routers: &Sender<Task>) {
         let mut has_warned = false;
         loop {
             let end = Instant::now() + ROUND;
             self.choose();
             self.probe();
-            let saved = self.save(changed);
+            let saved = self.save(routers);
             if let (Err(error), false) = (&saved, has_warned) {
                 let text = format!("the backends of unreachable hosts stay as they are: {error}");
                 self.reporter.report(&Event::new(What::Warning, &text));
@@ -172,7 +157,8 @@ impl Prober {
         self.cache.read(|all| {
             self.probed.retain(|host, _| {
                 // The routers keep the backends that a wiped or restored store lacks.
-                let is_known = is_listed && knows(&self.host, host, |key| all.get(key).is_some());
+                let is_known =
+                    is_listed && is_in_store(&self.host, host, |key| all.get(key).is_some());
                 !is_known || with_backends.contains(host)
             });
             for host in with_backends {
@@ -212,13 +198,13 @@ impl Prober {
         }
     }
 
-    fn save(&mut self, changed: &SyncSender<()>) -> Result<()> {
+    fn save(&mut self, routers: &Sender<Task>) -> Result<()> {
         let out = self.probed.iter().filter(|(_, it)| it.liveness.is_out);
         let out = BTreeSet::from_iter(out.map(|(host, _)| host.clone()));
         if out != self.written {
             unreachable::write(&self.state_dir, &out)?;
             self.written = out;
-            let _ = changed.try_send(());
+            let _ = routers.send(Task::CompareServices);
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use netpipe_context::agent::{Event, What};
-use netpipe_registry::found;
+use netpipe_registry::change::Versions;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Mac;
 
@@ -11,21 +11,19 @@ use netpipe_spec::Mac;
 pub struct Attachments {
     /// The boot and the namespace that each record was connected in, while a command changes it.
     connected: HashMap<Vec<u8>, (String, u64)>,
-    /// That of the last change, if it made a record that was active at once, as a rename does.
+    /// The MAC in the last change, if that created an active record. A rename does so before it deletes the old record.
     renamed: Option<Mac>,
 }
 
 impl Attachments {
     /// The event for a change of a record, if a link has come or gone. The agent finishes the links of
     /// Docker's networks itself, and tells of them then.
-    pub fn event(&mut self, key: &[u8], values: [Option<&[u8]>; 2]) -> Option<Event> {
+    pub fn event(&mut self, key: &[u8], record: &Versions<'_, AttachmentRecord>) -> Option<Event> {
         let place = |it: &AttachmentRecord| (it.boot_id.clone(), it.netns_cookie);
-        let [before, now] = values.map(|value| found::read(key, value?).ok());
-        let active = before.as_ref().filter(|it| !it.is_unfinished());
+        let [before, now] = record.both();
+        let active = before.filter(|it| !it.is_unfinished());
         let connected = self.connected.remove(key).or(active.map(place));
-        let whole = now
-            .as_ref()
-            .filter(|it| before.is_none() && !it.is_unfinished());
+        let whole = now.filter(|it| before.is_none() && !it.is_unfinished());
         let renamed = std::mem::replace(&mut self.renamed, whole.map(|it| it.mac));
         let (what, record) = match (before?, now) {
             (_, Some(now)) if now.is_unfinished() => {
@@ -33,7 +31,7 @@ impl Attachments {
                     .extend(connected.map(|it| (key.to_vec(), it)));
                 return None;
             }
-            (_, Some(now)) if connected != Some(place(&now)) && !now.is_dockers() => {
+            (_, Some(now)) if connected != Some(place(now)) && !now.is_dockers() => {
                 (What::Attached, now)
             }
             (before, None) if connected.is_some() && renamed != Some(before.mac) => {
@@ -51,7 +49,7 @@ impl Attachments {
 mod tests {
     use serde_json::json;
 
-    use super::Attachments;
+    use super::{Attachments, Versions};
 
     /// The events for a record that goes through these states, each with the cookie of its namespace.
     fn events(states: &[(&str, u64)]) -> String {
@@ -66,8 +64,9 @@ mod tests {
         let (values, mut all): (Vec<_>, _) =
             (states.iter().map(value).collect(), Attachments::default());
         let events = values.windows(2).filter_map(|pair| {
-            let pair = [0, 1].map(|nth| pair[nth].as_ref().map(String::as_bytes));
-            all.event(b"/netpipe/v1/attachments/h/web/eth1", pair)
+            let [before, now] = [0, 1].map(|nth| pair[nth].as_ref().map(String::as_bytes));
+            let key = b"/netpipe/v1/attachments/h/web/eth1";
+            all.event(key, &Versions::of_attachment(key, before, now))
         });
         events.map(|it| it.event).collect::<Vec<_>>().join(" ")
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use netpipe_context::agent::{Event, What};
-use netpipe_registry::keys;
+use netpipe_registry::change::Versions;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::State;
 use netpipe_spec::ServiceName;
@@ -11,40 +11,39 @@ use netpipe_spec::ServiceName;
 /// The state of a backend that has left its service.
 const REMOVED: &str = "removed";
 
-/// The events for a change of a key, on the host `own`.
-pub fn events(own: &str, key: &[u8], values: [Option<&[u8]>; 2]) -> Vec<Event> {
-    if key.starts_with(&keys::all_attachments()) {
-        return of_backend(own, key, values);
-    }
-    let what = match values {
-        [None, Some(_)] => What::HostDrained,
-        [Some(_), None] => What::HostUndrained,
-        _ => return Vec::new(),
+/// The event for a drain that begins or ends.
+pub fn of_drain(host: &str, drain: &Versions<'_, ()>) -> Option<Event> {
+    let what = match (drain.before.exists(), drain.now.exists()) {
+        (false, true) => What::HostDrained,
+        (true, false) => What::HostUndrained,
+        _ => return None,
     };
-    Vec::from_iter(keys::parse_drain(key).map(|host| Event {
-        host: Some(host),
+    Some(Event {
+        host: Some(host.to_owned()),
         ..Event::new(what, "")
-    }))
+    })
 }
 
-fn of_backend(own: &str, key: &[u8], values: [Option<&[u8]>; 2]) -> Vec<Event> {
+/// The events for a change of an attachment, on the host `own`.
+pub fn of_backend(own: &str, record: &Versions<'_, AttachmentRecord>) -> Vec<Event> {
     // Until Docker has started a container, its record has the name of an endpoint.
-    let [before, now] = values
-        .map(|value| AttachmentRecord::backend_at(key, value?).filter(|it| !it.awaits_engine()));
-    let Some(record) = now.as_ref().or(before.as_ref()) else {
+    let [before, now] = record
+        .backends()
+        .map(|it| it.filter(|it| !it.awaits_engine()));
+    let Some(record) = now.or(before) else {
         return Vec::new();
     };
     let services = before
-        .iter()
-        .chain(&now)
+        .into_iter()
+        .chain(now)
         .flat_map(AttachmentRecord::services);
     let event = |name: &ServiceName| {
-        let state = state_in(now.as_ref(), name);
+        let state = state_in(now, name);
         let detail = match state {
             REMOVED => format!("has left service {name}"),
             _ => format!("is {state} in service {name}"),
         };
-        (state != state_in(before.as_ref(), name)).then(|| Event {
+        (state != state_in(before, name)).then(|| Event {
             host: Some(record.owner.host.clone()).filter(|host| host != own),
             tenant: record.tenant.as_ref().map(ToString::to_string),
             service: Some(name.to_string()),
@@ -67,7 +66,9 @@ fn state_in(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static s
 mod tests {
     use serde_json::json;
 
-    use super::{events, keys};
+    use super::{Versions, of_backend, of_drain};
+    use netpipe_registry::change::RecordChange;
+    use netpipe_registry::keys;
 
     /// The details of the events for a backend that goes from one health to another.
     fn details(healths: [Option<&str>; 2]) -> Vec<String> {
@@ -79,8 +80,11 @@ mod tests {
             });
             Some(record.to_string())
         });
-        let values = [0, 1].map(|nth| values[nth].as_ref().map(String::as_bytes));
-        let all = events("h", b"/netpipe/v1/attachments/h/web/eth1", values);
+        let [before, now] = [0, 1].map(|nth| values[nth].as_ref().map(String::as_bytes));
+        let all = of_backend(
+            "h",
+            &Versions::of_attachment(b"/netpipe/v1/attachments/h/web/eth1", before, now),
+        );
         all.into_iter().filter_map(|it| it.detail).collect()
     }
 
@@ -95,10 +99,10 @@ mod tests {
 
     #[test]
     fn a_drain_is_an_event_when_it_begins_and_when_it_ends() {
-        let name = |values| {
-            events("h", &keys::drain("h2"), values)
-                .pop()
-                .map(|it| it.event)
+        let key = keys::drain("h2");
+        let name = |[before, now]: [_; 2]| match RecordChange::new("h", &key, before, now) {
+            RecordChange::Drain(host, drain) => of_drain(&host, &drain).map(|it| it.event),
+            _ => panic!("no drain"),
         };
         let set = Some(&b"{}"[..]);
         assert_eq!(name([None, set]).as_deref(), Some("host-drained"));

@@ -5,25 +5,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::attachments::Attachments;
 use super::engine::SERVICES;
+use super::services;
 use crate::inbox::{GRACE, IDLE, Inbox, Key};
 use crate::status::Reporter;
 use netpipe_context::agent::{Event, What};
 use netpipe_context::records::question;
 use netpipe_reconcile::{Id, Kind};
-use netpipe_registry::host::AgentRecord;
-use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
+use netpipe_registry::cache::RecordCache;
+use netpipe_registry::change::{CacheEvent, RecordChange, Versions};
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord};
 use netpipe_registry::service::Claims;
-use netpipe_registry::{found, keys, own};
-use netpipe_spec::{NetworkSpec, Target};
-use netpipe_store::{Cache, Change, Contents};
+use netpipe_registry::{keys, own};
+use netpipe_spec::{NetworkName, Target};
+use netpipe_store::Contents;
 use netpipe_tenants::ipam::stale;
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
 const COMMAND: Duration = Duration::from_millis(100);
 
-/// The time in which the reasons for one look at the records gather.
-const DOUBT: Duration = Duration::from_secs(1);
+/// The delay of a comparison that many changes in a row may ask for, so that one run covers them all.
+const BATCH: Duration = Duration::from_secs(1);
 
 struct Source {
     host: String,
@@ -33,11 +36,13 @@ struct Source {
     reporter: Arc<Reporter>,
     /// The other hosts that have an agent; `None` until the first list.
     agents: Option<BTreeSet<String>>,
+    attachments: Attachments,
 }
 
 pub fn start(
-    cache: &Cache,
-    (host, state_dir): (String, PathBuf),
+    cache: &RecordCache,
+    host: String,
+    state_dir: PathBuf,
     engines: Vec<PathBuf>,
     inbox: Arc<Inbox>,
     reporter: Arc<Reporter>,
@@ -49,109 +54,117 @@ pub fn start(
         inbox,
         reporter,
         agents: None,
+        attachments: Attachments::default(),
     };
-    let mut attachments = super::attachments::Attachments::default();
-    let marks = keys::marks();
-    cache.subscribe(move |change, contents| match change {
-        Change::Key { key, now, .. } if key.starts_with(&keys::agents()) => {
-            source.report_agents(contents);
-            let is_asked = |now| decode::<AgentRecord>(key, now).is_ok_and(|it| it.asked);
-            if key == keys::agent(&source.host) && now.is_none_or(is_asked) {
-                source.inbox.add(Key::Presence, Duration::ZERO);
-                // All records may have gone with the key.
-                source.inbox.add(Key::Store, Duration::ZERO);
-            }
-        }
-        Change::Key { key, now, .. } if key.starts_with(&marks) => {
-            if let Some(about) = now.and_then(|it| question::subject_for(&source.host, key, it)) {
-                source.inbox.add(Key::Answer(about), Duration::ZERO);
-            }
-        }
-        Change::Key { key, .. } if key.starts_with(&keys::of_fabric()) => {
-            if key.starts_with(&keys::nodes()) {
-                source.note_stale(contents);
-            }
-            for kind in [Kind::Hub, Kind::Router] {
-                source.inbox.add(Key::Kind(kind), Duration::ZERO);
-            }
-            if key == keys::restored() {
-                source.inbox.add(Key::Store, Duration::ZERO);
-            }
-        }
-        Change::Key { key, before, now } if key.starts_with(&keys::networks()) => {
-            source.queue_network(key, [before, now], contents);
-        }
-        Change::Key { key, before, now } => {
-            source.queue(key, now.is_none());
-            source.doubt(key, before, now);
-            source.follow_ports(key, before, now);
-            source.doubt_lists(key, before, now);
-            for event in super::services::events(&source.host, key, [before, now]) {
-                source.reporter.report(&event);
-            }
-            if key.starts_with(&keys::attachments(&source.host))
-                && let Some(event) = attachments.event(key, [before, now])
-            {
-                source.reporter.report(&event);
-            }
-            if now.is_none()
-                && key.starts_with(&keys::attachments(&source.host))
-                && let Some(tenant) = before.and_then(|it| found::read(key, it).ok()?.tenant)
-            {
-                source.inbox.add(Key::Idle(tenant), IDLE);
-            }
-            // The local copy has all services.
-            if key.starts_with(&keys::of_services()) {
-                source.inbox.add(Key::Store, DOUBT);
-            }
-            // If another host has freed it, the copy would still give it out.
-            let is_own = |value: &[u8]| own::is_reserved_by(&source.host, key, value);
-            if before.is_some_and(is_own) && !now.is_some_and(is_own) {
-                source.inbox.add(Key::Store, COMMAND);
-            }
-        }
-        Change::Listed | Change::Resumed => {
+    cache.subscribe(move |event, contents| match event {
+        CacheEvent::Changed(key, change) => source.follow(key, change, contents),
+        CacheEvent::Listed | CacheEvent::Resumed => {
             source.report_agents(contents);
             source.inbox.add(Key::All, Duration::ZERO);
         }
-        Change::Lost => source.inbox.add(Key::Store, Duration::ZERO),
+        CacheEvent::Lost => source.inbox.add(Key::Store, Duration::ZERO),
     });
 }
 
 impl Source {
+    fn follow(&mut self, key: &[u8], change: &RecordChange<'_>, contents: &Contents) {
+        match change {
+            RecordChange::Agent(host, Versions { now, .. }) => {
+                self.report_agents(contents);
+                if *host == self.host && (!now.exists() || now.get().is_some_and(|it| it.asked)) {
+                    self.inbox.add(Key::Presence, Duration::ZERO);
+                    // A wipe of the store deletes this key together with all records.
+                    self.inbox.add(Key::Store, Duration::ZERO);
+                }
+            }
+            RecordChange::Fabric => {
+                if key.starts_with(&keys::nodes()) {
+                    self.note_stale(contents);
+                }
+                for kind in [Kind::Hub, Kind::Router] {
+                    self.inbox.add(Key::Kind(kind), Duration::ZERO);
+                }
+                if key == keys::restored() {
+                    self.inbox.add(Key::Store, Duration::ZERO);
+                }
+            }
+            RecordChange::Network(name, record) => self.queue_network(name, record, contents),
+            RecordChange::OwnAttachment(record) => {
+                self.queue(key, !record.now.exists());
+                self.follow_backend(record);
+                self.follow_own(key, record);
+            }
+            RecordChange::OtherAttachment(record) => self.follow_backend(record),
+            RecordChange::Address(_, _, held) => {
+                self.queue(key, !held.now.exists());
+                self.follow_address(held);
+            }
+            RecordChange::Service(_, record) => {
+                self.queue(key, !record.now.exists());
+                // This host may have a backend of the service.
+                if record.before.exists() {
+                    self.inbox.add(Key::Kind(Kind::Records), BATCH);
+                }
+            }
+            RecordChange::Drain(host, drain) => {
+                services::of_drain(host, drain)
+                    .iter()
+                    .for_each(|it| self.reporter.report(it));
+            }
+            RecordChange::FabricPorts => {
+                for key in [Key::Kind(Kind::Router), Key::Kind(Kind::Nat), Key::Ports] {
+                    self.inbox.add(key, Duration::ZERO);
+                }
+            }
+            RecordChange::Other(Versions { now, .. }) => {
+                self.queue(key, !now.exists());
+                if let Some(about) = now
+                    .bytes
+                    .and_then(|it| question::subject_for(&self.host, key, it))
+                {
+                    self.inbox.add(Key::Answer(about), Duration::ZERO);
+                }
+            }
+        }
+        // The local copy has all services.
+        if key.starts_with(&keys::of_services()) {
+            self.inbox.add(Key::Store, BATCH);
+        }
+    }
+
     /// The prefix of the host's own attachments.
     fn members(&self) -> Vec<u8> {
         keys::of_target(&self.host, &Target::Host)
     }
 
-    fn queue_network(&self, key: &[u8], [before, now]: [Option<&[u8]>; 2], contents: &Contents) {
+    fn queue_network(
+        &self,
+        name: &NetworkName,
+        record: &Versions<'_, NetworkRecord>,
+        contents: &Contents,
+    ) {
         // The devices and the copy have all networks.
         self.inbox.add(Key::Store, Duration::ZERO);
-        self.inbox.add(Key::UnusedNetworks, DOUBT);
-        let outbound = |value: Option<&[u8]>| {
-            let record = value.and_then(|value| decode::<NetworkRecord>(key, value).ok());
-            record.map_or((None, None), |it| (it.spec.outbound, it.spec.exit))
-        };
-        if outbound(before) != outbound(now) {
+        self.inbox.add(Key::UnusedNetworks, BATCH);
+        let [before, now] = record
+            .both()
+            .map(|it| it.map_or((&None, &None), |it| (&it.spec.outbound, &it.spec.exit)));
+        if before != now {
             // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
             self.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
         }
-        let records = before.into_iter().chain(now);
-        let records = records.filter_map(|value| decode::<NetworkRecord>(key, value).ok());
-        for spec in records.map(|one| one.spec).filter(NetworkSpec::is_served) {
-            for id in Id::of_gateway(spec.tenant) {
+        let specs = record.both().into_iter().flatten().map(|it| &it.spec);
+        for spec in specs.filter(|it| it.is_served()) {
+            for id in Id::of_gateway(spec.tenant.clone()) {
                 self.inbox.add(Key::Object(id), COMMAND);
             }
             if contents.prefix(&self.members()).next().is_some() {
                 self.inbox.add(Key::Object(Id::of_member()), COMMAND);
             }
             // Podman has a file for each, which has to be watched.
-            self.inbox.add(Key::Kind(Kind::Devices), DOUBT);
+            self.inbox.add(Key::Kind(Kind::Devices), BATCH);
         }
-        let name = String::from_utf8_lossy(&key[keys::networks().len()..]);
-        if let Ok(name) = name.parse() {
-            self.inbox.add(Key::KeptNetwork(name), COMMAND);
-        }
+        self.inbox.add(Key::KeptNetwork(name.clone()), COMMAND);
     }
 
     fn queue(&self, key: &[u8], is_deleted: bool) {
@@ -177,7 +190,7 @@ impl Source {
         let is_below = |prefix: Vec<u8>| key.starts_with(&prefix);
         if is_deleted && (is_below(keys::all_docker_networks()) || is_below(keys::all_addresses()))
         {
-            self.inbox.add(Key::UnusedNetworks, DOUBT);
+            self.inbox.add(Key::UnusedNetworks, BATCH);
         }
         // It may have been the last user of a bridge or network of a project that is down.
         if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses())) {
@@ -185,41 +198,53 @@ impl Source {
         }
     }
 
-    /// Has the records looked at if a change may have left them wrong. That visits all namespaces, so a
-    /// detach does not cause it.
-    fn doubt(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        let is_active = |value| found::read(key, value).is_ok_and(|it| !it.is_unfinished());
-        let is_disputed = |value| {
-            let held = decode::<AddressRecord>(key, value);
-            held.is_ok_and(|held| held.rival.is_some() && held.involves(&self.host))
+    fn follow_address(&self, held: &Versions<'_, AddressRecord>) {
+        let is_disputed = |it: &AddressRecord| it.rival.is_some() && it.involves(&self.host);
+        if held.both().into_iter().flatten().any(is_disputed) {
+            self.inbox.add(Key::Kind(Kind::Records), BATCH);
+        }
+        // If another host has freed a reservation of this host, the local copy would still give it out.
+        let is_own = |held: Option<&AddressRecord>| {
+            held.is_some_and(|it| own::is_reservation_of(&self.host, it))
         };
-        let is_due = match key.starts_with(&keys::attachments(&self.host)) {
-            true => now.is_none() && before.is_some_and(is_active),
-            // This host may have a backend of it.
-            false if keys::parse_service(key).is_some() => before.is_some(),
-            false => {
-                key.starts_with(&keys::all_addresses())
-                    && before.into_iter().chain(now).any(is_disputed)
-            }
-        };
-        if is_due {
-            self.inbox.add(Key::Kind(Kind::Records), DOUBT);
+        if held.both().map(is_own) == [true, false] {
+            self.inbox.add(Key::Store, COMMAND);
         }
     }
 
-    /// A port outlasts its last backend for a while, because that may be about to be replaced.
-    fn follow_ports(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        if key == keys::fabric_ports() {
-            for key in [Key::Kind(Kind::Router), Key::Kind(Kind::Nat), Key::Ports] {
-                self.inbox.add(key, Duration::ZERO);
+    fn follow_backend(&self, record: &Versions<'_, AttachmentRecord>) {
+        // A port outlasts its last backend for a while, because that backend may be about to be replaced.
+        let [before, now] = record.backends().map(Claims::of_backends);
+        if !before.without(&now).is_empty() {
+            self.inbox.add(Key::UnusedPorts, GRACE);
+        }
+        for event in services::of_backend(&self.host, record) {
+            self.reporter.report(&event);
+        }
+    }
+
+    fn follow_own(&mut self, key: &[u8], record: &Versions<'_, AttachmentRecord>) {
+        if let Some(event) = self.attachments.event(key, record) {
+            self.reporter.report(&event);
+        }
+        let [before, now] = record.both();
+        if let Some(before) = before.filter(|_| !record.now.exists()) {
+            // Something other than a detach has deleted the record. Only then are all namespaces searched for its link.
+            if !before.is_unfinished() {
+                self.inbox.add(Key::Kind(Kind::Records), BATCH);
             }
-        } else if key.starts_with(&keys::all_attachments()) {
-            let claims = |value: Option<&[u8]>| {
-                let value = value.filter(|it| it.windows(8).any(|it| it == b"\"fabric:"));
-                Claims::of_backends(&value.and_then(|it| AttachmentRecord::backend_at(key, it)))
+            if let Some(tenant) = &before.tenant {
+                self.inbox.add(Key::Idle(tenant.clone()), IDLE);
+            }
+        }
+        // A command records lists, names or health first, and may be killed before the router has them.
+        if let Some(now) = now.filter(|it| it.tenant.is_some() && !it.is_unfinished()) {
+            let differs = |it: &AttachmentRecord| {
+                let is_backend = it.backend.is_some() || now.backend.is_some();
+                is_backend || it.lists() != now.lists() || it.names() != now.names()
             };
-            if !claims(before).without(&claims(now)).is_empty() {
-                self.inbox.add(Key::UnusedPorts, GRACE);
+            if before.is_none_or(differs) {
+                self.inbox.add(Key::Lists(now.owner.clone()), BATCH);
             }
         }
     }
@@ -227,24 +252,6 @@ impl Source {
     fn note_stale(&self, contents: &Contents) {
         if let Err(error) = stale::follow(&self.state_dir, &self.host, contents) {
             tracing::warn!(%error, "new containers may get addresses that an offline host still has in its DNS records");
-        }
-    }
-
-    /// A command records an attachment's lists, names or health first, and may be killed before the router has them.
-    fn doubt_lists(&self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        if !key.starts_with(&keys::attachments(&self.host)) {
-            return;
-        }
-        let read = |value: Option<&[u8]>| found::read(key, value?).ok();
-        let Some(now) = read(now).filter(|it| it.tenant.is_some() && !it.is_unfinished()) else {
-            return;
-        };
-        let differs = |it: AttachmentRecord| {
-            let is_backend = it.backend.is_some() || now.backend.is_some();
-            is_backend || it.lists() != now.lists() || it.names() != now.names()
-        };
-        if read(before).is_none_or(differs) {
-            self.inbox.add(Key::Lists(now.owner), DOUBT);
         }
     }
 

@@ -15,10 +15,11 @@ use crate::{Account, Container, Containers, Directory, Edit, Liveness, Names, Po
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names::UPLINKS;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::record::{NetworkRecord, decode};
-use netpipe_registry::{found, keys};
-use netpipe_spec::{IfName, TenantName};
-use netpipe_store::{Change, Contents, Kv as _};
+use netpipe_registry::change::{CacheEvent, RecordChange, Versions};
+use netpipe_registry::keys;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
+use netpipe_spec::{IfName, NetworkName, TenantName};
+use netpipe_store::{Contents, Kv as _};
 use netpipe_sys::signal::Interrupt;
 
 /// How long a query waits for the store before it is answered from the cache.
@@ -93,40 +94,62 @@ impl Known {
         container.replaced(Policy::of(self, &container).needs_agent())
     }
 
-    /// Applies a change of an attachment.
-    fn set(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        let before = match (key.starts_with(&keys::attachments(&self.host)), now) {
-            (true, Some(now)) => self.own.insert(key.to_vec(), now.to_vec()),
-            (true, None) => self.own.remove(key),
-            (false, _) => before.map(<[u8]>::to_vec),
-        };
-        if before.as_deref() == now {
-            return;
-        }
-        if key.starts_with(&keys::attachments(&self.host)) {
-            self.own_changed.notify_one();
-        }
-        for (edit, value) in [(Edit::Remove, before.as_deref()), (Edit::Add, now)] {
-            if let Some(Ok(record)) = value.map(|value| found::read(key, value)) {
-                self.names.edit(edit, &record, &self.host);
-                let is_here = record.owner.host == self.host && record.boot_id == self.boot;
-                if is_here && !record.awaits_engine() {
-                    self.containers.edit(edit, &record);
-                    self.joined.notify(record.netns_cookie);
+    /// Takes in a record that was not known before.
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.apply(key, &RecordChange::new(&self.host, key, None, Some(value)));
+    }
+
+    fn apply(&mut self, key: &[u8], change: &RecordChange<'_>) {
+        match change {
+            RecordChange::OwnAttachment(record) => {
+                let before = match record.now.bytes {
+                    Some(now) => self.own.insert(key.to_vec(), now.to_vec()),
+                    None => self.own.remove(key),
+                };
+                if before.as_deref() == record.now.bytes {
+                    return;
                 }
+                self.own_changed.notify_one();
+                // After an outage, the record that was known is that of the local copy, and not that of the cache.
+                match before.as_deref() == record.before.bytes {
+                    true => self.set_attachment(record),
+                    false => self.set_attachment(&Versions::of_attachment(
+                        key,
+                        before.as_deref(),
+                        record.now.bytes,
+                    )),
+                }
+            }
+            RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {
+                self.set_attachment(record)
+            }
+            RecordChange::Network(name, record) => self.set_network(name, record),
+            RecordChange::Service(id, record) => {
+                for (edit, record) in edits(record) {
+                    self.names.edit_service(edit, id, record);
+                }
+            }
+            RecordChange::Agent(host, agent) => {
+                self.liveness.set(host, agent.now.exists(), Instant::now())
+            }
+            _ => {}
+        }
+    }
+
+    fn set_attachment(&mut self, record: &Versions<'_, AttachmentRecord>) {
+        for (edit, record) in edits(record) {
+            self.names.edit(edit, record, &self.host);
+            let is_here = record.owner.host == self.host && record.boot_id == self.boot;
+            if is_here && !record.awaits_engine() {
+                self.containers.edit(edit, record);
+                self.joined.notify(record.netns_cookie);
             }
         }
     }
 
-    /// Applies a change of a network.
-    fn set_network(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        let Some(name) = keys::parse_network(key) else {
-            return;
-        };
-        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
-            if let Some(Ok(NetworkRecord { spec, .. })) = value.map(|value| decode(key, value))
-                && let Some(tenant) = &spec.tenant
-            {
+    fn set_network(&mut self, name: &NetworkName, record: &Versions<'_, NetworkRecord>) {
+        for (edit, NetworkRecord { spec, .. }) in edits(record) {
+            if let Some(tenant) = &spec.tenant {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
@@ -135,19 +158,7 @@ impl Known {
                         .cookies()
                         .for_each(|it| self.joined.notify(it));
                 }
-                self.names.edit_network(edit, name.clone(), spec);
-            }
-        }
-    }
-
-    /// Applies a change of a service.
-    fn set_service(&mut self, key: &[u8], before: Option<&[u8]>, now: Option<&[u8]>) {
-        let Some(id) = keys::parse_service(key) else {
-            return;
-        };
-        for (edit, value) in [(Edit::Remove, before), (Edit::Add, now)] {
-            if let Some(Ok(record)) = value.map(|value| decode(key, value)) {
-                self.names.edit_service(edit, &id, &record);
+                self.names.edit_network(edit, name.clone(), spec.clone());
             }
         }
     }
@@ -156,10 +167,10 @@ impl Known {
     fn set_own(&mut self, all: &BTreeMap<Vec<u8>, Vec<u8>>) {
         let gone = self.own.keys().filter(|key| !all.contains_key(*key));
         for key in gone.cloned().collect::<Vec<_>>() {
-            self.set(&key, None, None);
+            self.apply(&key, &RecordChange::new(&self.host, &key, None, None));
         }
         for (key, value) in all {
-            self.set(key, None, Some(value));
+            self.add(key, value);
         }
     }
 
@@ -170,14 +181,14 @@ impl Known {
             Self::new(known.host.clone(), known.boot.clone(), Sandboxes::default())
         };
         listed.has_networks = true;
-        for (key, value) in contents.prefix(&keys::networks()) {
-            listed.set_network(key, None, Some(&value));
-        }
-        for (key, value) in contents.prefix(&keys::of_services()) {
-            listed.set_service(key, None, Some(&value));
-        }
-        for (key, value) in contents.prefix(&keys::all_attachments()) {
-            listed.set(key, None, Some(&value));
+        for prefix in [
+            keys::networks(),
+            keys::of_services(),
+            keys::all_attachments(),
+        ] {
+            contents
+                .prefix(&prefix)
+                .for_each(|(key, value)| listed.add(key, &value));
         }
         let prefix = keys::agents();
         let agents = contents.prefix(&prefix);
@@ -210,27 +221,20 @@ impl CurrentNames {
     ) -> Self {
         let host = known.host.clone();
         let names = Arc::new(RwLock::new(known));
-        let (shared, attachments) = (Arc::clone(&names), keys::all_attachments());
-        let (networks, users) = (keys::networks(), keys::users_of_host(&host));
+        let (shared, users) = (Arc::clone(&names), keys::users_of_host(&host));
         let of_routers = [&users, UPLINKS.trim_end_matches('*').as_bytes()].concat();
-        let services = keys::of_services();
-        cache.subscribe(move |change, contents| {
-            match change {
-                Change::Key { key, before, now } if key.starts_with(&attachments) => {
-                    return write(&shared).set(key, before, now);
-                }
-                Change::Key { key, before, now } if key.starts_with(&services) => {
-                    return write(&shared).set_service(key, before, now);
-                }
-                Change::Key { key, before, now } if key.starts_with(&networks) => {
-                    write(&shared).set_network(key, before, now);
-                }
-                Change::Key { key, .. }
+        cache.subscribe(move |event, contents| {
+            match event {
+                CacheEvent::Changed(key, RecordChange::Other(_))
                     if key.starts_with(&users) && !key.starts_with(&of_routers) => {}
-                Change::Key { key, now, .. } if let Some(host) = keys::parse_agent(key) => {
-                    return (write(&shared).liveness).set(&host, now.is_some(), Instant::now());
+                CacheEvent::Changed(_, RecordChange::Other(_) | RecordChange::Address(..)) => {
+                    return;
                 }
-                Change::Listed => Known::set_all(&shared, contents),
+                CacheEvent::Changed(key, change @ RecordChange::Network(..)) => {
+                    write(&shared).apply(key, change)
+                }
+                CacheEvent::Changed(key, change) => return write(&shared).apply(key, change),
+                CacheEvent::Listed => Known::set_all(&shared, contents),
                 _ => return,
             }
             // A pending notification covers this change too.
@@ -303,8 +307,7 @@ impl CurrentNames {
                 let mut known = write(&self.names);
                 if !std::mem::replace(&mut known.has_networks, true) {
                     for pair in shared {
-                        known.set_service(&pair.key, None, Some(&pair.value));
-                        known.set_network(&pair.key, None, Some(&pair.value));
+                        known.add(&pair.key, &pair.value);
                     }
                 }
                 let own = own.into_iter().map(|pair| (pair.key, pair.value));
@@ -346,6 +349,12 @@ impl CurrentNames {
         };
         let _ = tokio::time::timeout(patience, synced).await;
     }
+}
+
+/// Removes the record as it was, then adds it as it is.
+fn edits<'v, T>(record: &'v Versions<'_, T>) -> impl Iterator<Item = (Edit, &'v T)> {
+    let both = [Edit::Remove, Edit::Add].into_iter().zip(record.both());
+    both.filter_map(|(edit, record)| Some((edit, record?)))
 }
 
 fn read(names: &RwLock<Known>) -> RwLockReadGuard<'_, Known> {

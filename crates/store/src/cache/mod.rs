@@ -136,6 +136,24 @@ impl Cache {
     /// It holds up the cache, so it must be quick, and must not call or own the cache.
     pub fn subscribe(&self, mut subscriber: impl FnMut(Change<'_>, &Contents) + Send + 'static) {
         let mut subscribers = self.shared.subscribers();
+        self.replay(&mut subscriber);
+        subscribers.push(Box::new(subscriber));
+    }
+
+    /// For a subscriber that passes changes on to others: `add` gets a new one of these after it has been told what
+    /// a late subscriber is told, and before the next change.
+    pub fn catch_up<S>(
+        &self,
+        mut late: S,
+        tell: impl Fn(&mut S, Change<'_>, &Contents),
+        add: impl FnOnce(S),
+    ) {
+        let _no_changes = self.shared.subscribers();
+        self.replay(|change, contents| tell(&mut late, change, contents));
+        add(late);
+    }
+
+    fn replay(&self, mut subscriber: impl FnMut(Change<'_>, &Contents)) {
         let contents = self.shared.contents();
         if contents.revision > 0 {
             subscriber(Change::Listed, &contents);
@@ -143,7 +161,6 @@ impl Cache {
         if self.shared.progress().state == State::Lost {
             subscriber(Change::Lost, &contents);
         }
-        subscribers.push(Box::new(subscriber));
     }
 
     /// Whether contents and subscribers have had the first list.

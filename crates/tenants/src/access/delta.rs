@@ -14,7 +14,6 @@ use crate::served::Networks;
 use crate::{access, lookup, site};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
-use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::patch::{OpenTable, Pieces, Seen};

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::wanted;
-use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets, stale};
+use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets};
 use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};

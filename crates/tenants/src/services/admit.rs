@@ -7,7 +7,6 @@ use ipnetwork::IpNetwork;
 
 use crate::access::admit::older_hosts;
 use crate::converge::{Scope, converge};
-use crate::services;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, agent};
 use netpipe_registry::TRIES;

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use super::local;
 use super::table::{self, SERVICES};
+use super::wanted;
 use super::wanted::{Front, Fronts, hairpin};
 use crate::change::{Change, Plan};
 use crate::mesh::{self, KnownMesh, unreachable};

@@ -1,0 +1,264 @@
+//! Decides what a change in the store means for this host's routers. It looks up a few keys, however many there are.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+use super::Task;
+use netpipe_context::Context;
+use netpipe_plan::router::Overlay;
+use netpipe_registry::change::{CacheEvent, RecordChange, Versions};
+use netpipe_registry::keys;
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
+use netpipe_spec::NetworkName;
+use netpipe_store::Contents;
+use netpipe_tenants::mesh::member::MeshMember;
+use netpipe_tenants::mesh::model::{MeshChange, place};
+use netpipe_tenants::mesh::saved;
+use netpipe_tenants::mesh::services::MeshBackend;
+
+#[derive(Debug)]
+pub(super) enum Effect {
+    Route(Task),
+    Name(Task),
+    Backend(Task),
+    /// The saved mesh is outdated.
+    Save,
+    /// Only a whole comparison of the hub and the routers can judge the change.
+    Reconcile,
+    /// The same for names, which are in no hurry.
+    ReconcileLater,
+}
+
+pub(super) struct Follower {
+    host: String,
+    overlay: Option<Overlay>,
+    pub shared: Arc<WithSaver>,
+}
+
+/// The state that the follower shares with the thread that saves the mesh.
+#[derive(Default)]
+pub(super) struct WithSaver {
+    /// Whether some hosts have yet to give their records back to a restored store.
+    pub awaits_hosts: AtomicBool,
+    /// Whether this host has ever had a list `in`. A container that a shutdown has removed needs the names at the boot.
+    pub saves_names: AtomicBool,
+}
+
+/// Whether the store has all records of `host`. It does not if it lacks the host `own`, as after a wipe, or if it was
+/// restored and `host` has yet to give its records back. A record that an incomplete store lacks may still be true.
+pub(crate) fn is_in_store(own: &str, host: &str, has: impl Fn(&[u8]) -> bool) -> bool {
+    let is_back = || has(&keys::agent(host));
+    has(&keys::node(own)) && has(&keys::vtep(own)) && (!has(&keys::restored()) || is_back())
+}
+
+impl Follower {
+    pub fn new(ctx: &Context) -> Self {
+        let (host, overlay) = (ctx.host.clone(), ctx.overlay());
+        let shared = Arc::<WithSaver>::default();
+        let has_names = saved(&ctx.state_dir).is_some_and(|it| !it.members.is_empty());
+        shared.saves_names.store(has_names, SeqCst);
+        Self {
+            host,
+            overlay,
+            shared,
+        }
+    }
+
+    pub fn effects(&self, event: &CacheEvent<'_>, all: &Contents) -> Vec<Effect> {
+        let WithSaver {
+            awaits_hosts,
+            saves_names,
+        } = &*self.shared;
+        let mut effects = Vec::new();
+        if self.overlay.is_some() && !saves_names.load(SeqCst) && self.brings_list(event, all) {
+            saves_names.store(true, SeqCst);
+            effects.push(Effect::Save);
+        }
+        let note_restore = || awaits_hosts.store(all.get(&keys::restored()).is_some(), SeqCst);
+        match event {
+            CacheEvent::Changed(key, RecordChange::Fabric) if *key == keys::restored() => {
+                note_restore();
+                effects.push(Effect::Save);
+            }
+            CacheEvent::Changed(key, change) => effects.extend(self.of_change(key, change, all)),
+            // After a new list of all records, the reconciler compares every router.
+            CacheEvent::Listed => {
+                note_restore();
+                effects.push(Effect::Save);
+            }
+            CacheEvent::Lost | CacheEvent::Resumed => {}
+        }
+        effects
+    }
+
+    fn of_change(&self, key: &[u8], change: &RecordChange<'_>, all: &Contents) -> Vec<Effect> {
+        let awaits_hosts = self.shared.awaits_hosts.load(SeqCst);
+        match change {
+            RecordChange::Fabric => vec![Effect::Save],
+            RecordChange::Agent(..) if awaits_hosts => vec![Effect::Reconcile, Effect::Save],
+            // A host that gives its records back writes addresses whose routes exist already, and deletes those that
+            // have moved to a host that has not given them back yet.
+            RecordChange::Address(_, _, Versions { before, now })
+                if awaits_hosts
+                    && let Some(host) =
+                        now.get().or(before.get()).and_then(AddressRecord::host)
+                    && !self.is_complete(host, all) =>
+            {
+                vec![Effect::Reconcile, Effect::Save]
+            }
+            RecordChange::Address(network, ip, held) => match self.route(network, *ip, held, all) {
+                Some(task) => vec![Effect::Route(task), Effect::Save],
+                None => Vec::new(),
+            },
+            RecordChange::OtherAttachment(record) if self.overlay.is_some() => {
+                self.of_attachment(key, record, all)
+            }
+            RecordChange::Service((tenant, _), record) if !record.before.exists() => {
+                let addresses = record.now.get().into_iter().flat_map(|it| &it.addresses);
+                let opened =
+                    addresses.map(|ip| Task::Apply(tenant.clone(), MeshChange::ServiceOpened(*ip)));
+                opened.map(Effect::Backend).chain([Effect::Save]).collect()
+            }
+            RecordChange::Service(..) | RecordChange::Drain(..) | RecordChange::FabricPorts => {
+                vec![Effect::Backend(Task::CompareServices), Effect::Save]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// The contents have the whole transaction, so a wipe shows before the fabric's own keys are reported.
+    fn is_complete(&self, host: &str, all: &Contents) -> bool {
+        is_in_store(&self.host, host, |key| all.get(key).is_some())
+    }
+
+    fn route(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+        held: &Versions<'_, AddressRecord>,
+        all: &Contents,
+    ) -> Option<Task> {
+        fn get<T: serde::de::DeserializeOwned>(all: &Contents, key: &[u8]) -> Option<T> {
+            decode(key, &all.get(key)?).ok()
+        }
+        let overlay = self.overlay?;
+        let [before, now] = held.both().map(|held| place(held?, &self.host));
+        if before == now {
+            return None;
+        }
+        let tenant = get::<NetworkRecord>(all, &keys::network(network))?
+            .spec
+            .tenant?;
+        let peer =
+            now.and_then(|host| get(all, &keys::node(host)).zip(get(all, &keys::vtep(host))));
+        Some(Task::Apply(
+            tenant,
+            MeshChange::Route(ip, peer.map(|it| overlay.route(ip, &it))),
+        ))
+    }
+
+    fn of_attachment(
+        &self,
+        key: &[u8],
+        record: &Versions<'_, AttachmentRecord>,
+        all: &Contents,
+    ) -> Vec<Effect> {
+        let host = keys::parse_attachment(key)
+            .map(|it| it.host)
+            .unwrap_or_default();
+        let is_complete = self.is_complete(&host, all);
+        let mut effects = Vec::from_iter(
+            names(record.both(), is_complete)
+                .into_iter()
+                .map(Effect::Name),
+        );
+        effects.extend((!is_complete).then_some(Effect::ReconcileLater));
+        if is_complete || record.now.exists() {
+            let is_drained = all.get(&keys::drain(&host)).is_some();
+            effects.extend(backends(record.backends(), is_drained).map(Effect::Backend));
+        }
+        let is_saved =
+            self.shared.saves_names.load(SeqCst) || record.backends().iter().any(Option::is_some);
+        effects.extend(is_saved.then_some(Effect::Save));
+        effects
+    }
+
+    /// Whether an event gives a list `in` to a network, or to an attachment of this host.
+    fn brings_list(&self, event: &CacheEvent<'_>, all: &Contents) -> bool {
+        let has_list = |change: &RecordChange<'_>| match change {
+            RecordChange::OwnAttachment(it) => it.now.get().is_some_and(|it| it.inbound.is_some()),
+            RecordChange::Network(_, it) => {
+                it.now.get().is_some_and(|it| it.spec.inbound.is_some())
+            }
+            _ => false,
+        };
+        match event {
+            CacheEvent::Changed(_, change) => has_list(change),
+            CacheEvent::Listed => [keys::networks(), keys::attachments(&self.host)]
+                .iter()
+                .any(|prefix| {
+                    all.prefix(prefix).any(|(key, value)| {
+                        has_list(&RecordChange::new(&self.host, key, None, Some(&value)))
+                    })
+                }),
+            CacheEvent::Lost | CacheEvent::Resumed => false,
+        }
+    }
+}
+
+/// The changes of the names in access lists, for another host's attachment before and after a change.
+fn names(records: [Option<&AttachmentRecord>; 2], may_remove: bool) -> Vec<Task> {
+    let [before, now] =
+        records.map(|it| Some((it?.tenant.as_ref()?, MeshMember::of_other_host(it?))));
+    let mut tasks = Vec::new();
+    if before == now {
+        return tasks;
+    }
+    if let Some((tenant, members)) = before.filter(|_| may_remove) {
+        let gone = members
+            .into_iter()
+            .map(|(ip, it)| MeshChange::Unnamed(ip, it.owner));
+        tasks.extend(gone.map(|it| Task::Apply(tenant.clone(), it)));
+    }
+    if let Some((tenant, members)) = now {
+        let new = members
+            .into_iter()
+            .map(|(ip, it)| MeshChange::Named(ip, it));
+        tasks.extend(new.map(|it| Task::Apply(tenant.clone(), it)));
+    }
+    tasks
+}
+
+/// The same for the backends of services.
+fn backends(
+    records: [Option<&AttachmentRecord>; 2],
+    is_drained: bool,
+) -> impl Iterator<Item = Task> {
+    let [before, now] = records.map(|it| MeshBackend::if_healthy(it?));
+    let differs = before != now;
+    let left = before.map(|it| Task::Apply(it.tenant.clone(), MeshChange::BackendLeft(it)));
+    let joined = now.filter(|_| !is_drained);
+    let joined = joined.map(|it| Task::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
+    left.into_iter().chain(joined).filter(move |_| differs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{is_in_store, keys};
+
+    #[test]
+    fn a_wiped_or_restored_store_is_incomplete() {
+        let is_trusted =
+            |all: &[Vec<u8>]| is_in_store("h1", "h2", |key| all.iter().any(|it| it == key));
+        let all = [
+            keys::node("h1"),
+            keys::vtep("h1"),
+            keys::restored(),
+            keys::agent("h2"),
+        ];
+        let trusted = [0, 1, 2, 3, 4].map(|count| is_trusted(&all[..count]));
+        assert_eq!(trusted, [false, false, true, false, true]);
+    }
+}
