@@ -11,6 +11,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::queue::{GATHER, Priority, Ranked};
 use crate::run::Message;
 use netpipe_base::Result;
+use netpipe_context::records::question::Subject;
 use netpipe_engines::docker::Cleanup;
 use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::record::Owner;
@@ -73,7 +74,7 @@ pub enum Key {
     /// The lease under which other hosts see this one and its announced addresses.
     Presence,
     /// The answer to another host that asks about this one.
-    Answer(netpipe_context::records::question::Subject),
+    Answer(Subject),
 }
 
 impl Ranked for Key {

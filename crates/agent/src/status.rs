@@ -1,21 +1,21 @@
 //! The agent's status and events, served on a socket in the state directory that only root can use.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use crate::inbox::Key;
 use crate::queue::Notice;
-use netpipe_base::{Context, Result};
+use netpipe_base::Result;
 use netpipe_context::agent::{self, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
+use netpipe_dns::ANSWERS;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
 use netpipe_resolve::awake;
@@ -149,7 +149,7 @@ impl Reporter {
         status.problems = state.problems.values().cloned().collect();
         drop(state);
         status.connected.retain(|socket| awake::answers(socket));
-        status.dns = netpipe_dns::ANSWERS.load(Ordering::Relaxed);
+        status.dns = ANSWERS.load(Ordering::Relaxed);
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
         let sent = stream.set_write_timeout(Some(PAUSE));
         let sent = sent.and_then(|()| stream.write_all(line.as_bytes()));

@@ -67,7 +67,7 @@ pub fn refuse_elsewhere(
             let matters =
                 (one.fabric || other.fabric) && !may_share((one, service), (other, its.as_ref()));
             if let Some(port) = one.clash(other).filter(|_| matters) {
-                return Err(port_claims::taken((one.protocol, port), record));
+                return Err(port_claims::taken(one.protocol, port, record));
             }
         }
     }
@@ -144,7 +144,7 @@ fn release(ctx: &Context) -> Result<()> {
 pub fn remove_unused(ctx: &Context) -> Result<Claims> {
     let unused = port_claims::prune(ctx)?;
     if !unused.is_empty() {
-        converge(ctx, &unused)?;
+        converge_tenants(ctx, &unused)?;
     }
     Ok(unused)
 }
@@ -153,10 +153,10 @@ pub fn remove_unused(ctx: &Context) -> Result<Claims> {
 pub fn give_back(ctx: &Context) -> Result<()> {
     let lost = Claims::of_backends(&port_claims::unclaimed(ctx)?);
     let claimed = port_claims::claim_again(ctx);
-    converge(ctx, &lost).and(claimed)
+    converge_tenants(ctx, &lost).and(claimed)
 }
 
-fn converge(ctx: &Context, changed: &Claims) -> Result<()> {
+fn converge_tenants(ctx: &Context, changed: &Claims) -> Result<()> {
     let mut routers = lookup::routers(ctx)?;
     routers.retain(|tenant| changed.has_tenant(tenant));
     for part in routers.into_iter().map(Part::Router).chain([Part::Nat]) {

@@ -185,7 +185,7 @@ pub fn refuse_held<'r>(
     };
     let names_host = record.has_fabric_ports() || ports.iter().any(|one| one.fabric);
     let mut error = match names_host && ctx.overlay().is_some() {
-        true => port_claims::taken((protocol, port), record),
+        true => port_claims::taken(protocol, port, record),
         false => taken(port, protocol, &port_claims::describe(record)),
     };
     if service.is_some() && record.sharer().as_ref() == service {

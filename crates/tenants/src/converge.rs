@@ -13,10 +13,13 @@ use std::slice::from_ref;
 
 use crate::change::{Change, Focus, Plan};
 use crate::mesh::model::MeshChange;
+use crate::nat::uplinks;
+use crate::ports::every_host;
 use crate::ports::wanted::has_elements;
 use crate::router::compare::Leeway;
+use crate::router::leg;
 use crate::served::{Named, Networks};
-use crate::{access, services};
+use crate::{access, host_member, hub, lookup, nat, router, services};
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
@@ -100,14 +103,12 @@ pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
         Depth::Frame => Leeway::Frame,
         Depth::Whole => Leeway::None,
     };
-    let served = || crate::lookup::networks(ctx);
+    let served = || lookup::networks(ctx);
     Ok(match part {
-        Part::Hub => crate::hub::compare::plan(ctx)?.into(),
-        Part::Nat => crate::nat::compare::plan(ctx, &served()?, true)?,
-        Part::Member => crate::host_member::compare::plan(ctx)?.into(),
-        Part::Router(name) => {
-            crate::router::compare::plan(ctx, &served()?, name, &[], leeway)?.into()
-        }
+        Part::Hub => hub::compare::plan(ctx)?.into(),
+        Part::Nat => nat::compare::plan(ctx, &served()?, true)?,
+        Part::Member => host_member::compare::plan(ctx)?.into(),
+        Part::Router(name) => router::compare::plan(ctx, &served()?, name, &[], leeway)?.into(),
     })
 }
 
@@ -118,18 +119,16 @@ pub fn plan_to(ctx: &Context, part: &Part, depth: Depth) -> Result<Plan> {
 pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     match scope {
         Scope::Host => host(ctx),
-        Scope::Part(Part::Hub) => ctx
-            .lock_routes()
-            .and_then(|_lock| crate::hub::compare::run(ctx)),
+        Scope::Part(Part::Hub) => ctx.lock_routes().and_then(|_lock| hub::compare::run(ctx)),
         Scope::Part(Part::Nat) => whole_nat(ctx, None),
-        Scope::Part(Part::Member) => crate::host_member::compare::run(ctx),
+        Scope::Part(Part::Member) => host_member::compare::run(ctx),
         Scope::Part(Part::Router(name)) => gateways(ctx, Some(name), None, &[], Leeway::None),
         Scope::Leftovers => {
-            Ok(routers(ctx, crate::lookup::routers(ctx)?)? | converge(ctx, Scope::HostRouting)?)
+            Ok(routers(ctx, lookup::routers(ctx)?)? | converge(ctx, Scope::HostRouting)?)
         }
         Scope::UnusedRouter { tenant, force } => unused_router(ctx, tenant, force),
         Scope::UnusedNat => {
-            let served = crate::lookup::networks(ctx)?;
+            let served = lookup::networks(ctx)?;
             let is_left = !served.nat().is_needed() && nat_differs(ctx, &served)?;
             Ok(is_left && gateways(ctx, None, None, &[], Leeway::None)?)
         }
@@ -190,13 +189,13 @@ pub fn await_commands(ctx: &Context, part: &Part) -> Result<()> {
 }
 
 fn host(ctx: &Context) -> Result<bool> {
-    let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, crate::lookup::tenants(ctx)?)?;
-    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))? | crate::host_member::compare::run(ctx)?)
+    let changed = whole_nat(ctx, Some(&[]))? | routers(ctx, lookup::tenants(ctx)?)?;
+    Ok(changed | converge(ctx, Scope::Part(&Part::Hub))? | host_member::compare::run(ctx)?)
 }
 
 /// Converges the host as a member, if one of these attachments is its own.
 fn members(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    Ok(records.iter().any(|record| record.is_host()) && crate::host_member::compare::run(ctx)?)
+    Ok(records.iter().any(|record| record.is_host()) && host_member::compare::run(ctx)?)
 }
 
 fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
@@ -214,28 +213,28 @@ fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
 
 /// Removes the router of a tenant without networks, or in a fabric without containers on this host.
 fn unused_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
-    let served = crate::lookup::networks(ctx)?;
+    let served = lookup::networks(ctx)?;
     if !served.tenants.contains_key(tenant) {
         let leeway = if force { Leeway::Force } else { Leeway::None };
         return gateways(ctx, Some(tenant), None, &[], leeway);
     }
-    if !crate::lookup::is_idle(ctx, &served, tenant)? {
+    if !lookup::is_idle(ctx, &served, tenant)? {
         return Ok(false);
     }
     let (mut served, _locks) = lock(ctx, Some(tenant), &[])?;
-    if !crate::lookup::is_idle(ctx, &served, tenant)? {
+    if !lookup::is_idle(ctx, &served, tenant)? {
         return Ok(false);
     }
     let networks = served.networks_of(tenant);
     let gone = Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
     served.tenants.remove(tenant);
-    let changes = crate::router::compare::plan(ctx, &served, tenant, &gone, Leeway::None)?;
+    let changes = router::compare::plan(ctx, &served, tenant, &gone, Leeway::None)?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
         return Ok(false);
     }
     Plan::from(changes).run(ctx, None)?;
-    crate::router::leg::leave_bridges(ctx, &gone).map(|()| true)
+    leg::leave_bridges(ctx, &gone).map(|()| true)
 }
 
 /// If the gateway is there, a few requests to the kernel tell so, however many containers and tenants there are.
@@ -254,9 +253,9 @@ fn for_request(ctx: &Context, request: &Attachment) -> Result<bool> {
     };
     let mut changed = false;
     for (name, spec) in candidates.into_iter().filter(|(_, spec)| is_meant(spec)) {
-        let (served, tenant) = (crate::lookup::networks(ctx)?, spec.tenant.as_ref());
+        let (served, tenant) = (lookup::networks(ctx)?, spec.tenant.as_ref());
         let has_router = tenant.map_or(Ok(true), |name| {
-            crate::router::compare::seems_whole(ctx, &served, name)
+            router::compare::seems_whole(ctx, &served, name)
         })?;
         if !has_router || nat_differs(ctx, &served)? {
             changed |= gateways(ctx, tenant, Some(&[name]), &[], Leeway::Make)?;
@@ -297,8 +296,8 @@ fn networks(ctx: &Context, before: &[Named], after: &[Named]) -> Result<bool> {
         .iter()
         .chain(after)
         .any(|(_, it)| it.tenant.is_some());
-    if is_tenants && !crate::host_member::compare::records(ctx)?.is_empty() {
-        changed |= crate::host_member::compare::run(ctx)?;
+    if is_tenants && !host_member::compare::records(ctx)?.is_empty() {
+        changed |= host_member::compare::run(ctx)?;
     }
     // The gateway of such a network is an address of the host.
     if before.iter().chain(after).any(|(_, spec)| spec.nat) {
@@ -312,16 +311,11 @@ fn missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool>
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {
         if let (Some(tenant), Some(_)) = (&record.tenant, ctx.overlay())
-            && crate::lookup::open_router(ctx, tenant)?.is_none()
+            && lookup::open_router(ctx, tenant)?.is_none()
         {
             let _locks = [ctx.lock_routes()?, ctx.lock_services()?];
-            let changes = crate::router::compare::plan(
-                ctx,
-                &crate::lookup::networks(ctx)?,
-                tenant,
-                &[],
-                Leeway::Make,
-            )?;
+            let changes =
+                router::compare::plan(ctx, &lookup::networks(ctx)?, tenant, &[], Leeway::Make)?;
             changed |= run_tenant(ctx, tenant, changes, Some(&[]))?;
         }
     }
@@ -339,19 +333,19 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
         return Ok(false);
     }
     let _lock = ctx.lock_routes()?;
-    let served = crate::lookup::networks(ctx)?;
+    let served = lookup::networks(ctx)?;
     let published = ctx.registry()?.published()?;
     let (forwards, mut changes) = (served.forwards(&published), Vec::new());
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
-            changes.extend(crate::ports::every_host::plan(ctx, &served, tenant)?);
+            changes.extend(every_host::plan(ctx, &served, tenant)?);
         }
         // A missing router gets its elements when it is created.
         if let Some(mut router) = served.router(tenant, ctx.store_id()?)
-            && let Some(netns) = crate::lookup::open_router(ctx, tenant)?
+            && let Some(netns) = lookup::open_router(ctx, tenant)?
         {
-            crate::router::compare::suit_agent(ctx, &mut router);
-            changes.extend(crate::router::compare::table(
+            router::compare::suit_agent(ctx, &mut router);
+            changes.extend(router::compare::table(
                 tenant,
                 router,
                 Some(&netns),
@@ -366,8 +360,7 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
         Plan::from(changes).run(ctx, None)?
     };
     Ok(changed
-        | crate::nat::compare::plan_ports(ctx, &served, &published, forwards.host)?
-            .run(ctx, None)?)
+        | nat::compare::plan_ports(ctx, &served, &published, forwards.host)?.run(ctx, None)?)
 }
 
 /// Converges the host's NAT and a tenant's router. `gone` are networks whose links and bridges may be left.
@@ -379,7 +372,7 @@ fn gateways(
     leeway: Leeway,
 ) -> Result<bool> {
     let (mut served, _locks) = lock(ctx, tenant, gone)?;
-    let has_moved = crate::nat::uplinks::settle(ctx, &mut served)?;
+    let has_moved = uplinks::settle(ctx, &mut served)?;
     let new = focus.unwrap_or_default();
     for name in new.iter().filter(|name| served.is_local_vlan(name)) {
         ctx.warn(format!(
@@ -393,7 +386,7 @@ fn gateways(
         run_tenant(
             ctx,
             name,
-            crate::router::compare::plan(ctx, &served, name, gone, leeway)?,
+            router::compare::plan(ctx, &served, name, gone, leeway)?,
             focus,
         )
     };
@@ -404,19 +397,19 @@ fn gateways(
         }
         Some(name) => router(name)? | nat()?,
     };
-    crate::nat::uplinks::release(ctx, &served)?;
-    crate::router::leg::leave_bridges(ctx, gone).map(|()| changed)
+    uplinks::release(ctx, &served)?;
+    leg::leave_bridges(ctx, gone).map(|()| changed)
 }
 
 /// Converges the host's NAT with all published ports.
 fn whole_nat(ctx: &Context, focus: Focus<'_>) -> Result<bool> {
     let (mut served, locks) = lock(ctx, None, &[])?;
-    let has_moved = crate::nat::uplinks::settle(ctx, &mut served)?;
+    let has_moved = uplinks::settle(ctx, &mut served)?;
     let changed = run_nat(ctx, &served, focus)?;
-    crate::nat::uplinks::release(ctx, &served)?;
+    uplinks::release(ctx, &served)?;
     drop(locks);
     if has_moved {
-        routers(ctx, crate::lookup::routers(ctx)?)?;
+        routers(ctx, lookup::routers(ctx)?)?;
     }
     Ok(changed || has_moved)
 }
@@ -428,7 +421,7 @@ fn lock(
     tenant: Option<&TenantName>,
     gone: &[Named],
 ) -> Result<(Networks, Vec<Lock>)> {
-    let served = crate::lookup::networks(ctx)?;
+    let served = lookup::networks(ctx)?;
     let specs = gone.iter().map(|(_, spec)| spec);
     let specs = specs.chain(served.networks.values());
     let specs = specs.filter(|spec| spec.nat || spec.tenant.as_ref() == tenant);
@@ -439,12 +432,12 @@ fn lock(
     let (mut locks, _) = ctx.lock_links(&mut ctx.host_netlink()?, &links)?;
     locks.push(ctx.lock_routes()?);
     locks.extend(tenant.map(|_| ctx.lock_services()).transpose()?);
-    Ok((crate::lookup::networks(ctx)?, locks))
+    Ok((lookup::networks(ctx)?, locks))
 }
 
 /// Whether NAT differs in more than its published ports and tunnels. It reads no attachment.
 fn nat_differs(ctx: &Context, served: &Networks) -> Result<bool> {
-    Ok(!crate::nat::compare::plan(ctx, served, false)?.is_done())
+    Ok(!nat::compare::plan(ctx, served, false)?.is_done())
 }
 
 fn run_tenant(
@@ -461,17 +454,17 @@ fn run_tenant(
 
 fn run_router(ctx: &Context, changes: Vec<Change>, focus: Focus<'_>) -> Result<bool> {
     if ctx.overlay().is_some() && !changes.is_empty() {
-        crate::hub::compare::run(ctx)?;
+        hub::compare::run(ctx)?;
     }
     Plan::from(changes).run(ctx, focus)
 }
 
 fn run_nat(ctx: &Context, served: &Networks, focus: Focus<'_>) -> Result<bool> {
-    let mut changed = ctx.overlay().is_some() && crate::hub::compare::run(ctx)?;
-    changed |= crate::nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
+    let mut changed = ctx.overlay().is_some() && hub::compare::run(ctx)?;
+    changed |= nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
     // A bridge that has lost its gateway in the first round need not forward any longer.
     if nat_differs(ctx, served)? {
-        changed |= crate::nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
+        changed |= nat::compare::plan(ctx, served, true)?.run(ctx, focus)?;
     }
     Ok(changed)
 }

@@ -8,8 +8,10 @@ use crate::mesh::model::Mesh;
 use crate::ports::wanted::Forwards;
 use crate::served::Networks;
 use netpipe_plan::router::{Forward, Item, Overlay, choose, names};
+use netpipe_registry::fabric::Hosts;
+use netpipe_registry::numbers::Numbers;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::{NetworkName, StoreId};
+use netpipe_spec::{NetworkName, StoreId, Transport};
 
 fn records(all: &[(&str, Value)]) -> Vec<(NetworkName, NetworkRecord)> {
     let record = |(name, fields): &(&str, Value)| {
@@ -43,7 +45,7 @@ fn store() -> StoreId {
 
 fn overlay(mtu: u32) -> Overlay {
     Overlay {
-        transport: netpipe_spec::Transport::Vxlan,
+        transport: Transport::Vxlan,
         port: Some(4789),
         fabric_port: Some(4789),
         number: 1,
@@ -73,7 +75,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
         (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
     };
     let mesh = Mesh {
-        hosts: netpipe_registry::fabric::Hosts((1..=5000).map(host).collect()),
+        hosts: Hosts((1..=5000).map(host).collect()),
         places: [("shop".parse().unwrap(), (0..50_000).map(place).collect())].into(),
         ..Mesh::default()
     };
@@ -200,14 +202,8 @@ fn a_chosen_subnet_avoids_all_that_is_used() {
 #[test]
 fn a_number_is_kept_by_a_tenant_and_given_again_after_it() {
     let all = records(&[("a", routed("a", 1, 0)), ("c", routed("c", 3, 0))]);
-    let number = |name: &str| {
-        choose::number(
-            &name.parse().unwrap(),
-            &all,
-            &netpipe_registry::numbers::Numbers::default(),
-        )
-        .unwrap()
-    };
+    let number =
+        |name: &str| choose::number(&name.parse().unwrap(), &all, &Numbers::default()).unwrap();
     assert_eq!([number("c"), number("new")], [3, 2]);
 }
 

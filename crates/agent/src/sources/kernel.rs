@@ -2,11 +2,10 @@
 //! namespaces of targets, and files.
 
 use std::collections::{BTreeSet, HashMap};
-use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::{io, thread};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 

@@ -37,6 +37,7 @@ use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::lease::now;
 use netpipe_resolve::awake;
+use netpipe_store::own_member;
 use netpipe_sys::lock::{OwnLock, locked};
 use netpipe_sys::signal::Interrupt;
 
@@ -162,7 +163,7 @@ impl Work {
     fn full_pass(&self) -> Outcome {
         let state_dir = &self.settings.state_dir;
         // The cache may follow a member that takes the store over without a gap, and so without a word.
-        let member = netpipe_store::own_member::socket(state_dir);
+        let member = own_member::socket(state_dir);
         let members = member.with_extension("members");
         let files = [pause::file(state_dir), member, members];
         self.subscribe(Key::All, files.map(Topic::File).into());

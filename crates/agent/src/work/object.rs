@@ -203,17 +203,12 @@ fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Re
             synced => drop(work.finish(&ctx, synced)),
         }
     }
-    work.finish(&ctx, act(work, &ctx, (id, depth), action, subject))
+    work.finish(&ctx, act(work, &ctx, id, depth, action, subject))
 }
 
 /// Whether a difference outlasts the command that may have begun since the last wait. It cannot be compared
 /// under the locks: an engine that is asked may itself wait for them.
-fn lasts(
-    ctx: &Context,
-    (id, depth): (&Id, Depth),
-    object: &dyn Object,
-    diff: &Diff,
-) -> Result<bool> {
+fn lasts(ctx: &Context, id: &Id, depth: Depth, object: &dyn Object, diff: &Diff) -> Result<bool> {
     match object.await_commands(ctx) {
         Err(error) if error.kind() == Kind::Unreachable => return Ok(false),
         waited => waited?,
@@ -238,7 +233,8 @@ fn is_pair_alive(ctx: &Context, object: &dyn Object) -> Result<bool> {
 fn act(
     work: &Work,
     ctx: &Context,
-    (id, depth): (&Id, Depth),
+    id: &Id,
+    depth: Depth,
     seen: Action,
     subject: &Subject,
 ) -> Result<Outcome> {
@@ -250,7 +246,7 @@ fn act(
         Some(_) => return Ok(Outcome::Again(GATHER)),
         None => return Ok(Outcome::Done),
     };
-    if seen == Action::Repair && !lasts(ctx, (id, depth), &*object, &diff)? {
+    if seen == Action::Repair && !lasts(ctx, id, depth, &*object, &diff)? {
         return Ok(Outcome::Again(GATHER));
     }
     let differences = diff.lines.join("; ");

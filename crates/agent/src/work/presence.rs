@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, TryLockError, mpsc};
 use std::time::Duration;
 
 use crate::queue::Outcome;
-use netpipe_base::Result;
+use netpipe_base::{Kind, Result};
 use netpipe_context::records::removed::Fence;
 use netpipe_context::{Context, Remote};
 use netpipe_registry::cache::RecordCache;
@@ -73,8 +73,7 @@ impl Presence {
         std::thread::spawn(move || {
             let mut session = locked(&session);
             session.given_back = given_back;
-            let renewed =
-                session.renew((&host, &boot), (&remote, fence), cache.as_ref(), &services);
+            let renewed = session.renew(&host, &boot, &remote, fence, cache.as_ref(), &services);
             if renewed.is_err() {
                 // The members may be others by now.
                 session.kv = None;
@@ -85,7 +84,7 @@ impl Presence {
         match renewed.recv_timeout(ANSWER).ok()? {
             Ok(()) => {}
             // The store's silence is reported under a key of its own.
-            Err(error) if error.kind() == netpipe_base::Kind::Unreachable => {
+            Err(error) if error.kind() == Kind::Unreachable => {
                 tracing::debug!("other hosts do not see this one: {error}");
                 return None;
             }
@@ -112,8 +111,10 @@ impl Presence {
 impl Session {
     fn renew(
         &mut self,
-        (host, boot): (&str, &str),
-        (remote, fence): (&Remote, Option<Fence>),
+        host: &str,
+        boot: &str,
+        remote: &Remote,
+        fence: Option<Fence>,
         cache: Option<&RecordCache>,
         services: &Services,
     ) -> Result<()> {

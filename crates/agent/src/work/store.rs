@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::Work;
 use crate::inbox::Key;
 use crate::queue::Outcome;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, Purpose};
 use netpipe_host::address::migration;
 use netpipe_host::setup::devices;
@@ -28,8 +28,7 @@ impl Work {
             tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
         }
         let read = migration::run(&ctx).and_then(|()| Kind::Bridge.objects(&ctx));
-        let is_silent =
-            |error: &netpipe_base::Error| error.kind() == netpipe_base::Kind::Unreachable;
+        let is_silent = |error: &Error| error.kind() == netpipe_base::Kind::Unreachable;
         if read.as_ref().is_err_and(is_silent) {
             self.note_silence(&ctx);
         } else if read.is_ok() && ctx.records.is_shared() && !ctx.records.is_offline() {
@@ -62,7 +61,7 @@ impl Work {
         if since.get_or_insert_with(Instant::now).elapsed() < RECONNECT {
             return Ok(Outcome::Again(AGAIN));
         }
-        Err(netpipe_base::Error::failed(format!(
+        Err(Error::failed(format!(
             "the store answers, but the agent hears of no changes, because its watch fails: {why}"
         )))
     }

@@ -121,7 +121,7 @@ impl Known {
                 }
             }
             RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {
-                self.set_attachment(record)
+                self.set_attachment(record);
             }
             RecordChange::Network(name, record) => self.set_network(name, record),
             RecordChange::Service(id, record) => {
@@ -130,7 +130,7 @@ impl Known {
                 }
             }
             RecordChange::Agent(host, agent) => {
-                self.liveness.set(host, agent.now.exists(), Instant::now())
+                self.liveness.set(host, agent.now.exists(), Instant::now());
             }
             _ => {}
         }
@@ -231,7 +231,7 @@ impl CurrentNames {
                     return;
                 }
                 CacheEvent::Changed(key, change @ RecordChange::Network(..)) => {
-                    write(&shared).apply(key, change)
+                    write(&shared).apply(key, change);
                 }
                 CacheEvent::Changed(key, change) => return write(&shared).apply(key, change),
                 CacheEvent::Listed => Known::set_all(&shared, contents),

@@ -87,7 +87,7 @@ impl Addresses<'_> {
                 });
             }
         }
-        let ips = ipam::take(ctx, (&self.name, pool.clone()), &wanted, &self.holder)?;
+        let ips = ipam::take(ctx, &self.name, &pool, &wanted, &self.holder)?;
         for ip in ips {
             let gateway = ranges.gateway_for(ip.ip()).or(pool.gateway_for(ip));
             answer.ips.push(Ip::new(ip, gateway));

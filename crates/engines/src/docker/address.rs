@@ -146,7 +146,7 @@ fn check_kept(ctx: &Context, spec: &NetworkSpec, before: &Held, holder: Holder) 
     }
     let (network, ip) = (before.network.clone(), before.ip);
     let (note, link) = (holder.note(&ctx.host), link_towards(ctx, spec, ip)?);
-    let request = container::Request::on(ctx, (&network, spec), &note, link.as_ref());
+    let request = container::Request::on(ctx, &network, spec, &note, link.as_ref());
     let Err(error) = request.and_then(|request| request.check_kept(ip)) else {
         return Ok(true);
     };
@@ -321,7 +321,7 @@ fn choose(
         used.extend(first_of(pool.subnet).filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
     let link = link_towards(ctx, &spec, pool.subnet.network())?;
-    let request = container::Request::on(ctx, (&pool.network, &spec), &note, link.as_ref())?;
+    let request = container::Request::on(ctx, &pool.network, &spec, &note, link.as_ref())?;
     let full = match request.choose(&used, &beside) {
         Err(full) if full.kind() == Kind::Conflict => full,
         // No new address can be had without the store, and Docker does not try a failed start again.

@@ -7,6 +7,7 @@ use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets};
 use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
+use netpipe_exec::access;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
@@ -48,7 +49,7 @@ fn with_subnet(address: &Address) -> IpNetwork {
 pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
     let [new, gone] = [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
     LISTS.open(find(router)?.as_ref())?.map_or(Ok(()), |table| {
-        netpipe_exec::access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
+        access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
             format!("cannot write learnt addresses into the nftables table `{TABLE}`")
         })
     })

@@ -60,7 +60,7 @@ pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
         left.network = None;
     }
     if let Some(claim) = &record.bridge
-        && remove_bridge(ctx, (record, claim), &others, &mut outcome)?
+        && remove_bridge(ctx, record, claim, &others, &mut outcome)?
     {
         left.bridge = None;
     }
@@ -196,7 +196,8 @@ fn remove_network(
 /// can be dropped.
 fn remove_bridge(
     ctx: &Context,
-    (record, claim): (&ComposeRecord, &BridgeClaim),
+    record: &ComposeRecord,
+    claim: &BridgeClaim,
     others: &[ComposeRecord],
     outcome: &mut Down,
 ) -> Result<bool> {
@@ -214,7 +215,7 @@ fn remove_bridge(
     };
     drop(lock);
     if !users.is_empty() {
-        return remove_addresses(ctx, (record, claim), &users, &found).map(|()| true);
+        return remove_addresses(ctx, record, claim, &users, &found).map(|()| true);
     }
     if !is_its_own(ctx, record, claim, &found)? {
         return Ok(true);
@@ -247,7 +248,8 @@ fn plain(name: &IfName) -> NewBridge {
 /// Removes from a shared bridge the addresses that only this service wants.
 fn remove_addresses(
     ctx: &Context,
-    (record, claim): (&ComposeRecord, &BridgeClaim),
+    record: &ComposeRecord,
+    claim: &BridgeClaim,
     users: &[&ComposeRecord],
     found: &super::Bridge,
 ) -> Result<()> {

@@ -45,7 +45,7 @@ pub fn up(
             Some(_) => wanted.clone(),
             None => with_link_names(ctx, wanted.clone())?,
         };
-        up::up(ctx, known, (project, service), &wanted)
+        up::up(ctx, known, project, service, &wanted)
     })
 }
 

@@ -47,7 +47,8 @@ fn kept(ctx: &Context, old: ComposeRecord, wanted: &Segment) -> Result<Option<Co
 pub(super) fn up(
     ctx: &Context,
     known: Option<ComposeRecord>,
-    (project, service): (&ComposeName, &ComposeName),
+    project: &ComposeName,
+    service: &ComposeName,
     wanted: &Segment,
 ) -> Result<Up> {
     let known = known.map(|old| kept(ctx, old, wanted)).transpose()?;
@@ -55,7 +56,7 @@ pub(super) fn up(
     let was_up = known
         .as_ref()
         .is_some_and(|old| old.state == State::Active && !old.leaving);
-    let mut record = claims(ctx, known.as_ref(), (project, service), wanted)?;
+    let mut record = claims(ctx, known.as_ref(), project, service, wanted)?;
     if let Some(known) = known.as_ref().filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
         record.asked.clone_from(&known.asked);
@@ -118,7 +119,8 @@ fn refuse_other(known: &ComposeRecord, wanted: &Segment) -> Result<()> {
 fn claims(
     ctx: &Context,
     known: Option<&ComposeRecord>,
-    (project, service): (&ComposeName, &ComposeName),
+    project: &ComposeName,
+    service: &ComposeName,
     wanted: &Segment,
 ) -> Result<ComposeRecord> {
     let mut record = ComposeRecord {
@@ -317,7 +319,7 @@ impl Work<'_> {
         loop {
             self.ctx.interrupt.check()?;
             let chosen = match &wanted.network {
-                Some((name, spec)) => Chosen::of(self.ctx, &done, (name, spec), wanted)?,
+                Some((name, spec)) => Chosen::of(self.ctx, &done, name, spec, wanted)?,
                 None => Chosen::default(),
             };
             if registry.commit_compose((&self.stored, &done), &chosen.new, &chosen.free)? {
@@ -386,7 +388,8 @@ impl Chosen {
     fn of(
         ctx: &Context,
         record: &ComposeRecord,
-        (name, spec): (&NetworkName, &NetworkSpec),
+        name: &NetworkName,
+        spec: &NetworkSpec,
         wanted: &Segment,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
@@ -403,7 +406,7 @@ impl Chosen {
             let known = held.iter().position(fits).map(|at| held.swap_remove(at).0);
             let ip = match (known, one.ip) {
                 (Some(ip), _) => ip,
-                (None, Some(ip)) => free_or_refused(ctx, record, (name, spec), ip)?,
+                (None, Some(ip)) => free_or_refused(ctx, record, name, spec, ip)?,
                 (None, None) => next_free(registry, name, spec, &used)?,
             };
             if known.is_none() {
@@ -442,14 +445,15 @@ fn next_free(
 fn free_or_refused(
     ctx: &Context,
     record: &ComposeRecord,
-    (name, spec): (&NetworkName, &NetworkSpec),
+    name: &NetworkName,
+    spec: &NetworkSpec,
     ip: IpAddr,
 ) -> Result<IpAddr> {
     // Its own reservation in another address space of the segment counts as taken too: it is in use,
     // or another change frees it.
     let held = ctx.registry()?.holder(name, ip)?;
     if held.is_none_or(|held| record.label_in(&held).is_none()) {
-        network::admit(ctx, (name, Some(spec)), Taker::Service, &[ip])?;
+        network::admit(ctx, name, Some(spec), Taker::Service, &[ip])?;
     }
     Ok(ip)
 }

@@ -109,7 +109,8 @@ pub fn refuse_unknown(ctx: &Context, exit: &Exit) -> Result<()> {
 /// Gives a network that joins a tenant the tenant's exit, unless it names one. Returns the tenant's other networks
 /// whose exit differs then, as they are now.
 pub(crate) fn share(
-    (name, spec): (&NetworkName, &mut NetworkSpec),
+    name: &NetworkName,
+    spec: &mut NetworkSpec,
     before: Option<&NetworkRecord>,
     all: &[Named],
 ) -> Vec<Named> {

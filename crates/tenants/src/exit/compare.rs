@@ -69,11 +69,7 @@ pub(crate) struct Share {
 }
 
 /// A host without exits looks for leftover routing only in a `whole` comparison.
-pub(crate) fn plan(
-    ctx: &Context,
-    (served, nat): (&Networks, &Nat),
-    is_whole: bool,
-) -> Result<Share> {
+pub(crate) fn plan(ctx: &Context, served: &Networks, nat: &Nat, is_whole: bool) -> Result<Share> {
     let found = tables::read(TABLE, true)?;
     if served.exits.is_empty() && found.is_none() && !is_whole {
         return Ok(Share::default());

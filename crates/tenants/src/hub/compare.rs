@@ -65,7 +65,7 @@ pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
             .as_ref()
             .filter(|_| !comparison.new.contains(&names::wireguard()));
         let kept = kept.map(|open| &open.netns);
-        rest.extend(peers::plan(ctx, (&overlay, &hub), kept, &known)?);
+        rest.extend(peers::plan(ctx, &overlay, &hub, kept, &known)?);
     }
     rest.extend(comparison.rest(is_current));
     changes.extend(rest.into_iter().map(|change| match open {

@@ -60,7 +60,8 @@ fn saved_key(ctx: &Context) -> Option<Hex32> {
 /// The changes to the link's key, port and peers. `kept` is the hub, if that has the link.
 pub(crate) fn plan(
     ctx: &Context,
-    (overlay, hub): (&Overlay, &Hub),
+    overlay: &Overlay,
+    hub: &Hub,
     kept: Option<&Netns>,
     known: &mesh::KnownMesh,
 ) -> Result<Option<Change>> {

@@ -1,6 +1,7 @@
 use serde_json::json;
 
 use super::wireguard::peers;
+use crate::hub::wanted;
 use netpipe_plan::router::{Item, Overlay, names};
 use netpipe_registry::fabric::Hosts;
 use netpipe_spec::{StoreId, Transport};
@@ -87,7 +88,7 @@ fn only_a_host_in_a_home_tries_the_lan() {
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
     let mut hosts = fabric([&[1], &[1], &[1]]);
     hosts.0.get_mut("1").unwrap().1.mtu = 1400;
-    let items = crate::hub::wanted::hub(&overlay(3), &hosts, StoreId::random()).items;
+    let items = wanted::hub(&overlay(3), &hosts, StoreId::random()).items;
     let mtu = |number| {
         let route = items.iter().find_map(|item| match item {
             Item::Route(route) if route.to.ip() == names::carried(number) => Some(route),

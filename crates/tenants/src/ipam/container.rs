@@ -36,13 +36,14 @@ impl<'a> Request<'a> {
         spec: &'a NetworkSpec,
         note: &'a str,
     ) -> Result<Self> {
-        Self::on(ctx, (name, spec), note, None)
+        Self::on(ctx, name, spec, note, None)
     }
 
     /// The same with the link that the engine's network is on.
     pub fn on(
         ctx: &'a Context,
-        (name, spec): (&'a NetworkName, &'a NetworkSpec),
+        name: &'a NetworkName,
+        spec: &'a NetworkSpec,
         note: &'a str,
         link: Option<&IfName>,
     ) -> Result<Self> {

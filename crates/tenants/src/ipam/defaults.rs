@@ -13,7 +13,8 @@ pub fn set(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
-    (lists, exit): (Lists, Option<Exit>),
+    lists: Lists,
+    exit: Option<Exit>,
 ) -> Result<bool> {
     while_doing(&format!("cannot change network `{name}`"), || {
         lists.check_network(Some((name, &before.spec)))?;

@@ -41,7 +41,8 @@ pub fn network(ctx: &Context, name: &NetworkName) -> Result<NetworkSpec> {
 /// from each subnet of `spec`. The network need not be registered.
 pub fn take(
     ctx: &Context,
-    (name, spec): (&NetworkName, NetworkSpec),
+    name: &NetworkName,
+    spec: &NetworkSpec,
     wanted: &[IpAddr],
     holder: &str,
 ) -> Result<Vec<IpNetwork>> {
@@ -50,14 +51,14 @@ pub fn take(
     if !held.is_empty() {
         return held
             .into_iter()
-            .map(|(ip, _)| in_subnet(&spec, name, ip))
+            .map(|(ip, _)| in_subnet(spec, name, ip))
             .collect();
     }
     let wanted = match wanted {
         [] => &given_back(ctx, name, &note)?,
         wanted => wanted,
     };
-    let request = Request::new(ctx, name, &spec, &note)?;
+    let request = Request::new(ctx, name, spec, &note)?;
     match wanted.is_empty() {
         true => request.choose(&[], &[]),
         false => request.take(wanted),

@@ -6,13 +6,14 @@ use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
 use super::stopped;
-use crate::{Scope, access, exit, lookup};
+use crate::{Scope, access, exit, firewall, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::listed;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
+use netpipe_registry::Taken;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_resolve::host;
@@ -53,7 +54,7 @@ pub fn add_for(
         }
         admit_unused(ctx, name, spec)
     };
-    let (known, mut spec) = match register::put(ctx, (name, &request), (None, &record), admit)? {
+    let (known, mut spec) = match register::put(ctx, name, &request, None, &record, admit)? {
         Put::Found(both) => *both,
         Put::Written(spec) => {
             let spec = *spec;
@@ -80,7 +81,7 @@ pub fn add_for(
     if spec.is_served() {
         let new = [(name.clone(), spec.clone())];
         crate::converge(ctx, Scope::Networks(&[], &new))?;
-        crate::firewall::warn_of_network(ctx, name, &spec);
+        firewall::warn_of_network(ctx, name, &spec);
     }
     Ok(false)
 }
@@ -117,7 +118,7 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     } else if by_user && let Some(podman) = setup::devices::podman_of(ctx) {
         podman.warn_if_none(ctx, name);
     }
-    crate::firewall::warn_of_network(ctx, name, spec);
+    firewall::warn_of_network(ctx, name, spec);
     let is_joined = spec.tenant.is_some() && ctx.overlay().is_some();
     if spec.is_served() && !is_joined && ctx.records.knows_other_hosts() {
         ctx.warn(format!(
@@ -196,7 +197,7 @@ pub fn change(
             admit_gateways(ctx, name, spec, &gateways)
         };
         let request = after.spec.clone().into();
-        register::put(ctx, (name, &request), (Some(before), after), admit).map(drop)
+        register::put(ctx, name, &request, Some(before), after, admit).map(drop)
     })
 }
 
@@ -210,13 +211,14 @@ pub fn admit_gateways(
     if ips.is_empty() {
         return Ok(());
     }
-    admit(ctx, (name, Some(spec)), Taker::Gateway, ips)
+    admit(ctx, name, Some(spec), Taker::Gateway, ips)
 }
 
 /// Admits addresses in a network, for a taker that only the records can stop.
 pub fn admit(
     ctx: &Context,
-    (name, spec): (&NetworkName, Option<&NetworkSpec>),
+    name: &NetworkName,
+    spec: Option<&NetworkSpec>,
     taker: Taker<'_>,
     ips: &[IpAddr],
 ) -> Result<()> {
@@ -433,7 +435,7 @@ pub fn reserve(ctx: &Context, name: &NetworkName, ip: IpAddr, note: Option<&str>
     if let Some(spec) = &spec {
         in_subnet(spec, name, ip)?;
     }
-    admit(ctx, (name, spec.as_ref()), Taker::Reservation, &[ip])?;
+    admit(ctx, name, spec.as_ref(), Taker::Reservation, &[ip])?;
     write_reservation(ctx, name, ip, note)
 }
 
@@ -451,7 +453,7 @@ pub(super) fn write_reservation(
     // If it is free by now, it was reserved a moment ago.
     let freed = || (name.clone(), AddressRecord::reservation(None));
     let (network, held) = registry.holder_on(name, ip)?.unwrap_or_else(freed);
-    Err(netpipe_registry::Taken {
+    Err(Taken {
         network,
         ip,
         held,

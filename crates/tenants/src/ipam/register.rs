@@ -31,8 +31,10 @@ pub(super) enum Put {
 /// same exit.
 pub(super) fn put(
     ctx: &Context,
-    (name, request): (&NetworkName, &NetworkRequest),
-    (before, record): (Option<&NetworkRecord>, &NetworkRecord),
+    name: &NetworkName,
+    request: &NetworkRequest,
+    before: Option<&NetworkRecord>,
+    record: &NetworkRecord,
     admit: impl Fn(&NetworkSpec) -> Result<()>,
 ) -> Result<Put> {
     let registry = ctx.registry()?;
@@ -58,7 +60,7 @@ pub(super) fn put(
             refuse_unprivileged()?;
         }
         admit(&spec)?;
-        let siblings = exit::admit::share((name, &mut spec), before, &all);
+        let siblings = exit::admit::share(name, &mut spec, before, &all);
         let chosen = spec.tenant.as_ref().map(|it| number(ctx, it, &all));
         let (router, numbers) = chosen.transpose()?.unzip();
         let record = NetworkRecord {
@@ -84,7 +86,7 @@ pub(super) fn put(
             continue;
         }
         let old = Vec::from_iter(known.map(|one| (name.clone(), one)));
-        follow_or_undo(ctx, (&old, &written[..1]), &siblings)?;
+        follow_or_undo(ctx, &old, &written[..1], &siblings)?;
         exit::admit::warn(ctx, &record.spec);
         return Ok(Put::Written(Box::new(record.spec)));
     }
@@ -127,7 +129,7 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
         }
         spend_numbers(ctx, all)?;
         ctx.registry()?.del_networks(&names)?;
-        follow_or_undo(ctx, (all, &[]), &[])
+        follow_or_undo(ctx, all, &[], &[])
     })
 }
 
@@ -203,11 +205,7 @@ fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
 }
 
 /// `siblings` are the earlier records of the tenant's other networks, if their exit has changed too.
-fn follow_or_undo(
-    ctx: &Context,
-    (old, new): (&[Named], &[Named]),
-    siblings: &[Named],
-) -> Result<()> {
+fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named], siblings: &[Named]) -> Result<()> {
     if !old.iter().chain(new).any(|(_, one)| one.spec.is_served()) {
         return Ok(());
     }

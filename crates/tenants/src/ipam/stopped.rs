@@ -53,7 +53,7 @@ impl Freed<'_> {
                 match Note::from(note.as_str()) {
                     Note::Docker(host, holder) if holder.uses => {
                         let other = Some(host).filter(|host| *host != self.ctx.host);
-                        let error = runs(&name, ip, (&holder, other));
+                        let error = runs(&name, ip, &holder, other);
                         return Err(registry.hint_at_absent(&name, error));
                     }
                     Note::Docker(..) | Note::Service(_) if held.owner.is_none() => {
@@ -137,7 +137,7 @@ fn serves((_, name): &ServiceId, service: &ServiceRecord, backend: &Owner) -> Er
     ))
 }
 
-fn runs(network: &NetworkName, ip: IpAddr, (holder, host): (&Holder, Option<&str>)) -> Error {
+fn runs(network: &NetworkName, ip: IpAddr, holder: &Holder, host: Option<&str>) -> Error {
     let place = host.map(|host| format!(" on host `{}`", shown(host)));
     let place = place.unwrap_or_default();
     let who = match holder.name.as_str() {

@@ -17,6 +17,7 @@ use model::{Mesh, place};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::File;
+use netpipe_context::records::removed;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::{AddressRecord, NetworkRecord, decode, encode};
@@ -76,7 +77,7 @@ fn members<'k>(
 /// was off, may have hosts that were removed since, and those stay out.
 fn completed(mut mesh: Mesh, awaited: Option<&Awaited>, state_dir: &Path, own: &str) -> Mesh {
     awaited.iter().for_each(|awaited| awaited.fill(&mut mesh));
-    let removed = netpipe_context::records::removed::read(state_dir).unwrap_or_default();
+    let removed = removed::read(state_dir).unwrap_or_default();
     let hosts = &mut mesh.hosts.0;
     hosts.retain(|name, (node, _)| name == own || !removed.0.contains_key(&node.key));
     for places in mesh.places.values_mut() {

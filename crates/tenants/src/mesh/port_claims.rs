@@ -82,7 +82,7 @@ pub fn describe(record: &AttachmentRecord) -> String {
 }
 
 /// The error for a port that an attachment of some host has.
-pub fn taken((protocol, port): (Protocol, u16), holder: &AttachmentRecord) -> Error {
+pub fn taken(protocol: Protocol, port: u16, holder: &AttachmentRecord) -> Error {
     let (host, holder) = (shown(&holder.owner.host), describe(holder));
     Error::conflict(format!(
         "port {port}/{protocol} is taken on host `{host}` by {holder}"
@@ -133,8 +133,8 @@ fn refuse_backed(new: &Claims, claims: &Claims, all: &[AttachmentRecord]) -> Res
     for record in all {
         let its = Claims::of_backends([record]).0.into_iter();
         let mut held = its.filter(|(port, service)| claims.0.get(port) == Some(service));
-        if let Some((port, _)) = held.find(|(port, _)| new.0.contains_key(port)) {
-            return Err(taken(port, record));
+        if let Some(((protocol, port), _)) = held.find(|(port, _)| new.0.contains_key(port)) {
+            return Err(taken(protocol, port, record));
         }
     }
     Ok(())

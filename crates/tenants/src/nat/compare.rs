@@ -76,7 +76,7 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     let (mut rest, failed) = gateways(ctx, &mut host, &nat, &mut lent)?;
     let mut needed = forwarding::needed(&mut host, &nat, before.as_ref())?;
     needed.extend(forwards.iter().flat_map(|all| localnet(&nat, all)));
-    let exits = (!is_others).then(|| exit::compare::plan(ctx, (served, &nat), ports));
+    let exits = (!is_others).then(|| exit::compare::plan(ctx, served, &nat, ports));
     let exits = exits.transpose()?.unwrap_or_default();
     needed.extend(exits.switches);
     needed.retain(|_, link| !failed.contains(link));

@@ -88,7 +88,7 @@ impl Share {
         }
         let is_there = |it: &Forward| nat.is_some_and(|nat| nat.elements.contains(&it.element()));
         for ((protocol, port), (tenant, service)) in claims.0 {
-            let forwards = served.to_router(&tenant, (protocol, port));
+            let forwards = served.to_router(&tenant, protocol, port);
             let has_it = |record: &&AttachmentRecord| {
                 let mut own = record.publish.iter().filter(|it| !it.fabric);
                 !record.detaching

@@ -52,11 +52,7 @@ fn own_clients(host: u16) -> Ipv6Addr {
 
 impl Networks {
     /// The host's elements for a port of a tenant, in each family that its router has an uplink for.
-    pub fn to_router(
-        &self,
-        tenant: &TenantName,
-        (protocol, port): (Protocol, u16),
-    ) -> Vec<Forward> {
+    pub fn to_router(&self, tenant: &TenantName, protocol: Protocol, port: u16) -> Vec<Forward> {
         let Some(number) = self.tenants.get(tenant) else {
             return Vec::new();
         };

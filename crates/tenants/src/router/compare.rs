@@ -76,7 +76,7 @@ pub(crate) fn plan(
     let there = open.as_mut().map(OpenRouter::contents).transpose()?;
     let there = there.unwrap_or_default();
     let wanted = served.router(tenant, store);
-    let mut changes = surplus(ctx, (&name, &mark), &there, wanted.as_ref(), gone);
+    let mut changes = surplus(ctx, &name, &mark, &there, wanted.as_ref(), gone);
     let Some(wanted) = wanted else {
         let force = matches!(leeway, Leeway::Force | Leeway::Repair);
         return Ok(removal(name, &there, changes, force));
@@ -112,7 +112,8 @@ pub(crate) fn plan(
 /// Removes those of its own links that no network needs.
 fn surplus(
     ctx: &Context,
-    (netns, mark): (&str, &str),
+    netns: &str,
+    mark: &str,
     there: &Contents,
     wanted: Option<&Router>,
     gone: &[Named],
@@ -210,7 +211,7 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
     let mut comparison = Comparison::new(&router.netns, wanted, netns, there)?;
     let mut changes = comparison.settings();
     if let Some(pair) = &router.uplink {
-        let end = pair::plan(&mut host, (&router, there), pair, Pair::MTU)?;
+        let end = pair::plan(&mut host, &router, there, pair, Pair::MTU)?;
         if end.link.is_none() {
             comparison.new.insert(pair.inside.clone());
         }
@@ -218,7 +219,7 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
     }
     let mut prepared = leg::Prepared::new();
     for leg in &router.legs {
-        let (change, is_new) = leg::plan(ctx, &mut host, (&router, there), (leg, &mut prepared));
+        let (change, is_new) = leg::plan(ctx, &mut host, &router, there, leg, &mut prepared);
         let link = &leg.pair.inside;
         comparison.new.extend(is_new.then(|| link.clone()));
         if change.as_ref().is_some_and(|change| change.steps.is_err()) {

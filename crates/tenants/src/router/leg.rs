@@ -12,7 +12,7 @@ use netpipe_exec::Executor;
 use netpipe_host::bridge::{filtering, host_bridge, ovs_bridge};
 use netpipe_plan::kind::{self, bridge, ovs};
 use netpipe_plan::router::names;
-use netpipe_plan::{OvsStep, RouterStep, Side, Step, VlanStep, Within};
+use netpipe_plan::{LanStep, OvsStep, RouterStep, Side, Step, VlanStep, Within};
 use netpipe_registry::record::auto_bridge;
 use netpipe_resolve::host::{self, AttachPoint, Bridge};
 use netpipe_resolve::ovs::OvsBridge;
@@ -67,18 +67,18 @@ pub(crate) fn bridge(
 pub(crate) fn plan(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    router: (&Router, &Contents),
-    (leg, prepared): (&Leg, &mut Prepared),
+    router: &Router,
+    there: &Contents,
+    leg: &Leg,
+    prepared: &mut Prepared,
 ) -> (Option<Change>, bool) {
     let mut is_new = true;
     let mut work = || {
         let (found, mut steps) = bridge(ctx, host, &leg.bridge, prepared)?;
-        let end = pair::plan(host, router, &leg.pair, kind::mtu(&found, None))?;
+        let end = pair::plan(host, router, there, &leg.pair, kind::mtu(&found, None))?;
         is_new = end.link.is_none();
         let (before, after) = match &found {
-            AttachPoint::Ovs(switch) => {
-                (Vec::new(), in_switch(ctx, (router.0, leg), switch, is_new)?)
-            }
+            AttachPoint::Ovs(switch) => (Vec::new(), in_switch(ctx, router, leg, switch, is_new)?),
             _ => in_bridge(host, leg, &found, end.link.as_ref())?,
         };
         steps.extend(before.into_iter().chain(end.steps).chain(after));
@@ -137,7 +137,7 @@ fn in_bridge(
             if let Some(end) = end.filter(|end| end.up) {
                 // A new port is in the default VLAN at first.
                 let down = |up| {
-                    Step::Lan(netpipe_plan::LanStep::SetAdmin {
+                    Step::Lan(LanStep::SetAdmin {
                         name: port.clone(),
                         up,
                     })
@@ -172,7 +172,8 @@ fn in_bridge(
 
 fn in_switch(
     ctx: &Context,
-    (router, leg): (&Router, &Leg),
+    router: &Router,
+    leg: &Leg,
     switch: &OvsBridge,
     is_new: bool,
 ) -> Result<Vec<Step>> {

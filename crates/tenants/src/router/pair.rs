@@ -19,7 +19,8 @@ pub(crate) struct End {
 
 pub(crate) fn plan(
     host: &mut NetlinkSocket,
-    (router, there): (&Router, &Contents),
+    router: &Router,
+    there: &Contents,
     pair: &Pair,
     mtu: u32,
 ) -> Result<End> {

@@ -16,15 +16,28 @@ use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
 use netpipe_sys::firewall::{At, Family, Helper, LastingChain, LastingTable, Set};
 
+pub(crate) struct TableInputs<'t> {
+    /// The subnets with outbound access, and those without.
+    pub translated: &'t [IpNetwork],
+    pub internal: &'t [IpNetwork],
+    /// The address to which the router translates, if that is not its uplink's own.
+    pub private: Option<Ipv4Addr>,
+    pub helpers: &'t [Helper],
+    pub overlay: Option<&'t Overlay>,
+    pub limit: (LastingChain, Set),
+}
+
 /// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
 /// answers without a look at them.
-pub(crate) fn router_table(
-    store: StoreId,
-    (translated, internal): (&[IpNetwork], &[IpNetwork]),
-    (private, helpers): (Option<Ipv4Addr>, &[Helper]),
-    overlay: Option<&Overlay>,
-    (limit, groups): (LastingChain, Set),
-) -> LastingTable {
+pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> LastingTable {
+    let TableInputs {
+        translated,
+        internal,
+        private,
+        helpers,
+        overlay,
+        limit: (limit, groups),
+    } = inputs;
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
     let mut source = Vec::from_iter(overlay.and_then(transport::wanted::unchecked));
     source.extend(overlay.map(|_| ingress::exemption()));

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use super::neighbours;
+use super::rules::{TableInputs, router_table};
 use crate::mesh::model::Mesh;
 use crate::served::{Networks, gateways};
 use crate::{exit, transport};
@@ -140,18 +141,19 @@ impl Networks {
         let uplink = (!translated.is_empty()).then(pair);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            let ends = (&mut inside, &mut outside);
-            self.uplink_items(pair, (tenant, number), &translated, ends);
+            self.uplink_items(pair, tenant, number, &translated, &mut inside, &mut outside);
         }
+        let inputs = TableInputs {
+            translated: &translated,
+            internal: &internal,
+            private: self.uplinks.private(number),
+            helpers: &self.helpers,
+            overlay: self.overlay.as_ref(),
+            limit: self.limit(tenant),
+        };
         Some(Router {
             netns: names::netns(tenant, store),
-            table: crate::router::rules::router_table(
-                store,
-                (&translated, &internal),
-                (self.uplinks.private(number), &self.helpers),
-                self.overlay.as_ref(),
-                self.limit(tenant),
-            ),
+            table: router_table(store, inputs),
             guards: self.guards(tenant, store),
             mark,
             uplink,
@@ -166,11 +168,13 @@ impl Networks {
     fn uplink_items(
         &self,
         pair: &Pair,
-        (tenant, number): (&TenantName, u16),
+        tenant: &TenantName,
+        number: u16,
         subnets: &[IpNetwork],
-        (inside, outside): (&mut BTreeSet<Item>, &mut BTreeSet<Item>),
+        inside: &mut BTreeSet<Item>,
+        outside: &mut BTreeSet<Item>,
     ) {
-        outbound_access(pair, number, subnets, (inside, outside));
+        outbound_access(pair, number, subnets, inside, outside);
         let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
         // Containers that have a fabric's jumbo frames keep them as far as the host.
         let mtu = self.overlay.map(|overlay| overlay.inner_mtu());
@@ -281,7 +285,8 @@ fn outbound_access(
     pair: &Pair,
     number: u16,
     subnets: &[IpNetwork],
-    (inside, outside): (&mut BTreeSet<Item>, &mut BTreeSet<Item>),
+    inside: &mut BTreeSet<Item>,
+    outside: &mut BTreeSet<Item>,
 ) {
     let has = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
     let on_host = |directory, name, value| Item::of_link(directory, &pair.outside, name, value);

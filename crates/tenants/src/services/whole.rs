@@ -4,10 +4,9 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::local;
 use super::table::{self, SERVICES};
-use super::wanted;
 use super::wanted::{Front, Fronts, hairpin};
+use super::{local, wanted};
 use crate::change::{Change, Plan};
 use crate::mesh::{self, KnownMesh, unreachable};
 use crate::served::ServedTenant;

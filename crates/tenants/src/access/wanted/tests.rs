@@ -7,8 +7,8 @@ use super::*;
 use crate::mesh::member::MeshMember;
 use crate::served::Networks;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::TenantName;
 use netpipe_spec::access::Who;
+use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
 
 fn ip(text: &str) -> IpAddr {
@@ -131,7 +131,7 @@ fn a_list_stays_as_long_as_its_port() {
     });
     assert_eq!(gone, None);
     assert_eq!(
-        before.chains.len() - 1 + layout(netpipe_spec::StoreId::random()).sets.len(),
+        before.chains.len() - 1 + layout(StoreId::random()).sets.len(),
         bare_size()
     );
 }
@@ -159,7 +159,7 @@ fn a_rename_vacates_no_address() {
         let after = wanted(&mut Seen::default(), |it| {
             (it.records, it.links) = (vec![now], [String::from(port)].into());
         });
-        let layout = layout(netpipe_spec::StoreId::random());
+        let layout = layout(StoreId::random());
         stale(&Patch::between(layout, &before, after.unwrap()))
             .vacated
             .contains(&ip("10.0.0.5"))
