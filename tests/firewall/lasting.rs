@@ -8,8 +8,8 @@ use std::time::Duration;
 use netpipe::router::{Forward, PortMap};
 use netpipe::sys::conntrack::{self, Flow};
 use netpipe::sys::firewall::{
-    At, Difference, Edit, Element, End, Family, Field, LastingChain, LastingRule, LastingTable,
-    Set, Term, Transport, Type, Value, Verdict, has_other_tables, lasting,
+    At, Difference, Edit, Element, End, Family, Field, NftChain, NftRule, NftTable, Set, Term,
+    Transport, Type, Value, Verdict, has_other_tables, lasting,
 };
 
 use crate::host::{assert_pings, inside, on_a_new_host, routed, sh, shell};
@@ -17,12 +17,12 @@ use crate::host::{assert_pings, inside, on_a_new_host, routed, sh, shell};
 const NAME: &str = "netpipe-test";
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> LastingChain {
-    let rule = |terms| LastingRule {
+fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> NftChain {
+    let rule = |terms| NftRule {
         why: "a reason",
         terms,
     };
-    LastingChain {
+    NftChain {
         name,
         hook,
         is_nat: hook.is_some_and(|(_, priority)| priority.abs() == 101),
@@ -31,7 +31,7 @@ fn chain(name: &'static str, hook: Option<(At, i32)>, rules: Vec<Vec<Term>>) -> 
 }
 
 /// `in0` is behind NAT with some ports open. It has every kind of term.
-fn table() -> LastingTable {
+fn table() -> NftTable {
     use End::{Destination, Source};
     use Term::{Accept, Drop, Jump, Link, NotLink, Within};
     let publish = |family, by_address| vec![PortMap { family, by_address }.dnat()];
@@ -61,7 +61,7 @@ fn table() -> LastingTable {
         vec![Link(Destination, "in0".into()), Drop],
     ];
     let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
-    LastingTable {
+    NftTable {
         layer: netpipe::sys::firewall::Layer::Inet,
         sets: PortMap::sets(),
         elements: some_forwards().iter().map(Forward::element).collect(),
@@ -102,7 +102,7 @@ fn some_forwards() -> BTreeSet<Forward> {
     ])
 }
 
-fn is_there(table: &LastingTable) -> bool {
+fn is_there(table: &NftTable) -> bool {
     lasting::read(NAME, true)
         .unwrap()
         .is_some_and(|found| found.difference(table).is_none())
@@ -210,7 +210,7 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
 }
 
 /// Sets and maps of every type. The rules stop `blocked`, and drop what `by_link` sends to `stop`.
-fn table_of_sets() -> LastingTable {
+fn table_of_sets() -> NftTable {
     use End::{Destination, Source};
     let (v4, v6) = (Type::Address(Family::V4), Type::Address(Family::V6));
     let (ip, link) = (
@@ -225,7 +225,7 @@ fn table_of_sets() -> LastingTable {
             vec![Field::Link(Source)],
         )],
     ];
-    LastingTable {
+    NftTable {
         layer: netpipe::sys::firewall::Layer::Inet,
         name: NAME,
         owner: "netpipe:store".into(),

@@ -17,7 +17,7 @@ use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
 use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{self, Edit, Element, LastingTable, Layer, Transport, lasting, patch};
+use netpipe_sys::firewall::{self, Edit, Element, Layer, NftTable, Transport, lasting, patch};
 use netpipe_sys::link::{self, NewVeth};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -147,7 +147,7 @@ fn edit_table(netlink: &mut NetlinkSocket, name: &str, edit: &Edit, is_quiet: bo
 }
 
 /// Returns false if the kernel lacks the table's family.
-fn write_table(table: &LastingTable) -> Result<bool> {
+fn write_table(table: &NftTable) -> Result<bool> {
     match lasting::write(table) {
         Ok(()) => Ok(true),
         Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => Ok(false),

@@ -12,7 +12,7 @@ use crate::router::{Item, Tunnel};
 use crate::{ExitStep, Side, Step};
 use netpipe_spec::{Hex32, IfName, Mac};
 use netpipe_sys::firewall::patch::Patch;
-use netpipe_sys::firewall::{Edit, Element, LastingTable, Rule};
+use netpipe_sys::firewall::{Edit, Element, NftTable, Rule};
 use netpipe_sys::wireguard::Peer;
 
 /// The namespace of a step.
@@ -50,7 +50,7 @@ pub enum RouterStep {
     WholeChecksums(IfName),
     /// Replaces a table in one batch. Connections from `translated` that began without it are forgotten.
     WriteTable {
-        table: LastingTable,
+        table: NftTable,
         before: BTreeSet<Element>,
         translated: Vec<IpNetwork>,
     },

@@ -14,7 +14,7 @@ use netpipe_plan::router::names::prefixed;
 use netpipe_spec::{MARK, StoreId};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Within};
-use netpipe_sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable, Layer};
+use netpipe_sys::firewall::{At, Family, Layer, NftChain, NftRule, NftTable};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
@@ -50,14 +50,14 @@ pub(crate) fn other(end: End, name: &str) -> Term {
 /// A rule as its comment and its terms.
 macro_rules! rule {
     ($why:expr => $($term:expr),+) => {
-        netpipe_sys::firewall::LastingRule { why: $why, terms: vec![$($term),+] }
+        netpipe_sys::firewall::NftRule { why: $why, terms: vec![$($term),+] }
     };
 }
 pub(crate) use rule;
 
 /// A chain that is jumped to.
-pub(crate) fn branch(name: &'static str, rules: Vec<LastingRule>) -> LastingChain {
-    LastingChain {
+pub(crate) fn branch(name: &'static str, rules: Vec<NftRule>) -> NftChain {
+    NftChain {
         name,
         hook: None,
         is_nat: false,
@@ -65,13 +65,8 @@ pub(crate) fn branch(name: &'static str, rules: Vec<LastingRule>) -> LastingChai
     }
 }
 
-pub(crate) fn chain(
-    name: &'static str,
-    at: At,
-    priority: i32,
-    rules: Vec<LastingRule>,
-) -> LastingChain {
-    LastingChain {
+pub(crate) fn chain(name: &'static str, at: At, priority: i32, rules: Vec<NftRule>) -> NftChain {
+    NftChain {
         name,
         hook: Some((at, priority)),
         is_nat: matches!(priority, DSTNAT | SRCNAT | LAST_SRCNAT),
@@ -85,8 +80,8 @@ pub fn table_owner(store: StoreId) -> String {
 }
 
 /// A table without sets.
-pub(crate) fn table(name: &'static str, store: StoreId, chains: Vec<LastingChain>) -> LastingTable {
-    LastingTable {
+pub(crate) fn table(name: &'static str, store: StoreId, chains: Vec<NftChain>) -> NftTable {
+    NftTable {
         layer: Layer::Inet,
         name,
         owner: table_owner(store),
@@ -116,7 +111,7 @@ pub(crate) fn link_local() -> [IpNetwork; 2] {
 }
 
 /// Nothing that arrives by these links may begin a connection to this namespace.
-pub(crate) fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
+pub(crate) fn closed(links: &str, why: &'static str) -> Vec<NftRule> {
     let from = || link(Source, links);
     let discovery = |kind| rule!("neighbour discovery" => from(), Term::Icmp6(kind), Accept);
     let mut rules = Vec::from(NEIGHBOURS.map(discovery));
@@ -126,7 +121,7 @@ pub(crate) fn closed(links: &str, why: &'static str) -> Vec<LastingRule> {
 }
 
 /// Translates the published ports at all addresses of the host but these.
-pub(crate) fn published(except: &[IpNetwork]) -> Vec<LastingRule> {
+pub(crate) fn published(except: &[IpNetwork]) -> Vec<NftRule> {
     let skip =
         |subnet: &IpNetwork| rule!("no published ports" => Within(Destination, *subnet), Accept);
     let mut rules: Vec<_> = except.iter().map(skip).collect();

@@ -7,7 +7,7 @@ use crate::rules::ROUTER_TABLE;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_plan::router::Forward;
 use netpipe_plan::{RouterStep, Within};
-use netpipe_sys::firewall::{Difference, Edit, Found, LastingTable, Layer, lasting};
+use netpipe_sys::firewall::{Difference, Edit, Found, Layer, NftTable, lasting};
 use netpipe_sys::netns::Netns;
 
 /// Reads a table in the namespace of this thread.
@@ -21,7 +21,7 @@ pub(crate) fn read(name: &str, with_elements: bool) -> Result<Option<Found>> {
 pub(crate) fn guard(
     within: &Within,
     netns: Option<&Netns>,
-    table: LastingTable,
+    table: NftTable,
 ) -> Result<Option<Change>> {
     let (layer, name) = (table.layer, table.name);
     let read = netns.map(|netns| netns.run(|| lasting::read_in(layer, name, false)));
@@ -37,7 +37,7 @@ pub(crate) fn guard(
 pub(crate) fn change(
     within: &Within,
     found: Option<Found>,
-    table: LastingTable,
+    table: NftTable,
     translated: Vec<IpNetwork>,
 ) -> Option<Change> {
     let name = table.name;

@@ -15,8 +15,8 @@ use crate::pretend;
 use netpipe_base::{Context as _, Result};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
-    At, Element, End, LastingChain, LastingRule, LastingTable, Layer, Set, Term, Transport, Type,
-    Value, lasting,
+    At, Element, End, Layer, NftChain, NftRule, NftTable, Set, Term, Transport, Type, Value,
+    lasting,
 };
 use netpipe_sys::netns::Netns;
 
@@ -29,7 +29,7 @@ fn element(port: &IfName) -> Element {
     Element::new(LINKS, &[Value::Link(port.to_string())], &[])
 }
 
-fn table(elements: BTreeSet<Element>) -> LastingTable {
+fn table(elements: BTreeSet<Element>) -> NftTable {
     let mut rules = Vec::new();
     for (transport, refusal) in [
         (Transport::Udp, Term::Prohibit),
@@ -38,7 +38,7 @@ fn table(elements: BTreeSet<Element>) -> LastingTable {
         let rule = |why, rest: &[Term]| {
             let to_server = Term::Within(End::Destination, DOCKERS.into());
             let terms = [&[to_server, Term::Protocol(transport as u8)], rest].concat();
-            LastingRule { why, terms }
+            NftRule { why, terms }
         };
         let to_agent = [Term::Port(transport, End::Destination, DNS), Term::Accept];
         rules.extend([
@@ -47,11 +47,11 @@ fn table(elements: BTreeSet<Element>) -> LastingTable {
             rule("the same on a kernel that cannot reject", &[Term::Drop]),
         ]);
     }
-    LastingTable {
+    NftTable {
         layer: Layer::Inet,
         name: TABLE,
         owner: "netpipe".into(),
-        chains: vec![LastingChain {
+        chains: vec![NftChain {
             name: "queries",
             hook: Some((At::Input, 0)),
             is_nat: false,

@@ -21,13 +21,13 @@ use crate::netlink::attribute::{Attributes, Writer};
 const LONGEST_REASON: usize = 110;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastingRule {
+pub struct NftRule {
     /// For the reader of `nft list ruleset`; ASCII without double quotes.
     pub why: &'static str,
     pub terms: Vec<Term>,
 }
 
-impl LastingRule {
+impl NftRule {
     /// Its reason, and a digest of its expressions and of `place`.
     pub(super) fn comment(&self, place: &[u8]) -> String {
         let mut written = Writer::default();
@@ -40,16 +40,16 @@ impl LastingRule {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastingChain {
+pub struct NftChain {
     /// No keyword of nft's, such as `dnat`: it would not read the listing back.
     pub name: &'static str,
     /// With the priority; none for a chain that is jumped to.
     pub hook: Option<(At, i32)>,
     pub is_nat: bool,
-    pub rules: Vec<LastingRule>,
+    pub rules: Vec<NftRule>,
 }
 
-impl LastingChain {
+impl NftChain {
     /// Each rule's comment. The digest covers the hook too, so the rules alone tell a table of another
     /// version.
     fn comments(&self) -> impl Iterator<Item = String> {
@@ -63,18 +63,18 @@ impl LastingChain {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LastingTable {
+pub struct NftTable {
     pub layer: Layer,
     pub name: &'static str,
     /// The table's comment.
     pub owner: String,
-    pub chains: Vec<LastingChain>,
+    pub chains: Vec<NftChain>,
     pub sets: Vec<Set>,
     /// The elements of all its sets.
     pub elements: BTreeSet<Element>,
 }
 
-impl LastingTable {
+impl NftTable {
     /// The comments of the rules of each chain that has any.
     fn comments(&self) -> BTreeMap<String, Vec<String>> {
         let chains = self.chains.iter().filter(|chain| !chain.rules.is_empty());
@@ -110,7 +110,7 @@ impl Found {
     }
 
     /// Compares as much as was read. The owner does not count.
-    pub fn difference(&self, wanted: &LastingTable) -> Option<Difference> {
+    pub fn difference(&self, wanted: &NftTable) -> Option<Difference> {
         if self.is_dormant || self.comments != wanted.comments() {
             return Some(Difference::Definition);
         }
@@ -183,7 +183,7 @@ pub fn has_layer(layer: Layer) -> bool {
 ///
 /// Some kernels cannot count connections, rewrite headers, assign helpers or reject. A rule that needs what the
 /// kernel refuses keeps its comment and does nothing, so that the table still compares as equal.
-pub fn write(table: &LastingTable) -> KernelResult<()> {
+pub fn write(table: &NftTable) -> KernelResult<()> {
     let Err(error) = write_without(table, |_| false) else {
         return Ok(());
     };
@@ -210,7 +210,7 @@ pub fn write(table: &LastingTable) -> KernelResult<()> {
 }
 
 pub(super) fn write_without(
-    table: &LastingTable,
+    table: &NftTable,
     is_refused: impl Fn(&Term) -> bool,
 ) -> KernelResult<()> {
     let changes = Changes(table.layer, table.name);
@@ -221,7 +221,7 @@ pub(super) fn write_without(
         batch.extend(changes.delete_table());
     }
     batch.push(changes.new_table(&table.owner));
-    let is_idle = |rule: &LastingRule| rule.terms.iter().any(&is_refused);
+    let is_idle = |rule: &NftRule| rule.terms.iter().any(&is_refused);
     let rules = table.chains.iter().flat_map(|chain| &chain.rules);
     let used = rules
         .filter(|rule| !is_idle(rule))
@@ -319,24 +319,24 @@ mod tests {
         pairs.iter().map(element).collect()
     }
 
-    fn table(term: Term, elements: &[(u16, &str)]) -> LastingTable {
+    fn table(term: Term, elements: &[(u16, &str)]) -> NftTable {
         let (why, terms) = ("a reason", vec![term]);
-        LastingTable {
+        NftTable {
             layer: Layer::Inet,
             name: "test",
             owner: String::new(),
-            chains: vec![LastingChain {
+            chains: vec![NftChain {
                 name: "only",
                 hook: None,
                 is_nat: false,
-                rules: vec![LastingRule { why, terms }],
+                rules: vec![NftRule { why, terms }],
             }],
             sets: vec![Set::new("links", &[Type::Port], &[Type::Link])],
             elements: links(elements).into_iter().collect(),
         }
     }
 
-    fn found(table: &LastingTable) -> Found {
+    fn found(table: &NftTable) -> Found {
         Found {
             comments: table.comments(),
             sets: Some(table.sets.iter().cloned().collect()),

@@ -60,7 +60,7 @@ use others::is_in_position;
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
 pub use helper::Helper;
-pub use lasting::{Difference, Found, LastingChain, LastingRule, LastingTable};
+pub use lasting::{Difference, Found, NftChain, NftRule, NftTable};
 pub use legacy_watch::LegacyWatch;
 pub use mentions::addresses;
 pub use nat::NatFlow;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::lasting::{self, LastingChain, LastingRule, LastingTable};
+use super::lasting::{self, NftChain, NftRule, NftTable};
 use super::rule::Family;
 use super::set::{Set, Type};
 use super::table::{At, Layer};
@@ -85,16 +85,16 @@ impl Part {
             Self::Masquerade => (At::Postrouting, true, Term::Masquerade),
         };
         let (name, _) = self.module();
-        let chain = LastingChain {
+        let chain = NftChain {
             name,
             hook: Some((at, 0)),
             is_nat,
-            rules: vec![LastingRule {
+            rules: vec![NftRule {
                 why: name,
                 terms: vec![term],
             }],
         };
-        let table = LastingTable {
+        let table = NftTable {
             layer: match self {
                 Self::Arp => Layer::Arp,
                 Self::Bridge => Layer::Bridge,

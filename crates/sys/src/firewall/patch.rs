@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::expr::stored_comment;
-use super::lasting::{self, LastingRule};
+use super::lasting::{self, NftRule};
 use super::nfsock::{Nfnetlink, is_unsupported};
 use super::set::{Edit, Element, Set, Value, write_values};
 use super::table::{At, Changes, Layer};
@@ -39,7 +39,7 @@ impl Layout {
 /// Some wanted chains and elements of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pieces {
-    pub chains: BTreeMap<String, Vec<LastingRule>>,
+    pub chains: BTreeMap<String, Vec<NftRule>>,
     pub elements: BTreeSet<Element>,
 }
 
@@ -57,7 +57,7 @@ pub struct Patch {
     /// Whether it creates or replaces the table.
     pub is_anew: bool,
     /// The chains to create, or to give other rules.
-    pub written: BTreeMap<String, Vec<LastingRule>>,
+    pub written: BTreeMap<String, Vec<NftRule>>,
     /// The existing chains that are written or deleted.
     flushed: BTreeSet<String>,
     /// The sets of ranges that are emptied first. The kernel refuses bounds that overlap, even for a moment.
@@ -65,7 +65,7 @@ pub struct Patch {
     pub edit: Edit,
 }
 
-fn comments(rules: &[LastingRule]) -> impl Iterator<Item = String> {
+fn comments(rules: &[NftRule]) -> impl Iterator<Item = String> {
     rules.iter().map(|rule| rule.comment(&[]))
 }
 

@@ -13,14 +13,14 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{Accept, Drop, Established, Translated, Within};
-use netpipe_sys::firewall::{At, LastingTable};
+use netpipe_sys::firewall::{At, NftTable};
 use netpipe_sys::static_route::StaticRoute;
 
 /// It is apart from NAT's table, which a tenant with only internal networks does not have.
 pub const TABLE: &str = "netpipe-host";
 
 /// The host's table for these attachments of its own.
-pub fn guard(store: StoreId, members: &[AttachmentRecord]) -> LastingTable {
+pub fn guard(store: StoreId, members: &[AttachmentRecord]) -> NftTable {
     // NAT would give a forwarded packet the member's address, and with it the host's place in the lists.
     let forward =
         [Source, Destination].map(|end| rule!("the host is no router" => link(end, MEMBERS), Drop));

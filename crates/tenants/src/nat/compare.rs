@@ -23,7 +23,7 @@ use netpipe_plan::router::{Forward, Item};
 use netpipe_plan::{RouterStep, Side, Step, Within};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::firewall::{Difference, Element, Found, LastingTable};
+use netpipe_sys::firewall::{Difference, Element, Found, NftTable};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, sysctl};
 
@@ -158,18 +158,13 @@ pub(crate) fn plan_ports(
     })
 }
 
-fn table(
-    ctx: &Context,
-    nat: &Nat,
-    lent: &Lent,
-    forwards: &BTreeSet<Forward>,
-) -> Result<LastingTable> {
+fn table(ctx: &Context, nat: &Nat, lent: &Lent, forwards: &BTreeSet<Forward>) -> Result<NftTable> {
     let mut table = nat.table(ctx.store_id()?, &forwarding::opened(ctx, nat, lent)?);
     table.elements.extend(forwards.iter().map(Forward::element));
     Ok(table)
 }
 
-fn change(nat: &Nat, found: Option<Found>, table: LastingTable) -> Option<Change> {
+fn change(nat: &Nat, found: Option<Found>, table: NftTable) -> Option<Change> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
     tables::change(&Within::Host, found, table, translated)
 }

@@ -17,7 +17,7 @@ use netpipe_plan::router::names::{UPLINKS, prefixed};
 use netpipe_spec::{IfName, StoreId};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, LastingChain, LastingRule, LastingTable};
+use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable};
 
 /// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
 const ENGINES: [&str; 2] = ["docker*", "podman*"];
@@ -31,7 +31,7 @@ pub struct Opened {
 }
 
 impl Nat {
-    pub fn table(&self, store: StoreId, opened: &Opened) -> LastingTable {
+    pub fn table(&self, store: StoreId, opened: &Opened) -> NftTable {
         let [_, local] = link_local();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
         let publish = published(&[loopback(), local]);
@@ -59,7 +59,7 @@ impl Nat {
             guard,
         ];
         chains.extend(between);
-        LastingTable {
+        NftTable {
             sets: [PortMap::sets(), tunnels::sets()].concat(),
             ..table(NAT_TABLE, store, chains)
         }
@@ -76,7 +76,7 @@ impl Nat {
         bridges.map(|(link, subnet)| (link.as_str(), *subnet))
     }
 
-    fn raw(&self) -> Vec<LastingRule> {
+    fn raw(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
         for end in [Source, Destination] {
             for name in self.links() {
@@ -92,7 +92,7 @@ impl Nat {
         rules
     }
 
-    fn forward(&self, opened: &Opened) -> Vec<LastingRule> {
+    fn forward(&self, opened: &Opened) -> Vec<NftRule> {
         let mut rules = vec![
             rule!("answers" => Term::Established, Accept),
             rule!("published ports" => Translated, Accept),
@@ -134,7 +134,7 @@ impl Nat {
         rules
     }
 
-    fn ipv6_of_containers(&self, routes: &BTreeSet<IfName>) -> Vec<LastingRule> {
+    fn ipv6_of_containers(&self, routes: &BTreeSet<IfName>) -> Vec<NftRule> {
         let routes = routes.iter().map(IfName::as_str);
         let all = self.links().into_iter().chain(ENGINES).chain(routes);
         all.map(|name| rule!("containers" => ipv6(), link(Source, name), Accept))
@@ -142,7 +142,7 @@ impl Nat {
     }
 
     /// The rules for IPv6 from one bridge to another, which `forward` cannot tell from bridged frames.
-    fn between_bridges(&self, routes: &BTreeSet<IfName>) -> LastingChain {
+    fn between_bridges(&self, routes: &BTreeSet<IfName>) -> NftChain {
         let mut rules = vec![
             rule!("answers" => Term::Established, Accept),
             rule!("published ports" => Translated, Accept),
@@ -158,7 +158,7 @@ impl Nat {
         branch("between_bridges", rules)
     }
 
-    fn translate(&self) -> Vec<LastingRule> {
+    fn translate(&self) -> Vec<NftRule> {
         let mut rules = vec![rule!("way out" => link(Source, UPLINKS), Masquerade)];
         for (bridge, subnet) in self.bridges() {
             let own = || Within(Source, subnet);

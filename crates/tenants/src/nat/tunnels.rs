@@ -9,7 +9,7 @@ use crate::rules::{branch, rule};
 use netpipe_spec::Encap;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Drop};
-use netpipe_sys::firewall::{Element, Family, Field, LastingChain, Set, Transport, Type, Value};
+use netpipe_sys::firewall::{Element, Family, Field, NftChain, Set, Transport, Type, Value};
 
 /// The protocol and port of each tunnel over UDP.
 const PORTS: &str = "tunnel_ports";
@@ -32,7 +32,7 @@ pub(crate) fn sets() -> Vec<Set> {
 }
 
 /// The rules for packets that have been translated.
-pub(crate) fn chain() -> LastingChain {
+pub(crate) fn chain() -> NftChain {
     let why = "no container sends into a tunnel";
     let mut rules = vec![rule!(why => Term::In(PROTOCOLS.into(), vec![Field::Protocol]), Drop)];
     for family in Family::ALL {

@@ -13,7 +13,7 @@ use netpipe_registry::fabric::Hosts;
 use netpipe_spec::{Protocol, StoreId, TenantName};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Jump, Within};
-use netpipe_sys::firewall::{At, Connection, LastingChain, LastingRule, LastingTable, Mark};
+use netpipe_sys::firewall::{At, Connection, Mark, NftChain, NftRule, NftTable};
 use netpipe_sys::static_route::StaticRoute;
 
 pub const TABLE: &str = "netpipe-ingress";
@@ -37,7 +37,7 @@ fn overlay(end: End) -> Term {
 }
 
 /// Lets the packets pass the router's check of sources that [`TABLE`] has marked. No mark enters a namespace.
-pub(crate) fn exemption() -> LastingRule {
+pub(crate) fn exemption() -> NftRule {
     rule!("clients at other hosts' ports" => overlay(Source), Term::Mark(Mark::Is(OUTSIDE)), Accept)
 }
 
@@ -99,7 +99,7 @@ impl Networks {
         tenant: &TenantName,
         hosts: &Hosts,
         store: StoreId,
-    ) -> Option<LastingTable> {
+    ) -> Option<NftTable> {
         let own = self.overlay.as_ref()?;
         // An address of the tenant is never behind the uplink, not even a free one.
         let (outside, mark) = (Mark::SourceBehind(UPLINK), Mark::Set(OUTSIDE));
@@ -130,12 +130,12 @@ impl Networks {
     }
 }
 
-fn answers() -> LastingRule {
+fn answers() -> NftRule {
     let answer = Term::Connection(Connection::SentBy(Destination));
     rule!("the way back" => answer, is_from_outside(), Term::Mark(Mark::FromConnection), Accept)
 }
 
-fn arriving(senders: &'static str) -> Vec<LastingRule> {
+fn arriving(senders: &'static str) -> Vec<NftRule> {
     let sent = || Term::Connection(Connection::SentBy(Source));
     let next_hops = names::prefixed(names::next_hop(0, false), names::NEXT_HOPS);
     let mut rules = vec![
@@ -148,7 +148,7 @@ fn arriving(senders: &'static str) -> Vec<LastingRule> {
     rules
 }
 
-fn senders(own: &Overlay, hosts: &Hosts) -> LastingChain {
+fn senders(own: &Overlay, hosts: &Hosts) -> NftChain {
     let note = |number| {
         let from = Term::Mark(Mark::SentFrom(names::host_mac(number)));
         rule!("a host" => from, Term::Connection(Connection::SetMark(mark_of(number))), Accept)
@@ -160,7 +160,7 @@ fn senders(own: &Overlay, hosts: &Hosts) -> LastingChain {
 
 /// A client may use one port of its own towards two hosts. At one backend, both connections then have the same ends.
 /// In zones of their own they stay apart, and the kernel gives the second another port.
-fn zones(own: &Overlay, hosts: &Hosts) -> LastingChain {
+fn zones(own: &Overlay, hosts: &Hosts) -> NftChain {
     let zone = |number| {
         let from = Term::Mark(Mark::SentFrom(names::host_mac(number)));
         rule!("a host" => from, Term::Mark(Mark::ClientZone(number)), Accept)
@@ -171,7 +171,7 @@ fn zones(own: &Overlay, hosts: &Hosts) -> LastingChain {
 
 /// The host's loopback and its containers have the same addresses on all hosts, so a backend could not tell their
 /// connections apart.
-fn translate(own: &Overlay) -> Vec<LastingRule> {
+fn translate(own: &Overlay) -> Vec<NftRule> {
     let ends = [Term::Masquerade, Term::Snat6(own_clients(own.number))];
     let rule = |(ipv6, end)| {
         let from = Within(Source, names::uplinks(ipv6));

@@ -4,7 +4,7 @@
 use crate::rules::{branch, rule};
 use crate::served::Networks;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{Group, LastingChain, Set, Term, Transport, Type};
+use netpipe_sys::firewall::{Group, NftChain, Set, Term, Transport, Type};
 
 /// The chain of a router's table whose rules drop the connections above the limit.
 pub const CHAIN: &str = "connections";
@@ -25,7 +25,7 @@ impl Networks {
     }
 
     /// The chain for a tenant's new connections, and the set in which it counts.
-    pub(crate) fn limit(&self, tenant: &TenantName) -> (LastingChain, Set) {
+    pub(crate) fn limit(&self, tenant: &TenantName) -> (NftChain, Set) {
         let most = self.max_connections(tenant);
         let (set, (groups, each)) = (Set::dynamic("groups", Type::Number), groups(most));
         let too_many = Term::TooMany(set.name.clone(), Group::InTurn(groups), each);

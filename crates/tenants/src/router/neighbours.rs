@@ -11,7 +11,7 @@ use netpipe_plan::router::names::NEIGHBOUR_MAC;
 use netpipe_spec::{NetworkSpec, StoreId};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Within};
-use netpipe_sys::firewall::{At, LastingTable, Layer};
+use netpipe_sys::firewall::{At, Layer, NftTable};
 
 pub const NEIGHBOURS_TABLE: &str = "netpipe-neighbours";
 
@@ -19,7 +19,7 @@ pub const NEIGHBOURS_TABLE: &str = "netpipe-neighbours";
 pub(crate) fn tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
-) -> [LastingTable; 2] {
+) -> [NftTable; 2] {
     let (mut inside, mut gateways, mut answers) = (Vec::new(), Vec::new(), Vec::new());
     for spec in routed {
         let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
@@ -49,7 +49,7 @@ pub(crate) fn tables<'s>(
         FILTER,
         [gateways, answers].concat(),
     )];
-    let arp = LastingTable {
+    let arp = NftTable {
         layer: Layer::Arp,
         ..table(NEIGHBOURS_TABLE, store, answers)
     };

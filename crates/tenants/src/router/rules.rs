@@ -14,7 +14,7 @@ use netpipe_plan::router::{Overlay, PortMap};
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, Helper, LastingChain, LastingTable, Set};
+use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set};
 
 /// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
 /// answers without a look at them.
@@ -23,8 +23,8 @@ pub(crate) fn router_table(
     (translated, internal): (&[IpNetwork], &[IpNetwork]),
     (private, helpers): (Option<Ipv4Addr>, &[Helper]),
     overlay: Option<&Overlay>,
-    (limit, groups): (LastingChain, Set),
-) -> LastingTable {
+    (limit, groups): (NftChain, Set),
+) -> NftTable {
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
     let mut source = Vec::from_iter(overlay.and_then(transport::wanted::unchecked));
     source.extend(overlay.map(|_| ingress::exemption()));
@@ -81,7 +81,7 @@ pub(crate) fn router_table(
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
     ];
-    LastingTable {
+    NftTable {
         sets: [PortMap::sets(), vec![groups]].concat(),
         ..table(ROUTER_TABLE, store, chains)
     }

@@ -13,7 +13,7 @@ use crate::{exit, transport};
 use netpipe_plan::router::port::{port_of, route};
 use netpipe_plan::router::{Item, Tunnel, names};
 use netpipe_spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
-use netpipe_sys::firewall::{LastingTable, Term};
+use netpipe_sys::firewall::{NftTable, Term};
 
 /// A veth pair between a router and the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,9 +65,9 @@ pub struct Router {
     pub outside: BTreeSet<Item>,
     /// The subnets with outbound access.
     pub translated: Vec<IpNetwork>,
-    pub table: LastingTable,
+    pub table: NftTable,
     /// Its other tables, which have no elements.
-    pub guards: Vec<LastingTable>,
+    pub guards: Vec<NftTable>,
 }
 
 impl Router {
@@ -193,7 +193,7 @@ impl Networks {
         outside.extend(route);
     }
 
-    fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<LastingTable> {
+    fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
         let specs = self.networks_of(tenant).map(|(_, spec)| spec);
         let routed = specs.filter(|spec| spec.is_routed() && !spec.layer2);
         let mut all = Vec::from(neighbours::tables(store, routed));

@@ -16,8 +16,7 @@ use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Established, Jump};
 use netpipe_sys::firewall::Transport::{Tcp, Udp};
 use netpipe_sys::firewall::{
-    At, Element, Family, Field, Group, LastingChain, LastingRule, LastingTable, Layer, Set, Type,
-    Value,
+    At, Element, Family, Field, Group, Layer, NftChain, NftRule, NftTable, Set, Type, Value,
 };
 
 /// The priority that the host's table gives to the VXLAN packets that it admits. A router cannot see their sender,
@@ -49,12 +48,12 @@ pub struct Surroundings {
 
 const SENDS_AS_HOST: &str = "no container sends as a host";
 
-fn lan() -> LastingRule {
+fn lan() -> NftRule {
     rule!("a LAN of the fabric" => Term::In(LANS.into(), vec![Field::Link(Source)]), Accept)
 }
 
 /// Drops packets that come by another link than leads to their sender. In a LAN, any of the host's cards may get them.
-fn forged() -> LastingChain {
+fn forged() -> NftChain {
     let why = "nobody sends as a host";
     let rules = vec![
         lan(),
@@ -67,7 +66,7 @@ fn forged() -> LastingChain {
 }
 
 /// Drops packets that the host has routed from containers' links.
-fn routed() -> LastingChain {
+fn routed() -> NftChain {
     let names = [UPLINKS, "veth*"].map(|name| link(Source, name));
     let kinds = ["bridge", "openvswitch"].map(|kind| Term::LinkKind(Source, kind));
     let links = names.into_iter().chain(kinds);
@@ -86,7 +85,7 @@ fn to_host(family: Family) -> Term {
 }
 
 /// A rule for the fabric's packets. None for WireGuard, which proves its senders itself.
-fn fabric_rule(overlay: &Overlay, why: &'static str, more: &[Term]) -> Option<LastingRule> {
+fn fabric_rule(overlay: &Overlay, why: &'static str, more: &[Term]) -> Option<NftRule> {
     let packets = match overlay.transport {
         Transport::Wireguard => return None,
         Transport::Vxlan => [
@@ -99,11 +98,11 @@ fn fabric_rule(overlay: &Overlay, why: &'static str, more: &[Term]) -> Option<La
         ],
     };
     let terms = [&packets, more].concat();
-    Some(LastingRule { why, terms })
+    Some(NftRule { why, terms })
 }
 
 /// A router's rule for VXLAN that arrives while the host's table is gone. GRE knows its senders without it.
-pub(crate) fn unchecked(overlay: &Overlay) -> Option<LastingRule> {
+pub(crate) fn unchecked(overlay: &Overlay) -> Option<NftRule> {
     let (from, unchecked) = (link(Source, TUNNELS), Term::NotPriority(CHECKED));
     let rule = rule!("the host has not checked the sender" => from, unchecked, Drop);
     (overlay.transport == Transport::Vxlan).then_some(rule)
@@ -111,7 +110,7 @@ pub(crate) fn unchecked(overlay: &Overlay) -> Option<LastingRule> {
 
 /// The same rule for the router's bridges. Another transport has an empty table, which replaces that of the
 /// host's earlier fabric.
-pub(crate) fn bridge_table(overlay: &Overlay, store: StoreId) -> LastingTable {
+pub(crate) fn bridge_table(overlay: &Overlay, store: StoreId) -> NftTable {
     let source = |rule| chain("source", At::Prerouting, RAW, vec![rule]);
     let mut chains = Vec::from_iter(unchecked(overlay).map(source));
     if !chains.is_empty() {
@@ -120,14 +119,14 @@ pub(crate) fn bridge_table(overlay: &Overlay, store: StoreId) -> LastingTable {
         let own = rule!("errors for frames that are too big" => link(Destination, TUNNELS), Term::SetPriority(CHECKED));
         chains.push(chain("leaving", At::Postrouting, FILTER, vec![own]));
     }
-    LastingTable {
+    NftTable {
         layer: Layer::Bridge,
         ..table(ROUTER_TABLE, store, chains)
     }
 }
 
 /// A router's rule for the time in which the host's table is gone, and another table's NAT is not.
-pub(crate) fn sent_by_tenant(overlay: &Overlay) -> Option<LastingRule> {
+pub(crate) fn sent_by_tenant(overlay: &Overlay) -> Option<NftRule> {
     let terms = [link(Destination, UPLINK), Drop];
     fabric_rule(overlay, SENDS_AS_HOST, &terms)
 }
@@ -138,7 +137,7 @@ pub fn host_table(
     hosts: &Hosts,
     around: &Surroundings,
     store: StoreId,
-) -> LastingTable {
+) -> NftTable {
     let family = Family::of(overlay.local);
     let senders = addresses("hosts", family);
     let (forged, routed) = (forged(), routed());
@@ -193,7 +192,7 @@ pub fn host_table(
         routed,
         services,
     ];
-    LastingTable {
+    NftTable {
         sets,
         elements,
         ..table(TRANSPORT_TABLE, store, chains)
@@ -202,7 +201,7 @@ pub fn host_table(
 
 /// The rules for a tenant's packets to another host. Only that host knows which of its ports are published, so
 /// these rules mark the packets, and its `input` drops them. Hosts of earlier releases know no such mark.
-fn services(overlay: &Overlay, around: &Surroundings) -> LastingChain {
+fn services(overlay: &Overlay, around: &Surroundings) -> NftChain {
     let ports = around.store_ports.into_iter().flatten();
     let ports = ports.chain([around.control_port]).map(|port| (Tcp, port));
     let closed = |(protocol, port)| rule!("the fabric's ports" => Term::Port(protocol, Destination, port), Drop);
@@ -221,7 +220,7 @@ fn input(
     senders: &Set,
     around: &Surroundings,
     sets: &mut Vec<Set>,
-) -> Vec<LastingRule> {
+) -> Vec<NftRule> {
     let family = Family::of(overlay.local);
     let is_host = Term::In(senders.name.clone(), vec![Field::Address(family, Source)]);
     let admit = [is_host, Term::SetPriority(CHECKED), Accept];

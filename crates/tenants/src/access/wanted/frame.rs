@@ -15,7 +15,7 @@ use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::patch::{Layout, Pieces};
-use netpipe_sys::firewall::{At, Connection, Family, Field, LastingRule, Set, Term};
+use netpipe_sys::firewall::{At, Connection, Family, Field, NftRule, Set, Term};
 
 const BASE: &str = "forward";
 const LEAVING: &str = "leaving";
@@ -95,7 +95,7 @@ pub fn frame(
 
 /// Leaves only the connections whose server is behind this router. No rule accepts a packet because its connection
 /// is established, so a change of a list takes effect at once.
-fn sorting() -> Vec<LastingRule> {
+fn sorting() -> Vec<NftRule> {
     let related = || Term::Connection(Connection::Related);
     let errors = |family| rule!("errors" => related(), Term::Protocol(icmp(family)), Term::Accept);
     let mut rules = Vec::from(Family::ALL.map(errors));
@@ -128,7 +128,7 @@ fn sorting() -> Vec<LastingRule> {
     rules
 }
 
-fn own_lists(direction: Direction) -> [LastingRule; 2] {
+fn own_lists(direction: Direction) -> [NftRule; 2] {
     Family::ALL.map(|family| {
         let key = vec![Field::Peer(family, direction.guarded())];
         rule!("a container's list" => Term::VerdictMap(list_map(direction, family).name, key))

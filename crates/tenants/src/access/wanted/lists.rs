@@ -19,7 +19,7 @@ use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::patch::{Pieces, Seen};
 use netpipe_sys::firewall::{
-    Connection, Element, Family, Field, LastingRule, Set, Term, Type, Value, Verdict,
+    Connection, Element, Family, Field, NftRule, Set, Term, Type, Value, Verdict,
 };
 
 /// How long an address is kept after an answer of DNS. Clients use answers long after their TTL.
@@ -150,7 +150,7 @@ pub(super) fn compile(
     tenant: (&Networks, &TenantName),
     (inbound, outbound): (Option<&InList>, Option<&OutList>),
     family: Family,
-) -> Vec<(Direction, Vec<LastingRule>)> {
+) -> Vec<(Direction, Vec<NftRule>)> {
     let inbound = inbound.map(|list| {
         (
             Direction::In,
@@ -159,7 +159,7 @@ pub(super) fn compile(
         )
     });
     let outbound = outbound.map(|list| (Direction::Out, list.watch, outbound_rules(list, family)));
-    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<LastingRule>)| {
+    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<NftRule>)| {
         let end = Ending {
             direction,
             is_watched,
@@ -170,10 +170,10 @@ pub(super) fn compile(
     inbound.into_iter().chain(outbound).map(ended).collect()
 }
 
-fn allow(why: &'static str, parts: &[&[Term]]) -> LastingRule {
+fn allow(why: &'static str, parts: &[&[Term]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(Term::Accept);
-    LastingRule { why, terms }
+    NftRule { why, terms }
 }
 
 fn to_ports(ports: Ports) -> Vec<Term> {
@@ -242,11 +242,7 @@ fn clients(
     }
 }
 
-fn inbound_rules(
-    tenant: (&Networks, &TenantName),
-    list: &InList,
-    family: Family,
-) -> Vec<LastingRule> {
+fn inbound_rules(tenant: (&Networks, &TenantName), list: &InList, family: Family) -> Vec<NftRule> {
     let (mut rules, mut pings) = (Vec::new(), Vec::new());
     for entry in &list.entries {
         for client in entry
@@ -270,7 +266,7 @@ fn inbound_rules(
     rules
 }
 
-fn outbound_rules(list: &OutList, family: Family) -> Vec<LastingRule> {
+fn outbound_rules(list: &OutList, family: Family) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
         let ports = entry.ports.map(to_ports).unwrap_or_default();
@@ -290,7 +286,7 @@ fn outbound_rules(list: &OutList, family: Family) -> Vec<LastingRule> {
 }
 
 /// The mark keeps a connection when its learnt address expires.
-fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [LastingRule; 2] {
+fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [NftRule; 2] {
     let digest = Digest::of(&domain.to_string());
     let mark = digest.0[0] | BY_NAME;
     // Whoever controls one name below the domain could point it at the LAN.

@@ -9,9 +9,7 @@ use crate::ports::ingress;
 use crate::rules::rule;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::timed::Counted;
-use netpipe_sys::firewall::{
-    Family, Field, LastingRule, Set, Term, Transport, Type, Value, Verdict,
-};
+use netpipe_sys::firewall::{Family, Field, NftRule, Set, Term, Transport, Type, Value, Verdict};
 
 /// How long a pair is kept after its last packet.
 pub const NOTED_FOR: Duration = Duration::from_secs(SECONDS as u64);
@@ -99,7 +97,7 @@ impl Ending {
         Set::name_for(&format!("{verb}-{}", self.direction.word()), family)
     }
 
-    fn rules(self, family: Family) -> Vec<LastingRule> {
+    fn rules(self, family: Family) -> Vec<NftRule> {
         let note = Verdict::Jump(format!("note-{}", self.chain(family)));
         let mut rules = vec![rule!("no entry" => Term::Count, Term::Verdict(note))];
         let reset = rule!("ends the connection" => Term::Protocol(TCP), Term::Reset);
@@ -118,7 +116,7 @@ impl Ending {
     }
 
     /// The rules that note a pair, unless it is new and its list has noted too many.
-    fn noting(self, family: Family, from_outside: u32) -> Vec<LastingRule> {
+    fn noting(self, family: Family, from_outside: u32) -> Vec<NftRule> {
         let kind = from_outside
             | if self.direction == Direction::Out {
                 OUT
@@ -148,7 +146,7 @@ impl Ending {
                 ("note", vec![Term::Note(set, key, SECONDS)]),
             ] {
                 let terms = [class.clone(), terms].concat();
-                rules.push(LastingRule { why, terms });
+                rules.push(NftRule { why, terms });
             }
         }
         rules
@@ -156,13 +154,13 @@ impl Ending {
 }
 
 /// The chains that decide a packet's fate.
-pub(super) fn ending_chains() -> BTreeMap<String, Vec<LastingRule>> {
+pub(super) fn ending_chains() -> BTreeMap<String, Vec<NftRule>> {
     let chain = |(end, family): (Ending, Family)| (end.chain(family), end.rules(family));
     ends().map(chain).collect()
 }
 
 /// The chains that only note it.
-pub(super) fn noting_chains() -> BTreeMap<String, Vec<LastingRule>> {
+pub(super) fn noting_chains() -> BTreeMap<String, Vec<NftRule>> {
     let mut all = BTreeMap::new();
     for (end, family) in ends() {
         let (name, mut rules) = (format!("note-{}", end.chain(family)), Vec::new());

@@ -12,8 +12,8 @@ use netpipe_sys::exit_rule::MARK;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Jump, Translated};
 use netpipe_sys::firewall::{
-    At, Connection, Element, Family, Field, LastingChain, LastingRule, LastingTable, Set,
-    Transport, Type, Value,
+    At, Connection, Element, Family, Field, NftChain, NftRule, NftTable, Set, Transport, Type,
+    Value,
 };
 
 pub const TABLE: &str = "netpipe-exit";
@@ -43,15 +43,15 @@ pub fn uplink_of(element: &Element) -> Option<&str> {
     }
 }
 
-fn others() -> LastingRule {
+fn others() -> NftRule {
     rule!("no tenant with an exit" => Term::NotIn(TENANTS.into(), vec![Field::Link(Source)]), Accept)
 }
 
-fn answers() -> LastingRule {
+fn answers() -> NftRule {
     rule!("answers of published ports" => Term::Connection(Connection::SentBy(Destination)), Accept)
 }
 
-fn ports() -> LastingRule {
+fn ports() -> NftRule {
     rule!("published ports" => Translated, Jump(ON_HOST))
 }
 
@@ -65,7 +65,7 @@ fn from(tenant: &Outbound) -> Term {
 
 /// Marks the packets that the tenant's own routing table is for. Those that arrive by the exit get the mark too,
 /// because `rp_filter` looks up their way back.
-fn steer(all: &[Outbound]) -> Vec<LastingRule> {
+fn steer(all: &[Outbound]) -> Vec<NftRule> {
     let mark = || Term::AddMark(MARK);
     let arrival = |tenant: &Outbound| {
         let by = link(Source, tenant.bound()?.link.as_str());
@@ -85,7 +85,7 @@ fn steer(all: &[Outbound]) -> Vec<LastingRule> {
 }
 
 /// Stops everything that is not about to leave by the exit, whatever has routed it.
-fn forward(all: &[Outbound]) -> Vec<LastingRule> {
+fn forward(all: &[Outbound]) -> Vec<NftRule> {
     let (tcp, (offset, bit)) = (Term::Protocol(Transport::Tcp as u8), SYN);
     let syn = Term::Bits(offset, vec![bit], vec![bit]);
     // A VPN's link is narrower than the container's, and many servers never learn that.
@@ -98,7 +98,7 @@ fn forward(all: &[Outbound]) -> Vec<LastingRule> {
         terms.extend(tenant.bound().map(|it| link(Destination, it.link.as_str())));
         terms.push(Accept);
         let why = "the exit";
-        rules.push(LastingRule { why, terms });
+        rules.push(NftRule { why, terms });
     }
     rules.extend([
         rule!("only by the exit" => came_by_exit(), Drop),
@@ -110,7 +110,7 @@ fn forward(all: &[Outbound]) -> Vec<LastingRule> {
     rules
 }
 
-fn translate(all: &[Outbound]) -> LastingChain {
+fn translate(all: &[Outbound]) -> NftChain {
     let snat = |tenant: &Outbound| {
         let snat = match tenant.way.as_ref().ok()?.source {
             IpAddr::V4(ip) => Term::Snat(ip),
@@ -120,14 +120,14 @@ fn translate(all: &[Outbound]) -> LastingChain {
     };
     let rules = [others(), ports()].into_iter();
     let rules = rules.chain(all.iter().filter_map(snat)).collect();
-    LastingChain {
+    NftChain {
         is_nat: true,
         ..chain("translate", At::Postrouting, FIRST_SRCNAT, rules)
     }
 }
 
 /// Stops a connection that has another translation, and all of them once the host has lost the address.
-fn leaving() -> Vec<LastingRule> {
+fn leaving() -> Vec<NftRule> {
     // The kernel's neighbour discovery on an uplink seems to have come by that link.
     let inward = rule!("to a router" => link(Destination, UPLINKS), Accept);
     let mut rules = vec![others(), inward, answers(), ports()];
@@ -141,14 +141,14 @@ fn leaving() -> Vec<LastingRule> {
 }
 
 /// Accepts the packets for this host's own containers, which do not leave it.
-fn on_host(nat: &Nat) -> Vec<LastingRule> {
+fn on_host(nat: &Nat) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
     let all = BTreeSet::from_iter(bridges.chain([UPLINKS, "docker*", "br-*", "podman*"]));
     let accept = |name| rule!("containers of this host" => link(Destination, name), Accept);
     all.into_iter().map(accept).collect()
 }
 
-pub fn table(all: &[Outbound], nat: &Nat, store: StoreId) -> LastingTable {
+pub fn table(all: &[Outbound], nat: &Nat, store: StoreId) -> NftTable {
     let is_tenants = Term::In(TENANTS.into(), vec![Field::Link(Source)]);
     let unseal =
         rule!("these frames are not forwarded without this table" => is_tenants, Term::TakeAsOwn);

@@ -8,7 +8,7 @@ use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::patch::{Layout, Pieces};
 use netpipe_sys::firewall::{
-    At, Element, Family, Field, LastingRule, Set, Term, Transport, Type, Value, Verdict,
+    At, Element, Family, Field, NftRule, Set, Term, Transport, Type, Value, Verdict,
 };
 
 const CHOOSE: &str = "choose";
@@ -59,7 +59,7 @@ fn way(maps: Maps) -> Term {
 }
 
 /// Translates to one of the first so many backends of a packet's front.
-fn draw(why: &'static str, count: u32) -> impl Iterator<Item = LastingRule> {
+fn draw(why: &'static str, count: u32) -> impl Iterator<Item = NftRule> {
     Maps::all().map(move |maps| {
         let key = [maps.fields(), vec![Field::Random(count)]].concat();
         let dnat = match maps.has_ports() {
@@ -78,7 +78,7 @@ pub fn frame() -> Pieces {
         terms.push(Term::MarkMap(maps.counts().name, maps.fields()));
         terms.push(Term::VerdictMap(chains().name, vec![Field::Mark]));
         let why = "the number of backends";
-        LastingRule { why, terms }
+        NftRule { why, terms }
     };
     // A change may come between a packet's two lookups, and leave its position empty.
     let choose = Maps::all().map(count).chain(draw("amid a change", 1));
@@ -98,7 +98,7 @@ pub fn frame() -> Pieces {
 }
 
 /// The chain for the fronts with so many backends, and the element that leads to it with its map.
-pub fn spreading(count: u32) -> ((String, Vec<LastingRule>), (Set, Element)) {
+pub fn spreading(count: u32) -> ((String, Vec<NftRule>), (Set, Element)) {
     let mut rules = vec![rule!("the mark was the number" => Term::ClearMark)];
     if count == 0 {
         let tcp = Term::Protocol(Transport::Tcp as u8);
