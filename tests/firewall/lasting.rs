@@ -8,8 +8,8 @@ use std::time::Duration;
 use netpipe::router::{Forward, PortMap};
 use netpipe::sys::conntrack::{self, Flow};
 use netpipe::sys::firewall::{
-    At, Difference, Edit, Element, End, Family, Field, NftChain, NftRule, NftTable, Set, Term,
-    Transport, Type, Value, Verdict, has_other_tables, lasting,
+    At, Difference, Edit, Element, End, Family, Field, Layer, NftChain, NftRule, NftTable,
+    SeenTable, Set, Term, Transport, Type, Value, Verdict, has_other_tables,
 };
 
 use crate::host::{assert_pings, inside, on_a_new_host, routed, sh, shell};
@@ -62,7 +62,8 @@ fn table() -> NftTable {
     ];
     let to_ports = vec![vec![Term::ToLocal, Jump("published")]];
     NftTable {
-        layer: netpipe::sys::firewall::Layer::Inet,
+        layer: Layer::Inet,
+        is_patched: false,
         sets: PortMap::sets(),
         elements: some_forwards().iter().map(Forward::element).collect(),
         name: NAME,
@@ -103,13 +104,13 @@ fn some_forwards() -> BTreeSet<Forward> {
 }
 
 fn is_there(table: &NftTable) -> bool {
-    lasting::read(NAME, true)
+    SeenTable::read(Layer::Inet, NAME, true)
         .unwrap()
         .is_some_and(|found| found.difference(table).is_none())
 }
 
 fn published() -> BTreeSet<Forward> {
-    let elements = lasting::read(NAME, true)
+    let elements = SeenTable::read(Layer::Inet, NAME, true)
         .unwrap()
         .unwrap_or_default()
         .elements;
@@ -130,10 +131,10 @@ const RELOAD: &str = r#"saved=$(nft list ruleset); nft flush ruleset; echo "$sav
 fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
     on_a_new_host(|| {
         let (table, forwards) = (table(), some_forwards());
-        assert_eq!(lasting::read(NAME, false), Ok(None));
+        assert_eq!(SeenTable::read(Layer::Inet, NAME, false), Ok(None));
         assert_eq!(published(), BTreeSet::new());
-        assert_eq!(lasting::delete(NAME), Ok(false));
-        lasting::write(&table).unwrap();
+        assert_eq!(NftTable::delete(NAME), Ok(false));
+        table.write().unwrap();
         assert!(is_there(&table) && !has_other_tables().unwrap());
         let listed = sh("nft list ruleset");
         for line in [
@@ -149,7 +150,10 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         assert_eq!(sh("nft list ruleset"), listed);
         assert!(is_there(&table));
         assert_eq!(
-            lasting::read(NAME, false).unwrap().unwrap().owner,
+            SeenTable::read(Layer::Inet, NAME, false)
+                .unwrap()
+                .unwrap()
+                .owner,
             Some(table.owner.clone())
         );
         assert_eq!(published(), forwards);
@@ -162,14 +166,14 @@ fn nft_saves_and_restores_a_table_and_every_other_change_is_seen() {
         ] {
             sh(&format!("nft {change}"));
             assert!(!is_there(&table), "{change}");
-            lasting::write(&table).unwrap();
+            table.write().unwrap();
             assert!(is_there(&table), "{change}");
         }
         let (mut later, mut wider) = (table.clone(), table);
         later.chains[3].hook = Some((At::Forward, 1));
         wider.chains[3].rules[0].terms.remove(0);
         assert!(!is_there(&later) && !is_there(&wider));
-        assert_eq!(lasting::delete(NAME), Ok(true));
+        assert_eq!(NftTable::delete(NAME), Ok(true));
         assert_eq!(sh("nft list ruleset"), "");
     });
 }
@@ -184,18 +188,19 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
         let many: Vec<_> = (1..=20_000).map(|port| Forward { port, ..first }).collect();
         let all: BTreeSet<_> = many.iter().copied().collect();
         table.elements = all.iter().map(Forward::element).collect();
-        lasting::write(&table).unwrap();
+        table.write().unwrap();
         assert!(is_there(&table));
 
         let mut broken = table.clone();
         let rules = vec![vec![Term::Jump("nowhere")]; 600];
         broken.chains.push(chain("broken", None, rules));
         broken.elements.clear();
-        let refused = lasting::write(&broken).unwrap_err();
+        let refused = broken.write().unwrap_err();
         assert_eq!(refused.errno, libc::ENOENT);
         let absent = Forward { port: 0, ..first };
         assert!(
-            lasting::edit(NAME, &edit(&[first, absent], &[]))
+            edit(&[first, absent], &[])
+                .apply(NAME, false)
                 .unwrap_err()
                 .is_absent()
         );
@@ -203,8 +208,8 @@ fn large_changes_apply_as_a_whole_or_not_at_all() {
         assert!(published() == all);
 
         let moved = forward(Some("fd02::1"), Transport::Udp, 1, "[fd01::3]:7");
-        lasting::edit(NAME, &edit(&many, &[moved])).unwrap();
-        lasting::edit(NAME, &Edit::default()).unwrap();
+        edit(&many, &[moved]).apply(NAME, false).unwrap();
+        Edit::default().apply(NAME, false).unwrap();
         assert_eq!(published(), BTreeSet::from([moved]));
     });
 }
@@ -226,7 +231,8 @@ fn table_of_sets() -> NftTable {
         )],
     ];
     NftTable {
-        layer: netpipe::sys::firewall::Layer::Inet,
+        layer: Layer::Inet,
+        is_patched: false,
         name: NAME,
         owner: "netpipe:store".into(),
         chains: vec![
@@ -274,7 +280,7 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
     on_a_new_host(|| {
         let (near, _far) = (routed("in0", 1), routed("out0", 2));
         let before = table_of_sets();
-        lasting::write(&before).unwrap();
+        before.write().unwrap();
         assert!(is_there(&before));
         let listed = sh("nft list ruleset");
         for line in [
@@ -305,22 +311,22 @@ fn an_edit_of_one_element_leaves_rules_counters_and_other_elements_alone() {
         let mut after = before.clone();
         after.elements.remove(&verdict(Verdict::Accept));
         after.elements.insert(verdict(Verdict::Jump("stop".into())));
-        let found = lasting::read(NAME, true).unwrap().unwrap();
+        let found = SeenTable::read(Layer::Inet, NAME, true).unwrap().unwrap();
         let Some(Difference::Elements(edit)) = found.difference(&after) else {
             panic!("more than elements differs");
         };
         assert_eq!((edit.gone.len(), edit.new.len()), (1, 1));
-        lasting::edit(NAME, &edit).unwrap();
+        edit.apply(NAME, false).unwrap();
         assert!(is_there(&after));
         assert_pings(&near, &["fd02::2"], false);
         let (gone, new) = (edit.new, edit.gone);
-        lasting::edit(NAME, &Edit { gone, new }).unwrap();
+        Edit { gone, new }.apply(NAME, false).unwrap();
         assert!(is_there(&before));
         assert_pings(&near, &["fd02::2"], true);
         assert_eq!(rules(), counted);
 
         sh("nft delete set inet netpipe-test flows");
-        let found = lasting::read(NAME, true).unwrap().unwrap();
+        let found = SeenTable::read(Layer::Inet, NAME, true).unwrap().unwrap();
         assert_eq!(found.difference(&before), Some(Difference::Definition));
     });
 }
@@ -337,7 +343,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
     on_a_new_host(|| {
         let (near, far) = (routed("in0", 1), routed("out0", 2));
         assert_pings(&far, &["10.1.0.2", "fd01::2"], true);
-        lasting::write(&table()).unwrap();
+        table().write().unwrap();
         let listen = |namespace| inside(namespace, || TcpListener::bind("[::]:80").unwrap());
         let (inner, outer) = (listen(&near), listen(&far));
         assert_eq!(seen(&near, "10.2.0.2:80", &outer), "10.2.0.1");
@@ -370,7 +376,7 @@ fn packets_are_translated_and_stopped_and_follow_a_change() {
                 &server.local_addr().unwrap().to_string(),
             )
         });
-        lasting::edit(NAME, &edit(&[gone], &[next])).unwrap();
+        edit(&[gone], &[next]).apply(NAME, false).unwrap();
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
         let is_stale = |flow: &Flow| {
             (flow.transport, flow.source, flow.destination, flow.answerer)

@@ -6,8 +6,7 @@ use crate::refusal::refused;
 use netpipe_base::{Context as _, Result};
 use netpipe_plan::router::stale::StaleHolders;
 use netpipe_sys::conntrack;
-use netpipe_sys::firewall::patch::{self, OpenTable, Patch};
-use netpipe_sys::firewall::{Element, Value, timed};
+use netpipe_sys::firewall::{Element, OpenTable, Patch, Value};
 use netpipe_sys::netlink::KernelResult;
 
 /// Applies a patch in the namespace of this thread.
@@ -18,7 +17,7 @@ pub fn patch(patch: &Patch, stale: &StaleHolders) -> Result<()> {
         .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
     // Notes only inform, so a failure must not keep the lists from taking effect.
     let _ = forget_notes(patch.table(), stale);
-    patch::apply(patch).map_err(|error| {
+    patch.apply().map_err(|error| {
         let is_lack = matches!(
             error.errno,
             libc::EOPNOTSUPP | libc::ENOENT | libc::EINVAL | libc::EPROTONOSUPPORT
@@ -47,11 +46,11 @@ fn forget_notes(table: &'static str, stale: &StaleHolders) -> KernelResult<()> {
     let is_theirs = |it: &Value| matches!(it, Value::Address(ip) if stale.taken.contains(ip));
     let mut gone = Vec::new();
     for set in &stale.notes {
-        let mut all = timed::read(&mut table, set)?;
+        let mut all = table.read_counted(set)?;
         all.retain(|one| one.key.iter().any(is_theirs));
         gone.extend(all.iter().map(|one| Element::new(&set.name, &one.key, &[])));
     }
-    timed::renew(table, (&[], &gone), stale.noted_for)
+    table.renew(&[], &gone, stale.noted_for)
 }
 
 /// Adds or renews the learnt addresses `new`, and deletes `gone`.
@@ -61,5 +60,5 @@ pub fn learn(
     gone: &[Element],
     time: Duration,
 ) -> KernelResult<()> {
-    timed::renew(table, (new, gone), time)
+    table.renew(new, gone, time)
 }

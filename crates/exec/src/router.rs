@@ -17,7 +17,7 @@ use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
 use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{self, Edit, Element, Layer, NftTable, Transport, lasting, patch};
+use netpipe_sys::firewall::{self, Edit, Element, Layer, NftTable, Transport};
 use netpipe_sys::link::{self, NewVeth};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -117,7 +117,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             forget(netlink, gone, &table.elements, translated)?;
         }
         RouterStep::DelTable(name, before) => {
-            lasting::delete(name).map_err(|error| no_table(name, error))?;
+            NftTable::delete(name).map_err(|error| no_table(name, error))?;
             forget(netlink, before, [], &[])?;
         }
         RouterStep::EditTable {
@@ -126,7 +126,9 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             is_quiet,
         } => edit_table(netlink, name, edit, *is_quiet)?,
         RouterStep::PatchTable(patch, Stale::Flows(stale)) => {
-            patch::apply(patch).map_err(|error| no_table(patch.table(), error))?;
+            patch
+                .apply()
+                .map_err(|error| no_table(patch.table(), error))?;
             services::forget_flows(stale)?;
         }
         RouterStep::PatchTable(patch, Stale::Holders(stale)) => access::patch(patch, stale)?,
@@ -138,19 +140,16 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
 }
 
 fn edit_table(netlink: &mut NetlinkSocket, name: &str, edit: &Edit, is_quiet: bool) -> Result<()> {
-    let done = match is_quiet {
-        true => lasting::edit_quietly(name, edit),
-        false => lasting::edit(name, edit),
-    };
+    let done = edit.apply(name, is_quiet);
     done.map_err(|error| no_table(name, error))?;
     forget(netlink, &edit.gone, &edit.new, &[])
 }
 
 /// Returns false if the kernel lacks the table's family.
 fn write_table(table: &NftTable) -> Result<bool> {
-    match lasting::write(table) {
+    match table.write() {
         Ok(()) => Ok(true),
-        Err(_) if table.layer != Layer::Inet && !lasting::has_layer(table.layer) => Ok(false),
+        Err(_) if table.layer != Layer::Inet && !table.layer.is_supported() => Ok(false),
         Err(error) => Err(no_table(table.name, error)),
     }
 }

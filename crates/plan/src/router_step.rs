@@ -11,8 +11,7 @@ use crate::router::stale::Stale;
 use crate::router::{Item, Tunnel};
 use crate::{ExitStep, Side, Step};
 use netpipe_spec::{Hex32, IfName, Mac};
-use netpipe_sys::firewall::patch::Patch;
-use netpipe_sys::firewall::{Edit, Element, NftTable, Rule};
+use netpipe_sys::firewall::{Edit, Element, NftTable, Patch, Rule};
 use netpipe_sys::wireguard::Peer;
 
 /// The namespace of a step.

@@ -4,7 +4,6 @@
 //!
 //! An `accept` ends only its own chain, so the drops in other tables still hold.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
@@ -14,7 +13,7 @@ use netpipe_plan::router::names::prefixed;
 use netpipe_spec::{MARK, StoreId};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Within};
-use netpipe_sys::firewall::{At, Family, Layer, NftChain, NftRule, NftTable};
+use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable};
 
 pub const NAT_TABLE: &str = "netpipe-nat";
 pub const ROUTER_TABLE: &str = "netpipe-router";
@@ -81,14 +80,7 @@ pub fn table_owner(store: StoreId) -> String {
 
 /// A table without sets.
 pub(crate) fn table(name: &'static str, store: StoreId, chains: Vec<NftChain>) -> NftTable {
-    NftTable {
-        layer: Layer::Inet,
-        name,
-        owner: table_owner(store),
-        chains,
-        sets: Vec::new(),
-        elements: BTreeSet::new(),
-    }
+    NftTable::new(name, table_owner(store), chains)
 }
 
 pub(crate) fn ipv6() -> Term {

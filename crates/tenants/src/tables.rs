@@ -7,12 +7,12 @@ use crate::rules::ROUTER_TABLE;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_plan::router::Forward;
 use netpipe_plan::{RouterStep, Within};
-use netpipe_sys::firewall::{Difference, Edit, Found, Layer, NftTable, lasting};
+use netpipe_sys::firewall::{Difference, Edit, Layer, NftTable, SeenTable};
 use netpipe_sys::netns::Netns;
 
 /// Reads a table in the namespace of this thread.
-pub(crate) fn read(name: &str, with_elements: bool) -> Result<Option<Found>> {
-    lasting::read(name, with_elements)
+pub(crate) fn read(name: &'static str, with_elements: bool) -> Result<Option<SeenTable>> {
+    SeenTable::read(Layer::Inet, name, with_elements)
         .or_failed(|| format!("cannot read the nftables table `{name}`"))
 }
 
@@ -24,10 +24,10 @@ pub(crate) fn guard(
     table: NftTable,
 ) -> Result<Option<Change>> {
     let (layer, name) = (table.layer, table.name);
-    let read = netns.map(|netns| netns.run(|| lasting::read_in(layer, name, false)));
+    let read = netns.map(|netns| netns.run(|| SeenTable::read(layer, name, false)));
     let found = read.transpose()?.transpose();
     let found = found.or_failed(|| format!("cannot read the nftables table `{name}`"))?;
-    if found == Some(None) && layer != Layer::Inet && !lasting::has_layer(layer) {
+    if found == Some(None) && layer != Layer::Inet && !layer.is_supported() {
         return Ok(None);
     }
     Ok(change(within, found.flatten(), table, Vec::new()))
@@ -36,7 +36,7 @@ pub(crate) fn guard(
 /// Replaces the table, or edits its elements if only they differ. `translated` are the subnets behind its NAT.
 pub(crate) fn change(
     within: &Within,
-    found: Option<Found>,
+    found: Option<SeenTable>,
     table: NftTable,
     translated: Vec<IpNetwork>,
 ) -> Option<Change> {
@@ -68,7 +68,7 @@ pub(crate) fn change(
 }
 
 /// Deletes a table of the host that `nobody` needs.
-pub(crate) fn removal(name: &'static str, found: Found, nobody: &str) -> Change {
+pub(crate) fn removal(name: &'static str, found: SeenTable, nobody: &str) -> Change {
     let line = format!("{nobody} needs the nftables table `{name}`");
     Change::step(
         line,

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::dns::port::{DNS, FIRST, LAST, OWN, with_port};
 use netpipe_base::{Context as _, Result};
 use netpipe_sys::firewall::{
-    At, End, Family, Field, OwnChain, OwnTable, Set, Term, Transport, Type,
+    At, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type,
 };
 
 /// The address of Docker's embedded DNS server in each container's namespace.
@@ -89,16 +89,9 @@ pub fn create() -> Result<OwnTable> {
         let query = at(End::Destination, DNS);
         received.extend(with_port(&query, transport, End::Destination, OWN));
     }
-    let chain = |name, hook, priority, rules| OwnChain {
-        name,
-        hook,
-        priority,
-        is_nat: false,
-        rules,
-    };
     let chains = [
-        chain("sent", At::Output, FIRST, sent),
-        chain("received", At::Input, LAST, received),
+        NftChain::base("sent", At::Output, FIRST, sent),
+        NftChain::base("received", At::Input, LAST, received),
     ];
     let sets = [ASKED, TRUSTED].map(|name| Set::expiring(name, Type::Address(Family::V4)));
     OwnTable::create("resolver", &sets, &chains)

@@ -15,8 +15,8 @@ use crate::pretend;
 use netpipe_base::{Context as _, Result};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
-    At, Element, End, Layer, NftChain, NftRule, NftTable, Set, Term, Transport, Type, Value,
-    lasting,
+    At, Element, End, Layer, NftChain, NftRule, NftTable, SeenTable, Set, Term, Transport, Type,
+    Value,
 };
 use netpipe_sys::netns::Netns;
 
@@ -47,18 +47,16 @@ fn table(elements: BTreeSet<Element>) -> NftTable {
             rule("the same on a kernel that cannot reject", &[Term::Drop]),
         ]);
     }
+    let chain = NftChain {
+        name: "queries",
+        hook: Some((At::Input, 0)),
+        is_nat: false,
+        rules,
+    };
     NftTable {
-        layer: Layer::Inet,
-        name: TABLE,
-        owner: "netpipe".into(),
-        chains: vec![NftChain {
-            name: "queries",
-            hook: Some((At::Input, 0)),
-            is_nat: false,
-            rules,
-        }],
         sets: vec![Set::new(LINKS, &[Type::Link], &[])],
         elements,
+        ..NftTable::new(TABLE, "netpipe".into(), vec![chain])
     }
 }
 
@@ -72,7 +70,7 @@ pub struct Guard {
 
 impl Guard {
     pub fn read(netns: &Netns) -> Result<Self> {
-        let found = netns.run(|| lasting::read(TABLE, true))?;
+        let found = netns.run(|| SeenTable::read(Layer::Inet, TABLE, true))?;
         let found = found.or_failed(|| format!("cannot read the nftables table `{TABLE}`"))?;
         Ok(found.map_or_else(Self::default, |found| Self {
             is_intact: Some(found.difference(&table(found.elements.clone())).is_none()),
@@ -103,8 +101,8 @@ pub fn edit(netns: &Netns, gone: &[&IfName], new: Option<&IfName>) -> Result<boo
         return Ok(false);
     }
     let done = netns.run(|| match links.is_empty() {
-        true => lasting::delete(TABLE).map(drop),
-        false => lasting::write(&table(links)),
+        true => NftTable::delete(TABLE).map(drop),
+        false => table(links).write(),
     })?;
     done.or_failed(|| format!("cannot write the nftables table `{TABLE}` in the container"))?;
     Ok(true)

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 use netpipe_base::{Context as _, Result};
 use netpipe_sys::firewall::{
-    At, Element, End, Family, Field, OwnChain, OwnTable, Set, Term, Transport, Type, Value,
+    At, Element, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type, Value,
 };
 
 pub const DNS: u16 = 53;
@@ -85,7 +85,7 @@ fn is_in(stem: &str, family: Family, ends: &[End]) -> Term {
     Term::In(Set::name_for(stem, family), key.collect())
 }
 
-fn chains(probe: &[u8]) -> [OwnChain; 4] {
+fn chains(probe: &[u8]) -> [NftChain; 4] {
     let (mut keep, mut take, mut rest, mut back) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for transport in [Transport::Udp, Transport::Tcp] {
         let asks = Term::Port(transport, End::Destination, DNS);
@@ -113,12 +113,9 @@ fn chains(probe: &[u8]) -> [OwnChain; 4] {
         }
     }
     take.extend(rest);
-    let chain = |name, hook, priority, rules| OwnChain {
-        name,
-        hook,
-        priority,
+    let chain = |name, hook, priority, rules| NftChain {
         is_nat: priority == BEFORE_ENGINES,
-        rules,
+        ..NftChain::base(name, hook, priority, rules)
     };
     [
         chain("keep", At::Prerouting, BEFORE_ENGINES, keep.clone()),

@@ -1,6 +1,7 @@
 //! Rules that stop packets, with their counters: what grows while packets are sent has stopped them.
 
 use super::nfsock::{Nfnetlink, is_unsupported};
+use super::table::family_name;
 use super::uapi::*;
 use crate::netlink::attribute::Attributes;
 use netpipe_base::{Context as _, Result};
@@ -19,22 +20,11 @@ pub struct Stopping {
 impl Stopping {
     /// The commands that show it and remove it.
     pub fn commands(&self) -> [String; 2] {
-        let chain = format!("{} {} {}", self.family(), self.table, self.chain);
+        let chain = format!("{} {} {}", family_name(self.family), self.table, self.chain);
         [
             format!("nft -a list chain {chain}"),
             format!("nft delete rule {chain} handle {}", self.handle),
         ]
-    }
-
-    fn family(&self) -> &'static str {
-        match self.family {
-            1 => "inet",
-            2 => "ip",
-            3 => "arp",
-            5 => "netdev",
-            7 => "bridge",
-            _ => "ip6",
-        }
     }
 
     pub fn is(&self, other: &Self) -> bool {

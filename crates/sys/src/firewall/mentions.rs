@@ -6,7 +6,7 @@ use ipnetwork::Ipv4Network;
 
 use super::nft::Nft;
 use super::uapi::*;
-use super::{End, Family, legacy, own_table};
+use super::{End, Family, legacy, table};
 use crate::netlink::attribute::Attributes;
 use netpipe_base::Result;
 use netpipe_spec::MARK;
@@ -25,7 +25,7 @@ pub fn addresses() -> Result<Vec<(End, IpAddr)>> {
 
 fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
     let is_marked = rule.0.windows(MARK.len()).any(|it| it == MARK.as_bytes());
-    if is_marked || rule.string(NFTA_TABLE)?.starts_with(own_table::PREFIX) {
+    if is_marked || rule.string(NFTA_TABLE)?.starts_with(table::PREFIX) {
         return None;
     }
     let mut end = End::Destination;

@@ -27,7 +27,6 @@ mod bridge;
 mod counted;
 mod expr;
 mod helper;
-pub mod lasting;
 mod legacy;
 mod legacy_watch;
 mod mentions;
@@ -36,17 +35,15 @@ mod nfchain;
 mod nfsock;
 mod nft;
 mod others;
-mod own_table;
 mod part;
-pub mod patch;
 mod probe;
+mod query;
 mod route;
 mod rule;
 mod set;
 mod state;
 mod table;
 mod term;
-pub mod timed;
 mod uapi;
 
 use std::collections::BTreeSet;
@@ -60,18 +57,19 @@ use others::is_in_position;
 pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
 pub use helper::Helper;
-pub use lasting::{Difference, Found, NftChain, NftRule, NftTable};
 pub use legacy_watch::LegacyWatch;
 pub use mentions::addresses;
 pub use nat::NatFlow;
-pub use own_table::{OwnChain, OwnTable};
 pub use part::Part;
 pub use probe::{Cause, DOCKERS_TABLE, Flow, Hook, Obstacle, Probe, Scope, Service};
 pub use route::{Direction, RouteRule, Subnet};
 pub use rule::{Backend, BridgeRule, Chain, Family, Rule, Subject, Table};
 pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
-pub use table::{At, Layer};
+pub use table::{
+    At, Counted, Difference, Layer, NftChain, NftRule, NftTable, OpenTable, OwnTable, Patch,
+    Pieces, SeenTable,
+};
 pub use term::{Connection, End, Field, Group, Mark, Term, Transport};
 
 /// The rules that the bridge needs and does not have where they must be. Changes nothing.

@@ -44,12 +44,15 @@ pub(super) struct Nfnetlink(NetlinkSocket);
 
 impl Nfnetlink {
     pub(super) fn open() -> KernelResult<Self> {
-        NetlinkSocket::open_on(NETLINK_NETFILTER).map(Self)
+        Self::open_as(false)
     }
 
-    /// A socket whose changes the agent does not take for news, so they cause no comparison.
-    pub(super) fn open_quiet() -> KernelResult<Self> {
-        NetlinkSocket::open_among(NETLINK_NETFILTER, QUIET).map(Self)
+    /// The agent ignores the changes by a quiet socket, so they cause no comparison.
+    pub(super) fn open_as(is_quiet: bool) -> KernelResult<Self> {
+        match is_quiet {
+            true => NetlinkSocket::open_among(NETLINK_NETFILTER, QUIET).map(Self),
+            false => NetlinkSocket::open_on(NETLINK_NETFILTER).map(Self),
+        }
     }
 
     /// Closes the socket on another thread. After a deletion, that takes some 15 ms (`nft_rcv_nl_event`).

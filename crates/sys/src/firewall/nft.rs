@@ -4,7 +4,7 @@ use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use nix::errno::Errno;
 
 use super::expr;
-use super::nfchain::{self, nfproto};
+use super::nfchain;
 use super::nfsock::{self, Nfnetlink, is_unsupported};
 use super::others::{self, Listed, is_in_position};
 use super::rule::{Backend, Chain, Family, Rule, Table};
@@ -134,10 +134,10 @@ impl Nft {
 /// The rules of both chains, in the order in which a packet meets them, without those of others
 /// that stop nothing; none if the chains or their table are missing.
 fn listed(nf: &mut Nfnetlink, family: Family) -> KernelResult<Vec<Listed>> {
+    let mut table = nf.table(family.nfproto(), Table::Filter.as_str());
     let mut all = Vec::new();
     for chain in Chain::ALL {
-        let place = |body: &mut Writer| write_place(body, Table::Filter, chain);
-        let read = |_, rule: Attributes<'_>| {
+        let read = |rule: Attributes<'_>| {
             let own = expr::read(rule).map(|(handle, subject)| Listed::Own {
                 chain,
                 handle,
@@ -145,7 +145,7 @@ fn listed(nf: &mut Nfnetlink, family: Family) -> KernelResult<Vec<Listed>> {
             });
             own.or_else(|| others::read(rule))
         };
-        all.extend(nf.dump(NFT_MSG_GETRULE, nfproto(family), place, read)?);
+        all.extend(table.rules(chain.as_str(), &read)?);
     }
     Ok(all)
 }
@@ -158,7 +158,7 @@ fn deletions(rule: &Rule, all: &[Listed], from: &[Chain]) -> Vec<Request> {
             handle,
             subject,
         } if *subject == rule.subject && from.contains(chain) => {
-            let family = nfproto(rule.family);
+            let family = rule.family.nfproto();
             Some(nfsock::change(NFT_MSG_DELRULE, 0, family, |body| {
                 write_place(body, rule.table, *chain);
                 body.put(NFTA_RULE_HANDLE, &handle.to_be_bytes());
@@ -171,7 +171,7 @@ fn deletions(rule: &Rule, all: &[Listed], from: &[Chain]) -> Vec<Request> {
 
 fn append(rule: &Rule) -> Request {
     let flags = NLM_F_CREATE | NLM_F_APPEND;
-    nfsock::change(NFT_MSG_NEWRULE, flags, nfproto(rule.family), |body| {
+    nfsock::change(NFT_MSG_NEWRULE, flags, rule.family.nfproto(), |body| {
         write_place(body, rule.table, rule.chain);
         expr::write(body, &rule.subject);
     })

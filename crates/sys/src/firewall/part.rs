@@ -1,11 +1,8 @@
 //! The parts of nf_tables that tenants and NAT need, and that a kernel may be built without.
 
-use std::collections::BTreeSet;
-
-use super::lasting::{self, NftChain, NftRule, NftTable};
 use super::rule::Family;
 use super::set::{Set, Type};
-use super::table::{At, Layer};
+use super::table::{At, Layer, NftChain, NftTable};
 use super::term::{End, Field, Group, Term};
 use crate::netlink::KernelResult;
 
@@ -64,7 +61,7 @@ impl Part {
         }
     }
 
-    /// Writes a table that uses it and leaves that there, so the calling thread has to be in a scratch
+    /// Writes a table that uses this part. The table stays, so the calling thread has to be in a scratch
     /// namespace.
     pub fn attempt(self) -> KernelResult<()> {
         let value = [Type::Address(Family::V4), Type::Port];
@@ -86,13 +83,8 @@ impl Part {
         };
         let (name, _) = self.module();
         let chain = NftChain {
-            name,
-            hook: Some((at, 0)),
             is_nat,
-            rules: vec![NftRule {
-                why: name,
-                terms: vec![term],
-            }],
+            ..NftChain::base(name, at, 0, vec![vec![term]])
         };
         let table = NftTable {
             layer: match self {
@@ -100,12 +92,9 @@ impl Part {
                 Self::Bridge => Layer::Bridge,
                 _ => Layer::Inet,
             },
-            name,
-            owner: String::new(),
-            chains: vec![chain],
             sets: vec![map, groups],
-            elements: BTreeSet::new(),
+            ..NftTable::new(name, String::new(), vec![chain])
         };
-        lasting::write_without(&table, |_| false)
+        table.write_strictly()
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::bridge::Bridge;
 use super::nat::NatFlow;
 use super::route::{Direction, RouteRule, Subnet};
+use super::uapi::{NFPROTO_IPV4, NFPROTO_IPV6};
 use crate::link::NfCall;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,6 +27,13 @@ impl Family {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
+        }
+    }
+
+    pub(super) fn nfproto(self) -> u8 {
+        match self {
+            Self::V4 => NFPROTO_IPV4,
+            Self::V6 => NFPROTO_IPV6,
         }
     }
 

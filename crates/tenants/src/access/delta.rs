@@ -18,13 +18,13 @@ use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::router::find;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Pieces, Seen};
+use netpipe_sys::firewall::{OpenTable, Patch, Pieces, SeenTable};
 use netpipe_sys::netlink::KernelResult;
 use netpipe_sys::signal::Interrupt;
 
 /// The holder of an address, and the chains and elements that the table has for it.
-fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, Seen)> {
-    let mut seen = Seen::default();
+fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, SeenTable)> {
+    let mut seen = SeenTable::default();
     for (set, key) in (0..).map(|position| access::wanted::index_key(ip, position)) {
         let Some(element) = table.get_element(&set, &key)? else {
             break;
@@ -130,7 +130,7 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
                 .map(|own| (own.ip(), holder)),
         );
     }
-    let (mut seen, mut wanted) = (Seen::default(), Pieces::default());
+    let (mut seen, mut wanted) = (SeenTable::default(), Pieces::default());
     for (ip, record) in addresses {
         let (found, mut pieces) = read(&mut table, ip).or_failed(cannot_read)?;
         let is_given = |holder: &Holder| given.iter().any(|it| holder.is(&it.owner, true));
@@ -164,7 +164,7 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
 
 /// Adds the wanted pieces for an address of a local attachment. Those that have to stay go out of `seen`.
 fn add_address(
-    (wanted, seen): (&mut Pieces, &mut Seen),
+    (wanted, seen): (&mut Pieces, &mut SeenTable),
     served: &Networks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -242,7 +242,7 @@ pub fn follow(
     let (Some(netns), Some(mut table)) = (find(&router)?, table::open(&router)?) else {
         return Ok(true);
     };
-    let (mut seen, mut holdings, mut is_complete) = (Seen::default(), BTreeMap::new(), true);
+    let (mut seen, mut holdings, mut is_complete) = (SeenTable::default(), BTreeMap::new(), true);
     for moved in all {
         let (Moved::Held(ip, _) | Moved::Left(ip, _)) = moved;
         if !holdings.contains_key(ip) {

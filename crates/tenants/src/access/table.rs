@@ -11,8 +11,7 @@ use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::patch::{OpenTable, Patch};
-use netpipe_sys::firewall::timed;
+use netpipe_sys::firewall::{OpenTable, Patch};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 
@@ -68,7 +67,7 @@ pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
     let mut all = Vec::new();
     if let Some(mut table) = of_tenant(ctx, tenant)? {
         for set in noted_sets() {
-            let counted = timed::read(&mut table, &set).or_failed(cannot_read)?;
+            let counted = table.read_counted(&set).or_failed(cannot_read)?;
             all.extend(counted.iter().filter_map(Noted::read));
         }
     }

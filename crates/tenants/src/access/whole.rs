@@ -15,7 +15,7 @@ use netpipe_plan::{RouterStep, Within};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::{Contents, OpenRouter};
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
+use netpipe_sys::firewall::{OpenTable, Patch, SeenTable};
 use netpipe_sys::netns::Netns;
 
 /// The tenant's routed attachments on this host. A new tenant has none, and does not pay for a search.
@@ -93,7 +93,7 @@ pub(super) fn has_frame(
 ) -> Result<bool> {
     let (wanted, mut seen) = (
         access::wanted::frame(served, tenant, &lan()?, &[]),
-        Seen::default(),
+        SeenTable::default(),
     );
     for chain in wanted.chains.keys() {
         let found = table.read_chain(chain).or_failed(cannot_read)?;

@@ -23,7 +23,7 @@ use netpipe_plan::router::{Forward, Item};
 use netpipe_plan::{RouterStep, Side, Step, Within};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Sysctl};
-use netpipe_sys::firewall::{Difference, Element, Found, NftTable};
+use netpipe_sys::firewall::{Difference, Element, NftTable, SeenTable};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, sysctl};
 
@@ -120,7 +120,11 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
 }
 
 /// The ports of the host's attachments, and those on every host.
-fn all_ports(ctx: &Context, served: &Networks, there: Option<&Found>) -> Result<BTreeSet<Forward>> {
+fn all_ports(
+    ctx: &Context,
+    served: &Networks,
+    there: Option<&SeenTable>,
+) -> Result<BTreeSet<Forward>> {
     let published = ctx.registry()?.published()?;
     let mut all = served.forwards(&published).host;
     all.extend(Share::new(ctx, served, &published, there)?.forwards);
@@ -145,7 +149,7 @@ pub(crate) fn plan_ports(
     forwards.extend(Share::new(ctx, served, published, there.as_ref())?.forwards);
     let mut table = table(ctx, &nat, &lent, &forwards)?;
     // A container's start reads the tunnels only if it has to write the table anew.
-    let is_intact = |found: &&Found| found.difference(&table) != Some(Difference::Definition);
+    let is_intact = |found: &&SeenTable| found.difference(&table) != Some(Difference::Definition);
     let guarded = match there.as_ref().filter(is_intact) {
         Some(found) => guarded(found).collect(),
         None => of_tunnels(ctx, there.as_ref())?,
@@ -164,12 +168,12 @@ fn table(ctx: &Context, nat: &Nat, lent: &Lent, forwards: &BTreeSet<Forward>) ->
     Ok(table)
 }
 
-fn change(nat: &Nat, found: Option<Found>, table: NftTable) -> Option<Change> {
+fn change(nat: &Nat, found: Option<SeenTable>, table: NftTable) -> Option<Change> {
     let translated = nat.sources.iter().map(|(_, subnet)| *subnet).collect();
     tables::change(&Within::Host, found, table, translated)
 }
 
-fn guarded(found: &Found) -> impl Iterator<Item = Element> {
+fn guarded(found: &SeenTable) -> impl Iterator<Item = Element> {
     found
         .elements
         .iter()
@@ -178,7 +182,7 @@ fn guarded(found: &Found) -> impl Iterator<Item = Element> {
 }
 
 /// The elements for the host's tunnels. While Open vSwitch does not answer, those that the table has stay.
-fn of_tunnels(ctx: &Context, found: Option<&Found>) -> Result<Vec<Element>> {
+fn of_tunnels(ctx: &Context, found: Option<&SeenTable>) -> Result<Vec<Element>> {
     let mut all = Vec::new();
     for record in ctx.registry()?.tunnels()? {
         all.extend(tunnels::elements(&record.encap, &record.peers));

@@ -21,7 +21,7 @@ use netpipe_registry::fabric::Hosts;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::Claims;
 use netpipe_spec::{Protocol, ServiceName, TenantName};
-use netpipe_sys::firewall::Found;
+use netpipe_sys::firewall::SeenTable;
 use netpipe_sys::listeners;
 use netpipe_sys::netns::Netns;
 
@@ -74,7 +74,7 @@ impl Share {
         ctx: &Context,
         served: &Networks,
         published: &[AttachmentRecord],
-        nat: Option<&Found>,
+        nat: Option<&SeenTable>,
     ) -> Result<Self> {
         let (mut claims, mut share) = (port_claims::read(ctx)?, Self::default());
         claims.fill(Claims::of_backends(published));

@@ -20,15 +20,14 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::Value;
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
+use netpipe_sys::firewall::{OpenTable, Patch, SeenTable, Value};
 use netpipe_sys::netlink::KernelResult;
 
 /// The part of a router's table that has been read.
 struct Delta {
     router: OpenRouter,
     table: OpenTable,
-    seen: Seen,
+    seen: SeenTable,
 }
 
 /// The outcome of a look at some fronts.
@@ -53,7 +52,7 @@ impl Delta {
         let Some(table) = table::open(&router.netns)?.filter(|it| !it.is_dormant) else {
             return Ok(Found::NeedsWhole);
         };
-        let seen = Seen::default();
+        let seen = SeenTable::default();
         let mut delta = Self {
             router,
             table,

@@ -13,7 +13,7 @@ use netpipe_plan::router::{Item, names};
 use netpipe_plan::{RouterStep, Within};
 use netpipe_resolve::router::Contents;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Patch};
+use netpipe_sys::firewall::{OpenTable, Patch};
 use netpipe_sys::netns::Netns;
 
 pub(super) fn cannot_read() -> String {

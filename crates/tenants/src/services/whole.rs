@@ -19,7 +19,7 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::{Contents, OpenRouter};
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
+use netpipe_sys::firewall::{OpenTable, Patch, SeenTable};
 use netpipe_sys::netlink::KernelResult;
 use netpipe_sys::netns::Netns;
 
@@ -84,7 +84,7 @@ impl Site<'_> {
             && (ctx.overlay().is_none() || kv.get(&keys::node(&ctx.host))?.is_some()))
     }
 
-    fn wanted(&self, ctx: &Context, known: &Known, seen: &Seen) -> Result<Fronts> {
+    fn wanted(&self, ctx: &Context, known: &Known, seen: &SeenTable) -> Result<Fronts> {
         let kept = match known.is_current {
             true => Fronts::default(),
             false => Fronts::read(&seen.elements),

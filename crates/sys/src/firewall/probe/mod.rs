@@ -20,7 +20,7 @@ use super::nft::Nft;
 use super::uapi::*;
 use super::{Backend, Family, legacy, state};
 use crate::link::NfCall;
-use crate::netlink::attribute::Attributes;
+use crate::netlink::attribute::Writer;
 use netpipe_base::Result;
 use nft_rule::Element;
 use walk::{Met, Walk};
@@ -88,7 +88,7 @@ impl Probe {
             _ if base.hook != flow.hook as u32 => false,
             "bridge" => flow.is_bridged,
             "inet" => meets_ip,
-            _ => meets_ip && base.family == nfchain::nfproto(family),
+            _ => meets_ip && base.family == family.nfproto(),
         };
         for base in Vec::from_iter(self.bases.iter().filter(is_met).cloned()) {
             self.in_nft(&base, flow, &mut visit)?;
@@ -106,7 +106,8 @@ impl Probe {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(place) => {
                     place.insert(nft.ask("cannot list the nf_tables rules", |nf| {
-                        nfchain::rules(nf, base, chain)
+                        let mut table = nf.table(base.family, &base.table);
+                        table.rules(chain, &|rule| Some(rule.0.to_vec()))
                     })?)
                 }
             };
@@ -135,7 +136,7 @@ impl Probe {
         let policies = [format!(":{name} DROP"), format!("-P {name} DROP")];
         let is_drop = |line: &str| policies.iter().any(|policy| line.starts_with(policy));
         let base = BaseChain {
-            family: nfchain::nfproto(family),
+            family: family.nfproto(),
             table: "filter".to_owned(),
             name: name.to_owned(),
             hook: flow.hook as u32,
@@ -159,21 +160,18 @@ fn drops(base: &BaseChain, flow: &Flow) -> bool {
 
 /// The kernel does the search, since a set may hold ranges, or a million addresses.
 fn element(nft: &mut Nft, base: &BaseChain, set: &str, key: &[Option<u8>]) -> Element {
-    const NFTA_SET_ELEM_KEY: u16 = 1;
-    const NFTA_SET_ELEM_DATA: u16 = 2;
     let found = nft.ask("cannot read an nf_tables set", |nf| {
-        let length = nfchain::key_length(nf, base, set)?;
-        let key = length.and_then(|length| key.get(..length));
+        let mut table = nf.table(base.family, &base.table);
+        let length = table.set(set, &|set| set.be32(NFTA_SET_KEY_LEN))?;
+        let key = length.and_then(|length| key.get(..length as usize));
         let Some(key) = key.and_then(|key| key.iter().copied().collect::<Option<Vec<_>>>()) else {
             return Ok(None);
         };
-        let found = nfchain::element(nf, base, set, |element| {
-            element.nest(NFTA_SET_ELEM_KEY, |value| value.put(NFTA_DATA_VALUE, &key));
+        let key = |value: &mut Writer| value.put(NFTA_DATA_VALUE, &key);
+        let found = table.element(set, key, &|found| {
+            Some(found.inside(NFTA_SET_ELEM_DATA).and_then(nft_rule::verdict))
         })?;
-        Ok(Some(found.map_or(Element::Absent, |found| {
-            let data = Attributes(&found).inside(NFTA_SET_ELEM_DATA);
-            Element::Present(data.and_then(nft_rule::verdict))
-        })))
+        Ok(Some(found.map_or(Element::Absent, Element::Present)))
     });
     found.ok().flatten().unwrap_or(Element::Unknown)
 }

@@ -8,7 +8,6 @@ use std::cmp::Ordering;
 use super::flow::{Flow, Service};
 use super::walk::{Met, Verdict};
 use super::xt_match;
-use crate::firewall::nfchain::nfproto;
 use crate::firewall::term::IPS_DST_NAT;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{Attributes, octets};
@@ -205,7 +204,7 @@ fn meta(data: Attributes<'_>, flow: &Flow, sees_ports: bool) -> Option<Bytes> {
         libc::NFT_META_L4PROTO => known(&[flow.protocol().0]),
         NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name(&flow.input),
         _ if sees_ports => return None,
-        libc::NFT_META_NFPROTO => known(&[nfproto(flow.family())]),
+        libc::NFT_META_NFPROTO => known(&[flow.family().nfproto()]),
         libc::NFT_META_IIFNAME => name(&flow.input),
         libc::NFT_META_OIFNAME => name(&flow.output),
         libc::NFT_META_IIF => index(&flow.input),

@@ -5,6 +5,7 @@
 mod notes;
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::bridge::IFNAMSIZ;
 use super::rule::Family;
@@ -340,10 +341,13 @@ impl Element {
         }
     }
 
-    pub(super) fn write(&self, list: &mut Writer, with_value: bool) {
+    pub(super) fn write(&self, list: &mut Writer, with_value: bool, timeout: Option<Duration>) {
         list.nest(NFTA_LIST_ELEM, |element| {
             element.nest(NFTA_SET_ELEM_KEY, |data| write_values(&self.key, data));
-            if self.value == [Value::RangeEnd] {
+            if let Some(timeout) = timeout {
+                let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+                element.put(NFTA_SET_ELEM_TIMEOUT, &milliseconds.to_be_bytes());
+            } else if self.value == [Value::RangeEnd] {
                 element.be32(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END);
             } else if with_value && !self.value.is_empty() {
                 element.nest(NFTA_SET_ELEM_DATA, |data| write_values(&self.value, data));

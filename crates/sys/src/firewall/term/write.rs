@@ -8,7 +8,6 @@ use ipnetwork::IpNetwork;
 
 use super::{End, Field, Group, Term, Transport, connection};
 use crate::firewall::bridge::IFNAMSIZ;
-use crate::firewall::nfchain::nfproto;
 use crate::firewall::rule::Family;
 use crate::firewall::set::{Type, Verdict};
 use crate::firewall::uapi::*;
@@ -47,7 +46,7 @@ impl Term {
                 Self::IsFamily(Family::of(subnet.ip())).write(list);
                 within(list, end, subnet);
             }
-            Self::IsFamily(family) => meta_is(list, NFT_META_NFPROTO, nfproto(family)),
+            Self::IsFamily(family) => meta_is(list, NFT_META_NFPROTO, family.nfproto()),
             Self::Established => tracked(list, NFT_CT_STATE, ESTABLISHED | RELATED),
             Self::Invalid => tracked(list, NFT_CT_STATE, INVALID),
             Self::Translated => tracked(list, NFT_CT_STATUS, IPS_DST_NAT),
@@ -64,7 +63,7 @@ impl Term {
                 route_is(list, NFT_FIB_RESULT_OIF, flags, 0);
             }
             Self::Icmp6(kind) => {
-                meta_is(list, NFT_META_NFPROTO, nfproto(Family::V6));
+                meta_is(list, NFT_META_NFPROTO, Family::V6.nfproto());
                 meta_is(list, NFT_META_L4PROTO, libc::IPPROTO_ICMPV6 as u8);
                 transport_is(list, 0, &[kind]);
             }
@@ -493,7 +492,7 @@ fn set_port(list: &mut Writer, transport: Transport, end: End, port: u16) {
 fn translate(list: &mut Writer, kind: u32, family: Family, with_port: bool) {
     expression(list, "nat", |data| {
         data.be32(NFTA_NAT_TYPE, kind);
-        data.be32(NFTA_NAT_FAMILY, nfproto(family).into());
+        data.be32(NFTA_NAT_FAMILY, family.nfproto().into());
         data.be32(NFTA_NAT_REG_ADDR_MIN, NFT_REG32_00);
         if with_port {
             let port = NFT_REG32_00 + Type::Address(family).registers();

@@ -9,13 +9,12 @@ use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
 use super::{Direction, TABLE, first_syn, goto, icmp};
 use crate::ports::ingress;
-use crate::rules::{FILTER, link, rule, table_owner};
+use crate::rules::{FILTER, chain, link, rule, table};
 use crate::served::Networks;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::patch::{Layout, Pieces};
-use netpipe_sys::firewall::{At, Connection, Family, Field, NftRule, Set, Term};
+use netpipe_sys::firewall::{At, Connection, Family, Field, NftRule, NftTable, Pieces, Set, Term};
 
 const BASE: &str = "forward";
 const LEAVING: &str = "leaving";
@@ -23,13 +22,12 @@ const LEAVING: &str = "leaving";
 /// Behind the router's `forward`, so that a packet which isolation stops is not noted.
 const PRIORITY: i32 = FILTER + 10;
 
-pub fn layout(store: StoreId) -> Layout {
-    Layout {
-        name: TABLE,
-        owner: table_owner(store),
-        bases: vec![(BASE, At::Forward, PRIORITY)],
-        is_nat: false,
+pub fn layout(store: StoreId) -> NftTable {
+    let base = chain(BASE, At::Forward, PRIORITY, Vec::new());
+    NftTable {
+        is_patched: true,
         sets: sets(),
+        ..table(TABLE, store, vec![base])
     }
 }
 

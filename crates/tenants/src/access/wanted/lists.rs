@@ -17,9 +17,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
 use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use netpipe_sys::firewall::End::{self, Destination, Source};
-use netpipe_sys::firewall::patch::{Pieces, Seen};
 use netpipe_sys::firewall::{
-    Connection, Element, Family, Field, NftRule, Set, Term, Type, Value, Verdict,
+    Connection, Element, Family, Field, NftRule, Pieces, SeenTable, Set, Term, Type, Value, Verdict,
 };
 
 /// How long an address is kept after an answer of DNS. Clients use answers long after their TTL.
@@ -124,7 +123,7 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
 /// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
 /// out of `seen`, so that they stay. Returns whether it has any.
 pub fn keep_copies(
-    seen: &mut Seen,
+    seen: &mut SeenTable,
     served: &Networks,
     record: &AttachmentRecord,
     ip: IpAddr,

@@ -11,8 +11,7 @@ use super::notes::{NOTED_FOR, noted_sets};
 use crate::mesh::member::Member;
 use netpipe_plan::router::stale::StaleHolders;
 use netpipe_registry::record::Owner;
-use netpipe_sys::firewall::patch::Patch;
-use netpipe_sys::firewall::{Element, End, Family, Field, Set, Term, Type, Value};
+use netpipe_sys::firewall::{Element, End, Family, Field, Patch, Set, Term, Type, Value};
 
 /// The attachment for which an address has its elements: a word for its port, and one for its owner. The lowest bit
 /// is set if it is on this host.

@@ -8,8 +8,9 @@ use super::{Direction, first_syn, goto};
 use crate::ports::ingress;
 use crate::rules::rule;
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::timed::Counted;
-use netpipe_sys::firewall::{Family, Field, NftRule, Set, Term, Transport, Type, Value, Verdict};
+use netpipe_sys::firewall::{
+    Counted, Family, Field, NftRule, Set, Term, Transport, Type, Value, Verdict,
+};
 
 /// How long a pair is kept after its last packet.
 pub const NOTED_FOR: Duration = Duration::from_secs(SECONDS as u64);

@@ -9,7 +9,7 @@ use crate::served::Networks;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
 use netpipe_spec::access::Who;
-use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
+use netpipe_sys::firewall::{Patch, Pieces, SeenTable};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -73,7 +73,7 @@ fn record(host: &str, name: &str, address: &str, more: &Json) -> AttachmentRecor
 }
 
 /// The table of a router that has `db` at 10.0.0.5, with a list.
-fn wanted(seen: &mut Seen, change: impl FnOnce(&mut Facts<'_>)) -> Option<Pieces> {
+fn wanted(seen: &mut SeenTable, change: impl FnOnce(&mut Facts<'_>)) -> Option<Pieces> {
     let (served, tenant): (_, TenantName) = (Networks::default(), "acme".parse().unwrap());
     let mut facts = Facts {
         served: &served,
@@ -94,21 +94,22 @@ fn wanted(seen: &mut Seen, change: impl FnOnce(&mut Facts<'_>)) -> Option<Pieces
     facts.wanted(seen)
 }
 
-fn seen(pieces: Pieces) -> Seen {
-    Seen {
+fn seen(pieces: Pieces) -> SeenTable {
+    SeenTable {
         chains: pieces
             .chains
             .into_keys()
             .map(|it| (it, Vec::new()))
             .collect(),
         elements: pieces.elements,
+        ..SeenTable::default()
     }
 }
 
 #[test]
 fn names_of_other_hosts_go_only_if_the_store_says_so() {
     let api = Member::of_other_host(&record("h2", "api", "10.0.0.6", &json!({})));
-    let before = seen(wanted(&mut Seen::default(), |it| it.far = api).unwrap());
+    let before = seen(wanted(&mut SeenTable::default(), |it| it.far = api).unwrap());
     for (is_current, count) in [(false, 2), (true, 1)] {
         let after = wanted(&mut before.clone(), |it| it.is_current = is_current);
         assert_eq!(Holding::read(&after.unwrap().elements).len(), count);
@@ -117,7 +118,7 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
 
 #[test]
 fn a_list_stays_as_long_as_its_port() {
-    let before = seen(wanted(&mut Seen::default(), |_| {}).unwrap());
+    let before = seen(wanted(&mut SeenTable::default(), |_| {}).unwrap());
     let detaching = wanted(&mut before.clone(), |it| it.records[0].detaching = true);
     assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
 
@@ -139,16 +140,16 @@ fn a_list_stays_as_long_as_its_port() {
 #[test]
 fn an_address_has_the_names_of_the_container_that_it_leads_to() {
     let former = record("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
-    let alone = wanted(&mut Seen::default(), |_| {});
+    let alone = wanted(&mut SeenTable::default(), |_| {});
     assert_eq!(
-        wanted(&mut Seen::default(), |it| it.records.push(former)),
+        wanted(&mut SeenTable::default(), |it| it.records.push(former)),
         alone
     );
 }
 
 #[test]
 fn a_rename_vacates_no_address() {
-    let before = seen(wanted(&mut Seen::default(), |_| {}).unwrap());
+    let before = seen(wanted(&mut SeenTable::default(), |_| {}).unwrap());
     let vacates = |name: &str, port: &str| {
         let now = record(
             "h1",
@@ -156,7 +157,7 @@ fn a_rename_vacates_no_address() {
             "10.0.0.5",
             &json!({ "in": "none", "router_port": port }),
         );
-        let after = wanted(&mut Seen::default(), |it| {
+        let after = wanted(&mut SeenTable::default(), |it| {
             (it.records, it.links) = (vec![now], [String::from(port)].into());
         });
         let layout = layout(netpipe_spec::StoreId::random());
@@ -171,7 +172,7 @@ fn a_rename_vacates_no_address() {
 #[test]
 fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
-    let mut compared = Seen::default();
+    let mut compared = SeenTable::default();
     compared
         .chains
         .extend(names.map(|it| (it.to_owned(), Vec::new())));

@@ -14,8 +14,7 @@ use crate::mesh::member::Member;
 use crate::served::Networks;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{TenantName, shown};
-use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
-use netpipe_sys::firewall::{Element, Value};
+use netpipe_sys::firewall::{Element, Patch, Pieces, SeenTable, Value};
 
 /// Whether a network of the tenant, or one of these attachments, has a list.
 pub fn has_lists<'r>(
@@ -71,7 +70,7 @@ impl Facts<'_> {
 
     /// Takes the default lists of lost or unreadable networks out of `seen`, as long as containers have routes in
     /// their subnets.
-    fn keep_defaults(&self, seen: &mut Seen) -> Vec<(Direction, IpNetwork)> {
+    fn keep_defaults(&self, seen: &mut SeenTable) -> Vec<(Direction, IpNetwork)> {
         let networks = self.served.networks_of(self.tenant);
         let known = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
         let is_stray = |ip: &&IpAddr| !known.iter().any(|subnet| subnet.contains(**ip));
@@ -92,7 +91,7 @@ impl Facts<'_> {
     }
 
     /// The wanted table, or none if nothing needs one. The pieces that have to stay as they are go out of `seen`.
-    pub fn wanted(&self, seen: &mut Seen) -> Option<Pieces> {
+    pub fn wanted(&self, seen: &mut SeenTable) -> Option<Pieces> {
         let local = self.local();
         // A container whose record is lost or unreadable keeps its lists, as it keeps its port.
         let unknown = self.routes.keys().filter(|ip| !local.contains_key(*ip));
@@ -144,7 +143,7 @@ fn subject(element: &Element) -> Option<IpAddr> {
 
 /// The difference that a patch removes, in words.
 pub fn describe(patch: &Patch) -> String {
-    let chains = patch.written.keys().chain(patch.list_deleted());
+    let chains = patch.list_chains();
     let chains = chains.map(|chain| match guarded_by(chain) {
         Some((direction, guarded)) => {
             format!("the list `{}` of {}", direction.word(), shown(&guarded))

@@ -8,8 +8,7 @@ use super::maps::{Front, Holder, hairpin, target_in};
 use super::rules::{count_of, spreading};
 use netpipe_plan::router::Item;
 use netpipe_plan::router::stale::StaleFlows;
-use netpipe_sys::firewall::patch::{Patch, Pieces, Seen};
-use netpipe_sys::firewall::{Edit, Element, Value};
+use netpipe_sys::firewall::{Edit, Element, Patch, Pieces, SeenTable, Value};
 
 /// Some or all fronts of a router, each with the backends that get its new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,7 +75,7 @@ impl Fronts {
 
     /// Their elements and chains. The chains in `seen` for other numbers of backends stay, because a change of one
     /// front cannot tell whether another front needs them.
-    pub fn pieces(&self, seen: &Seen) -> Pieces {
+    pub fn pieces(&self, seen: &SeenTable) -> Pieces {
         let (mut pieces, mut counts) = (Pieces::default(), self.counts());
         counts.extend(seen.chains.keys().filter_map(|name| count_of(name)));
         for (chain, (_, element)) in counts.into_iter().map(spreading) {

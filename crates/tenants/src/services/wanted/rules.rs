@@ -2,13 +2,13 @@
 
 use super::TABLE;
 use super::maps::{Kind, Maps, hairpins};
-use crate::rules::{link, other, rule, table_owner};
+use crate::rules::{link, other, rule, table};
 use netpipe_plan::router::names::UPLINK;
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::patch::{Layout, Pieces};
 use netpipe_sys::firewall::{
-    At, Element, Family, Field, NftRule, Set, Term, Transport, Type, Value, Verdict,
+    At, Element, Family, Field, NftChain, NftRule, NftTable, Pieces, Set, Term, Transport, Type,
+    Value, Verdict,
 };
 
 const CHOOSE: &str = "choose";
@@ -23,18 +23,19 @@ const SRCNAT: i32 = 90;
 /// The beginning of the name of each chain for a number of backends.
 const STEM: &str = "one_of_";
 
-pub fn layout(store: StoreId) -> Layout {
+pub fn layout(store: StoreId) -> NftTable {
     let maps = Maps::all().flat_map(|maps| [maps.counts(), maps.backends(), maps.holders()]);
     let others = Family::ALL.map(hairpins).into_iter().chain([chains()]);
-    Layout {
-        name: TABLE,
-        owner: table_owner(store),
-        bases: vec![
-            (CHOOSE, At::Prerouting, DSTNAT),
-            (ITSELF, At::Postrouting, SRCNAT),
-        ],
+    let base = |name, at, priority| NftChain {
         is_nat: true,
+        ..NftChain::base(name, at, priority, Vec::new())
+    };
+    let choose = base(CHOOSE, At::Prerouting, DSTNAT);
+    let itself = base(ITSELF, At::Postrouting, SRCNAT);
+    NftTable {
+        is_patched: true,
         sets: maps.chain(others).collect(),
+        ..table(TABLE, store, vec![choose, itself])
     }
 }
 

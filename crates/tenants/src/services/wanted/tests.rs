@@ -6,8 +6,7 @@ use crate::mesh::services::Offers;
 use netpipe_plan::router::stale::StaleFlows;
 use netpipe_registry::record::Owner;
 use netpipe_spec::StoreId;
-use netpipe_sys::firewall::patch::{Patch, Seen};
-use netpipe_sys::firewall::{Family, Transport};
+use netpipe_sys::firewall::{Family, Patch, SeenTable, Transport};
 
 const PORT: Front = Front::FabricPort(Family::V4, Transport::Udp, 53);
 
@@ -39,9 +38,9 @@ fn fronts(hosts: &[u8]) -> Fronts {
 }
 
 fn stale(before: &[u8], after: &[u8]) -> StaleFlows {
-    let seen = Seen {
-        elements: fronts(before).pieces(&Seen::default()).elements,
-        ..Seen::default()
+    let seen = SeenTable {
+        elements: fronts(before).pieces(&SeenTable::default()).elements,
+        ..SeenTable::default()
     };
     let wanted = fronts(after).pieces(&seen);
     super::stale(&Patch::between(layout(StoreId::random()), &seen, wanted).edit)
@@ -50,7 +49,7 @@ fn stale(before: &[u8], after: &[u8]) -> StaleFlows {
 #[test]
 fn the_elements_tell_the_fronts() {
     for hosts in [&[][..], &[1], &[3, 1, 2]] {
-        let elements = fronts(hosts).pieces(&Seen::default()).elements;
+        let elements = fronts(hosts).pieces(&SeenTable::default()).elements;
         assert_eq!(Fronts::read(&elements), fronts(hosts));
     }
 }

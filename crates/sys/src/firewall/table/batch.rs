@@ -1,0 +1,148 @@
+//! The netlink messages that change a table.
+//!
+//! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
+
+use std::time::Duration;
+
+use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
+
+use super::{At, Layer, NftChain};
+use crate::firewall::expr::comment;
+use crate::firewall::nfsock::{self, Nfnetlink};
+use crate::firewall::set::{Element, Set};
+use crate::firewall::term::Term;
+use crate::firewall::uapi::*;
+use crate::netlink::attribute::Writer;
+use crate::netlink::{KernelResult, Request};
+
+/// The elements of one message, whose list must stay below 64 KiB. The longest possible element, a key of
+/// 64 bytes with a jump to a chain of the longest name, has 356 bytes.
+const ELEMENTS: usize = 180;
+
+/// Changes to one table, which the kernel applies as a whole or not at all.
+pub(super) struct TableBatch<'a> {
+    layer: Layer,
+    table: &'a str,
+    pub(super) requests: Vec<Request>,
+}
+
+impl<'a> TableBatch<'a> {
+    pub(super) fn new(layer: Layer, table: &'a str) -> Self {
+        Self {
+            layer,
+            table,
+            requests: Vec::new(),
+        }
+    }
+
+    /// Other programs' changes do not matter to netpipe's tables, and generation 0 stands for any.
+    pub(super) fn commit(self, nf: &mut Nfnetlink) -> KernelResult<()> {
+        nf.batch(0, self.requests.into_iter())
+    }
+
+    /// `owner` is the table's comment. Without one, the table belongs to the socket that creates it.
+    pub(super) fn new_table(&mut self, owner: Option<&str>) {
+        let flags = NLM_F_CREATE | NLM_F_EXCL;
+        self.push(NFT_MSG_NEWTABLE, flags, |body| match owner {
+            Some(owner) => body.put(NFTA_TABLE_USERDATA, &comment(owner)),
+            None => body.be32(NFTA_TABLE_FLAGS, NFT_TABLE_F_OWNER),
+        });
+    }
+
+    /// Deletes the table with its contents. The table is created first, in case somebody has just deleted it.
+    pub(super) fn delete_table(&mut self) {
+        self.push(NFT_MSG_NEWTABLE, NLM_F_CREATE, |_| {});
+        self.push(NFT_MSG_DELTABLE, 0, |_| {});
+    }
+
+    pub(super) fn new_sets<'s>(&mut self, sets: impl IntoIterator<Item = &'s Set>) {
+        for (id, set) in (1..).zip(sets) {
+            self.push(NFT_MSG_NEWSET, NLM_F_CREATE, |body| set.write(id, body));
+        }
+    }
+
+    pub(super) fn flush_set(&mut self, set: &str) {
+        // Without a list of elements, the message deletes all.
+        self.push(NFT_MSG_DELSETELEM, 0, |it| it.string(NFTA_SET_NAME, set));
+    }
+
+    pub(super) fn new_elements(&mut self, elements: &[Element], timeout: Option<Duration>) {
+        self.elements(true, elements, timeout);
+    }
+
+    pub(super) fn delete_elements(&mut self, elements: &[Element]) {
+        self.elements(false, elements, None);
+    }
+
+    fn elements(&mut self, adds: bool, elements: &[Element], timeout: Option<Duration>) {
+        let (kind, flags) = match adds {
+            true => (NFT_MSG_NEWSETELEM, NLM_F_CREATE),
+            false => (NFT_MSG_DELSETELEM, 0),
+        };
+        let sets = elements.chunk_by(|left, right| left.set == right.set);
+        for part in sets.flat_map(|set| set.chunks(ELEMENTS)) {
+            self.push(kind, flags, |body| {
+                body.string(NFTA_SET_NAME, &part[0].set);
+                body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+                    part.iter().for_each(|it| it.write(list, adds, timeout));
+                });
+            });
+        }
+    }
+
+    /// Creates an empty chain, with the hook of `like` if that has one.
+    pub(super) fn new_chain(&mut self, name: &str, like: Option<&NftChain>) {
+        let layer = self.layer;
+        self.push(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
+            body.string(NFTA_CHAIN_NAME, name);
+            let Some((at, priority)) = like.and_then(|chain| chain.hook) else {
+                return;
+            };
+            let kind = match (at, priority) {
+                _ if like.is_some_and(|chain| chain.is_nat) => "nat",
+                // As in iptables, a packet whose mark changes there is routed again.
+                (At::Output, libc::NF_IP_PRI_MANGLE) => "route",
+                _ => "filter",
+            };
+            let number = match layer {
+                // ARP has its own numbers for the hooks (linux/netfilter_arp.h).
+                Layer::Arp => u32::from(at == At::Output),
+                Layer::Inet | Layer::Bridge => at as u32,
+            };
+            body.string(NFTA_CHAIN_TYPE, kind);
+            body.nest(NFTA_CHAIN_HOOK, |hook| {
+                hook.be32(NFTA_HOOK_HOOKNUM, number);
+                hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+            });
+        });
+    }
+
+    pub(super) fn flush_chain(&mut self, chain: &str) {
+        // Without a rule's handle, the message deletes all rules.
+        self.push(NFT_MSG_DELRULE, 0, |it| it.string(NFTA_RULE_CHAIN, chain));
+    }
+
+    pub(super) fn delete_chain(&mut self, chain: &str) {
+        self.push(NFT_MSG_DELCHAIN, 0, |it| it.string(NFTA_CHAIN_NAME, chain));
+    }
+
+    pub(super) fn new_rule(&mut self, chain: &str, terms: &[Term], remark: Option<&str>) {
+        self.push(NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, |body| {
+            body.string(NFTA_RULE_CHAIN, chain);
+            body.nest(NFTA_RULE_EXPRESSIONS, |list| {
+                terms.iter().for_each(|term| term.write(list));
+            });
+            if let Some(remark) = remark {
+                body.put(NFTA_RULE_USERDATA, &comment(remark));
+            }
+        });
+    }
+
+    pub(super) fn push(&mut self, kind: u16, flags: u16, rest: impl FnOnce(&mut Writer)) {
+        let request = nfsock::change(kind, flags, self.layer as u8, |body| {
+            body.string(NFTA_TABLE, self.table);
+            rest(body);
+        });
+        self.requests.push(request);
+    }
+}

@@ -1,0 +1,153 @@
+//! Writes the tables that outlast the process. Each change is one batch, so no packet finds a table missing or half
+//! written.
+
+use std::collections::BTreeSet;
+
+use netlink_packet_core::NLM_F_CREATE;
+
+use super::batch::TableBatch;
+use super::compare::Patch;
+use super::read::OpenTable;
+use super::{At, Layer, NftChain, NftRule, NftTable};
+use crate::firewall::nfsock::Nfnetlink;
+use crate::firewall::set::{Edit, Set};
+use crate::firewall::term::Term;
+use crate::firewall::uapi::NFT_MSG_NEWOBJ;
+use crate::netlink::KernelResult;
+
+/// Tells whether a term needs a certain feature of the kernel.
+type NeedsFeature = fn(&Term) -> bool;
+
+/// The features that a kernel may lack.
+const OPTIONAL: [NeedsFeature; 4] = [
+    Term::counts_connections,
+    Term::rewrites,
+    |term| term.helper().is_some(),
+    Term::rejects,
+];
+
+impl Patch {
+    /// Applies the patch. The agent hears of it only if it is anew.
+    ///
+    /// Some kernels cannot count connections, rewrite headers, assign helpers or reject. A rule that needs such a
+    /// feature then only counts packets, and keeps its comment so that it compares as equal. So a table must not
+    /// depend on such a rule to stop a packet.
+    pub fn apply(&self) -> KernelResult<()> {
+        let Err(error) = self.apply_without(&[]) else {
+            return Ok(());
+        };
+        let is_used = |needs: &NeedsFeature| self.rules().flat_map(|it| &it.terms).any(needs);
+        let used = Vec::from_iter(OPTIONAL.into_iter().filter(is_used));
+        // Each bit of `choice` leaves out one feature.
+        let works_without = |choice: u8| {
+            let chosen = (0..used.len()).filter(|bit| choice >> bit & 1 == 1);
+            let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
+            self.apply_without(&lacking).is_ok()
+        };
+        let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP | libc::EPERM);
+        let works = is_lack && (1..1 << used.len()).any(works_without);
+        works.then_some(()).ok_or(error)
+    }
+
+    fn rules(&self) -> impl Iterator<Item = &NftRule> {
+        self.written.iter().flat_map(|(_, rules)| rules)
+    }
+
+    fn apply_without(&self, lacking: &[NeedsFeature]) -> KernelResult<()> {
+        let is_idle = |rule: &NftRule| lacking.iter().any(|needs| rule.terms.iter().any(needs));
+        let (table, mut nf) = (&self.table, Nfnetlink::open_as(!self.is_anew)?);
+        let mut batch = TableBatch::new(table.layer, table.name);
+        if self.is_anew {
+            // After a deletion, closing the socket takes some 15 ms.
+            let mut reader = nf.table(table.layer as u8, table.name);
+            if reader.head(&|_| Some(()))?.is_some() {
+                batch.delete_table();
+            }
+            batch.new_table(Some(&table.owner));
+            let active = self.rules().filter(|rule| !is_idle(rule));
+            let terms = Vec::from_iter(active.flat_map(|rule| &rule.terms));
+            for helper in BTreeSet::from_iter(terms.iter().filter_map(|term| term.helper())) {
+                batch.push(NFT_MSG_NEWOBJ, NLM_F_CREATE, |it| helper.write_object(it));
+            }
+            // The kernel refuses a dynamic set without the rule that fills it.
+            let is_needed = |set: &&Set| {
+                let fills = |term: &&Term| matches!(term, Term::TooMany(it, ..) if *it == set.name);
+                !set.is_dynamic || terms.iter().any(fills)
+            };
+            batch.new_sets(table.sets.iter().filter(is_needed));
+        }
+        self.flushed.iter().for_each(|name| batch.flush_chain(name));
+        self.refilled.iter().for_each(|name| batch.flush_set(name));
+        batch.delete_elements(&self.edit.gone);
+        for (name, _) in &self.written {
+            if !self.flushed.contains(name) {
+                batch.new_chain(name, table.chain(name));
+            }
+        }
+        for (name, rules) in &self.written {
+            for (rule, comment) in rules.iter().zip(table.comments(name, rules)) {
+                let terms = match is_idle(rule) {
+                    true => &[Term::Count],
+                    false => &rule.terms[..],
+                };
+                batch.new_rule(name, terms, Some(&comment));
+            }
+        }
+        // An element's verdict may name a chain, so elements come after the new chains and before the deleted ones.
+        batch.new_elements(&self.edit.new, None);
+        self.deleted.iter().for_each(|it| batch.delete_chain(it));
+        let done = batch.commit(&mut nf);
+        if self.deletes() {
+            nf.close_later();
+        }
+        done
+    }
+}
+
+impl NftTable {
+    /// Creates or replaces the table, as [`Patch::apply`] does.
+    pub fn write(&self) -> KernelResult<()> {
+        Patch::whole(self.clone()).apply()
+    }
+
+    /// The same, but fails if the kernel lacks a feature that a rule needs.
+    pub(in crate::firewall) fn write_strictly(self) -> KernelResult<()> {
+        Patch::whole(self).apply_without(&[])
+    }
+
+    /// Deletes a table of the family `inet`. Returns whether it existed.
+    pub fn delete(name: &'static str) -> KernelResult<bool> {
+        let Some(mut table) = OpenTable::open_in(Layer::Inet, name, false)? else {
+            return Ok(false);
+        };
+        let mut batch = TableBatch::new(Layer::Inet, name);
+        batch.delete_table();
+        batch.commit(&mut table.nf).map(|()| true)
+    }
+}
+
+impl Edit {
+    /// Changes a table of the family `inet`. If an element to delete is missing, the error is ENOENT and nothing
+    /// changes. With `is_quiet`, the agent does not hear of the change.
+    pub fn apply(&self, table: &str, is_quiet: bool) -> KernelResult<()> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        let mut batch = TableBatch::new(Layer::Inet, table);
+        batch.delete_elements(&self.gone);
+        batch.new_elements(&self.new, None);
+        batch.commit(&mut Nfnetlink::open_as(is_quiet)?)
+    }
+}
+
+impl Layer {
+    /// Whether the kernel has tables of this family. The answer takes some 15 ms.
+    pub fn is_supported(self) -> bool {
+        let chain = NftChain::base("trial", At::Output, 0, Vec::new());
+        let mut trial = TableBatch::new(self, "netpipe-trial");
+        trial.new_table(Some(""));
+        trial.new_chain(chain.name, Some(&chain));
+        let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial.requests.into_iter()));
+        !outcome.is_err_and(|error| matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP))
+    }
+}
