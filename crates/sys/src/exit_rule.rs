@@ -3,27 +3,23 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use netlink_packet_route::route::RouteHeader;
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-
 use crate::netlink::{KernelResult, NetlinkSocket};
+use crate::route::MAIN;
+use crate::routing_rule::RoutingRule;
 
 /// The bit of a packet's mark that selects its tenant's table. Tailscale, Kubernetes and wg-quick use other bits.
 pub const MARK: u32 = 0x1000;
 
 /// Tells these rules from all others. linux/rtnetlink.h assigns the number to no program.
-const PROTOCOL: u8 = b'n';
-
-const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+pub(super) const PROTOCOL: u8 = b'n';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExitRule {
     pub priority: u32,
     /// The address under which the host sees the tenant.
     pub address: IpAddr,
-    /// The table for the marked packets from that address. Without one, the rule gives the packets to that address to
-    /// the main table.
+    /// The table for the marked packets from that address. Without one, the rule selects the main table for packets
+    /// to that address.
     pub table: Option<u32>,
 }
 
@@ -40,70 +36,38 @@ impl fmt::Display for ExitRule {
     }
 }
 
-pub(super) fn is_own(attributes: &[RuleAttribute]) -> bool {
-    attributes.contains(&RuleAttribute::Protocol(PROTOCOL.into()))
-}
-
-fn read(answer: RouteNetlinkMessage) -> Option<ExitRule> {
-    let RouteNetlinkMessage::NewRule(RuleMessage { attributes, .. }) = answer else {
-        return None;
-    };
-    let (mut priority, mut address, mut table) = (0, None, MAIN);
-    for attribute in &attributes {
-        match *attribute {
-            RuleAttribute::Priority(number) => priority = number,
-            RuleAttribute::Source(ip) | RuleAttribute::Destination(ip) => address = Some(ip),
-            RuleAttribute::Table(number) => table = number,
-            _ => {}
+impl ExitRule {
+    fn rule(self) -> RoutingRule {
+        let (address, is_marked) = (Some(self.address.into()), self.table.is_some());
+        RoutingRule {
+            ipv6: self.address.is_ipv6(),
+            priority: Some(self.priority),
+            from: address.filter(|_| is_marked),
+            to: address.filter(|_| !is_marked),
+            mark: is_marked.then_some(MARK),
+            mask: is_marked.then_some(MARK),
+            table: self.table.or(Some(MAIN)),
+            protocol: Some(PROTOCOL),
+            ..RoutingRule::default()
         }
     }
-    Some(ExitRule {
-        priority,
-        address: address.filter(|_| is_own(&attributes))?,
-        table: (table != MAIN).then_some(table),
+}
+
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<ExitRule>> {
+    RoutingRule::list(netlink, |rule| {
+        let table = rule.table.unwrap_or(0);
+        (rule.protocol == Some(PROTOCOL)).then_some(ExitRule {
+            priority: rule.priority.unwrap_or(0),
+            address: rule.from.or(rule.to)?.ip(),
+            table: (table != MAIN).then_some(table),
+        })
     })
 }
 
-/// A kernel without policy routing has none.
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<ExitRule>> {
-    match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
-        Err(error) if error.errno == libc::EOPNOTSUPP => Ok(Vec::new()),
-        all => Ok(all?.into_iter().filter_map(read).collect()),
-    }
-}
-
-fn message(rule: ExitRule) -> RuleMessage {
-    let mut message = RuleMessage::default();
-    let (family, length) = match rule.address {
-        IpAddr::V4(_) => (AddressFamily::Inet, 32),
-        IpAddr::V6(_) => (AddressFamily::Inet6, 128),
-    };
-    (message.header.family, message.header.action) = (family, RuleAction::ToTable);
-    message.attributes = vec![
-        RuleAttribute::Priority(rule.priority),
-        RuleAttribute::Protocol(PROTOCOL.into()),
-        RuleAttribute::Table(rule.table.unwrap_or(MAIN)),
-    ];
-    if rule.table.is_some() {
-        message.header.src_len = length;
-        message.attributes.extend([
-            RuleAttribute::Source(rule.address),
-            RuleAttribute::FwMark(MARK),
-            RuleAttribute::FwMask(MARK),
-        ]);
-    } else {
-        message.header.dst_len = length;
-        message
-            .attributes
-            .push(RuleAttribute::Destination(rule.address));
-    }
-    message
-}
-
 pub fn add(netlink: &mut NetlinkSocket, rule: ExitRule) -> KernelResult<()> {
-    netlink.create(&RouteNetlinkMessage::NewRule(message(rule)))
+    rule.rule().add(netlink)
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, rule: ExitRule) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelRule(message(rule)))
+    rule.rule().delete(netlink)
 }

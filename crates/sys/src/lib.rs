@@ -57,6 +57,7 @@ pub mod qdisc;
 pub mod reach;
 pub mod route;
 pub mod router;
+pub mod routing_rule;
 pub mod signal;
 mod socket;
 pub mod static_route;

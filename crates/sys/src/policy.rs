@@ -1,18 +1,15 @@
-//! Routing by source: routes of other tables than the main one, and the rules that lead there
-//! (ip-rule(8)).
+//! Routing by source: the routes outside the main table, and the rules that select their tables.
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage};
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::RouteMessage;
 
 use crate::exit_rule;
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::route::{self, Route};
+use crate::route::{self, MAIN, Route};
+use crate::routing_rule::RoutingRule;
 
-const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 /// The table of the host's own addresses, which the kernel fills (linux/rtnetlink.h).
 const LOCAL: u32 = 255;
 
@@ -23,7 +20,7 @@ pub struct TableRoute {
     pub route: Route,
 }
 
-/// A rule that has packets from an address routed by a table.
+/// A rule that selects a table for the packets from an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SourceRule {
     pub source: IpAddr,
@@ -36,8 +33,8 @@ pub struct Policy {
     pub rules: Vec<SourceRule>,
 }
 
-/// The routes of the main table, and all of the others but the kernel's own. Rules are only read
-/// where there are such others.
+/// The routes of the main table, and those of all other tables except `local`. The rules are read only if the
+/// other tables have routes.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<(Vec<Route>, Policy)> {
     let mut main = Vec::new();
     let mut policy = Policy::default();
@@ -58,103 +55,35 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<(Vec<Route>, Policy)> {
     Ok((main, policy))
 }
 
+/// The rules whose only condition is a single source address.
 fn rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceRule>> {
-    let all = netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default()))?;
-    Ok(all.into_iter().filter_map(read_rule).collect())
+    RoutingRule::list(netlink, |mut found| {
+        let (source, table) = (found.from?.ip(), found.table.unwrap_or(0));
+        (found.priority, found.protocol) = (None, None);
+        found.table = Some(table);
+        let own = SourceRule { source, table };
+        (found == rule(own)).then_some(own)
+    })
 }
 
-/// The packets that a rule of any kind is about.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Selector {
-    pub ipv6: bool,
-    pub priority: u32,
-    pub from: Option<IpNetwork>,
-    pub to: Option<IpNetwork>,
-    /// The link by which they come.
-    pub input: Option<String>,
-    /// None if the rule leads to no table.
-    pub table: Option<u32>,
+/// All rules except those of [exits](exit_rule).
+pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<RoutingRule>> {
+    RoutingRule::list(netlink, |rule| {
+        (rule.protocol != Some(exit_rule::PROTOCOL)).then_some(rule)
+    })
 }
 
-/// All rules except those of [exits](exit_rule). A kernel without policy routing has none.
-pub fn selectors(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Selector>> {
-    let read = |answer| {
-        let RouteNetlinkMessage::NewRule(RuleMessage {
-            header, attributes, ..
-        }) = answer
-        else {
-            return None;
-        };
-        if exit_rule::is_own(&attributes) {
-            return None;
-        }
-        let mut rule = Selector {
-            ipv6: header.family == AddressFamily::Inet6,
-            ..Selector::default()
-        };
-        for attribute in attributes {
-            match attribute {
-                RuleAttribute::Source(ip) => rule.from = IpNetwork::new(ip, header.src_len).ok(),
-                RuleAttribute::Destination(ip) => rule.to = IpNetwork::new(ip, header.dst_len).ok(),
-                RuleAttribute::Priority(number) => rule.priority = number,
-                RuleAttribute::Iifname(name) => rule.input = Some(name),
-                RuleAttribute::Table(number) => rule.table = (number != 0).then_some(number),
-                _ => {}
-            }
-        }
-        Some(rule)
-    };
-    match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
-        Err(error) if error.errno == libc::EOPNOTSUPP => Ok(Vec::new()),
-        all => Ok(all?.into_iter().filter_map(read).collect()),
+fn rule(rule: SourceRule) -> RoutingRule {
+    RoutingRule {
+        ipv6: rule.source.is_ipv6(),
+        from: Some(rule.source.into()),
+        table: Some(rule.table),
+        ..RoutingRule::default()
     }
-}
-
-/// A rule with a whole address as its only condition.
-fn read_rule(answer: RouteNetlinkMessage) -> Option<SourceRule> {
-    let RouteNetlinkMessage::NewRule(message) = answer else {
-        return None;
-    };
-    let (mut source, mut table) = (None, u32::from(message.header.table));
-    for attribute in &message.attributes {
-        match attribute {
-            RuleAttribute::Source(ip) => source = Some(*ip),
-            RuleAttribute::Table(number) => table = *number,
-            RuleAttribute::Priority(_)
-            | RuleAttribute::Protocol(_)
-            | RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
-            _ => return None,
-        }
-    }
-    let source = source.filter(|ip| message.header.src_len == bits(*ip))?;
-    Some(SourceRule { source, table })
-}
-
-fn bits(ip: IpAddr) -> u8 {
-    if ip.is_ipv4() { 32 } else { 128 }
-}
-
-fn rule(rule: SourceRule) -> RuleMessage {
-    let mut message = RuleMessage::default();
-    message.header.family = match rule.source {
-        IpAddr::V4(_) => AddressFamily::Inet,
-        IpAddr::V6(_) => AddressFamily::Inet6,
-    };
-    message.header.src_len = bits(rule.source);
-    message.header.action = RuleAction::ToTable;
-    message.attributes = vec![
-        RuleAttribute::Source(rule.source),
-        RuleAttribute::Table(rule.table),
-    ];
-    message
 }
 
 fn in_table(wanted: &TableRoute) -> RouteMessage {
-    let mut message = route::message(&wanted.route);
-    // The attribute holds what does not fit into the header.
-    message.header.table = RouteHeader::RT_TABLE_UNSPEC;
-    message.attributes.push(RouteAttribute::Table(wanted.table));
-    message
+    route::in_table(route::message(&wanted.route), wanted.table)
 }
 
 pub fn add_route(netlink: &mut NetlinkSocket, wanted: &TableRoute) -> KernelResult<()> {
@@ -165,15 +94,14 @@ pub fn delete_route(netlink: &mut NetlinkSocket, gone: &TableRoute) -> KernelRes
     netlink.delete(&RouteNetlinkMessage::DelRoute(in_table(gone)))
 }
 
-/// Returns whether the rule is new. The kernel would add it again, with the next free priority.
+/// Returns whether the rule is new. The kernel would add a second copy, with the next free priority.
 pub fn add_rule(netlink: &mut NetlinkSocket, wanted: SourceRule) -> KernelResult<bool> {
     if rules(netlink)?.contains(&wanted) {
         return Ok(false);
     }
-    let message = RouteNetlinkMessage::NewRule(rule(wanted));
-    netlink.create(&message).map(|()| true)
+    rule(wanted).add(netlink).map(|()| true)
 }
 
 pub fn delete_rule(netlink: &mut NetlinkSocket, gone: SourceRule) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelRule(rule(gone)))
+    rule(gone).delete(netlink)
 }

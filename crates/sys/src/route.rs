@@ -17,6 +17,8 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::verbatim::{Kept, from_hex, handed_on, to_hex, usual_metric};
 use netpipe_spec::{IfName, RouteSpec};
 
+pub(super) const MAIN: u32 = RouteHeader::RT_TABLE_MAIN as u32;
+
 /// A route by the name of its interface: the index may be another one by the time
 /// the route is put back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,7 +226,7 @@ pub fn get_family(netlink: &mut NetlinkSocket, ipv6: bool) -> KernelResult<Vec<R
 
 fn read_main(answer: RouteNetlinkMessage) -> Option<Route> {
     let (table, route) = read(answer)?;
-    (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then_some(route)
+    (table == MAIN).then_some(route)
 }
 
 fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
@@ -337,6 +339,13 @@ pub(super) fn message(route: &Route) -> RouteMessage {
     }
     attributes.push(RouteAttribute::Oif(route.link));
     attributes.extend(handed_on(&route.kept, &KEPT).map(RouteAttribute::Other));
+    message
+}
+
+/// Moves a route's message to another table, whose number may not fit into the header.
+pub(super) fn in_table(mut message: RouteMessage, table: u32) -> RouteMessage {
+    message.header.table = RouteHeader::RT_TABLE_UNSPEC;
+    message.attributes.push(RouteAttribute::Table(table));
     message
 }
 

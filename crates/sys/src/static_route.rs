@@ -7,11 +7,11 @@ use ipnetwork::IpNetwork;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{
-    RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 
 use crate::netlink::{KernelResult, NetlinkSocket};
-use crate::route::{self, Route};
+use crate::route::{self, MAIN, Route};
 
 /// A route of the main table. `L` names its link: an index, or a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,10 +46,9 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 
 /// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
-    let main = u32::from(RouteHeader::RT_TABLE_MAIN);
     let all = of_all_tables(netlink)?.into_iter();
     Ok(all
-        .filter_map(|(table, route)| (table == main).then_some(route))
+        .filter_map(|(table, route)| (table == MAIN).then_some(route))
         .collect())
 }
 

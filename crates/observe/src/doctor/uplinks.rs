@@ -9,7 +9,8 @@ use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links, uplink_range};
 use netpipe_plan::router::names;
 use netpipe_spec::overlap;
-use netpipe_sys::policy::{self, Selector};
+use netpipe_sys::policy;
+use netpipe_sys::routing_rule::RoutingRule;
 use netpipe_tenants::lookup;
 use netpipe_tenants::nat::uplinks;
 use netpipe_tenants::served::Networks;
@@ -72,7 +73,7 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
 
 /// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
 /// the host's `own` addresses is meant for the host.
-fn missed_rules(served: &Networks, rules: &[Selector], own: &[IpAddr]) -> Vec<Check> {
+fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec<Check> {
     let mut all = Vec::new();
     for (name, spec) in served.networks.iter().filter(|(_, it)| it.has_way_out()) {
         let Some(&number) = spec.tenant.as_ref().and_then(|it| served.tenants.get(it)) else {
@@ -88,7 +89,7 @@ fn missed_rules(served: &Networks, rules: &[Selector], own: &[IpAddr]) -> Vec<Ch
             };
             let (uplink, ipv6) = (names::uplink(number), from.is_ipv6());
             let seen = served.uplinks.address(number, ipv6);
-            let applies = |other: &Selector| {
+            let applies = |other: &RoutingRule| {
                 (other.ipv6, other.table) == (ipv6, rule.table)
                     && (other.input.as_deref() == Some(uplink.as_str())
                         || other.from.is_some_and(|from| from.contains(seen)))

@@ -17,6 +17,7 @@ use netpipe_plan::Within;
 use netpipe_plan::router::uplinks::{UplinkRange, is_router};
 use netpipe_plan::router::{Item, names};
 use netpipe_sys::firewall::{self, End};
+use netpipe_sys::routing_rule::RoutingRule;
 use netpipe_sys::{policy, static_route};
 
 /// A shorter prefix is a default route, or a VPN's half of one.
@@ -108,7 +109,7 @@ fn is_named(ctx: &Context) -> Result<bool> {
     };
     let rules = policy::selectors(&mut ctx.host_netlink()?);
     let rules = rules.or_failed(|| "cannot read the routing rules".into())?;
-    let ends = |rule: &policy::Selector| [(End::Source, rule.from), (End::Destination, rule.to)];
+    let ends = |rule: &RoutingRule| [(End::Source, rule.from), (End::Destination, rule.to)];
     let named = rules.iter().flat_map(ends);
     let mut named = named.filter_map(|(end, subnet)| Some((end, subnet?.ip())));
     // Rules that cannot be read may name it.

@@ -14,7 +14,8 @@ use crate::served::Networks;
 use netpipe_plan::router::{Item, names};
 use netpipe_spec::{Exit, IfName, TenantName};
 use netpipe_sys::exit_rule::ExitRule;
-use netpipe_sys::policy::{Selector, TableRoute};
+use netpipe_sys::policy::TableRoute;
+use netpipe_sys::routing_rule::RoutingRule;
 
 /// A tenant's routing table has this number plus the tenant's.
 const FIRST_TABLE: u32 = 7_110_000;
@@ -93,19 +94,19 @@ impl Outbound {
 
     /// Its routing rules, ahead of all `others` that could route its packets. The second one keeps a VPN's default
     /// route from taking the answers.
-    pub fn rules(&self, others: &[Selector]) -> Vec<ExitRule> {
+    pub fn rules(&self, others: &[RoutingRule]) -> Vec<ExitRule> {
         if self.bound().is_none() {
             return Vec::new();
         }
         let (address, uplink) = (self.address, self.uplink());
-        let competes = |rule: &&Selector| {
+        let competes = |rule: &&RoutingRule| {
             rule.ipv6 == address.is_ipv6()
                 && rule.table.is_some_and(|table| table != LOCAL_TABLE)
                 && rule.from.is_none_or(|from| from.contains(address))
                 && rule.input.as_ref().is_none_or(|it| it == uplink.as_str())
         };
         let ahead = others.iter().filter(competes);
-        let ahead = ahead.map(|rule| rule.priority.saturating_sub(1).max(1));
+        let ahead = ahead.map(|rule| rule.priority.unwrap_or(0).saturating_sub(1).max(1));
         let priority = ahead.fold(PRIORITY, u32::min);
         Vec::from([Some(self.table()), None].map(|table| ExitRule {
             priority,

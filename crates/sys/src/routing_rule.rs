@@ -1,0 +1,101 @@
+//! Routing rules (ip-rule(8)), and their netlink messages.
+
+use ipnetwork::IpNetwork;
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use crate::netlink::{KernelResult, NetlinkSocket};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoutingRule {
+    pub ipv6: bool,
+    /// Without one, the kernel chooses the priority of a new rule. It reports none for the priority 0.
+    pub priority: Option<u32>,
+    pub from: Option<IpNetwork>,
+    pub to: Option<IpNetwork>,
+    /// The link by which packets arrive. It is only read.
+    pub input: Option<String>,
+    pub(super) mark: Option<u32>,
+    pub(super) mask: Option<u32>,
+    /// None if the rule leads to no table.
+    pub table: Option<u32>,
+    /// The number of the program that has added the rule.
+    pub(super) protocol: Option<u8>,
+    /// Whether the kernel reports attributes that have no field here.
+    pub(super) has_more: bool,
+}
+
+impl RoutingRule {
+    fn decode(answer: RouteNetlinkMessage) -> Option<Self> {
+        let RouteNetlinkMessage::NewRule(message) = answer else {
+            return None;
+        };
+        let header = message.header;
+        let mut rule = Self {
+            ipv6: header.family == AddressFamily::Inet6,
+            ..Self::default()
+        };
+        for attribute in message.attributes {
+            match attribute {
+                RuleAttribute::Priority(number) => rule.priority = Some(number),
+                RuleAttribute::Source(ip) => rule.from = IpNetwork::new(ip, header.src_len).ok(),
+                RuleAttribute::Destination(ip) => rule.to = IpNetwork::new(ip, header.dst_len).ok(),
+                RuleAttribute::Iifname(name) => rule.input = Some(name),
+                RuleAttribute::FwMark(mark) => rule.mark = Some(mark),
+                RuleAttribute::FwMask(mask) => rule.mask = Some(mask),
+                RuleAttribute::Table(number) => rule.table = (number != 0).then_some(number),
+                RuleAttribute::Protocol(protocol) => rule.protocol = Some(protocol.into()),
+                // The kernel's value for a rule that suppresses nothing.
+                RuleAttribute::SuppressPrefixLen(u32::MAX) => {}
+                _ => rule.has_more = true,
+            }
+        }
+        Some(rule)
+    }
+
+    fn encode(&self) -> RuleMessage {
+        let mut message = RuleMessage::default();
+        message.header.family = match self.ipv6 {
+            true => AddressFamily::Inet6,
+            false => AddressFamily::Inet,
+        };
+        message.header.action = RuleAction::ToTable;
+        message.header.src_len = self.from.map_or(0, |from| from.prefix());
+        message.header.dst_len = self.to.map_or(0, |to| to.prefix());
+        // The order is that of the released versions, in which the table follows a protocol and is otherwise last.
+        let mut table = self.table.map(RuleAttribute::Table);
+        let attributes = [
+            self.priority.map(RuleAttribute::Priority),
+            self.protocol.map(|it| RuleAttribute::Protocol(it.into())),
+            table.take_if(|_| self.protocol.is_some()),
+            self.from.map(|from| RuleAttribute::Source(from.ip())),
+            self.to.map(|to| RuleAttribute::Destination(to.ip())),
+            self.mark.map(RuleAttribute::FwMark),
+            self.mask.map(RuleAttribute::FwMask),
+            table,
+        ];
+        message.attributes.extend(attributes.into_iter().flatten());
+        message
+    }
+
+    pub(super) fn add(&self, netlink: &mut NetlinkSocket) -> KernelResult<()> {
+        netlink.create(&RouteNetlinkMessage::NewRule(self.encode()))
+    }
+
+    pub(super) fn delete(&self, netlink: &mut NetlinkSocket) -> KernelResult<bool> {
+        netlink.delete(&RouteNetlinkMessage::DelRule(self.encode()))
+    }
+
+    /// The rules that `select` keeps. A kernel without policy routing has none.
+    pub(super) fn list<T>(
+        netlink: &mut NetlinkSocket,
+        select: fn(Self) -> Option<T>,
+    ) -> KernelResult<Vec<T>> {
+        let all = match netlink.dump(&RouteNetlinkMessage::GetRule(RuleMessage::default())) {
+            Err(error) if error.errno == libc::EOPNOTSUPP => Vec::new(),
+            all => all?,
+        };
+        let rules = all.into_iter().filter_map(Self::decode);
+        Ok(rules.filter_map(select).collect())
+    }
+}
