@@ -14,7 +14,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::Have;
 use netpipe_spec::{LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
 use netpipe_sys::link::Link;
-use netpipe_sys::tunnel::Found;
+use netpipe_sys::tunnel::SeenTunnel;
 
 /// The MTU that a bridge has now, if a tunnel with that MTU has to lower it.
 pub fn lowered(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
@@ -101,7 +101,7 @@ fn add(record: &TunnelRecord) -> Step {
 
 /// The steps that make it a port of its bridge. It is still down then, so that nothing comes
 /// through in the bridge's default VLAN.
-fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&Found>) -> Vec<Step> {
+fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&SeenTunnel>) -> Vec<Step> {
     let Some(name) = &record.bridge else {
         return Vec::new();
     };

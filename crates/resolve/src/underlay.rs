@@ -11,14 +11,14 @@ use netpipe_spec::{IfName, PortVlans, TunnelKind, TunnelSpec};
 use netpipe_sys::addr::{self, Address};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::tunnel::Found;
+use netpipe_sys::tunnel::SeenTunnel;
 use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel, way};
 
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct Have {
     /// The tunnel, marked as this one or still in the group it is made in.
-    pub tunnel: Option<Found>,
+    pub tunnel: Option<SeenTunnel>,
     /// The index of the device that packets are to leave by.
     pub dev: Option<u32>,
     pub bridge: Option<Link>,

@@ -76,7 +76,7 @@ pub struct NewTunnel<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct SeenTunnel {
     pub link: Link,
     pub encap: Encap,
     pub dev: Option<u32>,
@@ -106,7 +106,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     netlink.create(&RouteNetlinkMessage::NewLink(message))
 }
 
-pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<Found>> {
+pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<SeenTunnel>> {
     let message = LinkUnspec::new_with_name(name).build();
     netlink.find(&RouteNetlinkMessage::GetLink(message), read)
 }
@@ -120,7 +120,7 @@ pub fn is_kernels_own(name: &str) -> bool {
 
 /// Every tunnel of the namespace, but for those that the kernel makes itself and that lead
 /// nowhere (gre0, gretap0, ip6gre0).
-pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Found>> {
+pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SeenTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut all = netlink.dump_with(&RouteNetlinkMessage::GetLink(message), read)?;
     let nowhere = |encap: &Encap| encap.local.is_none() && encap.remote.is_none();
@@ -197,7 +197,7 @@ fn put_geneve(data: &mut Writer, encap: &Encap) {
     data.put(geneve::PORT, &encap.port.unwrap_or_default().to_be_bytes());
 }
 
-pub(super) fn read(body: &[u8]) -> Option<Found> {
+pub(super) fn read(body: &[u8]) -> Option<SeenTunnel> {
     let link = link::read(body)?;
     let info = attribute(body.get(IFINFOMSG..)?, libc::IFLA_LINKINFO)?;
     let kind = attribute(info, libc::IFLA_INFO_KIND)?;
@@ -211,7 +211,7 @@ pub(super) fn read(body: &[u8]) -> Option<Found> {
         _ => return None,
     };
     let dev = dev.filter(|index| *index != 0);
-    Some(Found { link, encap, dev })
+    Some(SeenTunnel { link, encap, dev })
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.

@@ -11,7 +11,7 @@ use netpipe_spec::{Encap, IfName, MARK, StoreId, shown};
 use netpipe_sys::elsewhere;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::tunnel::{self, Found};
+use netpipe_sys::tunnel::{self, SeenTunnel};
 
 /// Refuses a key or VNI that another tunnel has, in the kernel or in a record that a repair would
 /// restore.
@@ -22,7 +22,8 @@ pub fn refuse(
     encap: &Encap,
 ) -> Result<()> {
     let found = tunnel::list(netlink).or_failed(|| "cannot list tunnels".into())?;
-    let clash = |other: &&Found| other.link.name != name.as_str() && other.encap.clashes(encap);
+    let clash =
+        |other: &&SeenTunnel| other.link.name != name.as_str() && other.encap.clashes(encap);
     if let Some(other) = found.iter().find(clash) {
         let (whose, hint) = whose(ctx, other)?;
         return Err(Error::conflict(format!(
@@ -48,7 +49,7 @@ pub fn refuse(
     }
 }
 
-fn whose(ctx: &Context, other: &Found) -> Result<(&'static str, String)> {
+fn whose(ctx: &Context, other: &SeenTunnel) -> Result<(&'static str, String)> {
     let name = &other.link.name;
     let alias = other.link.alias.as_deref();
     let own = ctx.store_id()?;
@@ -79,7 +80,7 @@ pub fn is_marked(ctx: &Context, alias: Option<&str>) -> Result<bool> {
     Ok(rest.and_then(of_mark).is_some())
 }
 
-pub fn is_unrecorded(ctx: &Context, found: &Found) -> Result<bool> {
+pub fn is_unrecorded(ctx: &Context, found: &SeenTunnel) -> Result<bool> {
     if !is_marked(ctx, found.link.alias.as_deref())? {
         return Ok(false);
     }
@@ -110,7 +111,7 @@ fn moved_away(encap: &Encap) -> Option<(PathBuf, String)> {
     let find = || {
         let mut netlink = NetlinkSocket::open().ok()?;
         let mut all = tunnel::list(&mut netlink).ok()?.into_iter();
-        all.find(|one: &Found| {
+        all.find(|one: &SeenTunnel| {
             one.encap.clashes(encap) && elsewhere::leads_to(&mut netlink, &one.link, here.as_fd())
         })
     };

@@ -23,7 +23,7 @@ use netpipe_resolve::underlay;
 use netpipe_spec::{IfName, TunnelSpec};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::tunnel::{self, Found};
+use netpipe_sys::tunnel::{self, SeenTunnel};
 use ovs_tunnel::TunnelPort;
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct Added {
 #[derive(Debug, Default)]
 pub struct Listed {
     pub record: Option<TunnelRecord>,
-    pub found: Option<Found>,
+    pub found: Option<SeenTunnel>,
     /// Set for an Open vSwitch tunnel, which has neither a record nor a kernel link.
     pub port: Option<TunnelPort>,
 }
@@ -205,7 +205,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
     for record in ctx.registry()?.each_tunnel()? {
         match record {
             Ok(record) => {
-                let own = |one: &Found| one.link.alias.as_ref() == Some(&record.mark());
+                let own = |one: &SeenTunnel| one.link.alias.as_ref() == Some(&record.mark());
                 let at = found.iter().position(own);
                 let found = at.map(|at| found.swap_remove(at));
                 all.push(Listed {
