@@ -87,34 +87,29 @@ impl Netns {
         found.is_ok_and(|found| own == Ok(found))
     }
 
-    /// Runs `work` inside this namespace and gives what it returned. The calling thread
-    /// goes there and comes back, which takes a tenth of the time of starting a thread;
-    /// where it might not be let back, a thread of its own goes, and ends there.
+    /// Runs `work` inside this namespace. The calling thread enters it and returns, which takes a tenth of the time
+    /// of starting a thread. If the calling thread lacks the right to return, `work` runs on a new thread.
     ///
-    /// It comes back to where it was when it first was asked: a thread that enters another
-    /// namespace by other means makes no more visits.
+    /// A thread returns to the namespace in which it made its first call. So it must not call this function after it
+    /// has changed its namespace by other means.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
-        let Some(way_back) = WayBack::here() else {
-            return self.run_on_thread(work);
-        };
-        setns(&self.fd, CloneFlags::CLONE_NEWNET).map_err(cannot_enter)?;
-        let value = work();
-        drop(way_back);
-        Ok(value)
+        let mut value = None;
+        self.visit(Box::new(|| value = Some(work())))?;
+        value.ok_or_else(|| cannot_enter(nix::errno::Errno::ECANCELED))
     }
 
-    fn run_on_thread<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
+    /// Not generic, so that it is compiled once and not for each caller of [`Self::run`].
+    fn visit(&self, work: Box<dyn FnOnce() + Send + '_>) -> Result<()> {
+        let enter = || setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work());
+        if let Some(_way_back) = WayBack::here() {
+            return enter().map_err(cannot_enter);
+        }
         let inside = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new()
-                .name("netns".into())
-                .spawn_scoped(scope, || {
-                    setns(&self.fd, CloneFlags::CLONE_NEWNET).map(|()| work())
-                });
-            thread.map(|thread| thread.join())
+            let thread = std::thread::Builder::new().name("netns".into());
+            thread.spawn_scoped(scope, enter).map(|it| it.join())
         });
         match inside {
-            Ok(Ok(Ok(value))) => Ok(value),
-            Ok(Ok(Err(errno))) => Err(cannot_enter(errno)),
+            Ok(Ok(entered)) => entered.map_err(cannot_enter),
             Ok(Err(panic)) => std::panic::resume_unwind(panic),
             Err(error) => Err(Error::failed("cannot start a thread").because(error)),
         }
@@ -147,20 +142,19 @@ fn may_be_one(file: &OwnedFd) -> bool {
 const HERE: &str = "/proc/thread-self/ns/net";
 
 thread_local! {
-    /// The namespace this thread is in, for to look it up in /proc takes longer than to go
-    /// there and back. Taken out while the thread is elsewhere, so that a visit within a
-    /// visit comes back to where it began.
+    /// This thread's namespace. It is cached, because opening it in /proc takes longer than two calls of setns(2).
+    /// It is taken out during [`Netns::run`], so that a nested call returns to the namespace of the outer one.
     static HOME: Cell<Option<Home>> = const { Cell::new(None) };
 }
 
 struct Home {
     netns: Netns,
-    /// Whether the thread is known to be let in.
+    /// Whether the thread is known to have the right to enter it.
     entered: bool,
 }
 
 impl Home {
-    /// That of the calling thread; [`Home::keep`] is for the next who asks.
+    /// Takes the calling thread's namespace out of the cache. [`Home::keep`] puts it back.
     fn of_thread() -> nix::Result<Self> {
         if let Some(home) = HOME.take() {
             return Ok(home);
