@@ -117,8 +117,8 @@ fn ports_of_the_host_are_judged_by_all_spellings() {
         ]);
     }
     on_a_new_host(|| {
-        let ends = ("10.0.0.2".parse().unwrap(), "10.0.0.1".parse().unwrap());
-        let flow = Flow::to_host("DNS".into(), "br0", ends, Service::Dns);
+        let (from, to) = ("10.0.0.2".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host("DNS".into(), "br0", from, to, Service::Dns);
         for (rules, stops) in &cases {
             shell(&format!("{CLEAR}; {rules}"));
             let found = obstacles(&flow);

@@ -49,11 +49,13 @@ impl Executor<'_> {
             DhcpStep::Ignore(following) => self.ignore(&following.dev),
             DhcpStep::SetAddress(address) => {
                 let (dev, ip) = (&address.dev, address.ip);
-                let times = (address.valid, address.preferred);
+                let (valid, preferred) = (address.valid, address.preferred);
                 let index = self.index(Side::Target, dev)?;
                 let netlink = self.netlink(Side::Target)?;
                 index
-                    .and_then(|index| addr::add_for(netlink, index, ip, times, address.kept))
+                    .and_then(|index| {
+                        addr::add_for(netlink, index, ip, valid, preferred, address.kept)
+                    })
                     .or_failed(|| format!("cannot give `{dev}` the address {ip}"))
                     .map(|()| true)
             }
@@ -167,7 +169,7 @@ impl Executor<'_> {
         // A renewal that failed may have been refused, and a refused lease is not kept.
         let is_brief = is_brief && before.is_some();
         let given = self.by_client(client, |asking| {
-            dhcp::ask(asking, before, (left_until(end), is_brief), interrupt)
+            dhcp::ask(asking, before, left_until(end), is_brief, interrupt)
         })?;
         Ok(given.map(Given::V4))
     }
@@ -210,7 +212,7 @@ impl Executor<'_> {
         }
         let interrupt = self.interrupt;
         let answers = self.by_client(client, |asking| {
-            neighbour::probe((asking.link, asking.mac), &[ip], interrupt)
+            neighbour::probe(asking.by(), &[ip], interrupt)
         })?;
         self.spent.extend(answers.spent);
         // The link of before, in a namespace that is about to end, has the same MAC.
@@ -256,7 +258,7 @@ impl Executor<'_> {
             router::solicit(link, source);
             let asking = asking6(client, link, source);
             let left = left_until(end).max(Duration::from_secs(1));
-            Ok(dhcp6::ask(&asking, (left, is_brief), interrupt)?.map(Given::V6))
+            Ok(dhcp6::ask(&asking, left, is_brief, interrupt)?.map(Given::V6))
         })?
     }
 

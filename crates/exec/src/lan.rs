@@ -132,7 +132,8 @@ impl Executor<'_> {
             .index(Side::Host, dev)?
             .or_failed(|| format!("cannot ask neighbours on `{dev}`"))?;
         let end = Instant::now() + Duration::from_secs(seconds.into());
-        let answers = neighbour::ask((index, mac), questions, end, self.interrupt)?;
+        let by = neighbour::AskingLink::new(index, mac);
+        let answers = neighbour::ask(by, questions, end, self.interrupt)?;
         self.spent.extend(answers.spent);
         let silent: Vec<_> = questions
             .iter()

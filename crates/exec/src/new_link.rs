@@ -50,7 +50,7 @@ impl Executor<'_> {
         let made = parent.and_then(|parent| match &wanted.what {
             Virtual::Dummy => new_link::add_dummy(self.host, &link),
             Virtual::OnNic { mode, sources, .. } => outlast(self.interrupt, libc::EBUSY, || {
-                new_link::add_on_nic(self.host, &link, parent, (*mode, sources))
+                new_link::add_on_nic(self.host, &link, parent, *mode, sources)
             }),
         });
         made.map(|()| true).map_err(|error| explain(wanted, error))

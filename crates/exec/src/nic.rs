@@ -45,8 +45,8 @@ impl Executor<'_> {
             mac: None,
             birth: Some(&vlan.mark),
         };
-        let what = (vlan.id, vlan.protocol);
-        Ok(parent.and_then(|parent| new_link::add_vlan(self.host, &link, parent, what)))
+        let (id, protocol) = (vlan.id, vlan.protocol);
+        Ok(parent.and_then(|parent| new_link::add_vlan(self.host, &link, parent, id, protocol)))
     }
 
     fn add_shim(&mut self, shim: &Shim) -> Result<KernelResult<()>> {
@@ -58,8 +58,10 @@ impl Executor<'_> {
             mac: shim.mac,
             birth: Some(&shim.mark),
         };
-        let what = (shim.mode, [].as_slice());
-        Ok(parent.and_then(|parent| new_link::add_on_nic(self.host, &link, parent, what)))
+        Ok(
+            parent
+                .and_then(|parent| new_link::add_on_nic(self.host, &link, parent, shim.mode, &[])),
+        )
     }
 
     /// Deletes a VLAN of netpipe's once nothing is on it, in any namespace: the kernel would

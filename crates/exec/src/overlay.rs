@@ -79,7 +79,7 @@ pub(super) fn set_wireguard(
     let key = key.or_failed(|| format!("cannot read `{}`", key_file.display()))?;
     let key = key.trim().parse();
     let key = key.map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
-    wireguard::set(&names::wireguard(), (key, port), gone, new)
+    wireguard::set(&names::wireguard(), key, port, gone, new)
         .or_failed(|| "cannot set the keys of the WireGuard link".into())
 }
 
@@ -94,7 +94,7 @@ pub fn attempt(wanted: &Tunnel, private_key: Hex32) -> Result<Option<Hex32>> {
         return Ok(None);
     }
     let derived = above.run(|| {
-        wireguard::set(&wanted.name, (private_key, 0), &[], &[])?;
+        wireguard::set(&wanted.name, private_key, 0, &[], &[])?;
         wireguard::get(&wanted.name)
     })?;
     Ok(derived

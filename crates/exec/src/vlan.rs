@@ -6,8 +6,9 @@ use netpipe_base::{Error, Result};
 use netpipe_plan::Side;
 use netpipe_plan::vlan_step::{Changes, VlanStep};
 use netpipe_spec::{IfName, PortVlans};
+use netpipe_sys::bridge_vlan::{self, VlanHolder};
+use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
-use netpipe_sys::{bridge_vlan, link};
 
 impl Executor<'_> {
     pub(super) fn vlan(&mut self, step: &VlanStep) -> Result<bool> {
@@ -19,7 +20,10 @@ impl Executor<'_> {
             VlanStep::SetPortVlans {
                 port, own, wanted, ..
             } => match self.index(Side::Host, port)? {
-                Ok(index) => set_port_vlans(self.host, (index, *own), wanted),
+                Ok(index) => {
+                    let is_bridge = *own;
+                    set_port_vlans(self.host, VlanHolder { index, is_bridge }, wanted)
+                }
                 Err(error) => Err(error),
             },
         };
@@ -42,24 +46,24 @@ impl Executor<'_> {
 /// two messages takes the first one back.
 fn set_port_vlans(
     netlink: &mut NetlinkSocket,
-    place: (u32, bool),
+    place: VlanHolder,
     wanted: &PortVlans,
 ) -> KernelResult<bool> {
-    let before = bridge_vlan::get(netlink, place.0)?;
+    let before = bridge_vlan::get(netlink, place.index)?;
     let changes = Changes::between(&before, wanted);
     if changes.is_empty() {
         return Ok(false);
     }
     let done = change(netlink, place, &changes);
     if done.is_err()
-        && let Ok(now) = bridge_vlan::get(netlink, place.0)
+        && let Ok(now) = bridge_vlan::get(netlink, place.index)
     {
         let _ = change(netlink, place, &Changes::between(&now, &before));
     }
     done.map(|()| true)
 }
 
-fn change(netlink: &mut NetlinkSocket, place: (u32, bool), changes: &Changes) -> KernelResult<()> {
+fn change(netlink: &mut NetlinkSocket, place: VlanHolder, changes: &Changes) -> KernelResult<()> {
     let Changes { gets, loses } = changes;
     bridge_vlan::add(netlink, place, &gets.untagged, true, gets.pvid)?;
     bridge_vlan::add(netlink, place, &gets.tagged, false, gets.pvid)?;

@@ -202,8 +202,8 @@ impl<'a> Survey<'a> {
             let subnet = names::prefixed(own.network(), own.prefix());
             for service in services.iter().take(PORTS) {
                 let what = format!("connections from `{network}` that the host's list `in` allows");
-                let ends = (host_of(subnet), own.ip());
-                self.check(&Flow::to_host(what, link, ends, *service))?;
+                let (from, to) = (host_of(subnet), own.ip());
+                self.check(&Flow::to_host(what, link, from, to, *service))?;
             }
         }
         Ok(())
@@ -225,8 +225,8 @@ impl<'a> Survey<'a> {
             return Ok(());
         }
         let what = format!("DHCP from `{bridge}` to this host's server");
-        let ends = (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into());
-        let mut flow = Flow::to_host(what, bridge, ends, Service::Udp(DHCP_SERVER));
+        let (from, to) = (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::BROADCAST.into());
+        let mut flow = Flow::to_host(what, bridge, from, to, Service::Udp(DHCP_SERVER));
         flow.scope.destination = None;
         self.check(&flow)
     }
@@ -266,7 +266,7 @@ impl<'a> Survey<'a> {
             let what = |way: &str| format!("the traffic of tunnel `{name}` {way} {whom}");
             let flow = Flow {
                 scope,
-                ..Flow::to_host(what("from"), &link, (remote, local), service)
+                ..Flow::to_host(what("from"), &link, remote, local, service)
             };
             self.check(&flow)?;
             self.check(&reversed(flow, what("to"), Hook::Output))?;
@@ -296,7 +296,7 @@ impl<'a> Survey<'a> {
         let (link, _) = self.way(other)?;
         for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
             let what = format!("the fabric's {name} from other hosts");
-            let mut flow = Flow::to_host(what, &link, (other, own.local), service);
+            let mut flow = Flow::to_host(what, &link, other, own.local, service);
             // The host's address may change.
             flow.scope.destination = None;
             flow.scope.input.take_if(|link| link.is_empty());
@@ -327,7 +327,7 @@ impl<'a> Survey<'a> {
                     ..Scope::default()
                 },
                 gets_rule: true,
-                ..Flow::routed((link, host_of(subnet)), (&bridge, address))
+                ..Flow::routed(link, host_of(subnet), &bridge, address)
             };
             self.check(&flow)?;
             self.check(&reversed(flow, what("to"), Hook::Forward))?;
@@ -350,7 +350,7 @@ fn agent_serves_dns(ctx: &Context) -> bool {
 
 fn dns(bridge: &str, client: IpAddr, server: IpAddr) -> Flow {
     let what = format!("DNS from `{bridge}` to the agent at {server}");
-    Flow::to_host(what, bridge, (client, server), Service::Dns)
+    Flow::to_host(what, bridge, client, server, Service::Dns)
 }
 
 /// The same traffic in the other direction.

@@ -125,13 +125,13 @@ pub fn add(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResul
     netlink.create(&RouteNetlinkMessage::NewAddress(message(link, ip)))
 }
 
-/// Gives an interface an address for so many seconds, of which it is preferred for so many;
-/// one that it has gets that time anew if it may `replace` it.
+/// Adds an address with these lifetimes in seconds. With `replace`, an existing address gets the new lifetimes.
 pub fn add_for(
     netlink: &mut NetlinkSocket,
     link: u32,
     ip: IpNetwork,
-    (valid, preferred): (u32, u32),
+    valid: u32,
+    preferred: u32,
     replace: bool,
 ) -> KernelResult<()> {
     let mut message = message(link, ip);

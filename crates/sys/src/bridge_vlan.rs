@@ -84,7 +84,14 @@ fn expect(
     Err(KernelError { errno, text: None })
 }
 
-/// Puts the port (or bridge) with that index into these VLANs, all alike: with or without
+/// A port of a bridge, or the bridge itself.
+#[derive(Debug, Clone, Copy)]
+pub struct VlanHolder {
+    pub index: u32,
+    pub is_bridge: bool,
+}
+
+/// Puts the port or bridge into these VLANs, all alike: with or without
 /// tags, one of them for frames without a tag if `pvid`. VLANs that it is in already get
 /// these traits (`nbp_vlan_add` in net/bridge/br_vlan.c).
 ///
@@ -92,7 +99,7 @@ fn expect(
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
 pub fn add(
     netlink: &mut NetlinkSocket,
-    (index, own): (u32, bool),
+    holder: VlanHolder,
     ids: &VlanSet,
     untagged: bool,
     pvid: Option<VlanId>,
@@ -106,7 +113,7 @@ pub fn add(
     if let Some(id) = alone {
         others.remove(id);
     }
-    let mut builder = builder(index, own, &others, flags);
+    let mut builder = builder(holder, &others, flags);
     if let Some(id) = alone {
         builder = builder.vlan(id.get(), flags | Flags::Pvid);
     }
@@ -116,31 +123,22 @@ pub fn add(
     }
 }
 
-/// Takes the port (or bridge) with that index out of these VLANs. Those that it is not in
+/// Takes the port or bridge out of these VLANs. Those that it is not in
 /// count as done.
 ///
 /// # Errors
 /// EOPNOTSUPP if it is no port, or the kernel cannot; or another refusal.
-pub fn delete(
-    netlink: &mut NetlinkSocket,
-    (index, own): (u32, bool),
-    ids: &VlanSet,
-) -> KernelResult<()> {
-    let builder = builder(index, own, ids, Flags::empty());
+pub fn delete(netlink: &mut NetlinkSocket, holder: VlanHolder, ids: &VlanSet) -> KernelResult<()> {
+    let builder = builder(holder, ids, Flags::empty());
     match ids.is_empty() {
         true => Ok(()),
         false => netlink.change(&RouteNetlinkMessage::DelLink(builder.build()), 0),
     }
 }
 
-fn builder(
-    index: u32,
-    own: bool,
-    ids: &VlanSet,
-    flags: Flags,
-) -> LinkMessageBuilder<LinkBridgeVlan> {
-    let mut builder = LinkBridgeVlan::new(index);
-    if own {
+fn builder(holder: VlanHolder, ids: &VlanSet, flags: Flags) -> LinkMessageBuilder<LinkBridgeVlan> {
+    let mut builder = LinkBridgeVlan::new(holder.index);
+    if holder.is_bridge {
         builder = builder.bridge_self();
     }
     for (first, last) in ids.ranges() {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::dhcp_message::{DECLINE, RELEASE, REQUESTED, SERVER, build, frame};
 use crate::dhcp_tap::Tap;
 use crate::dhcp6::Given6;
-use crate::neighbour::{self, packet_socket, transmit};
+use crate::neighbour::{self, AskingLink, packet_socket, transmit};
 use crate::process::close_in_background;
 use crate::signal::Interrupt;
 use crate::watch::{readable, runtime};
@@ -45,6 +45,12 @@ pub struct Asking {
     pub mac: Mac,
     pub id: DhcpClientId,
     pub hostname: Option<String>,
+}
+
+impl Asking {
+    pub const fn by(&self) -> AskingLink {
+        AskingLink::new(self.link, self.mac)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,7 +169,8 @@ pub(super) async fn stopped(interrupt: &Interrupt) -> Error {
 pub fn ask(
     asking: &Asking,
     before: Option<Ipv4Addr>,
-    (patience, is_brief): (Duration, bool),
+    patience: Duration,
+    is_brief: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Given4>> {
     interrupt.check()?;
@@ -171,7 +178,7 @@ pub fn ask(
         tokio::select! {
             biased;
             error = stopped(interrupt) => Err(error),
-            given = asked(asking, before, (patience, is_brief), 0) => given,
+            given = asked(asking, before, patience, is_brief, 0) => given,
         }
     })
 }
@@ -181,7 +188,8 @@ pub fn ask(
 pub(super) async fn asked(
     asking: &Asking,
     before: Option<Ipv4Addr>,
-    (patience, is_brief): (Duration, bool),
+    patience: Duration,
+    is_brief: bool,
     mut refusals: u32,
 ) -> Result<Option<Given4>> {
     let end = Instant::now() + patience;
@@ -247,22 +255,13 @@ pub fn release(asking: &Asking, held: &Held4, next: Ipv4Addr) -> Result<()> {
     };
     // Also while what a signal stopped is taken back.
     let uninterrupted = Interrupt::default();
-    let by = (asking.link, asking.mac);
-    let answers = neighbour::ask(
-        by,
-        &[question],
-        Instant::now().into_std() + ANSWERED,
-        &uninterrupted,
-    )?;
+    let end = Instant::now().into_std() + ANSWERED;
+    let answers = neighbour::ask(asking.by(), &[question], end, &uninterrupted)?;
     close_in_background(answers.spent);
     let next = answers.macs.first().copied().unwrap_or(EVERYBODY);
-    let message = build(
-        asking,
-        (RELEASE, number()),
-        held.address,
-        &[(SERVER, held.server)],
-    );
-    send(asking, next, (held.address, held.server), &message)
+    let options = [(SERVER, held.server)];
+    let message = build(asking, RELEASE, number(), held.address, &options);
+    send(asking, next, held.address, held.server, &message)
 }
 
 /// Tells a server that somebody else has the address that it gave (RFC 2131 section 4.4.4), so
@@ -270,8 +269,8 @@ pub fn release(asking: &Asking, held: &Held4, next: Ipv4Addr) -> Result<()> {
 pub fn decline(asking: &Asking, given: &Given4) -> Result<()> {
     let nobody = Ipv4Addr::UNSPECIFIED;
     let options = [(REQUESTED, given.address), (SERVER, given.server)];
-    let message = build(asking, (DECLINE, number()), nobody, &options);
-    send(asking, EVERYBODY, (nobody, Ipv4Addr::BROADCAST), &message)
+    let message = build(asking, DECLINE, number(), nobody, &options);
+    send(asking, EVERYBODY, nobody, Ipv4Addr::BROADCAST, &message)
 }
 
 const EVERYBODY: Mac = Mac([0xff; 6]);
@@ -281,8 +280,8 @@ pub(super) fn number() -> u32 {
     RandomState::new().hash_one(()) as u32
 }
 
-fn send(asking: &Asking, next: Mac, ends: (Ipv4Addr, Ipv4Addr), message: &[u8]) -> Result<()> {
-    let frame = frame((asking.mac, next), ends, message);
+fn send(asking: &Asking, next: Mac, from: Ipv4Addr, to: Ipv4Addr, message: &[u8]) -> Result<()> {
+    let frame = frame(asking.mac, next, from, to, message);
     // With protocol 0, the socket receives no frames.
     let sent = packet_socket(asking.link, 0, None).and_then(|socket| {
         transmit(&socket, asking.link, &frame)?;

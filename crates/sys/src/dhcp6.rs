@@ -100,7 +100,8 @@ fn lease(asking: &Asking6<'_>, held: &Held6) -> DhcpV6Lease {
 /// Asks for a lease. Gives none only if `is_brief`, when no server has given one in [`BRIEF`].
 pub fn ask(
     asking: &Asking6<'_>,
-    (patience, is_brief): (Duration, bool),
+    patience: Duration,
+    is_brief: bool,
     interrupt: &Interrupt,
 ) -> Result<Option<Given6>> {
     interrupt.check()?;

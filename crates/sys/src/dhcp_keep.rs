@@ -174,7 +174,7 @@ impl Keep4 {
                 State::Lost(until) => {
                     sleep_until(*until).await;
                     let asking = self.asking.clone();
-                    let answer = async move { asked(&asking, None, (FOREVER, false), 1).await };
+                    let answer = async move { asked(&asking, None, FOREVER, false, 1).await };
                     self.state = State::Asked(Box::pin(answer));
                 }
             }
@@ -279,7 +279,7 @@ impl Renewal {
             Some(socket) => socket,
             None => open(asking, self.held.address)?,
         };
-        let message = build(asking, (REQUEST, xid), self.held.address, &[]);
+        let message = build(asking, REQUEST, xid, self.held.address, &[]);
         let to = server.unwrap_or(Ipv4Addr::BROADCAST);
         let sent = socket.send_to(&message, (to, 67));
         self.socket = Some(socket);

@@ -30,7 +30,8 @@ const WANTED: [u8; 9] = [1, 3, 6, 12, 15, 26, 119, 121, 249];
 /// A message of a type, with these options beside those that say who sends it.
 pub(super) fn build(
     asking: &Asking,
-    (kind, xid): (u8, u32),
+    kind: u8,
+    xid: u32,
     ciaddr: Ipv4Addr,
     options: &[(u8, Ipv4Addr)],
 ) -> Vec<u8> {
@@ -64,11 +65,7 @@ pub(super) fn build(
 }
 
 /// The frame of a message from a client to a server, or to a router on the way there.
-pub(super) fn frame(
-    (mac, next): (Mac, Mac),
-    (from, to): (Ipv4Addr, Ipv4Addr),
-    message: &[u8],
-) -> Vec<u8> {
+pub(super) fn frame(mac: Mac, next: Mac, from: Ipv4Addr, to: Ipv4Addr, message: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(message.len() + 42);
     // Writing into a vector cannot fail.
     let _ = PacketBuilder::ethernet2(mac.0, next.0)
@@ -237,14 +234,14 @@ mod tests {
     #[test]
     fn a_renewal_names_its_address_in_the_head_alone() {
         let own = Ipv4Addr::new(10, 9, 0, 70);
-        let message = build(&asking(), (REQUEST, 7), own, &[]);
+        let message = build(&asking(), REQUEST, 7, own, &[]);
         assert_eq!((message.len(), &message[12..16]), (300, &own.octets()[..]));
         let codes: Vec<u8> = options(&message[240..]).map(|(code, _)| code).collect();
         assert_eq!(codes, [53, 61, 12, 55]);
     }
 
     fn reply(options: &[&[u8]]) -> Vec<u8> {
-        let mut message = build(&asking(), (5, 7), Ipv4Addr::UNSPECIFIED, &[]);
+        let mut message = build(&asking(), 5, 7, Ipv4Addr::UNSPECIFIED, &[]);
         message[16..20].copy_from_slice(&[10, 9, 0, 70]);
         message.truncate(240);
         message.extend(options.concat());

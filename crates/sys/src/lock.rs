@@ -33,25 +33,29 @@ pub struct Lock {
 /// `bridge`, `routes`, `services`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
 /// in this order, and several of a class by [`bucket`], so none can wait in a circle.
 pub fn take(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
-    let modes = [FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive];
-    acquire(open(state_dir, class, name)?, modes, name, interrupt)
+    acquire(state_dir, class, false, name, interrupt)
 }
 
 /// Takes a lock that others may have at the same time, but nobody who has called [`take`].
 pub fn share(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {
-    let modes = [FlockArg::LockSharedNonblock, FlockArg::LockShared];
-    acquire(open(state_dir, class, name)?, modes, name, interrupt)
+    acquire(state_dir, class, true, name, interrupt)
 }
 
 fn acquire(
-    (file, path): (File, PathBuf),
-    [at_once, waiting]: [FlockArg; 2],
+    state_dir: &Path,
+    class: &str,
+    is_shared: bool,
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<Lock> {
+    let (at_once, waiting) = match is_shared {
+        true => (FlockArg::LockSharedNonblock, FlockArg::LockShared),
+        false => (FlockArg::LockExclusiveNonblock, FlockArg::LockExclusive),
+    };
+    let (file, path) = open(state_dir, class, name)?;
     let held = match Flock::lock(file, at_once) {
         Ok(held) => held,
-        Err((file, Errno::EWOULDBLOCK)) => wait((file, &path), waiting, name, interrupt)?,
+        Err((file, Errno::EWOULDBLOCK)) => wait(file, &path, waiting, name, interrupt)?,
         Err((_, errno)) => return Err(refused(&path, errno)),
     };
     Ok(Lock { _held: held })
@@ -172,7 +176,8 @@ fn create(path: &Path) -> Result<File> {
 /// Waits on a thread of its own, for flock(2) knows no time limit. A thread that
 /// waits in vain ends with the process.
 fn wait(
-    (file, path): (File, &Path),
+    file: File,
+    path: &Path,
     mode: FlockArg,
     name: &str,
     interrupt: &Interrupt,

@@ -61,34 +61,47 @@ pub struct Answers {
     pub spent: Vec<OwnedFd>,
 }
 
-/// Asks by the interface of that index, until all have answered or the time has come.
+/// The interface by which questions are sent, and their source MAC.
+#[derive(Debug, Clone, Copy)]
+pub struct AskingLink {
+    index: u32,
+    mac: Mac,
+}
+
+impl AskingLink {
+    pub const fn new(index: u32, mac: Mac) -> Self {
+        Self { index, mac }
+    }
+}
+
+/// Asks until all have answered or the time has come.
 /// Nothing of the system is changed.
 pub fn ask(
-    by: (u32, Mac),
+    by: AskingLink,
     questions: &[Question],
     end: Instant,
     interrupt: &Interrupt,
 ) -> Result<Answers> {
-    ask_each(by, questions, (AGAIN, end), interrupt)
+    ask_each(by, questions, AGAIN, end, interrupt)
 }
 
-/// Asks by the interface of that index who has these addresses. Where nobody has one, it takes
+/// Asks who has these addresses. Where nobody has one, it takes
 /// as long as `PROBED` says.
-pub fn probe(by: (u32, Mac), ips: &[IpAddr], interrupt: &Interrupt) -> Result<Answers> {
+pub fn probe(by: AskingLink, ips: &[IpAddr], interrupt: &Interrupt) -> Result<Answers> {
     let questions: Vec<_> = ips.iter().copied().map(Question::probe).collect();
     let end = Instant::now() + PROBED;
-    ask_each(by, &questions, (PROBED_AGAIN, end), interrupt)
+    ask_each(by, &questions, PROBED_AGAIN, end, interrupt)
 }
 
 /// The MACs of all who have an address, each once: there should be one. It takes as long as `PROBED` says.
-pub fn all_with(ip: IpAddr, (link, mac): (u32, Mac), interrupt: &Interrupt) -> Result<Vec<Mac>> {
+pub fn all_with(ip: IpAddr, by: AskingLink, interrupt: &Interrupt) -> Result<Vec<Mac>> {
     let cannot = || "cannot ask the neighbours".to_owned();
     let question = Question::probe(ip);
-    let sockets = sockets(link, &[question]).or_failed(cannot)?;
+    let sockets = sockets(by.index, &[question]).or_failed(cannot)?;
     let end = Instant::now() + PROBED;
     let mut macs = Vec::new();
     for socket in &sockets {
-        send(socket, link, &question.frame(mac)).or_failed(cannot)?;
+        send(socket, by.index, &question.frame(by.mac)).or_failed(cannot)?;
         while Instant::now() < end {
             interrupt
                 .sleep(&[socket.as_fd()], Some(end))
@@ -104,14 +117,15 @@ pub fn all_with(ip: IpAddr, (link, mac): (u32, Mac), interrupt: &Interrupt) -> R
 }
 
 fn ask_each(
-    (link, mac): (u32, Mac),
+    by: AskingLink,
     questions: &[Question],
-    (pace, end): (Duration, Instant),
+    pace: Duration,
+    end: Instant,
     interrupt: &Interrupt,
 ) -> Result<Answers> {
     let cannot = || "cannot ask the neighbours".to_owned();
     let mut answers = Answers {
-        spent: sockets(link, questions).or_failed(cannot)?,
+        spent: sockets(by.index, questions).or_failed(cannot)?,
         ..Answers::default()
     };
     let mut again = Instant::now();
@@ -123,9 +137,9 @@ fn ask_each(
         }
         if now >= again {
             for question in left {
-                let frame = question.frame(mac);
+                let frame = question.frame(by.mac);
                 // Any of the sockets can send any frame.
-                send(&answers.spent[0], link, &frame).or_failed(cannot)?;
+                send(&answers.spent[0], by.index, &frame).or_failed(cannot)?;
             }
             again = now + pace;
         }
@@ -134,8 +148,7 @@ fn ask_each(
         slept.or_failed(cannot)?;
         interrupt.check()?;
         for socket in &answers.spent {
-            let heard = (&mut answers.from, &mut answers.macs);
-            listen(socket, questions, heard).or_failed(cannot)?;
+            listen(socket, questions, &mut answers.from, &mut answers.macs).or_failed(cannot)?;
         }
     }
     Ok(answers)
@@ -158,7 +171,8 @@ fn sockets(link: u32, questions: &[Question]) -> KernelResult<Vec<OwnedFd>> {
 fn listen(
     socket: &OwnedFd,
     questions: &[Question],
-    (from, macs): (&mut Vec<IpAddr>, &mut Vec<Mac>),
+    from: &mut Vec<IpAddr>,
+    macs: &mut Vec<Mac>,
 ) -> KernelResult<()> {
     for _ in 0..MOST_AT_ONCE {
         let Some(heard) = receive(socket)? else { break };

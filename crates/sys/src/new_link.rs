@@ -63,7 +63,8 @@ pub fn add_on_nic(
     netlink: &mut NetlinkSocket,
     link: &New<'_>,
     parent: u32,
-    (mode, sources): (NicMode, &[Mac]),
+    mode: NicMode,
+    sources: &[Mac],
 ) -> KernelResult<()> {
     match ipvlan_mode(mode) {
         Some(mode) => link.add(netlink, LinkIpVlan::new(link.name.as_str(), parent, mode)),
@@ -138,7 +139,8 @@ pub fn add_vlan(
     netlink: &mut NetlinkSocket,
     link: &New<'_>,
     parent: u32,
-    (id, protocol): (VlanId, VlanProtocol),
+    id: VlanId,
+    protocol: VlanProtocol,
 ) -> KernelResult<()> {
     let builder = LinkVlan::new(link.name.as_str(), parent, id.get());
     link.add(netlink, builder.protocol(protocol.ethertype().into()))

@@ -30,12 +30,12 @@ pub const SENT: u64 = 3;
 /// Whether one of a few ICMP echo requests with so many bytes is answered by that address itself. Each
 /// goes as one packet, if it fits the interface.
 pub fn echoes(to: IpAddr, size: usize) -> bool {
-    (1..=SENT as u16).any(|nth| echo((None, to), size, (echo_id(), nth), false).is_ok())
+    (1..=SENT as u16).any(|nth| echo(None, to, size, tag(echo_id(), nth), false).is_ok())
 }
 
 /// The same for small requests from one of several own addresses.
 pub fn echoes_from(from: IpAddr, to: IpAddr) -> bool {
-    (1..=SENT as u16).any(|nth| echo((Some(from), to), 0, (echo_id(), nth), false).is_ok())
+    (1..=SENT as u16).any(|nth| echo(Some(from), to, 0, tag(echo_id(), nth), false).is_ok())
 }
 
 /// The round trip of a packet of just this size, which nobody may split, whatever the kernel has learnt of
@@ -44,8 +44,8 @@ pub fn whole_echo(to: IpAddr, mtu: u32) -> Option<Duration> {
     let size = mtu.saturating_sub(overhead(to)) as usize;
     (1..=SENT as u16).find_map(|nth| {
         // A late answer to another size must not count.
-        let (began, id) = (Instant::now(), (echo_id() ^ mtu as u16, nth));
-        echo((None, to), size, id, true)
+        let (began, id) = (Instant::now(), tag(echo_id() ^ mtu as u16, nth));
+        echo(None, to, size, id, true)
             .ok()
             .map(|()| began.elapsed())
     })
@@ -82,7 +82,7 @@ pub fn echo_all(all: &BTreeSet<IpAddr>, patience: Duration) -> nix::Result<BTree
         flags,
         SockProtocol::Icmp,
     )?;
-    let (id, mut answers) = ((echo_id(), 0), BTreeMap::new());
+    let (id, mut answers) = (tag(echo_id(), 0), BTreeMap::new());
     let collect = |answers: &mut BTreeMap<IpAddr, u8>| {
         let mut heard = [0; 128];
         while let Ok(length) = recv(socket.as_raw_fd(), &mut heard, MsgFlags::empty()) {
@@ -121,10 +121,22 @@ pub fn echo_id() -> u16 {
     std::process::id() as u16
 }
 
+/// The identifier and the sequence number of an echo request, which its reply repeats.
+#[derive(Clone, Copy)]
+struct EchoTag {
+    id: u16,
+    nth: u16,
+}
+
+fn tag(id: u16, nth: u16) -> EchoTag {
+    EchoTag { id, nth }
+}
+
 fn echo(
-    (from, to): (Option<IpAddr>, IpAddr),
+    from: Option<IpAddr>,
+    to: IpAddr,
     size: usize,
-    id: (u16, u16),
+    id: EchoTag,
     whole: bool,
 ) -> nix::Result<()> {
     let (family, protocol) = match to {
@@ -180,7 +192,7 @@ fn forbid_fragments(socket: &OwnedFd, to: IpAddr) -> nix::Result<()> {
 }
 
 /// An echo request (RFC 792, RFC 4443). Of IPv6, the kernel writes the checksum.
-fn request(to: IpAddr, size: usize, (id, nth): (u16, u16)) -> Vec<u8> {
+fn request(to: IpAddr, size: usize, EchoTag { id, nth }: EchoTag) -> Vec<u8> {
     let kind: u8 = if to.is_ipv4() { 8 } else { 128 };
     let sum = u32::from(u16::from_be_bytes([kind, 0])) + u32::from(id) + u32::from(nth);
     let folded = (sum & 0xffff) + (sum >> 16);
@@ -192,7 +204,7 @@ fn request(to: IpAddr, size: usize, (id, nth): (u16, u16)) -> Vec<u8> {
 }
 
 /// Whether it answers that request. Of IPv4, the IP header comes first.
-fn is_reply(from: IpAddr, packet: &[u8], (id, nth): (u16, u16)) -> bool {
+fn is_reply(from: IpAddr, packet: &[u8], EchoTag { id, nth }: EchoTag) -> bool {
     let (start, kind) = match from {
         IpAddr::V4(_) => (
             packet.first().map_or(0, |byte| usize::from(byte & 15) * 4),
@@ -225,7 +237,7 @@ pub fn connect(to: SocketAddr) -> Connection {
 
 #[cfg(test)]
 mod tests {
-    use super::{Connection, connect, is_reply, request};
+    use super::{Connection, connect, is_reply, request, tag};
     use std::net::{Ipv4Addr, TcpListener};
 
     #[test]
@@ -237,7 +249,7 @@ mod tests {
 
     #[test]
     fn a_request_has_a_good_checksum() {
-        let packet = request(Ipv4Addr::LOCALHOST.into(), 2, (0xfff0, 0x1234));
+        let packet = request(Ipv4Addr::LOCALHOST.into(), 2, tag(0xfff0, 0x1234));
         let words = packet
             .chunks(2)
             .map(|two| u32::from(two[0]) << 8 | u32::from(two[1]));
@@ -251,9 +263,9 @@ mod tests {
         let from = Ipv4Addr::LOCALHOST.into();
         let mut packet = vec![0x45; 20];
         packet.extend([0, 0, 0, 0, 0, 7, 0, 1]);
-        assert!(is_reply(from, &packet, (7, 1)) && !is_reply(from, &packet, (7, 2)));
+        assert!(is_reply(from, &packet, tag(7, 1)) && !is_reply(from, &packet, tag(7, 2)));
         packet[20] = 3;
-        assert!(!is_reply(from, &packet, (7, 1)) && !is_reply(from, &[], (7, 1)));
+        assert!(!is_reply(from, &packet, tag(7, 1)) && !is_reply(from, &[], tag(7, 1)));
     }
 
     #[test]

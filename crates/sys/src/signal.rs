@@ -91,19 +91,15 @@ impl Interrupt {
     /// Waits until `ready` is readable or its other end closed, at most so long; whether
     /// it came to that.
     pub fn wait_for(&self, ready: &impl AsFd, patience: Duration) -> Result<bool> {
-        self.wait_until((ready, PollFlags::POLLIN), patience)
+        self.wait_until(ready, PollFlags::POLLIN, patience)
     }
 
     /// The same until bytes can be written to `ready`.
     pub fn wait_for_room(&self, ready: &impl AsFd, patience: Duration) -> Result<bool> {
-        self.wait_until((ready, PollFlags::POLLOUT), patience)
+        self.wait_until(ready, PollFlags::POLLOUT, patience)
     }
 
-    fn wait_until(
-        &self,
-        (ready, what): (&impl AsFd, PollFlags),
-        patience: Duration,
-    ) -> Result<bool> {
+    fn wait_until(&self, ready: &impl AsFd, what: PollFlags, patience: Duration) -> Result<bool> {
         let deadline = Instant::now() + patience;
         loop {
             self.check()?;

@@ -128,7 +128,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SeenTunnel>> {
     Ok(all)
 }
 
-fn put_ip(data: &mut Writer, (v4, v6): (u16, u16), ip: Option<IpAddr>) {
+fn put_ip(data: &mut Writer, v4: u16, v6: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
         data.put(if ip.is_ipv4() { v4 } else { v6 }, &octets(ip));
     }
@@ -148,8 +148,8 @@ fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
     if let Some(dev) = dev {
         data.put(gre::LINK, &dev.to_ne_bytes());
     }
-    put_ip(data, (gre::LOCAL, gre::LOCAL), encap.local);
-    put_ip(data, (gre::REMOTE, gre::REMOTE), encap.remote);
+    put_ip(data, gre::LOCAL, gre::LOCAL, encap.local);
+    put_ip(data, gre::REMOTE, gre::REMOTE, encap.remote);
     data.put(gre::TTL, &[encap.ttl]);
     if let Some(key) = encap.id {
         for (flags, of) in [(gre::IFLAGS, gre::IKEY), (gre::OFLAGS, gre::OKEY)] {
@@ -170,8 +170,8 @@ fn put_gre(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
 
 fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
     data.put(vxlan::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, (vxlan::GROUP, vxlan::GROUP6), encap.remote);
-    put_ip(data, (vxlan::LOCAL, vxlan::LOCAL6), encap.local);
+    put_ip(data, vxlan::GROUP, vxlan::GROUP6, encap.remote);
+    put_ip(data, vxlan::LOCAL, vxlan::LOCAL6, encap.local);
     if let Some(dev) = dev {
         data.put(vxlan::LINK, &dev.to_ne_bytes());
     }
@@ -188,7 +188,7 @@ fn put_vxlan(data: &mut Writer, encap: &Encap, dev: Option<u32>) {
 
 fn put_geneve(data: &mut Writer, encap: &Encap) {
     data.put(geneve::ID, &encap.id.unwrap_or_default().to_ne_bytes());
-    put_ip(data, (geneve::REMOTE, geneve::REMOTE6), encap.remote);
+    put_ip(data, geneve::REMOTE, geneve::REMOTE6, encap.remote);
     match encap.ttl {
         0 => data.put(geneve::TTL_INHERIT, &[1]),
         ttl => data.put(geneve::TTL, &[ttl]),

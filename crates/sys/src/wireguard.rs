@@ -152,7 +152,8 @@ fn written(peer: &Peer, replaces: bool) -> WireguardPeer {
 /// keep their sessions.
 pub fn set(
     name: &IfName,
-    (private_key, port): (Hex32, u16),
+    private_key: Hex32,
+    port: u16,
     gone: &[Hex32],
     new: &[Peer],
 ) -> KernelResult<()> {

@@ -84,7 +84,7 @@ fn outbound_flows(
                 ..Scope::default()
             },
             gets_rule: true,
-            ..Flow::routed((link.as_str(), sample), (exit, anybody(ipv6)))
+            ..Flow::routed(link.as_str(), sample, exit, anybody(ipv6))
         });
     }
     Ok(flows)

@@ -18,8 +18,9 @@ use netpipe_registry::{Taken, tunnel};
 use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_spec::{IfName, LinkKind, Mac, NicMode, PortVlan, StoreId};
 use netpipe_sys::link::{self, Link};
+use netpipe_sys::neighbour::{self, AskingLink};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{neighbour, process, route};
+use netpipe_sys::{process, route};
 
 /// The number of probe rounds, 1.2 s in all, if neither a host nor the router answers.
 const ROUNDS: u32 = 4;
@@ -41,7 +42,7 @@ pub fn ask(ctx: &Context) -> Result<bool> {
         // Frames are lost until the link is running.
         Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, &name)?;
         let router = router_by(&mut host, link);
-        let heard = match probe(ctx, (link, mac), &ips, router) {
+        let heard = match probe(ctx, AskingLink::new(link, mac), &ips, router) {
             Err(error) if !matches!(error.kind(), Kind::Interrupted(_)) => {
                 // For example without CAP_NET_RAW.
                 ctx.warn(format!(
@@ -72,7 +73,7 @@ pub fn ask(ctx: &Context) -> Result<bool> {
 /// since a switch takes a while to enable a port.
 fn probe(
     ctx: &Context,
-    by: (u32, Mac),
+    by: AskingLink,
     ips: &[IpAddr],
     router: Option<IpAddr>,
 ) -> Result<neighbour::Answers> {
@@ -100,7 +101,8 @@ pub fn is_used(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
     }
     // Frames are lost until the link is running.
     Executor::new(&mut host, None, &ctx.interrupt).await_running(Side::Host, link)?;
-    Ok(!probe(ctx, (by.index, mac), &[ip], None)?.from.is_empty())
+    let by = AskingLink::new(by.index, mac);
+    Ok(!probe(ctx, by, &[ip], None)?.from.is_empty())
 }
 
 /// Whether machines without a record may be on a link's segment.

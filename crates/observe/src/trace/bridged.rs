@@ -12,7 +12,7 @@ use netpipe_sys::link::{DISABLED, FORWARDING, Link};
 
 pub(super) fn to_host(link: &Link, source: IpAddr, destination: IpAddr) -> Flow {
     let what = format!("traffic from `{}` to this host", link.name);
-    Flow::to_host(what, &link.name, (source, destination), Service::Ping)
+    Flow::to_host(what, &link.name, source, destination, Service::Ping)
 }
 
 fn port_state(state: u8) -> &'static str {

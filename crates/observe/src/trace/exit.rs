@@ -35,10 +35,7 @@ impl Walk<'_> {
             way.source
         );
         self.passes(here, &link, detail);
-        let stop = self.filter(Flow::routed(
-            (uplink.as_str(), outbound.address),
-            (&link, ip),
-        ))?;
+        let stop = self.filter(Flow::routed(uplink.as_str(), outbound.address, &link, ip))?;
         Ok(stop.or(fault))
     }
 }

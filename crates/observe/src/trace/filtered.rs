@@ -47,7 +47,7 @@ impl Walk<'_> {
         let to = self.to.filter(|to| !to.is_host)?;
         let (link, source) = (to.link_with(self.address)?, leaving.source?);
         let what = format!("traffic from {source}");
-        let flow = Flow::to_host(what, &link.name, (source, self.address), service);
+        let flow = Flow::to_host(what, &link.name, source, self.address, service);
         let ask = || Probe::open()?.obstacles(&flow, NfCall::default());
         let mut found = to.netns.run(ask).ok()?.ok()?.into_iter().next()?;
         // What follows the first command is about this host's files.

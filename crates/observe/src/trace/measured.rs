@@ -369,10 +369,10 @@ fn asked(walk: &Walk<'_>, leaving: &Leaving, next: IpAddr) -> Result<Vec<netpipe
     let Some(mac) = leaving.link.mac.filter(|_| is_near) else {
         return Ok(Vec::new());
     };
-    let (interrupt, link) = (&walk.ctx.interrupt, leaving.link.index);
-    walk.from
-        .netns
-        .run(|| neighbour::all_with(next, (link, mac), interrupt))?
+    let by = neighbour::AskingLink::new(leaving.link.index, mac);
+    let interrupt = &walk.ctx.interrupt;
+    let ask = || neighbour::all_with(next, by, interrupt);
+    walk.from.netns.run(ask)?
 }
 
 fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
@@ -380,7 +380,8 @@ fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
     let Some(mac) = leaving.link.mac else {
         return Ok(None);
     };
-    let (by, interrupt) = ((leaving.link.index, mac), &walk.ctx.interrupt);
+    let by = neighbour::AskingLink::new(leaving.link.index, mac);
+    let interrupt = &walk.ctx.interrupt;
     let ask = || neighbour::probe(by, &[next], interrupt);
     let answers = walk.from.netns.run(ask)??;
     if !answers.from.is_empty() {

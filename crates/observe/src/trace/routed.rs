@@ -63,13 +63,13 @@ impl Walk<'_> {
         self.exit = self.to.is_none().then_some(on);
         match is_own {
             true => self.filter(to_host(&entry, source, self.address)),
-            false => self.filter(self.forwarded((&entry.name, source), exit)),
+            false => self.filter(self.forwarded(&entry.name, source, exit)),
         }
     }
 
     /// The flow of routed packets. Those of a direct route are allowed by its subnet.
-    fn forwarded(&self, from: (&str, IpAddr), exit: &str) -> Flow {
-        let mut flow = Flow::routed(from, (exit, self.address));
+    fn forwarded(&self, entry: &str, source: IpAddr, exit: &str) -> Flow {
+        let mut flow = Flow::routed(entry, source, exit, self.address);
         let mut routes = direct_route::readable(self.ctx).into_iter().flatten();
         if let Some(route) = routes.find(|route| route.subnet.contains(self.address)) {
             flow.scope = Scope {
@@ -181,8 +181,11 @@ impl Walk<'_> {
             return Ok(self.without_way_back(leaving, exit));
         }
         let next = exit.gateway.unwrap_or(to);
-        let ask = |mac| neighbour::probe((link.index, mac), &[next], &self.ctx.interrupt);
-        let answers = link.mac.map(ask).transpose()?;
+        let by = link
+            .mac
+            .map(|mac| neighbour::AskingLink::new(link.index, mac));
+        let ask = |by| neighbour::probe(by, &[next], &self.ctx.interrupt);
+        let answers = by.map(ask).transpose()?;
         let why = match answers.is_some_and(|answers| answers.from.is_empty()) {
             true => format!("nobody on `{}` answers for {next}", link.name),
             false => format!(

@@ -282,7 +282,7 @@ impl<'a> Walk<'a> {
             return Ok(Some(stop));
         }
         self.exit = self.to.is_none().then_some(on);
-        self.filter(Flow::routed((uplink.as_str(), source), (&exit, ip)))
+        self.filter(Flow::routed(uplink.as_str(), source, &exit, ip))
     }
 
     /// A stop that is meant.

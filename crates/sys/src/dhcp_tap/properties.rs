@@ -159,8 +159,8 @@ fn requests() {
             hostname: draw.maybe(|draw| draw.text(253, "a-.")),
         };
         let (xid, own, wanted) = (draw.number(), draw.ipv4(), draw.ipv4());
-        let message = build(&asking, (REQUEST, xid), own, &[(REQUESTED, wanted)]);
-        let sent = frame((asking.mac, Mac(draw.array())), (own, wanted), &message);
+        let message = build(&asking, REQUEST, xid, own, &[(REQUESTED, wanted)]);
+        let sent = frame(asking.mac, Mac(draw.array()), own, wanted, &message);
         assert_eq!(body(&sent), Some(&message[..]));
         let seen = parse(&message).unwrap();
         assert_eq!((seen.is_reply, seen.xid, seen.kind), (false, xid, REQUEST));

@@ -89,7 +89,7 @@ fn samples(link: &str, own: IpNetwork, sockets: &Sockets) -> Vec<Flow> {
                 _ => "connections".to_owned(),
             };
             let what = |from, to| format!("{name} from {from} to {to} on `{link}`");
-            let flow = Flow::to_host(what(other, ip), link, (other, ip), service);
+            let flow = Flow::to_host(what(other, ip), link, other, ip, service);
             all.push(flow.clone());
             if matches!(service, Service::Ping | Service::Any) {
                 all.push(reversed(flow, what(ip, other), Hook::Output));

@@ -224,7 +224,8 @@ fn confirmed(
         return Ok(None);
     }
     let end = Instant::now() + PATIENCE.min(Duration::from_secs(seconds.into()));
-    let answers = neighbour::ask((nic.index, mac), &questions, end, &ctx.interrupt)?;
+    let by = neighbour::AskingLink::new(nic.index, mac);
+    let answers = neighbour::ask(by, &questions, end, &ctx.interrupt)?;
     process::close_in_background(answers.spent);
     for question in &questions {
         let gateway = question.neighbour;

@@ -44,11 +44,12 @@ impl Obstacle {
         flow: &Flow,
         backend: Backend,
         base: &BaseChain,
-        (chain, cause): (String, Cause),
+        chain: &str,
+        cause: Cause,
         entered: &[String],
     ) -> Self {
         if base.table == DOCKERS_TABLE {
-            return Self::of_docker(flow, &chain);
+            return Self::of_docker(flow, chain);
         }
         // Pings that are forwarded stand for all traffic, and a bridge is allowed as a whole. So are
         // published ports: netpipe's own table lets nothing else in.
@@ -62,13 +63,13 @@ impl Obstacle {
         };
         let table = format!("{} {}", base.family_name(), base.table);
         // A disabled ufw leaves its first chains behind, empty.
-        let is_ufws = |chain: &String| chain.starts_with("ufw") && chain.contains("-user-");
-        let is_ufw =
-            entered.iter().any(is_ufws) && (chain == base.name || chain.starts_with("ufw"));
+        let is_ufws = |chain: &str| chain.starts_with("ufw") && chain.contains("-user-");
+        let is_ufw = entered.iter().any(|it| is_ufws(it))
+            && (chain == base.name || chain.starts_with("ufw"));
         // In that family the interfaces are the ports, and not every kernel can name their bridge.
         let is_command = base.family_name() != "bridge";
         let (who, fix) = if !is_command {
-            let (chain, table, bridge) = (shown(&chain), shown(&table), &flow.input);
+            let (chain, table, bridge) = (shown(chain), shown(&table), &flow.input);
             (
                 format!("chain `{chain}` of `table {table}`"),
                 format!(
@@ -84,15 +85,15 @@ impl Obstacle {
         } else if is_ufw {
             (
                 format!("ufw (chain `{}`)", base.name),
-                ufw(flow, is_ufws(&chain)),
+                ufw(flow, is_ufws(chain)),
             )
         } else {
             let (legacy, fix) = match backend {
-                Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", &chain)),
-                Backend::Nft if base.is_iptables() => ("", iptables(flow, "", &chain)),
-                Backend::Nft => ("", nft(flow, &table, &chain, file_of(&table, &chain))),
+                Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", chain)),
+                Backend::Nft if base.is_iptables() => ("", iptables(flow, "", chain)),
+                Backend::Nft => ("", nft(flow, &table, chain, file_of(&table, chain))),
             };
-            let (chain, table) = (shown(&chain), shown(&table));
+            let (chain, table) = (shown(chain), shown(&table));
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
         };
         let how = if cause == Cause::Policy {
@@ -368,8 +369,8 @@ mod tests {
 
     #[test]
     fn each_firewall_is_told_in_its_own_words() {
-        let ends = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
-        let flow = Flow::to_host(String::new(), "br$0", ends, Service::Dns);
+        let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host(String::new(), "br$0", from, to, Service::Dns);
         assert_eq!(
             ufw(&flow, false),
             "ufw allow in on 'br$0' to 10.0.0.1 port 53"

@@ -88,18 +88,18 @@ impl Flow {
     }
 
     /// Traffic that arrives on `link` for the host itself.
-    pub fn to_host(what: String, link: &str, ends: (IpAddr, IpAddr), service: Service) -> Self {
+    pub fn to_host(what: String, link: &str, from: IpAddr, to: IpAddr, service: Service) -> Self {
         Self {
             what,
             hook: Hook::Input,
             input: link.to_owned(),
             output: String::new(),
-            source: ends.0,
-            destination: ends.1,
+            source: from,
+            destination: to,
             service,
             scope: Scope {
                 input: Some(link.to_owned()),
-                destination: Some(ends.1.into()),
+                destination: Some(to.into()),
                 ..Scope::default()
             },
             is_bridged: false,
@@ -110,18 +110,18 @@ impl Flow {
     }
 
     /// Traffic that the host routes from one interface to another.
-    pub fn routed(from: (&str, IpAddr), to: (&str, IpAddr)) -> Self {
+    pub fn routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
         Self {
-            what: format!("traffic that is routed from `{}` to `{}`", from.0, to.0),
-            output: to.0.to_owned(),
+            what: format!("traffic that is routed from `{input}` to `{output}`"),
+            output: output.to_owned(),
             scope: Scope {
-                input: Some(from.0.to_owned()),
-                output: Some(to.0.to_owned()),
+                input: Some(input.to_owned()),
+                output: Some(output.to_owned()),
                 ..Scope::default()
             },
             is_bridged: false,
             gets_rule: false,
-            ..Self::bridged(from.0, from.1, to.1)
+            ..Self::bridged(input, source, destination)
         }
     }
 

@@ -70,8 +70,8 @@ mod tests {
 
     #[test]
     fn a_rule_is_met_surely_perhaps_or_not() {
-        let ends = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
-        let flow = Flow::to_host(String::new(), "br0", ends, Service::Dns);
+        let (from, to) = ("10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap());
+        let flow = Flow::to_host(String::new(), "br0", from, to, Service::Dns);
         for (rule, is_certain) in [
             ("-m comment --comment \"-j DROP\" -j ACCEPT", Some(true)),
             (

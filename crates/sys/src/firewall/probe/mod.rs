@@ -63,8 +63,10 @@ impl Probe {
         let mut found = Vec::new();
         self.each_table(flow, own, |backend, base, mut walk| {
             let stop = walk.stop(&base.name, drops(base, flow))?;
-            found
-                .extend(stop.map(|stop| Obstacle::new(flow, backend, base, stop, &walk.entered())));
+            if let Some((chain, cause)) = stop {
+                let entered = walk.entered();
+                found.push(Obstacle::new(flow, backend, base, &chain, cause, &entered));
+            }
             Ok(())
         })?;
         Ok(found)

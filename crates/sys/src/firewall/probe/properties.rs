@@ -19,7 +19,7 @@ fn flow(draw: &mut Draw<'_>) -> Flow {
     let (input, output) = (draw.text(2, "ab"), draw.text(2, "ab"));
     Flow {
         service: draw.pick(&[Service::Tcp(port), Service::Udp(port)]),
-        ..Flow::routed((&input, draw.ip(is_v4)), (&output, draw.ip(is_v4)))
+        ..Flow::routed(&input, draw.ip(is_v4), &output, draw.ip(is_v4))
     }
 }
 
@@ -223,7 +223,7 @@ fn rarer_rules() -> Vec<Vec<u8>> {
 
 fn some_flows() -> [Flow; 2] {
     let (v4, v6) = ([10, 0, 0, 1].into(), [0xfd; 16].into());
-    let ping = Flow::to_host(String::new(), "a", (v6, v6), Service::Ping);
+    let ping = Flow::to_host(String::new(), "a", v6, v6, Service::Ping);
     [Flow::bridged("a", v4, v4), ping]
 }
 
