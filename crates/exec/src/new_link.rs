@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::Executor;
 use crate::refusal::refused;
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_plan::Side;
 use netpipe_plan::ipoib_step::{IpoibChild, IpoibStep};
 use netpipe_plan::new_link::{NewLink, Virtual};
@@ -50,7 +50,7 @@ impl Executor<'_> {
         let made = parent.and_then(|parent| match &wanted.what {
             Virtual::Dummy => new_link::add_dummy(self.host, &link),
             Virtual::OnNic { mode, sources, .. } => outlast(self.interrupt, libc::EBUSY, || {
-                new_link::add_on_nic(self.host, &link, parent, (*mode, sources))
+                new_link::add_on_nic(self.host, &link, parent, *mode, sources)
             }),
         });
         made.map(|()| true).map_err(|error| explain(wanted, error))

@@ -11,14 +11,14 @@ use netpipe_plan::{RouterStep, Within};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::find;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::firewall::patch::{Layout, OpenTable, Patch, Pieces, Seen};
+use netpipe_sys::firewall::{NftTable, OpenTable, Patch, Pieces, SeenTable};
 use netpipe_sys::netns::Netns;
 
 pub(crate) struct PatchedTable {
     pub name: &'static str,
     /// One of the things that the table has, for messages.
     pub noun: &'static str,
-    pub layout: fn(StoreId) -> Layout,
+    pub layout: fn(StoreId) -> NftTable,
     pub describe: fn(&Patch) -> String,
     pub stale: fn(&Patch) -> Stale,
 }
@@ -45,7 +45,7 @@ impl PatchedTable {
         &self,
         store: StoreId,
         tenant: &TenantName,
-        seen: &Seen,
+        seen: &SeenTable,
         wanted: Pieces,
     ) -> Option<Change> {
         let patch = Patch::between((self.layout)(store), seen, wanted);
@@ -59,7 +59,7 @@ impl PatchedTable {
         store: StoreId,
         tenant: &TenantName,
         table: Option<OpenTable>,
-        wanted: impl FnOnce(&mut Seen) -> Result<Option<Pieces>>,
+        wanted: impl FnOnce(&mut SeenTable) -> Result<Option<Pieces>>,
     ) -> Result<Option<Change>> {
         let (layout, Self { name, noun, .. }) = ((self.layout)(store), self);
         let seen = table.map(|mut table| table.read_all(&layout));

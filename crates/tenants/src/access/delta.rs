@@ -16,12 +16,12 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Pieces, Seen};
+use netpipe_sys::firewall::{OpenTable, Pieces, SeenTable};
 use netpipe_sys::netlink::KernelResult;
 
 /// The holder of an address, and the chains and elements that the table has for it.
-fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, Seen)> {
-    let mut seen = Seen::default();
+fn read(table: &mut OpenTable, ip: IpAddr) -> KernelResult<(Option<Holding>, SeenTable)> {
+    let mut seen = SeenTable::default();
     for (set, key) in (0..).map(|position| access::wanted::index_key(ip, position)) {
         let Some(element) = table.get_element(&set, &key)? else {
             break;
@@ -124,7 +124,7 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
                 .map(|own| (own.ip(), holder)),
         );
     }
-    let (mut seen, mut wanted) = (Seen::default(), Pieces::default());
+    let (mut seen, mut wanted) = (SeenTable::default(), Pieces::default());
     for (ip, record) in addresses {
         let (found, mut pieces) = read(&mut table, ip).or_failed(LISTS.cannot_read())?;
         let is_given = |holder: &Holder| given.iter().any(|it| holder.is(&it.owner, true));
@@ -155,7 +155,7 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
 /// Adds the wanted pieces for an address of a local attachment. Pieces that must not be deleted are removed from `seen`.
 fn add_address(
     wanted: &mut Pieces,
-    seen: &mut Seen,
+    seen: &mut SeenTable,
     served: &Networks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -224,7 +224,7 @@ pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> 
     let Some(mut table) = LISTS.of_tenant(ctx, tenant)? else {
         return Ok(false);
     };
-    let (mut seen, mut holdings, mut disputed) = (Seen::default(), BTreeMap::new(), None);
+    let (mut seen, mut holdings, mut disputed) = (SeenTable::default(), BTreeMap::new(), None);
     for change in all {
         let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
             continue;

@@ -2,8 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::wanted;
-use super::wanted::{Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets};
+use super::wanted::{self, Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_sets};
 use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
@@ -13,8 +12,7 @@ use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::patch::OpenTable;
-use netpipe_sys::firewall::timed;
+use netpipe_sys::firewall::OpenTable;
 use netpipe_sys::netlink::NetlinkSocket;
 
 pub(super) const LISTS: PatchedTable = PatchedTable {
@@ -60,7 +58,7 @@ pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
     let mut all = Vec::new();
     if let Some(mut table) = LISTS.of_tenant(ctx, tenant)? {
         for set in noted_sets() {
-            let counted = timed::read(&mut table, &set).or_failed(LISTS.cannot_read())?;
+            let counted = table.read_counted(&set).or_failed(LISTS.cannot_read())?;
             all.extend(counted.iter().filter_map(Noted::read));
         }
     }

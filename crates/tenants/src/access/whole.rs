@@ -14,7 +14,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_resolve::router::Contents;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::patch::{OpenTable, Patch, Seen};
+use netpipe_sys::firewall::{OpenTable, Patch, SeenTable};
 
 /// The change that a router's table needs. Unless `is_whole`, a table with an intact frame needs none.
 pub(crate) fn plan(ctx: &Context, site: &RouterSite<'_>, is_whole: bool) -> Result<Option<Change>> {
@@ -27,7 +27,7 @@ pub(crate) fn plan(ctx: &Context, site: &RouterSite<'_>, is_whole: bool) -> Resu
         return Ok(None);
     }
     tracing::debug!(%tenant, "comparing all access lists");
-    let wanted = |seen: &mut Seen| Ok(facts(ctx, site)?.wanted(seen));
+    let wanted = |seen: &mut SeenTable| Ok(facts(ctx, site)?.wanted(seen));
     LISTS.compare(ctx.store_id()?, tenant, table, wanted)
 }
 
@@ -40,7 +40,7 @@ pub(super) fn has_frame(
 ) -> Result<bool> {
     let (wanted, mut seen) = (
         access::wanted::frame(served, tenant, &lan()?, &[]),
-        Seen::default(),
+        SeenTable::default(),
     );
     for chain in wanted.chains.keys() {
         let found = table.read_chain(chain).or_failed(LISTS.cannot_read())?;

@@ -14,7 +14,7 @@ use netpipe_plan::router::{Overlay, PortMap};
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, Helper, LastingChain, LastingTable, Set};
+use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set};
 
 pub(crate) struct TableInputs<'t> {
     /// The subnets with outbound access, and those without.
@@ -24,12 +24,12 @@ pub(crate) struct TableInputs<'t> {
     pub private: Option<Ipv4Addr>,
     pub helpers: &'t [Helper],
     pub overlay: Option<&'t Overlay>,
-    pub limit: (LastingChain, Set),
+    pub limit: (NftChain, Set),
 }
 
 /// The rules that keep a tenant apart. Its access lists are in a table of their own, because `forward` accepts
 /// answers without a look at them.
-pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> LastingTable {
+pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable {
     let TableInputs {
         translated,
         internal,
@@ -94,7 +94,7 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> LastingTa
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
     ];
-    LastingTable {
+    NftTable {
         sets: [PortMap::sets(), vec![groups]].concat(),
         ..table(ROUTER_TABLE, store, chains)
     }

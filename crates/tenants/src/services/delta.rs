@@ -9,9 +9,9 @@ use super::{local, whole};
 use crate::change::{Change, Plan};
 use crate::mesh::model::MeshChange;
 use crate::mesh::services::MeshBackend;
-use crate::mesh::unreachable;
+use crate::mesh::{self, unreachable};
 use crate::patched::by_tenant;
-use crate::{lookup, mesh, services};
+use crate::{lookup, services};
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_exec::fault;
@@ -20,15 +20,14 @@ use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::Value;
-use netpipe_sys::firewall::patch::{OpenTable, Seen};
+use netpipe_sys::firewall::{OpenTable, SeenTable, Value};
 use netpipe_sys::netlink::KernelResult;
 
 /// The part of a router's table that has been read.
 struct Delta {
     router: OpenRouter,
     table: OpenTable,
-    seen: Seen,
+    seen: SeenTable,
 }
 
 /// The result of comparing some fronts.
@@ -56,7 +55,7 @@ impl Delta {
         else {
             return Ok(DeltaPlan::NeedsWhole);
         };
-        let seen = Seen::default();
+        let seen = SeenTable::default();
         let mut delta = Self {
             router,
             table,

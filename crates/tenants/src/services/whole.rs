@@ -4,9 +4,9 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use super::local;
 use super::table::{self, SERVICES};
-use super::wanted::{Front, Fronts, hairpin};
-use super::{local, wanted};
+use super::wanted::{self, Front, Fronts, hairpin};
 use crate::change::{Change, Plan};
 use crate::mesh::{self, KnownMesh, unreachable};
 use crate::served::ServedTenant;
@@ -17,7 +17,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_sys::firewall::patch::{OpenTable, Seen};
+use netpipe_sys::firewall::{OpenTable, SeenTable};
 use netpipe_sys::netlink::KernelResult;
 
 /// The changes that a router's services need. Unless `is_whole`, the records of other hosts are read only if the
@@ -67,7 +67,7 @@ fn wanted_fronts(
     site: &RouterSite<'_>,
     ctx: &Context,
     known: &KnownMesh,
-    seen: &Seen,
+    seen: &SeenTable,
 ) -> Result<Fronts> {
     let kept = match known.is_current {
         true => Fronts::default(),

@@ -9,13 +9,12 @@ use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
 use super::{Direction, TABLE, first_syn, goto, icmp};
 use crate::ports::ingress;
-use crate::rules::{FILTER, link, rule, table_owner};
+use crate::rules::{FILTER, chain, link, rule, table};
 use crate::served::Networks;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::patch::{Layout, Pieces};
-use netpipe_sys::firewall::{At, Connection, Family, Field, LastingRule, Set, Term};
+use netpipe_sys::firewall::{At, Connection, Family, Field, NftRule, NftTable, Pieces, Set, Term};
 
 const BASE: &str = "forward";
 const LEAVING: &str = "leaving";
@@ -23,13 +22,12 @@ const LEAVING: &str = "leaving";
 /// Behind the router's `forward`, so that a packet which isolation stops is not noted.
 const PRIORITY: i32 = FILTER + 10;
 
-pub fn layout(store: StoreId) -> Layout {
-    Layout {
-        name: TABLE,
-        owner: table_owner(store),
-        bases: vec![(BASE, At::Forward, PRIORITY)],
-        is_nat: false,
+pub fn layout(store: StoreId) -> NftTable {
+    let base = chain(BASE, At::Forward, PRIORITY, Vec::new());
+    NftTable {
+        is_patched: true,
         sets: sets(),
+        ..table(TABLE, store, vec![base])
     }
 }
 
@@ -96,7 +94,7 @@ pub fn frame(
 
 /// Leaves only the connections whose server is behind this router. No rule accepts a packet because its connection
 /// is established, so a change of a list takes effect at once.
-fn sorting() -> Vec<LastingRule> {
+fn sorting() -> Vec<NftRule> {
     let related = || Term::Connection(Connection::Related);
     let errors = |family| rule!("errors" => related(), Term::Protocol(icmp(family)), Term::Accept);
     let mut rules = Vec::from(Family::ALL.map(errors));
@@ -129,7 +127,7 @@ fn sorting() -> Vec<LastingRule> {
     rules
 }
 
-fn own_lists(direction: Direction) -> [LastingRule; 2] {
+fn own_lists(direction: Direction) -> [NftRule; 2] {
     Family::ALL.map(|family| {
         let key = vec![Field::Peer(family, direction.guarded())];
         rule!("a container's list" => Term::VerdictMap(list_map(direction, family).name, key))

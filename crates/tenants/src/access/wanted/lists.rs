@@ -16,9 +16,8 @@ use crate::served::{Networks, ServedTenant};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
 use netpipe_sys::firewall::End::{self, Destination, Source};
-use netpipe_sys::firewall::patch::{Pieces, Seen};
 use netpipe_sys::firewall::{
-    Connection, Element, Family, Field, LastingRule, Set, Term, Type, Value, Verdict,
+    Connection, Element, Family, Field, NftRule, Pieces, SeenTable, Set, Term, Type, Value, Verdict,
 };
 
 /// How long an address is kept after an answer of DNS. Clients use answers long after their TTL.
@@ -123,7 +122,7 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
 /// If the record of an attachment's network is lost or unreadable, takes the address's copies of that network's lists
 /// out of `seen`, so that they stay. Returns whether it has any.
 pub fn keep_copies(
-    seen: &mut Seen,
+    seen: &mut SeenTable,
     served: &Networks,
     record: &AttachmentRecord,
     ip: IpAddr,
@@ -149,7 +148,7 @@ pub(super) fn compile(
     tenant: ServedTenant<'_>,
     (inbound, outbound): (Option<&InList>, Option<&OutList>),
     family: Family,
-) -> Vec<(Direction, Vec<LastingRule>)> {
+) -> Vec<(Direction, Vec<NftRule>)> {
     let inbound = inbound.map(|list| {
         (
             Direction::In,
@@ -158,7 +157,7 @@ pub(super) fn compile(
         )
     });
     let outbound = outbound.map(|list| (Direction::Out, list.watch, outbound_rules(list, family)));
-    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<LastingRule>)| {
+    let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<NftRule>)| {
         let end = Ending {
             direction,
             is_watched,
@@ -169,10 +168,10 @@ pub(super) fn compile(
     inbound.into_iter().chain(outbound).map(ended).collect()
 }
 
-fn allow(why: &'static str, parts: &[&[Term]]) -> LastingRule {
+fn allow(why: &'static str, parts: &[&[Term]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(Term::Accept);
-    LastingRule { why, terms }
+    NftRule { why, terms }
 }
 
 fn to_ports(ports: Ports) -> Vec<Term> {
@@ -237,7 +236,7 @@ fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family) -> Vec<Vec<Term>
     }
 }
 
-fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<LastingRule> {
+fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
     let (mut rules, mut pings) = (Vec::new(), Vec::new());
     for entry in &list.entries {
         for client in entry
@@ -261,7 +260,7 @@ fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec
     rules
 }
 
-fn outbound_rules(list: &OutList, family: Family) -> Vec<LastingRule> {
+fn outbound_rules(list: &OutList, family: Family) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
         let ports = entry.ports.map(to_ports).unwrap_or_default();
@@ -281,7 +280,7 @@ fn outbound_rules(list: &OutList, family: Family) -> Vec<LastingRule> {
 }
 
 /// The mark keeps a connection when its learnt address expires.
-fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [LastingRule; 2] {
+fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [NftRule; 2] {
     let digest = Digest::of(&domain.to_string());
     let mark = digest.0[0] | BY_NAME;
     // Whoever controls one name below the domain could point it at the LAN.
