@@ -12,8 +12,7 @@ use netpipe_console::seconds;
 use netpipe_context::Context;
 use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait};
 use netpipe_observe::host_list;
-use netpipe_registry::keys;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::Registry;
 use netpipe_spec::{near_miss, shown};
 use netpipe_store::Kv as _;
 use netpipe_sys::boot::{self, Phase};
@@ -166,9 +165,6 @@ fn at_shutdown(ctx: &Context, out: &Output, wait: Wait<'_>) -> Result<()> {
 /// Asks the local copy, so that a host without backends does not wait for a store that has already shut down.
 fn may_have_backends(ctx: &Context) -> bool {
     let copy = ctx.records.copy();
-    let pairs = copy.and_then(|kv| kv.prefix(&keys::attachments(&ctx.host)).ok());
-    pairs.is_none_or(|all| {
-        let mut all = all.iter();
-        all.any(|it| AttachmentRecord::backend_at(&it.key, &it.value).is_some())
-    })
+    let own = copy.and_then(|kv| Registry::new(&kv, &ctx.host).own_backends().ok());
+    own.is_none_or(|all| !all.is_empty())
 }

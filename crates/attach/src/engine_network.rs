@@ -13,6 +13,7 @@ use netpipe_context::undo::collected;
 use netpipe_context::{Context, DriverCall, Origin};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::keys;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
@@ -67,12 +68,12 @@ pub fn complete(ctx: &Context, request: &Attachment) -> Result<AttachmentRecord>
 
 /// The recorded namespace of an engine's container, whatever its name is.
 pub fn sandbox_of(ctx: &Context, container: &str, ifname: &IfName) -> Result<Option<Target>> {
-    let naming = ctx.registry()?.attachments_naming(&[container])?;
-    let is_it = |record: &AttachmentRecord| {
-        let own = record.engine_network.as_ref();
-        record.owner.ifname == *ifname && own.is_some_and(|own| own.container == container)
-    };
-    Ok(naming.into_iter().find(is_it).and_then(|own| own.sandbox))
+    Ok(by_engine_id(ctx, container, ifname)?.and_then(|own| own.sandbox))
+}
+
+fn by_engine_id(ctx: &Context, id: &str, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
+    let mut all = ctx.registry()?.select(&[Having::EngineId(id)])?.into_iter();
+    Ok(all.find(|record| record.owner.ifname == *ifname))
 }
 
 /// Connects the call's container. One that was connected before a restart gets its addresses back.
@@ -129,13 +130,8 @@ fn is_called(ctx: &Context, record: &AttachmentRecord) -> bool {
 
 /// The record of the call's container under its previous name.
 fn renamed(ctx: &Context, ifname: &IfName) -> Result<Option<AttachmentRecord>> {
-    let Some(network) = ctx.origin.network() else {
-        return Ok(None);
-    };
-    let naming = ctx.registry()?.attachments_naming(&[&network.container])?;
-    let is_it =
-        |record: &AttachmentRecord| record.owner.ifname == *ifname && is_called(ctx, record);
-    Ok(naming.into_iter().find(is_it))
+    let network = ctx.origin.network();
+    network.map_or(Ok(None), |it| by_engine_id(ctx, &it.container, ifname))
 }
 
 /// Frees a name that another container's record has. Returns whether that container is still

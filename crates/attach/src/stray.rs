@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
 
 use ipnetwork::IpNetwork;
-use serde_json::json;
 
 use crate::attach::served;
 use crate::link::names;
@@ -12,9 +11,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_registry::ends::WAS;
 use netpipe_registry::on_nic::{OnNic, auto_vlan};
-use netpipe_registry::record::{
-    AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, mark, may_be_shortened,
-};
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, Owner, mark, may_be_shortened};
 use netpipe_registry::{found, keys, tunnel};
 use netpipe_resolve::Inside;
 use netpipe_resolve::router::OpenRouter;
@@ -277,21 +274,25 @@ impl Stray {
                 (plug, network)
             }
         };
-        let vlan = plug.vlan.map(PortVlan::Access);
         let end = self.cookie.is_none().then_some(&self.link);
-        // All other fields have their defaults, as in a record of an earlier release.
-        let fields = json!({
-            "version": VERSION, "state": State::Active, "store": ctx.store_id()?,
-            "host": owner.host, "target": owner.target, "ifname": owner.ifname,
-            "boot_id": ctx.boot_id()?, "netns_cookie": inside.cookie, "host_cookie": ctx.host_cookie,
-            "container": place.container, "engine": place.engine, "sandbox": place.sandbox,
-            "kind": plug.kind, "link": plug.link, "vlan": vlan, "card": plug.nic,
-            "host_ifname": end.map(|end| &end.name), "host_mac": end.and_then(|end| end.mac),
-            "mac": link.mac, "mtu": link.mtu, "firewall": plug.kind == LinkKind::Bridge,
-            "network": network,
-            "addresses": addresses, "gateways": gateways,
-        });
-        let mut record = decode(&keys::attachment(owner), fields.to_string().as_bytes())?;
+        let mut record = AttachmentRecord {
+            boot_id: ctx.boot_id()?.to_owned(),
+            netns_cookie: inside.cookie,
+            host_cookie: ctx.host_cookie,
+            store: Some(ctx.store_id()?),
+            container: place.container,
+            engine: place.engine,
+            sandbox: place.sandbox,
+            vlan: plug.vlan.map(PortVlan::Access),
+            nic: plug.nic,
+            host_ifname: end.map(|end| end.name.parse()).transpose()?,
+            host_mac: end.and_then(|end| end.mac),
+            firewall: plug.kind == LinkKind::Bridge,
+            network: Some(network.clone()),
+            addresses,
+            gateways,
+            ..AttachmentRecord::minimal(owner, plug.kind, &plug.link, link)?
+        };
         let spec = ctx.registry()?.network(&network)?;
         if let Some(spec) = spec.filter(|it| it.tenant.is_some() && served::is_member(&record, it))
         {

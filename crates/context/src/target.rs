@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::Context;
 use netpipe_base::{Error, Kind, Result};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::place::canonical;
 use netpipe_resolve::{Engine, Place, Wait};
@@ -144,11 +145,7 @@ impl Context {
     /// The name under which the container of that id or id prefix is recorded.
     fn recorded_id(&self, prefix: &str) -> Result<Option<Target>> {
         let mut found: Option<AttachmentRecord> = None;
-        for record in self.registry()?.attachments_naming(&[prefix])? {
-            let id = record.container.as_ref();
-            if !id.is_some_and(|id| id.starts_with(prefix)) {
-                continue;
-            }
+        for record in self.registry()?.select(&[Having::ContainerId(prefix)])? {
             let other = found.as_ref();
             if other.is_some_and(|other| other.container != record.container) {
                 return Err(Error::usage(format!(

@@ -28,8 +28,7 @@ pub fn is_imported(host: &str, key: &[u8]) -> bool {
 }
 
 fn networks(pairs: &Pairs) -> Networks {
-    let read =
-        |(key, value): (&Vec<u8>, &Vec<u8>)| keys::parse_network(key).zip(decode(key, value).ok());
+    let read = |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::at(key, value);
     pairs.iter().filter_map(read).collect()
 }
 

@@ -4,26 +4,17 @@ use crate::admin::Admin;
 use crate::pki;
 use crate::token::{Token, TokenId};
 use netpipe_base::{Error, Result};
-use netpipe_registry::fabric::TokenRecord;
+use netpipe_registry::fabric::{self, TokenRecord};
 use netpipe_registry::keys;
 use netpipe_registry::lease::now;
-use netpipe_registry::record::{VERSION, decode, encode};
+use netpipe_registry::record::{VERSION, encode};
 use netpipe_spec::Hex32;
 use netpipe_store::{Kv as _, Op, Txn};
 
 impl Admin {
-    fn stored_tokens(&self) -> Result<Vec<(Hex32, TokenRecord)>> {
-        let all = self.kv.prefix(&keys::tokens())?.into_iter();
-        let all = all.filter_map(|pair| {
-            let record = decode(&pair.key, &pair.value).ok()?;
-            Some((keys::parse_token(&pair.key)?, record))
-        });
-        Ok(all.collect())
-    }
-
     /// Creates a token, and deletes the expired ones.
     pub fn token(&self, seconds: u64, uses: Option<u32>) -> Result<Token> {
-        for (digest, token) in self.stored_tokens()? {
+        for (digest, token) in fabric::tokens(&self.kv)? {
             if token.expires < now() {
                 self.kv.delete(&keys::token(digest))?;
             }
@@ -48,7 +39,7 @@ impl Admin {
 
     /// The tokens that still admit a host, in the order in which they expire.
     pub fn tokens(&self) -> Result<Vec<(TokenId, TokenRecord)>> {
-        let mut all = self.stored_tokens()?;
+        let mut all = fabric::tokens(&self.kv)?;
         all.retain(|(_, token)| token.expires >= now() && token.uses != Some(0));
         all.sort_by_key(|(_, token)| token.expires);
         let all = all.into_iter();
@@ -56,13 +47,13 @@ impl Admin {
     }
 
     pub fn revoke_token(&self, id: TokenId) -> Result<()> {
-        let all = self.stored_tokens()?.into_iter().map(|(digest, _)| digest);
-        let found = Vec::from_iter(all.filter(|digest| TokenId::from(*digest) == id));
+        let mut found = fabric::tokens(&self.kv)?;
+        found.retain(|(digest, _)| TokenId::from(*digest) == id);
         if found.is_empty() {
             return Err(Error::not_found(format!("the fabric has no token {id}"))
                 .hint("see `netpipe fabric token list`"));
         }
-        let ops = found.into_iter().map(keys::token).map(Op::delete);
+        let ops = found.iter().map(|it| Op::delete(keys::token(it.0)));
         Ok(self.kv.txn(&Txn::all(ops)).map(drop)?)
     }
 

@@ -7,6 +7,7 @@ use netpipe_attach::check::Checker;
 use netpipe_attach::services::backend;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::Owner;
 use netpipe_registry::service::Service;
 use netpipe_spec::{TenantName, listed};
@@ -21,7 +22,7 @@ struct Lost {
 
 pub(super) fn lost(ctx: &Context) -> Result<Objects> {
     let registry = ctx.registry()?;
-    let mut backends = registry.own_backends()?;
+    let mut backends = registry.select(&[Having::Services])?;
     backends.retain(|record| !record.is_unfinished());
     if backends.is_empty() {
         return Ok(Vec::new());

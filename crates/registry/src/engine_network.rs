@@ -46,15 +46,14 @@ impl AttachmentRecord {
     /// Whether its default routes are Docker's, which moves them between its networks as it sees fit.
     /// Docker sets no metric, so those of an internal network are netpipe's.
     pub fn is_routed_by_docker(&self) -> bool {
-        let network = self.engine_network.as_ref();
         let is_internal = self.tenant.is_some() && self.metric.is_some();
-        network.is_some_and(EngineNetwork::is_dockers) && !is_internal
+        self.is_dockers() && !is_internal
     }
 }
 
 impl EngineNetwork {
     /// The prefix of the stored names of Docker's networks.
-    pub const DOCKER: &str = "Docker network";
+    pub(super) const DOCKER: &str = "Docker network";
 
     /// Whether Docker moves the link into the container, and sets the addresses and routes there.
     pub fn is_dockers(&self) -> bool {

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::keys;
 use crate::record::decode;
+use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{Hex32, NetworkName, ServiceName, Transport, listed, shown};
 use netpipe_store::Kv;
@@ -136,6 +136,11 @@ pub fn one<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
     kv.get(key)?
         .map(|pair| decode(key, &pair.value))
         .transpose()
+}
+
+/// The readable tokens, by the digests of their secrets.
+pub fn tokens(kv: &dyn Kv) -> Result<Vec<(Hex32, TokenRecord)>> {
+    Registry::new(kv, "").readable(&keys::tokens(), keys::parse_token)
 }
 
 /// The hosts of a fabric by their names. A record that cannot be read is left out.

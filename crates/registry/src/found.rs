@@ -6,8 +6,7 @@ use crate::record::{AttachmentRecord, Owner, decode};
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys, own};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{IfName, Target};
-use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
 #[derive(Debug, Default)]
@@ -49,10 +48,6 @@ impl Found {
     }
 }
 
-fn names(pair: &KeyValue, word: &str) -> bool {
-    std::str::from_utf8(&pair.value).is_ok_and(|text| text.contains(word))
-}
-
 /// The attachment that a key and its value stand for.
 pub fn read(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
     let record: AttachmentRecord = decode(key, value)?;
@@ -80,71 +75,6 @@ impl Registry<'_> {
         let mut pairs = self.kv.prefix(&keys::all_attachments())?;
         pairs.retain(|pair| !pair.key.starts_with(&own));
         Ok(Found::of(&pairs))
-    }
-
-    /// The readable attachments whose records have one of these words. The others, of which there may
-    /// be many, are not decoded.
-    pub fn attachments_naming(&self, words: &[&str]) -> Result<Vec<AttachmentRecord>> {
-        let is_meant = |pair: &KeyValue| words.iter().any(|word| names(pair, word));
-        Ok(Found::of(&self.search(is_meant, usize::MAX)?).records)
-    }
-
-    /// This host's attachments that publish ports.
-    pub fn published(&self) -> Result<Vec<AttachmentRecord>> {
-        let mut all = self.attachments_naming(&["\"publish\":"])?;
-        all.retain(|record| !record.publish.is_empty());
-        Ok(all)
-    }
-
-    pub fn is_named(&self, word: &str) -> Result<bool> {
-        Ok(!self.search(|pair| names(pair, word), 1)?.is_empty())
-    }
-
-    /// Those of [`Registry::users_of`] that meet a condition.
-    pub fn users_where(
-        &self,
-        link: &IfName,
-        is_meant: impl Fn(&AttachmentRecord) -> bool,
-    ) -> Result<Vec<AttachmentRecord>> {
-        if self.copy.is_none() {
-            return Ok(self.users_of(link)?.into_iter().filter(is_meant).collect());
-        }
-        let is_user = |pair: &KeyValue| {
-            let record = || read(&pair.key, &pair.value);
-            names(pair, link.as_str())
-                && record().is_ok_and(|record| record.uplink() == link && is_meant(&record))
-        };
-        Ok(Found::of(&self.search(is_user, usize::MAX)?).records)
-    }
-
-    /// Finds up to `most` attachments of this host by their contents. A local copy says which records
-    /// are worth reading; the shared store then sends only these, and those that are newer than the copy.
-    fn search(&self, is_meant: impl Fn(&KeyValue) -> bool, most: usize) -> Result<Vec<KeyValue>> {
-        let all = RangeRequest::prefix(keys::attachments(self.host));
-        let pick = |pairs: Vec<KeyValue>| pairs.into_iter().filter(&is_meant).take(most).collect();
-        let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
-            return Ok(pick(self.kv.range(&all)?.kvs));
-        };
-        let newer = self.kv.range(&own::after(all.clone(), since))?;
-        // The store was restored from a backup.
-        if newer.revision < since {
-            return Ok(pick(self.kv.range(&all)?.kvs));
-        }
-        let mut found: Vec<KeyValue> = pick(newer.kvs);
-        let is_found = |pair: &KeyValue| found.iter().any(|one| one.key == pair.key);
-        let older = copied
-            .into_iter()
-            .filter(&is_meant)
-            .filter(|one| !is_found(one));
-        let older: Vec<_> = older.map(|pair| pair.key).collect();
-        for keys in older.chunks(most.min(MAX_TXN_OPS)) {
-            if found.len() >= most {
-                break;
-            }
-            found.extend(own::get_all(self.kv, keys)?.into_iter().filter(&is_meant));
-        }
-        found.sort_by(|one, other| one.key.cmp(&other.key));
-        Ok(found)
     }
 
     /// The attachments of one target of this host, those that cannot be read included.

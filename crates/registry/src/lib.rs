@@ -29,6 +29,7 @@ pub mod own;
 mod pinned;
 pub mod pool;
 pub mod port;
+pub mod query;
 pub mod record;
 mod release;
 mod rename;
@@ -234,8 +235,18 @@ impl<'a> Registry<'a> {
     }
 
     fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
-        let pair = self.kv.get(key)?;
-        pair.map(|pair| decode(&pair.key, &pair.value)).transpose()
+        fabric::one(self.kv, key)
+    }
+
+    /// The readable records below a prefix, each with the name that `parse` finds in its key.
+    fn readable<K, T: DeserializeOwned>(
+        &self,
+        prefix: &[u8],
+        parse: fn(&[u8]) -> Option<K>,
+    ) -> Result<Vec<(K, T)>> {
+        let pairs = self.kv.prefix(prefix)?.into_iter();
+        let all = pairs.filter_map(|it| Some((parse(&it.key)?, decode(&it.key, &it.value).ok()?)));
+        Ok(all.collect())
     }
 
     /// The pairs in several ranges. A transaction saves questions to a shared store, but would pass the
@@ -252,7 +263,7 @@ impl<'a> Registry<'a> {
         Ok(found.into_iter().flat_map(|range| range.kvs).collect())
     }
 
-    /// Writes a record if its key is free; whether it was.
+    /// Describes the holder of an address, for an error.
     pub fn taken_by(&self, mut held: AddressRecord, network: &NetworkName, ip: IpAddr) -> Taken {
         // The attachment may be in another network by now.
         if let (Some(of), Some(owner)) = (&mut held.of, &held.owner)

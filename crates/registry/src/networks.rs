@@ -107,7 +107,8 @@ impl Registry<'_> {
         &self,
         network: &NetworkName,
         ip: IpAddr,
-        (before, after): (&str, &str),
+        before: &str,
+        after: &str,
     ) -> Result<bool> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(before);

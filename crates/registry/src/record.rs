@@ -209,6 +209,11 @@ impl NetworkRecord {
     /// The user of a network that CNI's `ipMasq` has asked for.
     pub const CNI: &str = "cni";
 
+    /// The network in a key and its value; none for another key, or an unreadable value.
+    pub fn at(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {
+        Some((crate::keys::parse_network(key)?, decode(key, value).ok()?))
+    }
+
     /// A network of Docker's that takes addresses from it is a user too.
     pub fn is_for_cni(&self) -> bool {
         self.users.iter().any(|user| user == Self::CNI)

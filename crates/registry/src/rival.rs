@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::note::Note;
-use crate::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
+use crate::record::{AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, encode};
 use crate::{Registry, TRIES, keys, own, veths, was_faster};
 use netpipe_base::Result;
-use netpipe_spec::{MARK, NetworkName, shown};
+use netpipe_spec::{IfName, LinkKind, MARK, NetworkName, shown};
 use netpipe_store::{Compare, KeyValue, Op, Txn};
+use netpipe_sys::link::Link;
 
 impl AddressRecord {
     /// The holder, and after it its rivals.
@@ -97,6 +98,19 @@ impl AddressRecord {
                 None => "a reservation of `netpipe ip reserve`".into(),
             },
         }
+    }
+}
+
+impl AttachmentRecord {
+    /// The start of a record for [`Registry::adopt`], from the interface in the target. All optional fields have
+    /// their defaults, as in a record of an earlier release.
+    pub fn minimal(owner: &Owner, kind: LinkKind, link: &IfName, inside: &Link) -> Result<Self> {
+        let fields = serde_json::json!({
+            "version": VERSION, "state": State::Active, "boot_id": "", "netns_cookie": 0,
+            "host": owner.host, "target": owner.target, "ifname": owner.ifname,
+            "kind": kind, "link": link, "mac": inside.mac, "mtu": inside.mtu,
+        });
+        decode(&keys::attachment(owner), fields.to_string().as_bytes())
     }
 }
 

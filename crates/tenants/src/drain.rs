@@ -13,10 +13,7 @@ use netpipe_store::{Compare, Op, Txn};
 
 /// The drained hosts.
 pub fn all(ctx: &Context) -> Result<BTreeMap<String, DrainRecord>> {
-    let pairs = ctx.records.kv()?.prefix(&keys::drains())?.into_iter();
-    let read =
-        pairs.filter_map(|it| keys::parse_drain(&it.key).zip(decode(&it.key, &it.value).ok()));
-    Ok(read.collect())
+    ctx.registry()?.drains()
 }
 
 /// Drains a host until somebody undoes it, or with `boot` until that boot is over. Returns whether anything changed.

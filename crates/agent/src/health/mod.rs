@@ -21,6 +21,7 @@ use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, What};
 use netpipe_registry::keys;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::awake;
 use netpipe_resolve::created::SHORT;
@@ -232,8 +233,8 @@ impl Follower {
 
     /// The backends of a container. One that has none is forgotten.
     fn backends(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
-        let mut all = ctx.registry()?.attachments_naming(&[id])?;
-        all.retain(|record| record.backend.is_some() && record.short_id() == Some(id));
+        let mut all = ctx.registry()?.select(&[Having::ShortId(id)])?;
+        all.retain(|record| record.backend.is_some());
         if all.is_empty() {
             locked(&self.containers).remove(id);
             for ids in locked(&self.polled).values_mut() {
@@ -310,7 +311,7 @@ impl Follower {
 
     fn review(&self) -> Result<Outcome> {
         let reader = self.work.reader(None)?;
-        let all = reader.registry()?.own_backends()?;
+        let all = reader.registry()?.select(&[Having::Services])?;
         for id in all.iter().filter_map(AttachmentRecord::short_id) {
             let message = Message::Add(Job::Ask(id.into()), Duration::ZERO, Priority::Background);
             let _ = self.questions.send(message);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::access;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::labels::Labelled;
 use netpipe_resolve::{Engine, Place};
@@ -90,9 +91,10 @@ fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
     }
     let owner = container.network_mode.strip_prefix("container:");
     let endpoints = container.networks.values().map(String::as_str);
-    let mut words: Vec<_> = endpoints.filter(|id| short(id).len() == 12).collect();
-    words.push(short(owner.unwrap_or(&container.id)));
-    ctx.registry()?.attachments_naming(&words)
+    let endpoints = endpoints.filter(|id| short(id).len() == 12);
+    let ids = endpoints.chain([short(owner.unwrap_or(&container.id))]);
+    let any = Vec::from_iter(ids.map(Having::AnyId));
+    ctx.registry()?.select(&any)
 }
 
 fn gaps(

@@ -8,6 +8,7 @@ use crate::amend;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::dns::guard;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::Who;
 use netpipe_spec::{InList, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss};
@@ -57,7 +58,7 @@ pub(super) fn admit(ctx: &Context, lists: &Lists, network: Option<&NetworkName>)
 pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<String>> {
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
-    let mut own = registry.attachments_naming(&["\"in\":"])?;
+    let mut own = registry.select(&[Having::InboundList])?;
     own.retain(|record| target.is_none_or(|target| record.owner.target == *target));
     let defaults = networks.iter().filter(|_| target.is_none());
     let defaults = defaults.filter_map(|(name, spec)| {

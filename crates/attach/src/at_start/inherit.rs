@@ -5,6 +5,7 @@ use crate::check;
 use crate::link::names;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::{Place, starting};
 use netpipe_spec::Target;
@@ -100,10 +101,10 @@ fn follow_rename(ctx: &Context, place: &Place) -> Result<()> {
     }
     let is_its = |record: &AttachmentRecord| {
         // The other end of a veth pair refers to this one by its old name.
-        record.container.is_some() && record.container == place.container && record.peer.is_none()
+        record.container == place.container && record.peer.is_none()
     };
-    let naming = registry.attachments_naming(place.container.as_deref().as_slice())?;
-    for record in naming.into_iter().filter(is_its) {
+    let id = place.container.as_deref().map(Having::ContainerId);
+    for record in registry.select(id.as_slice())?.into_iter().filter(is_its) {
         let Some(_lock) = ctx.try_lock_target(&record.owner.target)? else {
             continue;
         };

@@ -4,6 +4,7 @@ use crate::access;
 use crate::access::labels;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
 use netpipe_spec::{Attachment, Lists};
@@ -35,10 +36,8 @@ pub(super) fn refuse_unheld(ctx: &Context, place: &Place, labelled: &Lists) -> R
     let Some(starting) = ctx.origin.starting().filter(|_| !labelled.is_empty()) else {
         return Ok(());
     };
-    let cookie = place.netns.cookie()?;
-    let boot_id = ctx.boot_id()?;
-    let mut links = ctx.registry()?.attachments_naming(&[&cookie.to_string()])?;
-    links.retain(|link| link.is_of(boot_id, cookie));
+    let netns = Having::Netns(ctx.boot_id()?, place.netns.cookie()?);
+    let links = ctx.registry()?.select(&[netns])?;
     let is_held = |link: &AttachmentRecord| {
         link.owner.target == place.target || labels::has_all(link, labelled)
     };

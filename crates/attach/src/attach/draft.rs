@@ -20,6 +20,7 @@ use netpipe_plan::{Step, default_routes, kind, policy_step};
 use netpipe_registry::ends::{Home, PeerEnd};
 use netpipe_registry::lease::{LeaseKind, Leasing};
 use netpipe_registry::on_nic::OnNic;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::segment::Networks;
 use netpipe_resolve::host::{AttachPoint, Bridge};
@@ -459,10 +460,8 @@ fn default_mac(ctx: &Context, home: Option<&Home>, owner: &Owner) -> Result<Mac>
         return Ok(mac);
     };
     // A container that was renamed may still be running with this MAC.
-    let having = ctx.registry()?.attachments_naming(&[&mac.to_string()])?;
-    let is_taken = having
-        .iter()
-        .any(|one| one.mac == mac && one.owner != *owner);
+    let having = ctx.registry()?.select(&[Having::Mac(mac)])?;
+    let is_taken = having.iter().any(|one| one.owner != *owner);
     Ok(match is_taken {
         true => names::mac_in_network(&called.network, &owner.ifname),
         false => mac,

@@ -10,6 +10,7 @@ use crate::{multihomed, publish};
 use netpipe_base::Result;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Attachment, NetworkSpec, Offer, Publish, ServiceName, TenantName};
 
@@ -99,9 +100,9 @@ pub fn last_share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Off
 
 /// The attachments that engines' networks have in the network namespace with this cookie.
 pub fn connected(ctx: &Context, cookie: u64) -> Result<Vec<AttachmentRecord>> {
-    let boot_id = ctx.boot_id()?;
-    let mut links = ctx.registry()?.attachments_naming(&[&cookie.to_string()])?;
-    links.retain(|link| link.is_of(boot_id, cookie) && link.engine_network.is_some());
+    let netns = Having::Netns(ctx.boot_id()?, cookie);
+    let mut links = ctx.registry()?.select(&[netns])?;
+    links.retain(|link| link.engine_network.is_some());
     Ok(links)
 }
 

@@ -64,10 +64,6 @@ struct Plan {
     conflicts: Vec<String>,
 }
 
-fn named(key: &[u8], value: &[u8]) -> Option<Named> {
-    keys::parse_network(key).zip(decode(key, value).ok())
-}
-
 fn clash(record: &NetworkRecord, all: &[Named]) -> Result<()> {
     let others = all.iter().map(|(name, other)| (name, &other.spec));
     choose::refuse_clash(&record.spec, others)
@@ -76,13 +72,13 @@ fn clash(record: &NetworkRecord, all: &[Named]) -> Result<()> {
 impl Plan {
     fn new(known: &Known<'_>, stored: &[KeyValue]) -> Result<Self> {
         let own = known.pairs.iter();
-        let own = Vec::from_iter(own.filter_map(|(key, value)| named(key, value)));
+        let own = Vec::from_iter(own.filter_map(|(key, value)| NetworkRecord::at(key, value)));
         let due = own.iter().filter(|one| is_due(known, one, stored));
         let due: BTreeMap<_, _> = due.cloned().collect();
         // The backup's networks that were removed after it are kept, but yield to those that are in use.
         let (mut all, mut removed) = (Vec::new(), Vec::new());
         for pair in stored {
-            match named(&pair.key, &pair.value) {
+            match NetworkRecord::at(&pair.key, &pair.value) {
                 Some((name, _)) if due.contains_key(&name) => {}
                 Some(one) if known.knows_better(pair) && !known.pairs.contains_key(&pair.key) => {
                     removed.push(one);
@@ -171,7 +167,7 @@ fn spent(known: &Known<'_>, stored: &[KeyValue]) -> (Option<Numbers>, Numbers) {
     own.iter().for_each(|own| all.include(own));
     let stored = stored.iter().map(|pair| (&pair.key, &pair.value));
     let networks = stored.chain(known.pairs);
-    all.spend(networks.filter_map(|(key, value)| named(key, value)?.1.router));
+    all.spend(networks.filter_map(|(key, value)| NetworkRecord::at(key, value)?.1.router));
     (there.or(own.map(|_| Numbers::default())), all)
 }
 
@@ -189,7 +185,7 @@ fn addresses<'k>(
 fn is_due(known: &Known<'_>, (name, record): &Named, stored: &[KeyValue]) -> bool {
     let (key, mut used) = (keys::network(name), addresses(known, name));
     let has = |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|it| it.contains(ip));
-    let read = |pair: &KeyValue| Some(named(&pair.key, &pair.value)?.1);
+    let read = |pair: &KeyValue| Some(NetworkRecord::at(&pair.key, &pair.value)?.1);
     let there = stored.iter().find(|pair| pair.key == key);
     match (there, known.restored) {
         (Some(there), _) if known.pairs.get(&key) == Some(&there.value) => false,

@@ -21,9 +21,7 @@ use crate::builtin::first_of;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetwork;
-use netpipe_registry::keys;
-use netpipe_registry::note::{Holder, Note};
-use netpipe_registry::record::{AddressRecord, decode};
+use netpipe_registry::note::Holder;
 use netpipe_resolve::connected::{Endpoints, Listed};
 use netpipe_resolve::created;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
@@ -258,26 +256,9 @@ fn take_from_other_host(
     asked: Option<IpAddr>,
     starting: &Holder,
 ) -> Result<Option<IpAddr>> {
-    let (kv, network, name) = (ctx.records.kv()?, &pool.network, starting.name.as_str());
-    let all = match asked {
-        Some(ip) => Vec::from_iter(kv.get(&keys::address(network, ip))?),
-        None if name.is_empty() => return Ok(None),
-        None => kv.prefix(&keys::addresses(network))?,
-    };
-    let may_be = |value: &[u8]| asked.is_some() || String::from_utf8_lossy(value).contains(name);
-    for pair in all.iter().filter(|pair| may_be(&pair.value)) {
-        let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
-        let both = keys::parse_address(&pair.key).zip(held.and_then(|record| record.note));
-        if let Some(((_, ip), before)) = both
-            && let Note::Docker(host, holder) = Note::from(before.as_str())
-            && host != ctx.host
-            && !holder.uses
-            && pool.subnet.contains(ip)
-            && (asked.is_some() || holder.name == name)
-            && ctx
-                .registry()?
-                .change_note(network, ip, (&before, &starting.note(&ctx.host)))?
-        {
+    let (registry, network, after) = (ctx.registry()?, &pool.network, starting.note(&ctx.host));
+    for (ip, before) in registry.kept_by_other_hosts(network, asked, &starting.name)? {
+        if pool.subnet.contains(ip) && registry.change_note(network, ip, &before, &after)? {
             return Ok(Some(ip));
         }
     }

@@ -28,7 +28,7 @@ impl Held {
     pub fn transfer(&self, ctx: &Context, to: &Holder) -> Result<bool> {
         let (before, after) = (self.holder.note(&ctx.host), to.note(&ctx.host));
         let registry = ctx.registry()?;
-        registry.change_note(&self.network, self.ip, (&before, &after))
+        registry.change_note(&self.network, self.ip, &before, &after)
     }
 
     /// Keeps the address for its container's next start, or frees it if the container is unknown.

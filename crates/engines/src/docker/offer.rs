@@ -17,6 +17,7 @@ use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
 use netpipe_plan::{DevRoute, Step, policy_step};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::connected::Endpoints;
 use netpipe_resolve::{Place, Starting, Wait, created};
@@ -32,12 +33,10 @@ fn other_links(
     (id, cookie): (&str, u64),
 ) -> Result<Vec<AttachmentRecord>> {
     let (short, boot_id) = (id.get(..created::SHORT).unwrap_or(id), ctx.boot_id()?);
-    let mut links = ctx.registry()?.attachments_naming(&[short])?;
+    let mut links = ctx.registry()?.select(&[Having::ShortId(short)])?;
     links.retain(|link| {
         let is_coming = link.awaits_engine() && link.boot_id == boot_id;
-        link.short_id() == Some(short)
-            && link.owner != record.owner
-            && (is_coming || link.is_of(boot_id, cookie))
+        link.owner != record.owner && (is_coming || link.is_of(boot_id, cookie))
     });
     Ok(links)
 }

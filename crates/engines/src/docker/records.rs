@@ -6,6 +6,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, DriverCall};
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::keys;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use netpipe_spec::{IfName, LinkArg, NetworkName, NetworkSpec, Target, shown};
 use netpipe_tenants::ipam::network::find;
@@ -97,14 +98,11 @@ pub fn attachment(ctx: &Context, endpoint: &str) -> Result<Option<AttachmentReco
     if let Some(new) = new.into_iter().find(is_endpoint) {
         return Ok(Some(new));
     }
-    let named = registry.attachments_naming(&[endpoint])?;
-    Ok(named.into_iter().find(is_endpoint))
+    let named = registry.select(&[Having::EngineId(endpoint)])?;
+    Ok(named.into_iter().next())
 }
 
 /// The attachments of all endpoints on this host.
 pub fn attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    let words = [EngineNetwork::DOCKER];
-    let mut all = ctx.registry()?.attachments_naming(&words)?;
-    all.retain(AttachmentRecord::is_dockers);
-    Ok(all)
+    ctx.registry()?.select(&[Having::DockerNetwork])
 }

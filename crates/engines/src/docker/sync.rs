@@ -15,7 +15,8 @@ use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_plan::Step;
-use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner};
+use netpipe_registry::query::Having;
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, Owner};
 use netpipe_resolve::connected::{Endpoint, Endpoints, Listed};
 use netpipe_resolve::{Place, Wait};
 use netpipe_spec::Target;
@@ -43,7 +44,7 @@ pub(super) struct Unclaimed {
 
 /// Compares the records with Docker's list. Docker is not asked on a host without endpoints.
 pub fn compare(ctx: &Context) -> Result<Differences> {
-    if !ctx.registry()?.is_named(EngineNetwork::DOCKER)? {
+    if !ctx.registry()?.has_any(Having::DockerNetwork)? {
         return Ok(Differences::default());
     }
     let listed = holder::containers(ctx, None, || true)?;
@@ -126,7 +127,7 @@ impl Driver {
     /// host, the container's current name, and disconnects that were missed. Returns the result for
     /// each changed record.
     pub fn sync(&self, ctx: &Context, container: &str) -> Result<Vec<Result<AttachmentRecord>>> {
-        if !ctx.registry()?.is_named(EngineNetwork::DOCKER)? {
+        if !ctx.registry()?.has_any(Having::DockerNetwork)? {
             return Ok(Vec::new());
         }
         let found = ctx.engine()?.endpoints(container, &ctx.interrupt)?;
@@ -134,10 +135,9 @@ impl Driver {
             return Ok(Vec::new());
         }
         let sandbox = sandbox_of(found.pid)?;
-        let place = sandbox.to_string();
-        let ids = found.endpoints.iter().map(|endpoint| endpoint.id.as_str());
-        let words: Vec<_> = ids.chain([place.as_str()]).collect();
-        let mut records = ctx.registry()?.attachments_naming(&words)?;
+        let ids = found.endpoints.iter().map(|it| Having::EngineId(&it.id));
+        let any = Vec::from_iter(ids.chain([Having::Sandbox(&sandbox)]));
+        let mut records = ctx.registry()?.select(&any)?;
         records.retain(AttachmentRecord::is_dockers);
         if records.is_empty() {
             return Ok(Vec::new());

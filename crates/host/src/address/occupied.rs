@@ -8,6 +8,7 @@ use super::{Taker, Wanted, rivals};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, links};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{Attachment, IfName, LinkKind, Mac};
@@ -99,9 +100,8 @@ pub fn refuse_macs(
     if typed.is_empty() {
         return Ok(());
     }
-    let macs: Vec<_> = typed.iter().map(|record| record.mac.to_string()).collect();
-    let macs: Vec<_> = macs.iter().map(String::as_str).collect();
-    let known = ctx.registry()?.attachments_naming(&macs)?;
+    let macs = Vec::from_iter(typed.iter().map(|record| Having::Mac(record.mac)));
+    let known = ctx.registry()?.select(&macs)?;
     for record in typed {
         let same = |other: &&AttachmentRecord| {
             other.owner != record.owner && other.mac == record.mac && is_beside(other, record)
@@ -188,9 +188,7 @@ fn seen_behind(
         let Some(port) = link::get_by_index(host, seen.port).or_failed(cannot)? else {
             continue;
         };
-        let known = ctx.registry()?.attachments_naming(&[&port.name])?;
-        let ends = known.iter().filter_map(|other| other.host_ifname.as_ref());
-        if !ends.into_iter().any(|end| end.as_str() == port.name) {
+        if !ctx.registry()?.has_any(Having::HostEnd(&port.name))? {
             let error = taken(record.mac, &format!("a host behind `{}`", port.name));
             let moved = format!("if it has just moved here, try again in {LATELY} seconds");
             return Ok(Some(match seen.ago {

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
-use netpipe_registry::record::{AttachmentRecord, Owner, VERSION, decode, encode};
-use netpipe_registry::{host, keys};
+use netpipe_registry::host;
+use netpipe_registry::record::{Owner, VERSION, decode, encode};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
 use netpipe_tenants::lookup::open_router;
@@ -45,12 +45,8 @@ impl Report {
 
 /// Counts the connections of this host's backends, with one dump for each router.
 pub(super) fn connections(ctx: &Context) -> Result<Vec<Open>> {
-    let own = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
-    let backends = own
-        .iter()
-        .filter_map(|pair| AttachmentRecord::backend_at(&pair.key, &pair.value));
     let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
-    for record in backends {
+    for record in ctx.registry()?.own_backends()? {
         let Some(tenant) = &record.tenant else {
             continue;
         };

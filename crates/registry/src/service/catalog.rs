@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{BACKEND_FIELD, DrainRecord, FabricPort, FabricPorts, ServiceId, ServiceRecord};
+use super::{DrainRecord, FabricPort, FabricPorts, ServiceId, ServiceRecord};
+use crate::keys;
 use crate::lifecycle::Phase;
+use crate::query::Having;
 use crate::record::{AttachmentRecord, decode};
-use crate::{found, keys};
 use netpipe_base::Result;
 use netpipe_spec::Health;
 use netpipe_store::Kv;
@@ -121,16 +122,11 @@ impl Catalog {
     }
 }
 
-/// Tells without decoding that most attachments are no backends.
-pub fn may_be_backend(value: &[u8]) -> bool {
-    std::str::from_utf8(value).is_ok_and(|text| text.contains(BACKEND_FIELD))
-}
-
 impl AttachmentRecord {
     /// The attachment in a key and its value, if it is a backend. Other attachments are not decoded.
     pub fn backend_at(key: &[u8], value: &[u8]) -> Option<Self> {
-        let record = may_be_backend(value).then(|| found::read(key, value));
-        record?.ok().filter(|record| record.backend.is_some())
+        let record = Having::Services.read(key, value);
+        record.filter(|record| record.backend.is_some())
     }
 
     /// Whether its record lets it have new connections. Its host may still be drained or unreachable.

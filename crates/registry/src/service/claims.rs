@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use super::{FabricPort, FabricPorts, ServiceId};
-use crate::found::Found;
 use crate::record::{AttachmentRecord, VERSION, decode, encode};
 use crate::{Registry, keys};
 use netpipe_base::Result;
@@ -132,17 +131,6 @@ impl Registry<'_> {
         };
         let txn = Txn::when([as_read]).then([change]);
         Ok(self.kv.txn(&txn)?.succeeded)
-    }
-
-    /// The attachments of all hosts that publish ports. Reading them costs as much as all attachments.
-    pub fn published_anywhere(&self) -> Result<Found> {
-        let mut pairs = self.kv.prefix(&keys::all_attachments())?;
-        pairs.retain(|pair| {
-            std::str::from_utf8(&pair.value).is_ok_and(|text| text.contains("\"publish\":"))
-        });
-        let mut found = Found::of(&pairs);
-        found.records.retain(|record| !record.detaching);
-        Ok(found)
     }
 }
 

@@ -4,7 +4,8 @@ mod catalog;
 mod claims;
 mod store;
 
-pub use catalog::{Catalog, Entry, State, may_be_backend};
+pub use crate::query::may_be_backend;
+pub use catalog::{Catalog, Entry, State};
 pub use claims::Claims;
 pub use store::{Backends, ServiceId};
 
@@ -15,9 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::AttachmentRecord;
 use netpipe_spec::{Health, NetworkName, Protocol, ServiceName, TenantName};
-
-/// The text by which the record of a backend is found without decoding it.
-const BACKEND_FIELD: &str = "\"backend\":{";
 
 /// A service of a tenant. Its addresses are reserved in that network, and stay while it has no backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

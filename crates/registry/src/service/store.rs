@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{BACKEND_FIELD, ServiceRecord};
+use super::{DrainRecord, ServiceRecord};
 use crate::as_read::Disk;
 use crate::note::Note;
+use crate::query::may_be_backend;
 use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
 use crate::restore::Known;
 use crate::segment::Networks;
@@ -88,8 +89,8 @@ impl Registry<'_> {
 
     /// The readable services of all tenants.
     pub fn services(&self) -> Result<BTreeMap<ServiceId, ServiceRecord>> {
-        let all = self.stored_services()?.into_iter();
-        Ok(all.map(|stored| (stored.id, stored.record)).collect())
+        let all = self.readable(&keys::of_services(), keys::parse_service)?;
+        Ok(all.into_iter().collect())
     }
 
     fn stored_services(&self) -> Result<Vec<Stored>> {
@@ -104,9 +105,17 @@ impl Registry<'_> {
         Ok(all.collect())
     }
 
-    /// This host's readable attachments that are backends, or that replace one.
+    /// This host's readable backends, in one read that no local copy takes part in.
     pub fn own_backends(&self) -> Result<Vec<AttachmentRecord>> {
-        self.attachments_naming(&[BACKEND_FIELD])
+        let pairs = self.kv.prefix(&keys::attachments(self.host))?.into_iter();
+        let all = pairs.filter_map(|pair| AttachmentRecord::backend_at(&pair.key, &pair.value));
+        Ok(all.collect())
+    }
+
+    /// The drained hosts.
+    pub fn drains(&self) -> Result<BTreeMap<String, DrainRecord>> {
+        let all = self.readable(&keys::drains(), keys::parse_drain)?;
+        Ok(all.into_iter().collect())
     }
 
     /// Reads the attachments of all hosts. One that is being replaced still counts, because it may come back.
@@ -115,11 +124,10 @@ impl Registry<'_> {
             .kv
             .range(&RangeRequest::prefix(keys::all_attachments()))?;
         let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for pair in &read.kvs {
-            let text = String::from_utf8_lossy(&pair.value);
-            let record = text.contains(BACKEND_FIELD);
-            let record = record.then(|| decode::<AttachmentRecord>(&pair.key, &pair.value));
-            let Some(Ok(record)) = record else { continue };
+        for pair in read.kvs.iter().filter(|pair| may_be_backend(&pair.value)) {
+            let Ok(record) = decode::<AttachmentRecord>(&pair.key, &pair.value) else {
+                continue;
+            };
             let both = [&record].into_iter().chain(record.replaces.as_deref());
             for id in both.flat_map(AttachmentRecord::service_ids) {
                 by_service.entry(id).or_default().push(record.owner.clone());

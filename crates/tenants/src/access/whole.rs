@@ -12,6 +12,7 @@ use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_plan::{RouterStep, Within};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::{Contents, OpenRouter};
 use netpipe_spec::TenantName;
@@ -113,9 +114,7 @@ fn facts<'f>(
     (served, tenant): (&'f Networks, &'f TenantName),
     there: &Contents,
 ) -> Result<Facts<'f>> {
-    let word = format!("\"{tenant}\"");
-    let mut records = ctx.registry()?.attachments_naming(&[&word])?;
-    records.retain(|record| record.tenant.as_ref() == Some(tenant));
+    let records = ctx.registry()?.select(&[Having::Tenant(tenant)])?;
     let (mut far, mut is_current) = (BTreeMap::new(), true);
     if served.overlay.is_some() {
         let mut known = mesh::read_members(ctx)?;

@@ -12,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::File;
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::record::{NetworkRecord, decode, encode};
+use netpipe_registry::record::{NetworkRecord, encode};
 use netpipe_registry::{found, keys};
 use netpipe_spec::access::Who;
 use netpipe_spec::{NetworkName, NetworkSpec};
@@ -61,8 +61,7 @@ pub fn follow(state_dir: &Path, own: &str, all: &Contents) -> Result<()> {
 fn known_to(host: &str, all: &Contents) -> Addresses {
     let prefix = keys::networks();
     let networks = all.prefix(&prefix).filter_map(|(key, value)| {
-        let record: NetworkRecord = decode(key, &value).ok()?;
-        Some((keys::parse_network(key)?, record.spec))
+        NetworkRecord::at(key, &value).map(|(name, record)| (name, record.spec))
     });
     let networks: BTreeMap<_, _> = networks.collect();
     let prefix = keys::attachments(host);

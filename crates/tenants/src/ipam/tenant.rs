@@ -10,6 +10,7 @@ use netpipe_context::messages::while_doing;
 use netpipe_host::setup;
 use netpipe_plan::router::names;
 use netpipe_registry::TRIES;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Exit, IfName, NetworkName, NetworkSpec, TenantName, near_miss};
 
@@ -35,7 +36,7 @@ pub struct Tenant {
 pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
     let served = lookup::networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for record in ctx.registry()?.attachments_naming(&["\"tenant\":"])? {
+    for record in ctx.registry()?.select(&[Having::AnyTenant])? {
         attachments
             .entry(record.tenant.clone())
             .or_default()

@@ -18,6 +18,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::{Forward, names};
 use netpipe_plan::{RouterStep, Within};
 use netpipe_registry::fabric::Hosts;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::Claims;
 use netpipe_spec::{Protocol, ServiceName, TenantName};
@@ -129,11 +130,7 @@ impl Share {
 
 /// Whether the fabric or a backend on this host has such a port.
 pub fn exist(ctx: &Context) -> Result<bool> {
-    let own = || ctx.registry()?.attachments_naming(&["\"fabric:"]);
-    Ok(
-        !port_claims::read(ctx)?.is_empty()
-            || own()?.iter().any(AttachmentRecord::has_fabric_ports),
-    )
+    Ok(!port_claims::read(ctx)?.is_empty() || ctx.registry()?.has_any(Having::FabricPorts)?)
 }
 
 /// The conflicts on this host.

@@ -15,10 +15,7 @@ pub fn is_outdated(record: &AttachmentRecord, boot: &str) -> bool {
 
 /// This host's backends.
 pub fn backends(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    let pairs = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
-    let found = pairs.iter();
-    let found = found.filter_map(|it| AttachmentRecord::backend_at(&it.key, &it.value));
-    Ok(found.collect())
+    ctx.registry()?.own_backends()
 }
 
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the

@@ -1,0 +1,298 @@
+//! Finds records by their contents.
+//!
+//! A host may have thousands of records, and decoding one costs far more than searching its text. So a query first
+//! looks for a word in the JSON, and then decodes and checks only the records that have the word. No other file
+//! searches the JSON of records.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use crate::found::{Found, read};
+use crate::note::Note;
+use crate::record::{AddressRecord, AttachmentRecord, EngineNetwork, decode};
+use crate::{Registry, keys, own};
+use netpipe_base::Result;
+use netpipe_spec::{IfName, Mac, NetworkName, Target, TenantName};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{KeyValue, RangeRequest};
+
+/// A property by which attachments are selected.
+#[derive(Debug, Clone, Copy)]
+pub enum Having<'a> {
+    /// It is a backend, or replaces one.
+    Services,
+    PublishedPorts,
+    /// Ports that every host of the fabric opens.
+    FabricPorts,
+    /// A list `in` of its own.
+    InboundList,
+    AnyTenant,
+    Tenant(&'a TenantName),
+    DockerNetwork,
+    /// See [`AttachmentRecord::short_id`].
+    ShortId(&'a str),
+    /// The id of its container begins with this text. Links of engines' networks have an `EngineId` instead.
+    ContainerId(&'a str),
+    /// The id by which an engine's network knows its container; for Docker, that of the endpoint.
+    EngineId(&'a str),
+    /// Any id or name of its container, or the id of the container at its far end, begins with this text.
+    AnyId(&'a str),
+    Sandbox(&'a Target),
+    /// The boot and the cookie of its network namespace.
+    Netns(&'a str, u64),
+    Mac(Mac),
+    /// The name of its end on the host.
+    HostEnd(&'a str),
+    Uplink(&'a IfName),
+}
+
+impl Having<'_> {
+    fn accepts(self, record: &AttachmentRecord) -> bool {
+        let container = record.container.as_deref();
+        let engine_id = record.engine_network.as_ref().map(|it| &*it.container);
+        match self {
+            Self::Services => {
+                let replaced = record.replaces.as_ref();
+                record.backend.is_some() || replaced.is_some_and(|it| self.accepts(it))
+            }
+            Self::PublishedPorts => !record.publish.is_empty(),
+            Self::FabricPorts => record.has_fabric_ports(),
+            Self::InboundList => record.inbound.is_some(),
+            Self::AnyTenant => record.tenant.is_some(),
+            Self::Tenant(name) => record.tenant.as_ref() == Some(name),
+            Self::DockerNetwork => record.is_dockers(),
+            Self::ShortId(id) => record.short_id() == Some(id),
+            Self::ContainerId(start) => container.is_some_and(|id| id.starts_with(start)),
+            Self::EngineId(id) => engine_id == Some(id),
+            Self::AnyId(start) => {
+                let far = record.peer.as_ref().and_then(|it| it.container.as_deref());
+                let ids = [container, engine_id, far, record.own_name()].into_iter();
+                let names = record.dns.iter().flat_map(|dns| &dns.names);
+                let mut all = ids.flatten().chain(names.map(|name| name.as_str()));
+                all.any(|id| id.starts_with(start))
+            }
+            Self::Sandbox(sandbox) => record.sandbox.as_ref() == Some(sandbox),
+            Self::Netns(boot_id, cookie) => record.is_of(boot_id, cookie),
+            Self::Mac(mac) => record.mac == mac,
+            Self::HostEnd(name) => record.host_ifname.as_ref().map(IfName::as_str) == Some(name),
+            Self::Uplink(link) => record.uplink() == link,
+        }
+    }
+
+    /// Text that the JSON of every accepted record contains. Other records may contain it too.
+    fn word(self) -> Cow<'static, str> {
+        match self {
+            Self::Services => "\"backend\":{".into(),
+            Self::PublishedPorts => "\"publish\":".into(),
+            Self::FabricPorts => "\"fabric:".into(),
+            Self::InboundList => "\"in\":".into(),
+            Self::AnyTenant => "\"tenant\":".into(),
+            Self::Tenant(name) => format!("\"{name}\"").into(),
+            Self::DockerNetwork => EngineNetwork::DOCKER.into(),
+            Self::ShortId(text)
+            | Self::ContainerId(text)
+            | Self::EngineId(text)
+            | Self::AnyId(text)
+            | Self::HostEnd(text) => escaped(text).into(),
+            Self::Sandbox(sandbox) => escaped(&sandbox.stored()).into(),
+            Self::Netns(_, cookie) => cookie.to_string().into(),
+            Self::Mac(mac) => mac.to_string().into(),
+            Self::Uplink(link) => escaped(link.as_str()).into(),
+        }
+    }
+
+    /// The attachment in a key and its value, if it is readable and has this property.
+    pub fn read(self, key: &[u8], value: &[u8]) -> Option<AttachmentRecord> {
+        let record = contains(value, &self.word()).then(|| read(key, value))?;
+        record.ok().filter(|record| self.accepts(record))
+    }
+}
+
+/// The text as it stands inside a string of JSON.
+fn escaped(text: &str) -> String {
+    let quoted = serde_json::Value::from(text).to_string();
+    quoted[1..quoted.len() - 1].to_owned()
+}
+
+fn contains(value: &[u8], word: &str) -> bool {
+    std::str::from_utf8(value).is_ok_and(|text| text.contains(word))
+}
+
+/// Tells without decoding that most attachments are no backends.
+pub fn may_be_backend(value: &[u8]) -> bool {
+    contains(value, &Having::Services.word())
+}
+
+impl Registry<'_> {
+    /// This host's readable attachments that have any of these properties.
+    pub fn select(&self, any: &[Having<'_>]) -> Result<Vec<AttachmentRecord>> {
+        let words = Vec::from_iter(any.iter().map(|one| one.word()));
+        let may_match = |pair: &KeyValue| words.iter().any(|word| contains(&pair.value, word));
+        let accepts = |record: &AttachmentRecord| any.iter().any(|one| one.accepts(record));
+        self.search(&may_match, &accepts, usize::MAX)
+    }
+
+    /// Whether [`Registry::select`] would find an attachment. The search ends at the first.
+    pub fn has_any(&self, having: Having<'_>) -> Result<bool> {
+        let word = having.word();
+        let may_match = |pair: &KeyValue| contains(&pair.value, &word);
+        let first = self.search(&may_match, &|record| having.accepts(record), 1)?;
+        Ok(!first.is_empty())
+    }
+
+    /// This host's attachments that publish ports.
+    pub fn published(&self) -> Result<Vec<AttachmentRecord>> {
+        self.select(&[Having::PublishedPorts])
+    }
+
+    /// The attachments of all hosts that publish ports, and the unreadable ones that may. Reading them costs as much
+    /// as all attachments.
+    pub fn published_anywhere(&self) -> Result<Found> {
+        let having = Having::PublishedPorts;
+        let mut pairs = self.kv.prefix(&keys::all_attachments())?;
+        pairs.retain(|pair| contains(&pair.value, &having.word()));
+        let mut all = Found::of(&pairs);
+        all.records.retain(|it| having.accepts(it) && !it.detaching);
+        Ok(all)
+    }
+
+    /// Those of [`Registry::users_of`] that meet a condition.
+    pub fn users_where(
+        &self,
+        link: &IfName,
+        is_meant: impl Fn(&AttachmentRecord) -> bool,
+    ) -> Result<Vec<AttachmentRecord>> {
+        if self.copy.is_none() {
+            return Ok(self.users_of(link)?.into_iter().filter(is_meant).collect());
+        }
+        // A link may have many users, so the copy's are decoded to spare the shared store from sending them all.
+        let is_user = |pair: &KeyValue| {
+            let user = Having::Uplink(link).read(&pair.key, &pair.value);
+            user.is_some_and(|user| is_meant(&user))
+        };
+        self.search(&is_user, &|_| true, usize::MAX)
+    }
+
+    /// Finds up to `most` attachments of this host that pass both tests. With a local copy, the shared store sends
+    /// only the records that are newer than the copy, and those whose copy passes `may_match`.
+    fn search(
+        &self,
+        may_match: &dyn Fn(&KeyValue) -> bool,
+        accepts: &dyn Fn(&AttachmentRecord) -> bool,
+        most: usize,
+    ) -> Result<Vec<AttachmentRecord>> {
+        let pick = |pairs: &[KeyValue]| {
+            let pairs = pairs.iter().filter(|pair| may_match(pair));
+            let records = pairs.filter_map(|pair| read(&pair.key, &pair.value).ok());
+            Vec::from_iter(records.filter(accepts).take(most))
+        };
+        let all = RangeRequest::prefix(keys::attachments(self.host));
+        let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
+            return Ok(pick(&self.kv.range(&all)?.kvs));
+        };
+        let newer = self.kv.range(&own::after(all.clone(), since))?;
+        // The store was restored from a backup.
+        if newer.revision < since {
+            return Ok(pick(&self.kv.range(&all)?.kvs));
+        }
+        let mut found = pick(&newer.kvs);
+        let is_older = |key: &Vec<u8>| newer.kvs.binary_search_by_key(&key, |it| &it.key).is_err();
+        let candidates = copied.into_iter().filter(may_match).map(|pair| pair.key);
+        for keys in Vec::from_iter(candidates.filter(is_older)).chunks(most.min(MAX_TXN_OPS)) {
+            if found.len() >= most {
+                break;
+            }
+            found.extend(pick(&own::get_all(self.kv, keys)?));
+        }
+        found.sort_by_cached_key(|record| keys::attachment(&record.owner));
+        Ok(found)
+    }
+
+    /// The addresses of a network that stopped Docker containers of other hosts keep, each with its note: `asked`,
+    /// or else those of the containers with this name.
+    pub fn kept_by_other_hosts(
+        &self,
+        network: &NetworkName,
+        asked: Option<IpAddr>,
+        name: &str,
+    ) -> Result<impl Iterator<Item = (IpAddr, String)>> {
+        let mut pairs = match asked {
+            Some(ip) => Vec::from_iter(self.kv.get(&keys::address(network, ip))?),
+            None if name.is_empty() => Vec::new(),
+            None => self.kv.prefix(&keys::addresses(network))?,
+        };
+        let word = escaped(name);
+        pairs.retain(|pair| asked.is_some() || contains(&pair.value, &word));
+        Ok(pairs.into_iter().filter_map(move |pair| {
+            let (_, ip) = keys::parse_address(&pair.key)?;
+            let note = decode::<AddressRecord>(&pair.key, &pair.value).ok()?.note?;
+            let is_kept = matches!(Note::from(note.as_str()), Note::Docker(host, holder)
+                if host != self.host && !holder.uses && (asked.is_some() || holder.name == name));
+            is_kept.then_some((ip, note))
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::encode;
+    use netpipe_store::{Kv, LocalKv};
+
+    /// A record with all properties, one that only replaces it and so has its words, and one with few of them.
+    fn samples() -> [AttachmentRecord; 3] {
+        let text = r#"{"version":1,"host":"h","target":"web","ifname":"eth1","state":"active",
+            "boot_id":"b","netns_cookie":4711,"kind":"bridge","link":"br7","host_ifname":"np1",
+            "mac":"02:00:00:00:00:0a","mtu":1500,"tenant":"acme","container":"be\"ef",
+            "sandbox":"/proc/7/ns/net","dns":{"names":["c0ffeec0ffee"]},
+            "engine_network":{"name":"Docker network lan","container":"e1"}}"#;
+        let mut full: AttachmentRecord = serde_json::from_str(text).unwrap();
+        full.set_services(&["api".parse().unwrap()]);
+        full.publish = vec!["fabric:443:443".parse().unwrap()];
+        full.inbound = Some("80 from db".parse().unwrap());
+        let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth0","state":"active",
+            "boot_id":"b","netns_cookie":1,"kind":"bridge","link":"br0",
+            "mac":"02:00:00:00:00:02","mtu":1500}"#;
+        let plain: AttachmentRecord = serde_json::from_str(text).unwrap();
+        let mut replacing = plain.clone();
+        replacing.owner.ifname = "eth2".parse().unwrap();
+        replacing.replaces = Some(full.clone().into());
+        [plain, replacing, full]
+    }
+
+    #[test]
+    fn the_search_of_the_text_passes_every_record_that_a_query_accepts() {
+        let directory = tempfile::tempdir().unwrap();
+        let (kv, samples) = (LocalKv::open(directory.path()).unwrap(), samples());
+        for record in &samples {
+            let key = keys::attachment(&record.owner);
+            kv.put(&key, &encode(record).unwrap()).unwrap();
+        }
+        let (registry, full) = (Registry::new(&kv, "h"), &samples[2]);
+        for having in [
+            Having::Services,
+            Having::PublishedPorts,
+            Having::FabricPorts,
+            Having::InboundList,
+            Having::AnyTenant,
+            Having::Tenant(full.tenant.as_ref().unwrap()),
+            Having::DockerNetwork,
+            Having::ShortId("c0ffeec0ffee"),
+            Having::ContainerId("be\"e"),
+            Having::EngineId("e1"),
+            Having::AnyId("c0ffee"),
+            Having::AnyId("we"),
+            Having::Sandbox(full.sandbox.as_ref().unwrap()),
+            Having::Netns("b", 4711),
+            Having::Mac(full.mac),
+            Having::HostEnd("np1"),
+            Having::Uplink(&full.link),
+        ] {
+            let mut accepted = samples.to_vec();
+            accepted.retain(|record| having.accepts(record));
+            assert!(accepted.contains(full) && !accepted.contains(&samples[0]));
+            assert_eq!(registry.select(&[having]).unwrap(), accepted, "{having:?}");
+            assert!(registry.has_any(having).unwrap(), "{having:?}");
+        }
+    }
+}
