@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
-use netpipe_host::bridge::{self, Added, Found, NewBridge, ovs_bridge};
+use netpipe_host::bridge::{self, Added, LinuxBridge, NewBridge, ovs_bridge};
 use netpipe_spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
     is_ovs_name, shown,
@@ -91,7 +91,7 @@ pub struct Add {
 }
 
 view! {
-    View of found: Found {
+    View of found: LinuxBridge {
         name: &'a str = &found.link.name,
         kind: LinkKind = LinkKind::Bridge,
         mac: Option<Mac> = found.link.mac,
@@ -109,8 +109,8 @@ view! {
     }
 }
 
-impl<'a> From<&'a ovs_bridge::Found> for View<'a> {
-    fn from(found: &'a ovs_bridge::Found) -> Self {
+impl<'a> From<&'a ovs_bridge::OvsBridgeState> for View<'a> {
+    fn from(found: &'a ovs_bridge::OvsBridgeState) -> Self {
         let link = found.link.as_ref();
         Self {
             name: &found.bridge.name,
@@ -136,7 +136,7 @@ impl<'a> From<&'a ovs_bridge::Found> for View<'a> {
 }
 
 /// The bridges of Open vSwitch. One that does not answer hides none of the kernel's.
-fn switched(ctx: &Context) -> Vec<ovs_bridge::Found> {
+fn switched(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
     if !ctx.has_switch() {
         return Vec::new();
     }
@@ -295,7 +295,7 @@ fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
 }
 
 view! {
-    OvsDetails of found: ovs_bridge::Found {
+    OvsDetails of found: ovs_bridge::OvsBridgeState {
         datapath: &'a str = if found.bridge.is_userspace() { "netdev" } else { "system" },
         port_details: Vec<OvsPort<'a>> =
             found.bridge.others().zip(&found.owners).map(|(port, owner)| ovs_port(port, owner)).collect(),

@@ -10,7 +10,7 @@ use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
 use netpipe_host::bridge::port::{self, Request};
-use netpipe_registry::port::Moved;
+use netpipe_registry::port::MovedConfig;
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::link::FORWARDING;
 
@@ -93,7 +93,7 @@ view! {
     }
 }
 
-fn addresses(moved: Option<&Moved>) -> Vec<IpNetwork> {
+fn addresses(moved: Option<&MovedConfig>) -> Vec<IpNetwork> {
     let all = moved.into_iter().flat_map(|moved| &moved.addresses);
     all.map(|address| address.ip).collect()
 }

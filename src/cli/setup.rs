@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::Global;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
-use netpipe_context::settings_file::Member;
+use netpipe_context::settings_file::MemberSettings;
 use netpipe_engines::docker::kept;
 use netpipe_host::setup::manual::{self, Manual, SHELLS};
 use netpipe_host::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
@@ -243,7 +243,7 @@ pub(super) fn bring(
 
 /// The settings for a member with these options of `netpipe kv serve`.
 #[cfg(feature = "cluster")]
-fn member(words: &[String]) -> Result<Member> {
+fn member(words: &[String]) -> Result<MemberSettings> {
     use netpipe_context::settings_file::{is_path, member_option};
 
     let given = netpipe_kv::member::flags(words)?.into_iter();
@@ -255,7 +255,7 @@ fn member(words: &[String]) -> Result<Member> {
 }
 
 #[cfg(not(feature = "cluster"))]
-fn member(_words: &[String]) -> Result<Member> {
+fn member(_words: &[String]) -> Result<MemberSettings> {
     Err(Error::usage("this netpipe was built without members"))
 }
 

@@ -13,7 +13,7 @@ use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Locked, TargetState};
 use netpipe_exec::dns::guard::Guard;
 use netpipe_host::dns::guard;
-use netpipe_registry::found::Found;
+use netpipe_registry::found::AttachmentList;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{IfName, Target, shown};
@@ -219,7 +219,7 @@ pub fn show(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Result<V
 }
 
 /// The records to check: all of this host's, or one target's.
-pub fn records(ctx: &Context, target: Option<&Target>) -> Result<Found> {
+pub fn records(ctx: &Context, target: Option<&Target>) -> Result<AttachmentList> {
     let found = match target {
         Some(target) => {
             let name = ctx.recorded(target)?;

@@ -33,7 +33,7 @@ pub const MEMBER: &str = "member";
 const LONGEST: u64 = 64 << 10;
 
 /// A member's options by their names in netpipe's help.
-pub type Member = BTreeMap<&'static str, String>;
+pub type MemberSettings = BTreeMap<&'static str, String>;
 
 #[derive(Debug, Clone, Default)]
 pub struct SettingsFile {
@@ -41,7 +41,7 @@ pub struct SettingsFile {
     /// None if there is no file.
     pub text: Option<String>,
     pub options: HostOptions,
-    pub member: Option<Member>,
+    pub member: Option<MemberSettings>,
     /// Where each option was found, as `FILE:LINE` or `FILE`.
     pub places: BTreeMap<String, String>,
 }
@@ -130,7 +130,7 @@ impl SettingsFile {
                 lines.insert(key, at);
                 continue;
             };
-            let mut member = Member::new();
+            let mut member = MemberSettings::new();
             for (key, item) in table.iter() {
                 let option = file.value(key, item).and_then(|it| member_option(key, &it));
                 let at = line(table.key(key).and_then(Key::span));

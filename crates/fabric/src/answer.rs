@@ -10,7 +10,7 @@ use crate::ca::{self, Ca, History};
 use crate::credentials::Credentials;
 use crate::pki::{Authority, PublicKey};
 use crate::tls;
-use crate::wire::{self, Channel, Hello, Offer, Renewal, Request, Standing, Verdict, Welcome};
+use crate::wire::{self, Channel, Hello, JoinOffer, Renewal, Request, Standing, Verdict, Welcome};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::Membership;
@@ -188,7 +188,7 @@ impl Manager {
                 .0
                 .into_values()
                 .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
-            Ok(Offer {
+            Ok(JoinOffer {
                 fabric: self.admin.fabric()?,
                 ca: self.authority.certificate.clone(),
                 ca_history: self.history.clone(),

@@ -9,7 +9,7 @@ use crate::admit::{Admitted, Applicant};
 use crate::ca::Ca;
 use crate::credentials::Credentials;
 use crate::enter::{self, Entered, Host, UnderlayOptions};
-use crate::member::Member;
+use crate::member::MemberProcess;
 use crate::pki::{Authority, PublicKey};
 use crate::wire::Application;
 use crate::{process, underlay};
@@ -180,9 +180,9 @@ pub(super) fn open_new_store(
     host: &Host<'_>,
     state_dir: &Path,
     own: &Membership,
-) -> Result<(Admin, Option<Member>)> {
+) -> Result<(Admin, Option<MemberProcess>)> {
     let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
-    let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
+    let start = || MemberProcess::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
     let end = Instant::now() + START_TIMEOUT;
     let admin = loop {

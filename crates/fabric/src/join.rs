@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::enter::{self, Entered, Host, UnderlayOptions};
 use crate::tls::Identity;
 use crate::token::Token;
-use crate::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
+use crate::wire::{self, Application, Hello, JoinOffer, Renewal, Request, Verdict, Welcome};
 use crate::{ca, pki, standing, underlay};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{File, Membership};
@@ -55,7 +55,7 @@ pub fn join(
         name: host.alone.host.clone(),
         clock: now(),
     });
-    let (mut channel, offer): (_, Offer) =
+    let (mut channel, offer): (_, JoinOffer) =
         wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
     offer.check_ca(&channel.chain())?;
     let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
@@ -137,7 +137,7 @@ fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()
 /// Builds the membership from a manager's offer. The host's number is assigned later.
 fn membership(
     host: &Host<'_>,
-    (offer, source): (&Offer, IpAddr),
+    (offer, source): (&JoinOffer, IpAddr),
     asked: UnderlayOptions,
 ) -> Result<Membership> {
     let (local, mut address) = asked.addresses(|| Ok(source))?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::admin::Admin;
 use crate::member::peer_url;
 use crate::reachable::Unreachable;
-use crate::roles::{self, Host, Member, Step};
+use crate::roles::{self, Host, MemberStatus, Step};
 use crate::starts::{Start, Starts};
 use crate::wire::{self, Channel, Request};
 use netpipe_base::Result;
@@ -58,7 +58,7 @@ impl Timers {
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
         let members = admin.has_members.then(|| admin.members()).transpose()?;
         let members: Option<Vec<_>> = members.map(|all| {
-            let member = |member: netpipe_store::proto::etcdserverpb::Member| Member {
+            let member = |member: netpipe_store::proto::etcdserverpb::Member| MemberStatus {
                 id: member.id,
                 url: member.peer_ur_ls.join(","),
                 votes: !member.is_learner,
@@ -98,7 +98,7 @@ impl Timers {
     fn assess(
         &mut self,
         (fabric, records): (&FabricRecord, &Hosts),
-        members: Option<&[Member]>,
+        members: Option<&[MemberStatus]>,
         (own, live): (&str, &BTreeSet<String>),
     ) -> Vec<Host> {
         self.starts.retain(|key| records.with_key(key).is_some());
@@ -176,7 +176,7 @@ fn since(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
 }
 
 /// The managers' addresses. In the fabric's own store, only voters count.
-fn manager_addresses(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
+fn manager_addresses(hosts: &Hosts, members: Option<&[MemberStatus]>) -> Vec<IpAddr> {
     let votes = |node: &NodeRecord| {
         members.is_none_or(|all| {
             all.iter()

@@ -72,9 +72,9 @@ pub fn take_restored(state_dir: &Path) -> Result<()> {
 }
 
 /// The member's process. Dropping it stops the process.
-pub struct Member(pub Child);
+pub struct MemberProcess(pub Child);
 
-impl Member {
+impl MemberProcess {
     /// Starts the member. On its first start it joins the members at `others`, or creates a new store if there are
     /// none.
     pub fn start(
@@ -146,7 +146,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for MemberProcess {
     fn drop(&mut self) {
         if let Ok(None) = self.0.try_wait() {
             let ended = watch::process(self.0.id());

@@ -25,7 +25,7 @@ pub struct Host {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberStatus {
     pub id: u64,
     pub url: String,
     pub votes: bool,
@@ -45,7 +45,7 @@ pub enum Step {
 }
 
 /// The next step, or `None` if there is nothing to do for now. `members` is `None` in an external etcd.
-pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
+pub fn next(hosts: &[Host], members: Option<&[MemberStatus]>) -> Option<Step> {
     let all = members.unwrap_or_default();
     let member_of = |host: &Host| all.iter().find(|member| Some(member.id) == host.member);
     let votes =
@@ -131,8 +131,8 @@ pub fn next(hosts: &[Host], members: Option<&[Member]>) -> Option<Step> {
 }
 
 /// The next step that makes the members match the managers' records.
-fn sync_members(hosts: &[Host], members: &[Member]) -> Option<Step> {
-    let host_of = |member: &Member| {
+fn sync_members(hosts: &[Host], members: &[MemberStatus]) -> Option<Step> {
+    let host_of = |member: &MemberStatus| {
         hosts
             .iter()
             .find(|host| host.is_manager && host.member == Some(member.id))
@@ -158,7 +158,7 @@ mod tests {
     /// A fabric whose members start as soon as they are added, and that never loses its majority.
     struct Scene {
         hosts: Vec<Host>,
-        members: Vec<Member>,
+        members: Vec<MemberStatus>,
         last_id: u64,
     }
 
@@ -167,7 +167,7 @@ mod tests {
             let (id, url, votes, has_started) = (1, "1".into(), true, true);
             let mut scene = Self {
                 hosts: Vec::new(),
-                members: vec![Member {
+                members: vec![MemberStatus {
                     id,
                     url,
                     votes,
@@ -211,7 +211,7 @@ mod tests {
         fn settle(&mut self) -> String {
             for _ in 0..50 {
                 let voters: Vec<_> = self.members.iter().filter(|member| member.votes).collect();
-                let is_live = |member: &Member| {
+                let is_live = |member: &MemberStatus| {
                     self.hosts
                         .iter()
                         .any(|host| host.member == Some(member.id) && host.is_live)
@@ -232,8 +232,9 @@ mod tests {
         }
 
         fn run(&mut self, step: Step) {
-            let at =
-                |members: &[Member], id| members.iter().position(|member| member.id == id).unwrap();
+            let at = |members: &[MemberStatus], id| {
+                members.iter().position(|member| member.id == id).unwrap()
+            };
             match step {
                 Step::Appoint(all) => all
                     .iter()
@@ -244,7 +245,7 @@ mod tests {
                     self.last_id += 1;
                     let (id, votes, has_started) = (self.last_id, false, true);
                     self.host(&name).member = Some(id);
-                    self.members.push(Member {
+                    self.members.push(MemberStatus {
                         id,
                         url,
                         votes,

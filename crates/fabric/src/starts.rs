@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::roles::Member;
+use crate::roles::MemberStatus;
 use netpipe_spec::Hex32;
 
 /// How long a new member may take to start, and how long its host is skipped if it does not.
@@ -40,7 +40,7 @@ impl Starts {
         &mut self,
         host: Hex32,
         is_manager: bool,
-        member: Option<&Member>,
+        member: Option<&MemberStatus>,
         now: Instant,
     ) -> Start {
         let given_up = self.given_up.get(&host).copied().unwrap_or(0);
@@ -77,7 +77,7 @@ mod tests {
     fn check(rows: &[(u64, u8, bool, Option<bool>, Start)]) {
         let (mut starts, begin) = (Starts::default(), Instant::now());
         for &(seconds, key, is_manager, has_started, wanted) in rows {
-            let member = has_started.map(|has_started| Member {
+            let member = has_started.map(|has_started| MemberStatus {
                 id: 1,
                 url: String::new(),
                 votes: false,

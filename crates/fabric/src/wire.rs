@@ -39,7 +39,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// [`Offer`], [`Application`], [`Welcome`] and [`Verdict`] follow in turn.
+    /// [`JoinOffer`], [`Application`], [`Welcome`] and [`Verdict`] follow in turn.
     Join(Hello),
     /// The answer is a [`Renewal`].
     Renew,
@@ -80,7 +80,7 @@ pub struct Hello {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Offer {
+pub struct JoinOffer {
     pub fabric: FabricRecord,
     pub ca: String,
     #[serde(default)]
@@ -94,7 +94,7 @@ pub struct Offer {
     pub knows_lists: bool,
 }
 
-impl Offer {
+impl JoinOffer {
     /// Fails unless the offered CA is the one in the manager's chain.
     pub fn check_ca(&self, chain: &Chain) -> Result<()> {
         if chain.get(1) == Some(&pki::der(&self.ca)?) {

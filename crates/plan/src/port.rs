@@ -7,7 +7,7 @@
 //! preferred source (`fib_sync_down_addr` in net/ipv4/fib_semantics.c).
 
 use crate::{LanStep, Side, Step};
-use netpipe_registry::port::{Moved, PortRecord};
+use netpipe_registry::port::{MovedConfig, PortRecord};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::link::Link;
 use netpipe_sys::neighbour::Question;
@@ -116,7 +116,7 @@ pub fn join(
 /// The steps that move the NIC's addresses and routes to the bridge. The NIC is already a port.
 fn take_over(
     record: &PortRecord,
-    moved: &Moved,
+    moved: &MovedConfig,
     facts: &Facts,
     confirm: Option<(Vec<Question>, u32)>,
 ) -> Vec<Step> {
@@ -158,7 +158,12 @@ fn take_over(
 
 /// Whether an address was leased, and neither link has it any more. Only its DHCP client or router knows whether it
 /// still belongs to this host. Some clients set no lifetime.
-fn is_lapsed(record: &PortRecord, moved: &Moved, facts: &Facts, address: &VerbatimAddress) -> bool {
+fn is_lapsed(
+    record: &PortRecord,
+    moved: &MovedConfig,
+    facts: &Facts,
+    address: &VerbatimAddress,
+) -> bool {
     let sends = |route: &VerbatimRoute| route.is_leased() && route.source == Some(address.ip.ip());
     let is_leased = address.lifetime.is_some() || moved.routes.iter().any(sends);
     let mut links = [&facts.bridge, &facts.nic].into_iter();
@@ -168,7 +173,12 @@ fn is_lapsed(record: &PortRecord, moved: &Moved, facts: &Facts, address: &Verbat
 }
 
 /// Whether a recorded route must not be restored, because it expired with a lease or another route has replaced it.
-fn is_outdated(record: &PortRecord, moved: &Moved, facts: &Facts, route: &VerbatimRoute) -> bool {
+fn is_outdated(
+    record: &PortRecord,
+    moved: &MovedConfig,
+    facts: &Facts,
+    route: &VerbatimRoute,
+) -> bool {
     let all = moved.addresses.iter();
     let (lapsed, kept): (Vec<_>, Vec<_>) = all.partition(|it| is_lapsed(record, moved, facts, it));
     let reaches =
@@ -205,7 +215,7 @@ fn limit_mtu(bridge: &IfName, facts: &Facts) -> Option<Step> {
 }
 
 /// The steps that prepare the bridge before it takes over.
-fn prepare(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
+fn prepare(record: &PortRecord, moved: &MovedConfig, facts: &Facts) -> Vec<Step> {
     let mut steps = Vec::new();
     let (name, held) = (&record.bridge, facts.bridge.as_ref());
     for setting in &moved.settings {
@@ -294,7 +304,7 @@ pub fn give_back(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
 }
 
 /// The addresses that the NIC lacks. An address with a lifetime is copied from the bridge, if it has not expired.
-fn return_of(moved: &Moved, facts: &Facts) -> Vec<VerbatimAddress> {
+fn return_of(moved: &MovedConfig, facts: &Facts) -> Vec<VerbatimAddress> {
     let lacking = moved
         .addresses
         .iter()
@@ -315,7 +325,7 @@ fn return_of(moved: &Moved, facts: &Facts) -> Vec<VerbatimAddress> {
 }
 
 /// The steps that restore the NIC's routes, and move those that have their own record.
-fn return_routes(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
+fn return_routes(record: &PortRecord, moved: &MovedConfig, facts: &Facts) -> Vec<Step> {
     let mut steps = Vec::new();
     let (bridge, nic) = (&record.bridge, &record.nic);
     let (held, found) = (facts.bridge.as_ref(), facts.nic.as_ref());
@@ -355,7 +365,7 @@ fn return_routes(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step>
 }
 
 /// The bridge's routes that move with the addresses. Routes through next hops in the bridge's own subnets stay.
-fn going<'a>(moved: &Moved, facts: &'a Facts) -> Vec<&'a VerbatimRoute> {
+fn going<'a>(moved: &MovedConfig, facts: &'a Facts) -> Vec<&'a VerbatimRoute> {
     let held = facts.bridge.as_ref();
     let near = |route: &VerbatimRoute, address: &VerbatimAddress| {
         let gateway = route.gateway;
@@ -371,7 +381,7 @@ fn going<'a>(moved: &Moved, facts: &'a Facts) -> Vec<&'a VerbatimRoute> {
 }
 
 /// The steps that remove the NIC's addresses and routes from the bridge.
-fn retreat(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step> {
+fn retreat(record: &PortRecord, moved: &MovedConfig, facts: &Facts) -> Vec<Step> {
     let mut steps = return_routes(record, moved, facts);
     let bridge = &record.bridge;
     let Some(held) = &facts.bridge else {
@@ -463,7 +473,7 @@ pub fn has_lost_its_lease(record: &PortRecord, facts: &Facts) -> bool {
 
 /// The part of `moved` that is netpipe's to keep on a bridge that a manager configures: only what
 /// is still on the NIC. Restoring the rest would undo the manager's changes.
-fn left_to_move(moved: &Moved, facts: &Facts) -> Moved {
+fn left_to_move(moved: &MovedConfig, facts: &Facts) -> MovedConfig {
     let (mut left, nic) = (moved.clone(), facts.nic.as_ref());
     left.addresses.retain(|it| facts.address(nic, it).is_some());
     left.routes.retain(|it| facts.has_route(nic, it));

@@ -16,7 +16,7 @@ use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, host_bridge};
 use netpipe_plan::Step;
-use netpipe_registry::found::{Broken, Found};
+use netpipe_registry::found::{AttachmentList, Broken};
 use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
@@ -26,7 +26,7 @@ use netpipe_sys::link::Link;
 
 pub struct Attachment(pub AttachmentRecord);
 
-pub(super) fn of(found: Found) -> Objects {
+pub(super) fn of(found: AttachmentList) -> Objects {
     let mut all = objects(found.records.into_iter().map(Attachment).map(Ok));
     for Broken { key, owner, error } in found.broken {
         let owner = owner.as_ref();

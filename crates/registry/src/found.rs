@@ -9,8 +9,9 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
+/// The attachments in a range of keys.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct AttachmentList {
     pub records: Vec<AttachmentRecord>,
     pub broken: Vec<Broken>,
 }
@@ -31,7 +32,7 @@ impl std::fmt::Display for Broken {
     }
 }
 
-impl Found {
+impl AttachmentList {
     pub(super) fn of(pairs: &[KeyValue]) -> Self {
         let mut found = Self::default();
         for pair in pairs {
@@ -64,23 +65,23 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
 }
 
 impl Registry<'_> {
-    pub fn attachments(&self) -> Result<Found> {
+    pub fn attachments(&self) -> Result<AttachmentList> {
         let pairs = self.kv.prefix(&keys::attachments(self.host))?;
-        Ok(Found::of(&pairs))
+        Ok(AttachmentList::of(&pairs))
     }
 
     /// The attachments of all other hosts.
-    pub fn attachments_elsewhere(&self) -> Result<Found> {
+    pub fn attachments_elsewhere(&self) -> Result<AttachmentList> {
         let own = keys::attachments(self.host);
         let mut pairs = self.kv.prefix(&keys::all_attachments())?;
         pairs.retain(|pair| !pair.key.starts_with(&own));
-        Ok(Found::of(&pairs))
+        Ok(AttachmentList::of(&pairs))
     }
 
     /// The attachments of one target of this host, those that cannot be read included.
-    pub fn all_of_target(&self, target: &Target) -> Result<Found> {
+    pub fn all_of_target(&self, target: &Target) -> Result<AttachmentList> {
         let pairs = self.kv.prefix(&keys::of_target(self.host, target))?;
-        Ok(Found::of(&pairs))
+        Ok(AttachmentList::of(&pairs))
     }
 
     pub fn knows(&self, target: &Target) -> Result<bool> {
@@ -91,7 +92,7 @@ impl Registry<'_> {
 
 #[derive(Debug, Default)]
 pub struct Everything {
-    pub attachments: Found,
+    pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<PortRecord>,
     pub broken: Vec<String>,
@@ -106,7 +107,7 @@ impl Registry<'_> {
     pub fn everything(&self) -> Result<Everything> {
         let mut broken = Vec::new();
         Ok(Everything {
-            attachments: Found::of(&self.kv.prefix(&keys::all_attachments())?),
+            attachments: AttachmentList::of(&self.kv.prefix(&keys::all_attachments())?),
             tunnels: readable(self.singles(&keys::all_tunnels())?, &mut broken),
             ports: readable(self.singles(&keys::all_ports())?, &mut broken),
             broken,

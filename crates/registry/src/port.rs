@@ -27,12 +27,12 @@ pub struct PortRecord {
     #[serde(default)]
     pub was_port: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub moved: Option<Moved>,
+    pub moved: Option<MovedConfig>,
 }
 
 /// The objects that a bridge took from its port, and their previous state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Moved {
+pub struct MovedConfig {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mac: Option<Mac>,
     pub bridge_mtu: u32,

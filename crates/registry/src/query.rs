@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use crate::found::{Found, read};
+use crate::found::{AttachmentList, read};
 use crate::note::Note;
 use crate::record::{AddressRecord, AttachmentRecord, EngineNetwork, decode};
 use crate::{Registry, keys, own};
@@ -147,11 +147,11 @@ impl Registry<'_> {
 
     /// The attachments of all hosts that publish ports, and the unreadable ones that may. Reading them costs as much
     /// as all attachments.
-    pub fn published_anywhere(&self) -> Result<Found> {
+    pub fn published_anywhere(&self) -> Result<AttachmentList> {
         let having = Having::PublishedPorts;
         let mut pairs = self.kv.prefix(&keys::all_attachments())?;
         pairs.retain(|pair| contains(&pair.value, &having.word()));
-        let mut all = Found::of(&pairs);
+        let mut all = AttachmentList::of(&pairs);
         all.records.retain(|it| having.accepts(it) && !it.detaching);
         Ok(all)
     }

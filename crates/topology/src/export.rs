@@ -10,7 +10,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::host_bridge::own_mac;
 use netpipe_host::bridge::ovs_owner::{OWN_PORT, is_ours};
-use netpipe_host::bridge::{self, Found, ovs_bridge, port};
+use netpipe_host::bridge::{self, LinuxBridge, ovs_bridge, port};
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
@@ -216,7 +216,7 @@ fn key(ctx: &Context, target: &Target) -> Result<String> {
     })
 }
 
-fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
+fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fill> {
     let records = port::records_of(ctx, name)?;
     let moved = records.iter().filter_map(|record| record.moved.as_ref());
     let moved: Vec<_> = moved.collect();
@@ -258,7 +258,7 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &Found) -> Result<Fill> {
 }
 
 /// The ports without netpipe's mark or a record: those of `bridge add --port`.
-fn plain_ports<'f>(found: &'f Found, records: &[PortRecord]) -> Vec<&'f str> {
+fn plain_ports<'f>(found: &'f LinuxBridge, records: &[PortRecord]) -> Vec<&'f str> {
     let is_recorded = |port: &Link| records.iter().any(|one| one.nic.as_str() == port.name);
     let plain = found.ports.iter();
     let plain = plain.filter(|port| !links::is_marked(port) && !is_recorded(port));
@@ -279,7 +279,7 @@ fn ports(out: &mut Fill, records: &[PortRecord], plain: Vec<&str>) {
     }
 }
 
-fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::Found) -> Fill {
+fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Fill {
     let mut out = Fill::new();
     out.flag("ovs", !is_ovs_name(name));
     out.some("datapath", found.bridge.is_userspace().then_some("netdev"));

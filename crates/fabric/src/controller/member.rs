@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{Controller, FAILED, IDLE, MANAGING};
 use crate::admin::Admin;
-use crate::member::{self, Member};
+use crate::member::{self, MemberProcess};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
@@ -198,7 +198,7 @@ impl Controller {
     }
 
     fn start_member(&mut self, own: &Membership, others: &[String]) -> Result<()> {
-        let member = Member::start(&self.state_dir, own, others, Stdio::inherit())?;
+        let member = MemberProcess::start(&self.state_dir, own, others, Stdio::inherit())?;
         let (ended, wake) = (watch::process(member.0.id()), self.wake.clone());
         std::thread::spawn(move || {
             let is_over = |ended| Interrupt::default().wait_for(ended, IDLE).unwrap_or(true);

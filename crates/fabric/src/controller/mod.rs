@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::admin::{self, Admin};
 use crate::answer::Handler;
 use crate::backup::daily::{self, Daily};
-use crate::member::{self as data, Member};
+use crate::member::{self as data, MemberProcess};
 use crate::seek::Seeker;
 use crate::standing::Inquirer;
 use crate::underlay::Publisher;
@@ -59,7 +59,7 @@ struct Controller {
     view: Option<View>,
     /// The last known hosts.
     hosts: Hosts,
-    member: Option<(Member, Instant)>,
+    member: Option<(MemberProcess, Instant)>,
     health: member::Health,
     admin: Option<Admin>,
     publisher: Publisher,

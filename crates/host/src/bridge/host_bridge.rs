@@ -11,13 +11,13 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
 
 #[derive(Debug)]
-pub struct Found {
+pub struct LinuxBridge {
     pub link: Link,
     pub ports: Vec<Link>,
     pub addresses: Vec<Address>,
 }
 
-impl Found {
+impl LinuxBridge {
     pub fn is_ours(&self) -> bool {
         is_ours(&self.link)
     }
@@ -60,17 +60,17 @@ pub fn own_addresses(all: &[Address], link: u32) -> Vec<Address> {
     own.copied().collect()
 }
 
-pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let Some(found) = without_ports(ctx, name)? else {
         return Ok(None);
     };
     let cannot = || format!("cannot look up the ports of `{name}`");
     let ports = link::ports(&mut ctx.host_netlink()?, found.link.index).or_failed(cannot)?;
-    Ok(Some(Found { ports, ..found }))
+    Ok(Some(LinuxBridge { ports, ..found }))
 }
 
 /// Looks up a bridge without its ports, for which the kernel would scan all links.
-pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
+pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let mut netlink = ctx.host_netlink()?;
     let cannot = || format!("cannot look up bridge `{name}`");
     let Some(link) = link::find(&mut netlink, name.as_str()).or_failed(cannot)? else {
@@ -84,14 +84,14 @@ pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<Found
         );
     }
     let addresses = addr::get(&mut netlink, link.index).or_failed(cannot)?;
-    Ok(Some(Found {
+    Ok(Some(LinuxBridge {
         addresses: own_addresses(&addresses, link.index),
         link,
         ports: Vec::new(),
     }))
 }
 
-pub fn list(ctx: &Context) -> Result<Vec<Found>> {
+pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
     let mut netlink = ctx.host_netlink()?;
     let cannot = || "cannot list bridges".to_owned();
     let links = link::list(&mut netlink).or_failed(cannot)?;
@@ -101,7 +101,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Found>> {
         let ports = links
             .iter()
             .filter(|link| link.master == Some(bridge.index));
-        Found {
+        LinuxBridge {
             link: bridge.clone(),
             ports: ports.cloned().collect(),
             addresses: own_addresses(&addresses, bridge.index),

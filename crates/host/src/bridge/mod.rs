@@ -12,7 +12,7 @@ pub mod port;
 pub mod repair;
 pub mod vlan;
 
-pub use host_bridge::{Found, find, list};
+pub use host_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
@@ -124,7 +124,7 @@ fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Ve
 }
 
 /// Looks up the bridge, with as much detail as [`add_steps`] needs.
-pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> {
+pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
         None => host_bridge::without_ports(ctx, &wanted.name),
@@ -171,7 +171,7 @@ pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
 
 pub(crate) fn add_steps(
     ctx: &Context,
-    existing: Option<&Found>,
+    existing: Option<&LinuxBridge>,
     wanted: &NewBridge,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.host_netlink()?;
@@ -214,7 +214,11 @@ pub(crate) fn add_steps(
 }
 
 /// The steps that create a bridge if it is missing, and apply its own settings.
-fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Result<Vec<Step>> {
+fn beginning(
+    ctx: &Context,
+    existing: Option<&LinuxBridge>,
+    wanted: &NewBridge,
+) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
     match existing {
@@ -257,7 +261,7 @@ fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Res
 fn port_step(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    (bridge, name): (Option<&Found>, &IfName),
+    (bridge, name): (Option<&LinuxBridge>, &IfName),
     port: &IfName,
 ) -> Result<Option<Step>> {
     let found = links::there(netlink, port)?;
@@ -275,7 +279,11 @@ fn port_step(
 /// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
 /// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
 /// (`is_newborn`).
-fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)) -> Result<()> {
+fn check_equal(
+    found: &LinuxBridge,
+    wanted: &NewBridge,
+    (mac, is_newborn): (Mac, bool),
+) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
     let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
@@ -400,7 +408,7 @@ fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
 
 /// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
 /// caller has found no record of them.
-fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
+fn refuse_others_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
     let own = mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
     if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {

@@ -21,7 +21,7 @@ use netpipe_sys::sysctl;
 
 /// An Open vSwitch bridge, with its kernel link and addresses.
 #[derive(Debug)]
-pub struct Found {
+pub struct OvsBridgeState {
     pub bridge: Bridge,
     pub link: Option<Link>,
     pub addresses: Vec<Address>,
@@ -33,7 +33,7 @@ pub struct Found {
 fn own_step(
     ctx: &Context,
     client: &mut Client,
-    existing: Option<&Found>,
+    existing: Option<&OvsBridgeState>,
     wanted: &NewBridge,
 ) -> Result<Option<OvsStep>> {
     let (db, name) = (ctx.ovs_db(), wanted.name.clone());
@@ -64,7 +64,7 @@ fn own_step(
 /// matches the request.
 pub(crate) fn add_steps(
     ctx: &Context,
-    existing: Option<&Found>,
+    existing: Option<&OvsBridgeState>,
     wanted: &NewBridge,
 ) -> Result<Vec<Step>> {
     let mut client = ctx.switch()?;
@@ -121,7 +121,7 @@ fn is_new_port(
     }
 }
 
-fn check_equal(found: &Found, wanted: &NewBridge) -> Result<()> {
+fn check_equal(found: &OvsBridgeState, wanted: &NewBridge) -> Result<()> {
     let name = &wanted.name;
     if !is_ours(&found.bridge) {
         return Err(Error::conflict(format!(
@@ -187,7 +187,7 @@ pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     owner::without(ctx, name, remove).map(|_| true)
 }
 
-pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     let found = list(ctx)?
         .into_iter()
         .find(|found| found.bridge.name == name.as_str());
@@ -207,7 +207,7 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<Found>> {
     }
 }
 
-pub fn list(ctx: &Context) -> Result<Vec<Found>> {
+pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
     let bridges = ovsdb::bridges(&mut ctx.switch()?)?;
     let mut netlink = ctx.host_netlink()?;
     let cannot = || "cannot list bridges".to_owned();
@@ -221,7 +221,7 @@ pub fn list(ctx: &Context) -> Result<Vec<Found>> {
             let gone = port.is_link() && !by_name.contains_key(port.name.as_str());
             (PortOwner::of(port), gone)
         });
-        Found {
+        OvsBridgeState {
             owners: owners.collect(),
             addresses: link.map_or_else(Vec::new, |link| own_addresses(&addresses, link.index)),
             link: link.cloned(),

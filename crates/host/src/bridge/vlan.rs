@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::filtering::{self, members};
-use super::{Found, ovs_bridge, ovs_trunk};
+use super::{LinuxBridge, ovs_bridge, ovs_trunk};
 use crate::bridge;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::commands;
@@ -62,7 +62,7 @@ fn doing(way: Way, wanted: &Change) -> String {
     }
 }
 
-fn find_bridge(ctx: &Context, name: &IfName) -> Result<Found> {
+fn find_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
     bridge::find(ctx, name)?.ok_or_else(|| {
         Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
     })
@@ -125,7 +125,7 @@ fn steps(
 }
 
 /// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
-fn may_change(bridge: &Found) -> Result<()> {
+fn may_change(bridge: &LinuxBridge) -> Result<()> {
     if bridge.is_ours() || bridge.link.vlan_filtering {
         return Ok(());
     }
@@ -138,7 +138,11 @@ fn may_change(bridge: &Found) -> Result<()> {
     )))
 }
 
-fn port<'a>(netlink: &mut NetlinkSocket, bridge: &'a Found, name: &IfName) -> Result<&'a Link> {
+fn port<'a>(
+    netlink: &mut NetlinkSocket,
+    bridge: &'a LinuxBridge,
+    name: &IfName,
+) -> Result<&'a Link> {
     if let Some(port) = bridge.ports.iter().find(|port| port.name == name.as_str()) {
         return Ok(port);
     }
@@ -207,7 +211,12 @@ fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
 }
 
 /// A port's VLANs after a removal. On a foreign bridge, removing the PVID needs --pvid.
-fn removed(before: &PortVlans, wanted: &Change, bridge: &Found, port: &Link) -> Result<PortVlans> {
+fn removed(
+    before: &PortVlans,
+    wanted: &Change,
+    bridge: &LinuxBridge,
+    port: &Link,
+) -> Result<PortVlans> {
     let mut after = before.clone();
     after.remove(&wanted.vlans);
     let of_netpipe = bridge.is_ours() || links::is_marked(port);

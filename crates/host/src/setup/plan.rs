@@ -12,7 +12,7 @@ use super::{
     Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
 };
 use netpipe_base::{Error, Kind, Result};
-use netpipe_context::settings_file::{self, Member, SettingsFile};
+use netpipe_context::settings_file::{self, MemberSettings, SettingsFile};
 use netpipe_context::{Context, HostOptions, Purpose, Settings};
 use netpipe_resolve::endpoint;
 use netpipe_spec::{NetworkName, shown};
@@ -36,7 +36,7 @@ impl Plan {
     /// Sets a host up. The `given` options, and `member`, replace those in its settings.
     pub fn new(
         given: &HostOptions,
-        member: Option<&Member>,
+        member: Option<&MemberSettings>,
         adds_runtime: bool,
         places: Places,
         interrupt: Interrupt,

@@ -5,7 +5,7 @@ use toml_edit::{DocumentMut, Item, TableLike};
 
 use netpipe_base::{Context as _, Result};
 use netpipe_context::HostOptions;
-use netpipe_context::settings_file::{MEMBER, Member, SettingsFile};
+use netpipe_context::settings_file::{MEMBER, MemberSettings, SettingsFile};
 
 const HEAD: &str = "\
 # The settings of netpipe on this host: see netpipe-setup(1). Options and NETPIPE_* variables go
@@ -16,7 +16,7 @@ const HEAD: &str = "\
 pub(super) fn text(
     file: &SettingsFile,
     options: &HostOptions,
-    member: Option<&Member>,
+    member: Option<&MemberSettings>,
 ) -> Result<String> {
     let before = file.text.as_deref().unwrap_or(HEAD);
     let member = member.filter(|member| file.member.as_ref() != Some(member));

@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, telemetry};
-use netpipe_context::settings_file::Member;
+use netpipe_context::settings_file::MemberSettings;
 use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
 use netpipe_member::config::{Config, Given, Style};
 use netpipe_member::serve;
@@ -75,7 +75,7 @@ impl Serve {
 
 /// The given flags, and those of the host's settings. Another data directory is another member, which
 /// must not appear under this one's name.
-fn over(given: Given, member: Member) -> Given {
+fn over(given: Given, member: MemberSettings) -> Given {
     let directory = given.get("data-dir").map(std::path::absolute);
     let its = member.get("data-dir").map(Path::new);
     if directory.is_some_and(|given| given.ok().as_deref() != its) {

@@ -24,7 +24,7 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
     let mut bridges = BTreeMap::new();
     let own = bridge::list(ctx).into_iter().flatten();
     bridges.extend(
-        own.filter(bridge::Found::is_ours)
+        own.filter(bridge::LinuxBridge::is_ours)
             .map(|one| (one.link.name, Vec::new())),
     );
     if answers {

@@ -10,7 +10,7 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::port::{Facts, routes_to_take};
 use netpipe_registry::keys;
-use netpipe_registry::port::{DirectRouteRecord, Moved, PortRecord};
+use netpipe_registry::port::{DirectRouteRecord, MovedConfig, PortRecord};
 use netpipe_registry::record::VERSION;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::link::{self, Link};
@@ -190,7 +190,7 @@ fn moved(
     facts: &Facts,
     (bridge, nic): (&Link, &Link),
     is_repair: bool,
-) -> Result<Moved> {
+) -> Result<MovedConfig> {
     let is_expected = is_repair || facts.is_bridge_managed;
     if !(is_repair && facts.addresses_to_take().is_empty()) {
         may_take(ctx, request, bridge)?;
@@ -214,7 +214,7 @@ fn moved(
     let settings = carried(request, facts);
     let mut saved = facts.settings.clone();
     saved.retain(|now| settings.iter().any(|s| s.key == now.key));
-    Ok(Moved {
+    Ok(MovedConfig {
         bridge_mac: bridge.mac,
         bridge_mtu: bridge.mtu,
         bridge_up: bridge.up,
@@ -305,7 +305,7 @@ fn carried(request: &Request, facts: &Facts) -> Vec<Sysctl> {
 }
 
 /// The gateways behind the interface, each with the source address for probing it.
-pub fn gateways(moved: &Moved, facts: &Facts) -> Vec<Question> {
+pub fn gateways(moved: &MovedConfig, facts: &Facts) -> Vec<Question> {
     let own = facts.addresses_of(facts.nic.as_ref());
     let own: Vec<_> = own.into_iter().chain(&moved.copied).collect();
     let source = |gateway: IpAddr| {

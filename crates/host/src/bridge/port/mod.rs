@@ -21,7 +21,7 @@ use netpipe_context::{Context, links};
 use netpipe_plan::port::{Facts, give_back, join};
 use netpipe_plan::{LanStep, Step};
 use netpipe_registry::keys;
-use netpipe_registry::port::{Moved, PortRecord};
+use netpipe_registry::port::{MovedConfig, PortRecord};
 use netpipe_registry::single::Single as _;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -45,7 +45,7 @@ pub struct Request {
 #[derive(Debug, Default)]
 pub struct Added {
     pub made: bool,
-    pub moved: Option<Moved>,
+    pub moved: Option<MovedConfig>,
     pub confirmed: Vec<IpAddr>,
 }
 
