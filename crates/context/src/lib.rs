@@ -183,6 +183,13 @@ impl Context {
         self.records.boot_id()
     }
 
+    /// Whether a record of this boot and host cookie was made in another host namespace of the current boot, whose
+    /// links are not visible here. A cookie of zero is unknown.
+    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> Result<bool> {
+        let are_known = host_cookie != 0 && self.host_cookie != 0;
+        Ok(boot_id == self.boot_id()? && are_known && host_cookie != self.host_cookie)
+    }
+
     pub fn store_id(&self) -> Result<StoreId> {
         self.records.store_id()
     }

@@ -98,8 +98,8 @@ impl Handler {
             Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
             Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
             Request::Return(name, records) => {
-                let proof = (&channel.chain(), manager.authority.certificate.as_str());
-                channel.reply(manager.admin.readmit(proof, &name, &records))
+                let (chain, ca) = (channel.chain(), &manager.authority.certificate);
+                channel.reply(manager.admin.readmit(&chain, ca, &name, &records))
             }
             Request::Knowledge
             | Request::Managers(_)

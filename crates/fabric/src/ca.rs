@@ -165,8 +165,8 @@ impl<'d> Files<'d> {
     pub fn lock(state_dir: &'d Path) -> Result<Self> {
         let _lock = lock::take(state_dir, "ca", "", &Interrupt::default())?;
         let files = Self { state_dir, _lock };
-        if let Some(pending) = json(File::CaPending, state_dir)? {
-            files.finish(pending)?;
+        if let Some((ca, certificate)) = json::<Pending>(File::CaPending, state_dir)? {
+            files.finish(&ca, certificate)?;
         }
         Ok(files)
     }
@@ -182,13 +182,12 @@ impl<'d> Files<'d> {
     /// Replaces all files or, after a crash, has the next [`Files::lock`] do so.
     pub fn install(&self, ca: &Ca, certificate: Option<String>) -> Result<()> {
         ca.digest().and_then(|_| ca.authority())?;
-        let pending = (ca.clone(), certificate);
-        File::CaPending.write(self.state_dir, encode(&pending)?)?;
-        self.finish(pending)
+        File::CaPending.write(self.state_dir, encode(&(ca, &certificate))?)?;
+        self.finish(ca, certificate)
     }
 
     /// The host's certificate comes last, because the agent and the controller reconnect when it changes.
-    fn finish(&self, (ca, certificate): Pending) -> Result<()> {
+    fn finish(&self, ca: &Ca, certificate: Option<String>) -> Result<()> {
         let state_dir = self.state_dir;
         ca.history.write(state_dir)?;
         File::Ca.write(state_dir, &ca.certificate)?;

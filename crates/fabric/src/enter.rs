@@ -134,9 +134,8 @@ impl<'o> Host<'o> {
         pki::read_key(File::Key, self.state_dir()).or_else(|_| pki::new_key())
     }
 
-    /// The plan of `netpipe setup`, and whether it starts the units. `None` if the host's settings name another
-    /// state directory.
-    pub fn setup(&self) -> Result<Option<(Plan, bool)>> {
+    /// The plan of `netpipe setup`. `None` if the host's settings name another state directory.
+    pub fn setup(&self) -> Result<Option<Plan>> {
         let root = settings_file::root(self.options.own_directory());
         let places = Places::below(&root);
         let configured = settings_file::SettingsFile::below(&root)?
@@ -156,13 +155,12 @@ impl<'o> Host<'o> {
             remote: Default::default(),
             ..self.options.clone()
         };
-        let starts = places.is_host && systemd::runs();
-        let plan = Plan::new(&options, None, false, places, self.alone.interrupt.clone())?;
-        Ok(Some((plan, starts)))
+
+        Plan::new(&options, None, false, places, self.alone.interrupt.clone()).map(Some)
     }
 
     /// Switches this host to the fabric's store. After a failure, [`Host::forget`] undoes that.
-    pub fn switch(&self, own: &Membership, setup: Option<(Plan, bool)>) -> Result<(Context, bool)> {
+    pub fn switch(&self, own: &Membership, setup: Option<Plan>, brought: usize) -> Result<Entered> {
         let state_dir = self.state_dir();
         self.alone.interrupt.check()?;
         if self.membership.is_none() {
@@ -172,20 +170,20 @@ impl<'o> Host<'o> {
         let ctx = self
             .options
             .context(Purpose::Claim, self.alone.interrupt.clone())?;
-        let has_units = setup.as_ref().is_some_and(|(_, starts)| *starts);
+        let has_units = setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::runs();
         if agent::process(state_dir).is_none() || !has_units {
             process::start(state_dir)?;
         }
         let ctx = await_store(&ctx)?;
         netpipe_tenants::converge(&ctx, Scope::Part(&Part::Hub))?;
-        if let Some((plan, starts)) = setup {
+        if let Some(plan) = setup {
             let was_running = agent::process(state_dir).is_some();
-            plan.run(starts)?;
+            plan.run(has_units)?;
             plan.ctx
                 .warnings()
                 .into_iter()
                 .for_each(|text| ctx.warn(text));
-            if starts && !was_running {
+            if has_units && !was_running {
                 // The agent restarts the controller in its own unit, where a logout does not kill it.
                 process::stop(state_dir)?;
                 await_store(&ctx)?;
@@ -201,7 +199,12 @@ impl<'o> Host<'o> {
                 netpipe_tenants::firewall::outbound_access(survey, &served, name)
             })
         });
-        Ok((ctx, has_units))
+        Ok(Entered {
+            ctx,
+            is_new: self.membership.is_none(),
+            brought,
+            has_units,
+        })
     }
 
     /// Removes the membership from this host, and switches back to the local store.

@@ -139,33 +139,21 @@ pub fn init(
             .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
         etcd.map(|credentials| credentials.save(state_dir))
             .transpose()?;
-        create_records(
-            &host,
-            &own,
-            (&applicant, &Application { vtep, records }),
-            &mut created,
-        )?;
-        host.switch(&own, setup)
+        let application = Application { vtep, records };
+        create_records(&host, &own, &applicant, &application, &mut created)?;
+        host.switch(&own, setup, brought)
     };
-    match work() {
-        Ok((ctx, has_units)) => Ok(Entered {
-            ctx,
-            is_new: true,
-            brought,
-            has_units,
-        }),
-        Err(error) => {
-            // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
-            let in_etcd = created.filter(|_| own.etcd.is_some());
-            let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
-                admitted
-                    .iter()
-                    .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
-                Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
-            });
-            Err(undo(&host, &own, error, undone))
-        }
-    }
+    work().map_err(|error| {
+        // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
+        let in_etcd = created.filter(|_| own.etcd.is_some());
+        let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
+            admitted
+                .iter()
+                .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
+            Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
+        });
+        undo(&host, &own, error, undone)
+    })
 }
 
 /// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
@@ -215,7 +203,8 @@ pub(super) fn open_new_store(
 fn create_records(
     host: &Host<'_>,
     own: &Membership,
-    (applicant, application): (&Applicant<'_>, &Application),
+    applicant: &Applicant<'_>,
+    application: &Application,
     created: &mut Option<(Admin, Option<Admitted>)>,
 ) -> Result<()> {
     let (admin, _member) = open_new_store(host, host.state_dir(), own)?;

@@ -7,7 +7,7 @@ use crate::enter::{self, Entered, Host, UnderlayOptions};
 use crate::tls::Identity;
 use crate::token::Token;
 use crate::wire::{self, Application, Hello, JoinOffer, Renewal, Request, Verdict, Welcome};
-use crate::{ca, pki, standing, underlay};
+use crate::{pki, standing, underlay};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::{HostOptions, Purpose};
@@ -56,12 +56,12 @@ pub fn join(
         clock: now(),
     });
     let (mut channel, offer): (_, JoinOffer) =
-        wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
+        wire::ask_any(&token.addresses(), &identity, token.fabric, &hello)?;
     offer.check_ca(&channel.chain())?;
     let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
     refuse_older_manager(&pairs.collect())?;
-    let mut own = membership(&host, (&offer, channel.local), asked)?;
+    let mut own = membership(&host, &offer, channel.local, asked)?;
     let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);
     let work = || {
@@ -81,18 +81,13 @@ pub fn join(
             .transpose()?;
         own.number = welcome.number;
         refuse_other_store(&host, &own)?;
-        host.switch(&own, setup)
+        host.switch(&own, setup, brought)
     };
     match work() {
-        Ok((ctx, has_units)) => {
+        Ok(entered) => {
             // The manager also keeps the host if this message is lost.
             let _ = channel.send(&Verdict::Done);
-            Ok(Entered {
-                ctx,
-                is_new: true,
-                brought,
-                has_units,
-            })
+            Ok(entered)
         }
         // The manager may have admitted this key, so keep it for the next attempt.
         Err(error) if !is_admitted && error.kind() == netpipe_base::Kind::Unreachable => {
@@ -118,9 +113,8 @@ fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()
     // The token may list managers that this host does not know.
     let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
     let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
-    let credentials = (&wire::identity(state_dir)?, ca::trusted(state_dir)?);
-    let renew = || wire::ask_any::<Renewal>(&managers, credentials, &Request::Renew);
-    let (_, renewal) = match renew() {
+    let renew = || wire::ask_as_host::<Renewal>(state_dir, &managers, &Request::Renew);
+    let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::Kind::NotFound => {
             crate::seek::ask_to_return(state_dir, own, &managers).map_err(|_| error)?;
             renew()?
@@ -137,7 +131,8 @@ fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()
 /// Builds the membership from a manager's offer. The host's number is assigned later.
 fn membership(
     host: &Host<'_>,
-    (offer, source): (&JoinOffer, IpAddr),
+    offer: &JoinOffer,
+    source: IpAddr,
     asked: UnderlayOptions,
 ) -> Result<Membership> {
     let (local, mut address) = asked.addresses(|| Ok(source))?;
@@ -256,11 +251,5 @@ pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) 
     asked.apply(host.state_dir(), own)?;
     Membership::change(host.state_dir(), |own| own.fixed.port = port)?;
     let own = Membership::read(host.state_dir())?.ok_or_else(crate::no_fabric)?;
-    let (ctx, has_units) = host.switch(&own, host.setup()?)?;
-    Ok(Entered {
-        ctx,
-        is_new: false,
-        brought: 0,
-        has_units,
-    })
+    host.switch(&own, host.setup()?, 0)
 }

@@ -50,7 +50,8 @@ impl Timers {
     pub fn act(
         &mut self,
         admin: &Admin,
-        (state_dir, own): (&Path, &str),
+        state_dir: &Path,
+        own: &str,
         live: &BTreeSet<String>,
     ) -> Result<bool> {
         let (fabric, records) = (admin.fabric()?, admin.hosts()?);
@@ -67,7 +68,7 @@ impl Timers {
             };
             all.into_iter().map(member).collect()
         });
-        let hosts = self.assess((&fabric, &records), members.as_deref(), (own, live));
+        let hosts = self.assess(&fabric, &records, members.as_deref(), own, live);
         let managers = manager_addresses(&records, members.as_deref());
         if managers != fabric.managers && !managers.is_empty() {
             admin.change(&keys::fabric(), |fabric: &mut FabricRecord| {
@@ -80,7 +81,7 @@ impl Timers {
         self.notify(state_dir, &fabric, &records);
         let step = roles::next(&hosts, members.as_deref());
         let may_replace = !matches!(step, Some(Step::RemoveMember(_)));
-        if admin.keep_ca((state_dir, own), &records, may_replace)? {
+        if admin.keep_ca(state_dir, own, &records, may_replace)? {
             return Ok(true);
         }
         let Some(step) = step else {
@@ -97,9 +98,11 @@ impl Timers {
     /// The state of each host, sorted by number. A host whose member does not work counts as lost.
     fn assess(
         &mut self,
-        (fabric, records): (&FabricRecord, &Hosts),
+        fabric: &FabricRecord,
+        records: &Hosts,
         members: Option<&[MemberStatus]>,
-        (own, live): (&str, &BTreeSet<String>),
+        own: &str,
+        live: &BTreeSet<String>,
     ) -> Vec<Host> {
         self.starts.retain(|key| records.with_key(key).is_some());
         let (mut hosts, now) = (Vec::new(), Instant::now());

@@ -80,7 +80,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
             .get(key)
             .filter(|_| key.starts_with(&keys::of_services()))
         {
-            let both = services::merged(key, (value, existing), &mut conflicts)?;
+            let both = services::merged(key, value, existing, &mut conflicts)?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
         }

@@ -190,19 +190,11 @@ impl Authority {
     }
 }
 
-/// Checks that a certificate is signed by the CA, and valid at the time `at` and for `name`.
+/// Checks that a certificate is signed by the CA, and valid at the time `at` and for `name`. If a later CA has signed
+/// it, `between` has the certificates that lead there.
 pub fn verify(
     certificate: &CertificateDer<'_>,
-    ca: &CertificateDer<'_>,
-    at: u64,
-    name: Option<&str>,
-) -> Result<(), webpki::Error> {
-    verify_through((certificate, &[]), ca, at, name)
-}
-
-/// The same for a certificate that may be signed by a later CA, with the certificates that lead there.
-pub fn verify_through(
-    (certificate, between): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+    between: &[CertificateDer<'_>],
     ca: &CertificateDer<'_>,
     at: u64,
     name: Option<&str>,
@@ -230,15 +222,15 @@ pub fn verify_through(
 
 /// Whether a certificate of this CA is valid now, and was issued at the time `since` or later.
 pub fn was_issued_since(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, since: u64) -> bool {
-    let earlier = verify(own, ca, since.saturating_sub(BACKDATE + 1), None);
-    verify(own, ca, now(), None).is_ok() && earlier.is_err()
+    let earlier = verify(own, &[], ca, since.saturating_sub(BACKDATE + 1), None);
+    verify(own, &[], ca, now(), None).is_ok() && earlier.is_err()
 }
 
 /// Whether a certificate is valid now and for `name`, with at least half of its lifetime left.
 pub fn is_fresh(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, name: Option<&str>) -> bool {
     [now(), now() + LIFETIME / 2]
         .iter()
-        .all(|at| verify(own, ca, *at, name).is_ok())
+        .all(|at| verify(own, &[], ca, *at, name).is_ok())
 }
 
 /// Whether one of the host's certificates is missing or not fresh.
@@ -263,12 +255,12 @@ mod tests {
         let manager = der(&ca.for_manager(&key, [192, 0, 2, 1].into()).unwrap()).unwrap();
         let host = der(&ca.for_host(&key).unwrap()).unwrap();
         let [ca, other] = [ca, other].map(|authority| der(&authority.certificate).unwrap());
-        assert_eq!(verify(&manager, &ca, now(), Some(MANAGER)), Ok(()));
-        assert_eq!(verify(&manager, &ca, now(), Some("192.0.2.1")), Ok(()));
-        assert_eq!(verify(&host, &ca, now(), None), Ok(()));
-        assert!(verify(&host, &ca, now(), Some(MANAGER)).is_err());
-        assert!(verify(&manager, &other, now(), Some(MANAGER)).is_err());
-        assert!(verify(&host, &ca, now() + LIFETIME + DAY, None).is_err());
+        assert_eq!(verify(&manager, &[], &ca, now(), Some(MANAGER)), Ok(()));
+        assert_eq!(verify(&manager, &[], &ca, now(), Some("192.0.2.1")), Ok(()));
+        assert_eq!(verify(&host, &[], &ca, now(), None), Ok(()));
+        assert!(verify(&host, &[], &ca, now(), Some(MANAGER)).is_err());
+        assert!(verify(&manager, &[], &other, now(), Some(MANAGER)).is_err());
+        assert!(verify(&host, &[], &ca, now() + LIFETIME + DAY, None).is_err());
         assert_eq!(PublicKey::in_certificate(&host), Some(key));
     }
 

@@ -35,7 +35,7 @@ fn manager_keys(hosts: &Hosts) -> BTreeSet<Hex32> {
 }
 
 /// Whether the acting manager `name`, which has the CA `own`, makes a new CA now.
-fn is_time(record: &CaRecord, (name, own): (&str, &Ca), hosts: &Hosts) -> Result<bool> {
+fn is_time(record: &CaRecord, name: &str, own: &Ca, hosts: &Hosts) -> Result<bool> {
     if record.digest == own.digest()? {
         return Ok(record.due && hosts.bound_to_first_ca().is_empty());
     }
@@ -102,7 +102,8 @@ impl Admin {
     /// `may_replace` is false while a member has to be removed, whose host would not get the new key.
     pub(super) fn keep_ca(
         &self,
-        (state_dir, name): (&Path, &str),
+        state_dir: &Path,
+        name: &str,
         hosts: &Hosts,
         may_replace: bool,
     ) -> Result<bool> {
@@ -110,7 +111,7 @@ impl Admin {
         // The other managers ask for the new CA as soon as they see its record, and wait for this lock.
         let files = Files::lock(state_dir)?;
         let own = files.read()?;
-        if may_replace && is_time(&record, (name, &own), hosts)? {
+        if may_replace && is_time(&record, name, &own, hosts)? {
             let next = own.successor(managers.clone())?;
             let record = CaRecord {
                 version: VERSION,

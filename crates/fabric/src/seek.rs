@@ -37,7 +37,8 @@ impl Seeker {
         &mut self,
         state_dir: &Path,
         own: &Membership,
-        (all, is_refused): (&[IpAddr], bool),
+        all: &[IpAddr],
+        is_refused: bool,
         wait: Duration,
     ) {
         if all.is_empty() || self.asked.is_some_and(|at| at.elapsed() < INTERVAL) {
@@ -74,8 +75,7 @@ pub fn ask_to_return(state_dir: &Path, own: &Membership, managers: &[SocketAddr]
         own.name.clone(),
         Box::new(records.ok_or_else(removed::error)?),
     );
-    let credentials = (&wire::identity(state_dir)?, ca::trusted(state_dir)?);
-    wire::ask_any(managers, credentials, &request).map(|(_, ())| ())
+    wire::ask_as_host(state_dir, managers, &request)
 }
 
 /// Only a manager is believed. The answer of any other host merely says which managers to ask.

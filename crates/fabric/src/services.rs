@@ -19,7 +19,8 @@ pub(super) fn first<'k>(all: impl IntoIterator<Item = &'k Vec<u8>>) -> Option<Se
 /// if they have the same addresses, and the ports of both are joined. Each difference is added to `conflicts`.
 pub(super) fn merged(
     key: &[u8],
-    (own, stored): (&[u8], &[u8]),
+    own: &[u8],
+    stored: &[u8],
     conflicts: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
     if let Some((tenant, name)) = keys::parse_service(key) {
@@ -124,12 +125,13 @@ mod tests {
         let mut conflicts = Vec::new();
         let both = merged(
             &key,
-            (&ports("api:443:443 web:80:80"), &stored),
+            &ports("api:443:443 web:80:80"),
+            &stored,
             &mut conflicts,
         );
         assert_eq!(both.unwrap(), ports("api:443:443 ftp:20:21 web:80:80"));
         assert!(conflicts.is_empty());
-        merged(&key, (&ports("ssh:21:22"), &stored), &mut conflicts).unwrap();
+        merged(&key, &ports("ssh:21:22"), &stored, &mut conflicts).unwrap();
         assert!(conflicts[0].starts_with("port 21/tcp: service `ssh`"));
     }
 }

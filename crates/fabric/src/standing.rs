@@ -62,7 +62,7 @@ pub(super) fn is_of_own_fabric(state_dir: &Path, token: &Token) -> Result<bool> 
 fn ask_one(state_dir: &Path, to: SocketAddr) -> Result<()> {
     let (identity, trusted) = (wire::identity(state_dir)?, ca::trusted(state_dir)?);
     let request = Request::Standing { ca: trusted };
-    match wire::ask_any(&[to], (&identity, trusted), &request)?.1 {
+    match wire::ask_any(&[to], &identity, trusted, &request)?.1 {
         Standing::Unchanged => Ok(()),
         Standing::Removed(record) => {
             let own = pki::PublicKey::from_pair(&identity.key).digest();

@@ -137,7 +137,7 @@ pub fn require_manager(chain: &[CertificateDer<'_>], trusted: Hex32, now: u64) -
         )
         .hint("get a token from a manager of the intended fabric: netpipe fabric token"));
     };
-    match pki::verify_through((own, &chain[1..]), ca, now, Some(MANAGER)) {
+    match pki::verify(own, &chain[1..], ca, now, Some(MANAGER)) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertExpired { .. }) => Err(wrong_clock("far ahead of")),
         Err(webpki::Error::CertNotValidYet { .. }) => Err(wrong_clock("far behind")),

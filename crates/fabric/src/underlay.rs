@@ -313,7 +313,9 @@ impl Publisher {
     pub fn publish(
         &mut self,
         cache: &Cache,
-        (own, member_fails, hears): (&Membership, bool, &BTreeSet<u16>),
+        own: &Membership,
+        member_fails: bool,
+        hears: &BTreeSet<u16>,
         stored: &VtepRecord,
     ) -> Result<()> {
         let (subnets, addresses) = (subnets()?, own_addresses()?);

@@ -26,14 +26,16 @@ use netpipe_spec::Hex32;
 const RETRY_BUSY: Duration = Duration::from_secs(15);
 
 /// The limits on bytes and time for an unauthenticated peer, including the handshake.
-const UNAUTHENTICATED: (usize, Duration) = (16 << 10, Duration::from_secs(5));
+const UNAUTHENTICATED_BYTES: usize = 16 << 10;
+const UNAUTHENTICATED_TIME: Duration = Duration::from_secs(5);
 
 /// The longest message, in bytes. It has room for the records of some 5,000 containers of one host, and a manager
 /// needs about ten times as much memory to merge them.
 const LONGEST: usize = 8 << 20;
 
 /// The limits for an authenticated peer.
-const AUTHENTICATED: (usize, Duration) = (2 * LONGEST, Duration::from_mins(3));
+const AUTHENTICATED_BYTES: usize = 2 * LONGEST;
+const AUTHENTICATED_TIME: Duration = Duration::from_mins(3);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -181,10 +183,6 @@ struct Bounded {
 }
 
 impl Bounded {
-    fn limit(&mut self, (bytes, time): (usize, Duration)) {
-        (self.left, self.end) = (bytes, Instant::now() + time);
-    }
-
     fn time(&self) -> io::Result<Option<Duration>> {
         let left = self.end.checked_duration_since(Instant::now());
         left.map(Some).ok_or_else(|| io::ErrorKind::TimedOut.into())
@@ -238,7 +236,7 @@ impl Channel {
         tcp.set_nodelay(true)?;
         let (local, remote) = (tcp.local_addr()?.ip().to_canonical(), tcp.peer_addr()?);
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-        let (left, end) = (UNAUTHENTICATED.0, Instant::now() + UNAUTHENTICATED.1);
+        let (left, end) = (UNAUTHENTICATED_BYTES, Instant::now() + UNAUTHENTICATED_TIME);
         let (mut tls, mut socket) = (tls.into(), Bounded { tcp, left, end });
         while tls.is_handshaking() {
             tls.complete_io(&mut socket)?;
@@ -283,12 +281,13 @@ impl Channel {
 
     /// Extends the deadline for a slow answer, but keeps the limit on bytes.
     pub fn extend_deadline(&mut self) {
-        self.socket.limit((self.socket.left, AUTHENTICATED.1));
+        self.socket.end = Instant::now() + AUTHENTICATED_TIME;
     }
 
     /// Switches to the limits for an authenticated peer.
     pub fn trust(&mut self) {
-        self.socket.limit(AUTHENTICATED);
+        self.socket.left = AUTHENTICATED_BYTES;
+        self.extend_deadline();
     }
 
     fn with<T>(&mut self, work: impl FnOnce(&mut dyn Duplex) -> io::Result<T>) -> Result<T> {
@@ -314,7 +313,7 @@ impl Channel {
     }
 
     pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
-        let most = LONGEST.min(self.socket.left + UNAUTHENTICATED.0);
+        let most = LONGEST.min(self.socket.left + UNAUTHENTICATED_BYTES);
         let body = self.with(|stream| {
             let mut length = [0; 4];
             stream.read_exact(&mut length)?;
@@ -357,7 +356,8 @@ pub fn identity(state_dir: &Path) -> Result<Identity> {
 /// Sends a request to the first manager that responds. Nothing is sent before the manager is authenticated.
 pub fn ask_any<T: DeserializeOwned>(
     managers: &[SocketAddr],
-    (own, trusted): (&Identity, Hex32),
+    own: &Identity,
+    trusted: Hex32,
     request: &Request,
 ) -> Result<(Channel, T)> {
     let (mut failures, mut refusal) = (Vec::new(), None);
@@ -397,7 +397,17 @@ pub fn ask_any<T: DeserializeOwned>(
     }))
 }
 
-/// Like [`ask_any`], for a host of the fabric and the managers that it knows.
+/// Like [`ask_any`], with the credentials of a host of the fabric.
+pub fn ask_as_host<T: DeserializeOwned>(
+    state_dir: &Path,
+    managers: &[SocketAddr],
+    request: &Request,
+) -> Result<T> {
+    let (own, trusted) = (identity(state_dir)?, ca::trusted(state_dir)?);
+    ask_any(managers, &own, trusted, request).map(|(_, answer)| answer)
+}
+
+/// Asks the managers that this host knows.
 pub fn ask_managers<T: DeserializeOwned>(
     state_dir: &Path,
     own: &Membership,
@@ -405,10 +415,5 @@ pub fn ask_managers<T: DeserializeOwned>(
 ) -> Result<T> {
     let at = |ip| SocketAddr::new(ip, own.fabric.control_port);
     let managers: Vec<_> = own.managers().into_iter().map(at).collect();
-    let asked = ask_any(
-        &managers,
-        (&identity(state_dir)?, ca::trusted(state_dir)?),
-        request,
-    );
-    asked.map(|(_, answer)| answer)
+    ask_as_host(state_dir, &managers, request)
 }

@@ -129,7 +129,11 @@ fn is_of_this_boot(ctx: &Context, record: &impl Resource) -> Result<bool> {
 /// Refuses a record from another network namespace, whose links would look missing from here.
 pub fn refuse_elsewhere(ctx: &Context, record: &impl Resource) -> Result<()> {
     let lifecycle = record.lifecycle();
-    match lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
+    refuse_made_elsewhere(ctx, &lifecycle.boot_id, lifecycle.host_cookie)
+}
+
+pub(crate) fn refuse_made_elsewhere(ctx: &Context, boot_id: &str, host_cookie: u64) -> Result<()> {
+    match ctx.is_elsewhere(boot_id, host_cookie)? {
         false => Ok(()),
         true => Err(
             Error::failed("it was created in another network namespace of this boot")
@@ -165,7 +169,8 @@ fn of_earlier_boot<T: Resource>(record: &T) -> Option<T> {
 pub fn install<T: Resource>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    (earlier, record): (Option<&T>, &T),
+    earlier: Option<&T>,
+    record: &T,
     steps: &[Step],
 ) -> Result<T> {
     ctx.interrupt.check()?;
@@ -302,7 +307,7 @@ pub fn prune<T: Resource>(ctx: &Context, seen: &T) -> Result<Option<&'static str
 pub fn drift(ctx: &Context, record: &impl Resource) -> Result<Vec<String>> {
     let lifecycle = record.lifecycle();
     let known = match lifecycle.phase() {
-        _ if lifecycle.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) => {
+        _ if ctx.is_elsewhere(&lifecycle.boot_id, lifecycle.host_cookie)? => {
             Some("it was created in another network namespace")
         }
         _ if !is_of_this_boot(ctx, record)? => Some("it is from before the reboot"),

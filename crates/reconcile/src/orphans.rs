@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashSet};
 use crate::object::Pruned;
 use netpipe_attach::stray;
 use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::locks::TargetLock;
 use netpipe_context::undo::done;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
@@ -20,7 +21,7 @@ use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::on_nic::{auto_vlan, shim_mark};
 use netpipe_registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
 use netpipe_registry::tunnel::of_mark;
-use netpipe_spec::{IfName, LinkKind, StoreId, Target, shown};
+use netpipe_spec::{IfName, LinkKind, StoreId, shown};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -77,6 +78,7 @@ pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     // Leave the links of other hosts in this namespace, and of other stores on this host, to their own `gc`.
     let own = mark(Some(store), &format!("{}/", ctx.host));
     let auto = auto_bridge(Some(store));
+    let (vlan, shim) = (auto_vlan(Some(store)), shim_mark(Some(store), &ctx.host));
     for found in &links {
         ctx.interrupt.check()?;
         // A killed command may have created one of these without marking it.
@@ -85,111 +87,181 @@ pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
         let (Some(alias), Ok(name)) = (alias, found.name.parse::<IfName>()) else {
             continue;
         };
-        let removed = if let Some(removed) = unused(ctx, &mut netlink, (&name, alias), store) {
-            removed
-        } else if alias.starts_with(&own)
-            && !known.has(&name, alias)
-            && let Some(home) = moved_from(alias)
-        {
-            let sent = nic(ctx, &mut netlink, (found, alias), &home);
-            let what = format!("interface {home}: returned to the host, it has no record");
-            pruned.note(what, sent);
-            continue;
-        } else if let Some(owner) = alias.strip_prefix(&own)
-            && of_mark(owner).is_none()
-            && !known.has(&name, alias)
-        {
-            let master = links.iter().find(|link| Some(link.index) == found.master);
-            let target = target_of(&name, alias, owner);
-            let stays = stray::is_plugged(found) && !force;
-            let port = |target| port(ctx, &mut netlink, (&name, alias), (&target, stays), master);
-            target.and_then(port)
-        } else {
-            continue;
+        let link = MarkedLink::new(ctx, &name, alias);
+        let owner = alias
+            .strip_prefix(&own)
+            .filter(|_| !known.has(&name, alias));
+        let removed = match (owner, moved_from(alias)) {
+            _ if *alias == auto => link.delete_unused_bridge(&mut netlink),
+            _ if *alias == vlan => link.delete_unused_vlan(&mut netlink),
+            _ if *alias == shim => link.delete_unused_shim(&mut netlink),
+            (Some(owner), Some(home)) => {
+                let what = format!("interface {home}: returned to the host, it has no record");
+                pruned.note(what, link.restore_nic(&mut netlink, owner, found, home));
+                continue;
+            }
+            (Some(owner), None) if of_mark(owner).is_none() => {
+                let master = links.iter().find(|link| Some(link.index) == found.master);
+                let stays = stray::is_plugged(found) && !force;
+                link.delete_port(&mut netlink, owner, master, stays)
+            }
+            _ => continue,
         };
         pruned.note(format!("link {name}: removed, it has no record"), removed);
     }
     Ok(())
 }
 
-/// The target that the rest of a mark names, `TARGET/IFNAME`; a target may be a path.
-pub fn target_of(name: &IfName, alias: &str, owner: &str) -> Result<Target> {
-    let target = owner
-        .rsplit_once('/')
-        .and_then(|(target, _)| target.parse().ok());
-    let target = target.filter(|_| !may_be_shortened(alias));
-    target.ok_or_else(|| {
-        Error::failed(format!(
-            "link `{name}` has no record, and its mark `{}` does not name its owner",
-            shown(alias)
-        ))
-        .hint(format!("if nothing needs it: ip link del {name}"))
-    })
+/// A link or a port of Open vSwitch that has netpipe's mark. The methods that remove it return whether it is gone.
+pub struct MarkedLink<'a> {
+    pub ctx: &'a Context,
+    pub name: &'a IfName,
+    pub mark: &'a str,
 }
 
-/// Deletes the host's end of an attachment that has no record, unless it `stays`. Returns whether it did.
-fn port(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    (name, alias): (&IfName, &str),
-    (target, stays): (&Target, bool),
-    master: Option<&Link>,
-) -> Result<bool> {
-    let _target = ctx.lock_target(target)?;
-    let _bridge = match master.and_then(|master| master.name.parse().ok()) {
-        Some(bridge) => Some(ctx.lock_bridge(&bridge)?),
-        None => None,
-    };
-    if stays || Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
-        return Ok(false);
+impl<'a> MarkedLink<'a> {
+    pub fn new(ctx: &'a Context, name: &'a IfName, mark: &'a str) -> Self {
+        Self { ctx, name, mark }
     }
-    delete(ctx, netlink, name, &marked(name, alias))
-}
 
-/// Restores the name of a NIC that returned from a target and has no record; its other properties
-/// are unknown. Returns whether it did.
-fn nic(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    (found, alias): (&Link, &str),
-    home: &IfName,
-) -> Result<bool> {
-    let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
-    let owner = alias.strip_prefix(&own).unwrap_or_default();
-    let owner = owner.rsplit_once(WAS).map_or(owner, |(owner, _)| owner);
-    let name: IfName = found.name.parse()?;
-    let _target = ctx.lock_target(&target_of(&name, alias, owner)?)?;
-    if Known::read(ctx, ctx.store_id()?)?.has(&name, alias) {
-        return Ok(false);
+    /// Locks the target in `owner`, which is the `TARGET/IFNAME` of the mark. A target may be a path.
+    pub fn lock_target(&self, owner: &str) -> Result<TargetLock> {
+        let Self { ctx, name, mark } = self;
+        let parts = owner.rsplit_once('/').filter(|_| !may_be_shortened(mark));
+        let target = parts.and_then(|(target, _)| target.parse().ok());
+        ctx.lock_target(&target.ok_or_else(|| {
+            Error::failed(format!(
+                "link `{name}` has no record, and its mark `{}` does not name its owner",
+                shown(mark)
+            ))
+            .hint(format!("if nothing needs it: ip link del {name}"))
+        })?)
     }
-    let Some(mac) = found.mac else {
-        return Ok(false);
-    };
-    let nic = Nic {
-        name: home.clone(),
-        ifname: name,
-        mark: alias.to_owned(),
-        home: Home {
-            alias: String::new(),
-            kind: found.kind.clone(),
-            mac,
-            mtu: found.mtu,
-            up: found.up,
-            addresses: Vec::new(),
-            routes: Vec::new(),
-            beside: Vec::new(),
-            settings: Vec::new(),
-            radio: None,
-        },
-    };
-    for step in [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)] {
-        run(ctx, netlink, Step::Phys(Box::new(step)))?;
+
+    pub fn is_recorded(&self) -> Result<bool> {
+        Ok(Known::read(self.ctx, self.ctx.store_id()?)?.has(self.name, self.mark))
     }
-    Ok(true)
+
+    /// Locks a bridge or VLAN unless an attachment on this machine uses it.
+    pub fn lock_unused(&self) -> Result<Option<Lock>> {
+        let is_used = || self.ctx.registry()?.link_is_used_on_machine(self.name);
+        lock_unused(self.ctx, self.name, is_used)
+    }
+
+    /// Deletes the host's end of an attachment that has no record, unless it `stays`.
+    fn delete_port(
+        &self,
+        netlink: &mut NetlinkSocket,
+        owner: &str,
+        master: Option<&Link>,
+        stays: bool,
+    ) -> Result<bool> {
+        let _target = self.lock_target(owner)?;
+        let _bridge = self.lock_parent(master)?;
+        Ok(!stays && !self.is_recorded()? && self.delete(netlink)?)
+    }
+
+    /// Renames a NIC that has returned from a target and has no record. Its other properties are unknown.
+    fn restore_nic(
+        &self,
+        netlink: &mut NetlinkSocket,
+        owner: &str,
+        found: &Link,
+        name: IfName,
+    ) -> Result<bool> {
+        let _target = self.lock_target(owner.rsplit_once(WAS).map_or(owner, |(it, _)| it))?;
+        let (false, Some(mac)) = (self.is_recorded()?, found.mac) else {
+            return Ok(false);
+        };
+        let nic = Nic {
+            name,
+            ifname: self.name.clone(),
+            mark: self.mark.to_owned(),
+            home: Home {
+                alias: String::new(),
+                kind: found.kind.clone(),
+                mac,
+                mtu: found.mtu,
+                up: found.up,
+                addresses: Vec::new(),
+                routes: Vec::new(),
+                beside: Vec::new(),
+                settings: Vec::new(),
+                radio: None,
+            },
+        };
+        for step in [PhysStep::GoHome(nic.clone()), PhysStep::Unmark(nic)] {
+            run(self.ctx, netlink, Step::Phys(Box::new(step)))?;
+        }
+        Ok(true)
+    }
+
+    fn delete_unused_bridge(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
+        let Some(_lock) = self.lock_unused()? else {
+            return Ok(false);
+        };
+        let (name, mac, mark) = (self.name.clone(), None, self.mark.to_owned());
+        self.delete_by(netlink, &Step::DelUnusedBridge { name, mac, mark })
+    }
+
+    fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
+        if may_be_renamed(self.ctx, netlink)? {
+            return Ok(false);
+        }
+        let Some(_lock) = self.lock_unused()? else {
+            return Ok(false);
+        };
+        let (name, mark) = (self.name.clone(), self.mark.to_owned());
+        let step = Step::Nic(NicStep::DelUnusedVlan { name, mark });
+        Ok(stray::all(self.ctx)?.is_empty() && self.delete_by(netlink, &step)?)
+    }
+
+    /// Deletes the host's shim to the containers on a NIC if no attachment needs it.
+    fn delete_unused_shim(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
+        let Self { ctx, name, .. } = *self;
+        let is_needed = || -> Result<bool> {
+            let found = ctx.registry()?.attachments()?;
+            let mut shims = found.records.iter().filter_map(|it| it.shim().ok()?);
+            // A record that cannot be read may need it.
+            Ok(!found.broken.is_empty() || shims.any(|shim| shim.name == *name))
+        };
+        if is_needed()? || !stray::all(ctx)?.is_empty() {
+            return Ok(false);
+        }
+        let parent = match links::find(netlink, name)?.and_then(|link| link.peer) {
+            Some(parent) => link::get_by_index(netlink, parent)
+                .or_failed(|| format!("cannot look up the link `{name}`"))?,
+            None => None,
+        };
+        let _lock = self.lock_parent(parent.as_ref())?;
+        Ok(!is_needed()? && self.delete(netlink)?)
+    }
+
+    fn lock_parent(&self, parent: Option<&Link>) -> Result<Option<Lock>> {
+        let name = parent.and_then(|parent| parent.name.parse().ok());
+        name.map(|name| self.ctx.lock_bridge(&name)).transpose()
+    }
+
+    /// Deletes the link if it still has the mark.
+    fn delete(&self, netlink: &mut NetlinkSocket) -> Result<bool> {
+        let step = Step::DelLink {
+            side: Side::Host,
+            name: self.name.clone(),
+            mac: None,
+            mark: Some(self.mark.to_owned()),
+        };
+        self.delete_by(netlink, &step)
+    }
+
+    fn delete_by(&self, netlink: &mut NetlinkSocket, step: &Step) -> Result<bool> {
+        let deletes = Executor::new(netlink, None, &self.ctx.interrupt).run_one(step)?;
+        // Another process may have deleted it first.
+        Ok(deletes || links::find(netlink, self.name)?.is_none())
+    }
 }
 
 /// Locks a link if it is unused, checking both before and after taking the lock.
-pub(crate) fn lock_unused(
+fn lock_unused(
     ctx: &Context,
     name: &IfName,
     mut is_used: impl FnMut() -> Result<bool>,
@@ -199,68 +271,6 @@ pub(crate) fn lock_unused(
     }
     let lock = ctx.lock_bridge(name)?;
     Ok((!is_used()?).then_some(lock))
-}
-
-/// Removes a link that attachments share, if none uses it. `None` if the link is of another kind.
-fn unused(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    (name, alias): (&IfName, &str),
-    store: StoreId,
-) -> Option<Result<bool>> {
-    let store = Some(store);
-    if alias == auto_bridge(store) {
-        Some(unused_bridge(ctx, netlink, name, alias))
-    } else if alias == auto_vlan(store) {
-        Some(unused_vlan(ctx, netlink, name, alias))
-    } else if alias == shim_mark(store, &ctx.host) {
-        Some(unused_shim(ctx, netlink, name, alias))
-    } else {
-        None
-    }
-}
-
-/// Deletes an unused bridge that an attachment created. Returns whether it did.
-fn unused_bridge(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-    auto: &str,
-) -> Result<bool> {
-    let registry = ctx.registry()?;
-    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
-        return Ok(false);
-    };
-    let step = Step::DelUnusedBridge {
-        name: name.clone(),
-        mac: None,
-        mark: auto.to_owned(),
-    };
-    delete(ctx, netlink, name, &step)
-}
-
-/// Deletes an unused VLAN interface that an attachment created. Returns whether it did.
-fn unused_vlan(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-    mark: &str,
-) -> Result<bool> {
-    let registry = ctx.registry()?;
-    if may_be_renamed(ctx, netlink)? {
-        return Ok(false);
-    }
-    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
-        return Ok(false);
-    };
-    if !stray::all(ctx)?.is_empty() {
-        return Ok(false);
-    }
-    let step = Step::Nic(NicStep::DelUnusedVlan {
-        name: name.clone(),
-        mark: mark.to_owned(),
-    });
-    delete(ctx, netlink, name, &step)
 }
 
 /// Whether an attachment's NIC or VLAN is missing under its recorded name. A VLAN that looks unused may then be
@@ -274,55 +284,6 @@ fn may_be_renamed(ctx: &Context, netlink: &mut NetlinkSocket) -> Result<bool> {
         .map(AttachmentRecord::uplink)
         .any(|name| !is_there(name));
     Ok(missing || !found.broken.is_empty())
-}
-
-/// Deletes the host's shim to the containers on a NIC if no attachment needs it. Returns whether it did.
-fn unused_shim(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-    mark: &str,
-) -> Result<bool> {
-    let is_needed = || -> Result<bool> {
-        let found = ctx.registry()?.attachments()?;
-        let needs = |record: &AttachmentRecord| matches!(record.shim(), Ok(Some(shim)) if shim.name == *name);
-        // A record that cannot be read may need it.
-        Ok(!found.broken.is_empty() || found.records.iter().any(needs))
-    };
-    if is_needed()? || !stray::all(ctx)?.is_empty() {
-        return Ok(false);
-    }
-    let parent = links::find(netlink, name)?.and_then(|link| link.peer);
-    let parent = match parent {
-        Some(parent) => link::get_by_index(netlink, parent)
-            .or_failed(|| format!("cannot look up the link `{name}`"))?,
-        None => None,
-    };
-    let _lock = match parent.and_then(|parent| parent.name.parse().ok()) {
-        Some(parent) => Some(ctx.lock_bridge(&parent)?),
-        None => None,
-    };
-    if is_needed()? {
-        return Ok(false);
-    }
-    delete(ctx, netlink, name, &marked(name, mark))
-}
-
-/// The step that deletes a link of the host if it has that mark.
-fn marked(name: &IfName, mark: &str) -> Step {
-    Step::DelLink {
-        side: Side::Host,
-        name: name.clone(),
-        mac: None,
-        mark: Some(mark.to_owned()),
-    }
-}
-
-/// Runs a step that deletes a link if it has the expected mark. Returns whether the link is gone.
-fn delete(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName, step: &Step) -> Result<bool> {
-    let deletes = Executor::new(netlink, None, &ctx.interrupt).run_one(step)?;
-    // Another process may have deleted it first.
-    Ok(deletes || links::find(netlink, name)?.is_none())
 }
 
 pub fn run(ctx: &Context, netlink: &mut NetlinkSocket, step: Step) -> Result<()> {

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use crate::object::Pruned;
-use crate::orphans::{Known, lock_unused, run, target_of};
+use crate::orphans::{Known, MarkedLink, run};
 use netpipe_attach::stray;
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::ovs_bridge::links_of;
 use netpipe_host::bridge::ovs_owner::PortOwner;
@@ -45,18 +45,16 @@ fn switch(ctx: &Context, db: &OvsdbRemote, force: bool, pruned: &mut Pruned) -> 
                 tell(ctx, bridge, port, links.contains(&port.name));
                 continue;
             };
-            if !alias.starts_with(&own) || known.has(&name, alias) {
+            let owner = alias.strip_prefix(&own);
+            let Some(owner) = owner.filter(|_| !known.has(&name, alias)) else {
                 continue;
-            }
+            };
             let link = netpipe_context::links::find(&mut netlink, &name)?;
             if !force && link.as_ref().is_some_and(stray::is_plugged) {
                 continue;
             }
-            let owner = alias.strip_prefix(&own).unwrap_or_default();
-            let removed = target_of(&name, alias, owner).and_then(|target| {
-                let _target = ctx.lock_target(&target)?;
-                remove_port(ctx, &mut netlink, db, bridge, (&name, alias))
-            });
+            let port = MarkedLink::new(ctx, &name, alias);
+            let removed = remove_port(&port, owner, &mut netlink, db, bridge);
             let of = shown(&bridge.name);
             let what = format!("port {name} of {of}: removed, it has no record");
             pruned.note(what, removed);
@@ -64,7 +62,7 @@ fn switch(ctx: &Context, db: &OvsdbRemote, force: bool, pruned: &mut Pruned) -> 
         if let (Some(alias), Ok(name)) = (bridge.mark(), bridge.name.parse::<IfName>())
             && alias == auto_bridge(Some(store))
         {
-            let removed = remove_bridge(ctx, &mut netlink, db, (&name, alias));
+            let removed = remove_bridge(&MarkedLink::new(ctx, &name, alias), &mut netlink, db);
             let what = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
             pruned.note(what, removed);
         }
@@ -84,45 +82,41 @@ fn tell(ctx: &Context, bridge: &Bridge, port: &Port, is_there: bool) {
     }
 }
 
-/// Deletes the port of an attachment that has no record; whether it did. The lock of its
-/// target is held.
+/// Deletes the port of an attachment that has no record. Returns whether it did.
 fn remove_port(
-    ctx: &Context,
+    port: &MarkedLink<'_>,
+    owner: &str,
     netlink: &mut NetlinkSocket,
     db: &OvsdbRemote,
     bridge: &Bridge,
-    (name, alias): (&IfName, &str),
 ) -> Result<bool> {
-    let _bridge = ctx.lock_bridge(&bridge.name.parse()?)?;
-    if Known::read(ctx, ctx.store_id()?)?.has(name, alias) {
+    let _target = port.lock_target(owner)?;
+    let _bridge = port.ctx.lock_bridge(&bridge.name.parse()?)?;
+    if port.is_recorded()? {
         return Ok(false);
     }
-    let step = OvsStep::DelPort {
-        db: db.clone(),
-        name: name.clone(),
-        mark: alias.to_owned(),
-    };
-    run(ctx, netlink, Step::Ovs(step)).map(|()| true)
+    let (db, name, mark) = (db.clone(), port.name.clone(), port.mark.to_owned());
+    let step = Step::Ovs(OvsStep::DelPort { db, name, mark });
+    run(port.ctx, netlink, step).map(|()| true)
 }
 
-/// Deletes a bridge that an attachment had made and none uses; whether it did.
+/// Deletes an unused bridge that an attachment created. Returns whether it did.
 fn remove_bridge(
-    ctx: &Context,
+    bridge: &MarkedLink<'_>,
     netlink: &mut NetlinkSocket,
     db: &OvsdbRemote,
-    (name, alias): (&IfName, &str),
 ) -> Result<bool> {
-    let registry = ctx.registry()?;
-    let Some(_lock) = lock_unused(ctx, name, || registry.link_is_used_on_machine(name))? else {
+    let MarkedLink { ctx, name, mark } = *bridge;
+    let Some(_lock) = bridge.lock_unused()? else {
         return Ok(false);
     };
     let step = OvsStep::DelBridge {
         db: db.clone(),
         name: name.clone(),
-        mark: alias.to_owned(),
+        mark: mark.to_owned(),
         only_unused: true,
     };
     run(ctx, netlink, Step::Ovs(step))?;
     let facts = ovsdb::facts(&mut Client::connect(db, &ctx.interrupt)?, name.as_str())?;
-    Ok::<_, Error>(facts.bridge.is_none())
+    Ok(facts.bridge.is_none())
 }

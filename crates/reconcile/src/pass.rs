@@ -47,7 +47,8 @@ pub fn compare(checker: &mut Checker<'_>, object: &dyn Object) -> Result<Diff> {
 pub fn reconcile(
     ctx: &Context,
     checker: &mut Checker<'_>,
-    (kind, object): (Kind, Box<dyn Object>),
+    kind: Kind,
+    object: Box<dyn Object>,
     repair: bool,
 ) -> Result<Finding> {
     ctx.interrupt.check()?;
@@ -141,9 +142,9 @@ pub fn check(
     let total = all.len();
     let mut checker = Checker::new(ctx);
     let mut findings = Vec::with_capacity(total);
-    for (nth, object) in all.into_iter().enumerate() {
+    for (nth, (kind, object)) in all.into_iter().enumerate() {
         progress(nth, total);
-        findings.push(reconcile(ctx, &mut checker, object, repair)?);
+        findings.push(reconcile(ctx, &mut checker, kind, object, repair)?);
     }
     // A port's bridge may be one that a tunnel or an attachment has made since.
     let mut repaired = findings.iter();

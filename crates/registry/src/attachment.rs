@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ends::{Home, PeerEnd, moved_mark};
 use crate::lease::Leasing;
-use crate::lifecycle::{self, Phase};
+use crate::lifecycle::Phase;
 use crate::on_nic::OnNic;
 use crate::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
 use crate::service::Backend;
@@ -425,11 +425,6 @@ impl AttachmentRecord {
 
     pub fn holds(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
         self.network.as_ref() == network && self.all_addresses().any(|own| own.ip() == ip)
-    }
-
-    /// Whether it was created in this boot from another host namespace, whose links are not visible here.
-    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> bool {
-        lifecycle::is_elsewhere((&self.boot_id, self.host_cookie), (boot_id, host_cookie))
     }
 
     /// The value this attachment needs a setting of the whole namespace to have: what the

@@ -184,7 +184,8 @@ impl Registry<'_> {
     /// If the record is not as the caller saw it, or the store fails.
     pub fn commit_compose(
         &self,
-        (before, after): (&ComposeRecord, &ComposeRecord),
+        before: &ComposeRecord,
+        after: &ComposeRecord,
         new: &[(AddressKey, String)],
         free: &[AddressKey],
     ) -> Result<bool> {

@@ -113,7 +113,7 @@ impl Entry {
     pub fn claim(&self, kv: &dyn Kv, claimant: &Claimant<'_>) -> Result<()> {
         let has_name = self.has_name(claimant)?;
         if let Some((pair, agent)) = of_other_boot(self.agent.as_ref(), claimant)
-            && runs(kv, (pair, agent), claimant)?
+            && runs(kv, pair, agent, claimant)?
         {
             return Err(Error::conflict(format!(
                 "host `{}` is running already, in another boot: this machine is a clone of it",
@@ -149,11 +149,7 @@ fn of_other_boot<'p>(
 
 /// Whether the agent of another boot runs; if not, its key goes. Its lease does not tell: it outlasts a
 /// power cut, and a store that starts again renews all leases. So the agent is asked to write its key anew.
-fn runs(
-    kv: &dyn Kv,
-    (pair, agent): (&KeyValue, AgentRecord),
-    claimant: &Claimant<'_>,
-) -> Result<bool> {
+fn runs(kv: &dyn Kv, pair: &KeyValue, agent: AgentRecord, claimant: &Claimant<'_>) -> Result<bool> {
     let when = |revision| Txn::when([Compare::mod_revision(pair.key.clone(), revision)]);
     let lease = kv.lease_time_to_live(pair.lease, false)?;
     let (mut asked, mut end) = (pair.mod_revision, Instant::now());

@@ -93,14 +93,4 @@ impl Lifecycle {
     pub fn is_beside(&self, other: &Self) -> bool {
         self.boot_id == other.boot_id && self.host_cookie == other.host_cookie
     }
-
-    pub fn is_elsewhere(&self, boot_id: &str, host_cookie: u64) -> bool {
-        is_elsewhere((&self.boot_id, self.host_cookie), (boot_id, host_cookie))
-    }
-}
-
-/// Whether something was made in another host namespace of this very boot, by boot id and cookie:
-/// its links cannot be seen from here.
-pub fn is_elsewhere(made: (&str, u64), now: (&str, u64)) -> bool {
-    made.1 != 0 && now.1 != 0 && made.0 == now.0 && made.1 != now.1
 }

@@ -242,7 +242,7 @@ impl Registry<'_> {
             let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
                 continue;
             };
-            let one = judged(record, (network, ip), entries);
+            let one = judged(record, network, ip, entries);
             let new = one.filter(|one| !all.contains(one));
             all.extend(new);
         }
@@ -267,7 +267,8 @@ impl Registry<'_> {
 /// The dispute about an attachment's address, given the entries for it on its segment.
 fn judged(
     record: &AttachmentRecord,
-    (network, ip): (&NetworkName, IpAddr),
+    network: &NetworkName,
+    ip: IpAddr,
     entries: Vec<AddressRecord>,
 ) -> Option<Disputed> {
     let mut holders: Vec<AddressRecord> = Vec::new();

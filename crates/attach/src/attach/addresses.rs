@@ -95,7 +95,7 @@ pub fn wanted_addresses(
         None
     } else {
         let vlan = request.port_vlan();
-        neighbours::asked_by(ctx, &mut site.host, (request.nic_mode(), vlan.as_ref()), on)?
+        neighbours::asked_by(ctx, &mut site.host, request.nic_mode(), vlan.as_ref(), on)?
     };
     let wanted = Wanted {
         ips: &ips,

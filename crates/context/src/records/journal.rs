@@ -216,7 +216,8 @@ impl Journal {
     pub fn append(
         &self,
         header: &Header,
-        (revision, position): (Revision, Revision),
+        revision: Revision,
+        position: Revision,
         ops: &[Op],
     ) -> Result<()> {
         let mut text = Vec::new();

@@ -245,12 +245,14 @@ impl LossDetector {
         let answer = run()?;
         // A full transaction has no room for the mark.
         let is_marked = self.header.prefix.is_none() || txn.success.len() < MAX_TXN_OPS;
-        let at = (answer.revision, if is_marked { answer.revision } else { 0 });
+        let revision = answer.revision;
+        let position = if is_marked { revision } else { 0 };
+        let (journal, header) = (&self.journal, &self.header);
         if answer.succeeded
-            && let Err(error) = self.journal.append(&self.header, at, &txn.success)
+            && let Err(error) = journal.append(header, revision, position, &txn.success)
         {
             tracing::info!(%error, "the journal lacks a change, and begins anew");
-            self.journal.discard();
+            journal.discard();
         }
         Ok(answer)
     }

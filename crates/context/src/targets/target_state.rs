@@ -143,7 +143,7 @@ pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> 
 
 /// Refuses a record from another host network namespace, whose target may look gone from here.
 pub fn refuse_elsewhere(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if !record.is_elsewhere(ctx.boot_id()?, ctx.host_cookie) {
+    if !ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
         return Ok(());
     }
     let Owner { target, ifname, .. } = &record.owner;

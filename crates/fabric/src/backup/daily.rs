@@ -32,9 +32,11 @@ impl Daily {
     /// Makes today's backup, unless it exists.
     pub fn keep(
         &mut self,
-        (admin, etcd): (&Admin, Option<&Remote>),
+        admin: &Admin,
+        etcd: Option<&Remote>,
         state_dir: &Path,
-        (own, hosts): (&Membership, &Hosts),
+        own: &Membership,
+        hosts: &Hosts,
     ) -> Result<()> {
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
         let state = Hex32::digest(&encode(&(keys, ca::trusted(state_dir)?))?).to_string();

@@ -417,15 +417,8 @@ impl<'a> Stage<'a> {
     }
 
     /// Takes a new host into the fabric, as `init` does.
-    fn enter(
-        &self,
-        Prepared {
-            own,
-            wireguard,
-            brought,
-            ..
-        }: &Prepared,
-    ) -> Result<Entered> {
+    fn enter(&self, prepared: &Prepared) -> Result<Entered> {
+        let Prepared { own, wireguard, .. } = prepared;
         let (host, state_dir) = (self.host, self.host.state_dir());
         let work = || {
             let setup = host.setup()?;
@@ -444,7 +437,7 @@ impl<'a> Stage<'a> {
                 member::set_aside(state_dir)?;
                 self.move_member(File::Member)?;
             }
-            host.switch(own, setup)
+            host.switch(own, setup, prepared.brought)
         };
         let failed = |error: Error| {
             // Other hosts may follow the new store already, so it must stay.
@@ -457,13 +450,7 @@ impl<'a> Stage<'a> {
                 host.undone(error, Ok(()))
             }
         };
-        let (ctx, has_units) = work().map_err(failed)?;
-        Ok(Entered {
-            ctx,
-            is_new: true,
-            brought: *brought,
-            has_units,
-        })
+        work().map_err(failed)
     }
 }
 

@@ -105,7 +105,7 @@ fn ask(
     let mut channel = Channel::open(to, &wire::identity(stage).ok()?).ok()?;
     let (chain, trusted) = (channel.chain(), pki::der(&ca.certificate).ok()?);
     let (certificate, issuers) = chain.split_first()?;
-    pki::verify_through((certificate, issuers), &trusted, now(), None).ok()?;
+    pki::verify(certificate, issuers, &trusted, now(), None).ok()?;
     if issuers.first() != Some(&trusted) {
         return Some(Err(replaced_ca()));
     }
@@ -210,7 +210,8 @@ impl Admin {
     /// proof is a certificate that the CA issued between the backup and the restore.
     pub(crate) fn readmit(
         &self,
-        (chain, ca): (&Chain, &str),
+        chain: &Chain,
+        ca: &str,
         name: &str,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {

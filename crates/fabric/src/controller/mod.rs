@@ -213,7 +213,7 @@ impl Controller {
             }
         }
         self.seeker
-            .ask(&self.state_dir, own, (&all, live.is_empty()), wait);
+            .ask(&self.state_dir, own, &all, live.is_empty(), wait);
     }
 
     fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
@@ -303,7 +303,7 @@ impl Controller {
             .hearing
             .update(&self.state_dir, own, &self.hosts, &vtep)?;
         self.publisher
-            .publish(&cache, (own, member_fails, &hears), &vtep)?;
+            .publish(&cache, own, member_fails, &hears, &vtep)?;
         let pause = self.follow_role(own, &node, &cache)?;
         // The report of a failure ends by time.
         Ok(if member_fails {
@@ -424,19 +424,16 @@ impl Controller {
         }
         let live = live.filter(|live| manage::acts(&own.name, &self.hosts, live));
         let is_busy = match live {
-            Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
+            Some(live) => self.timers.act(&admin, &state_dir, &own.name, &live)?,
             None => {
                 self.timers.pause();
                 false
             }
         };
         // A backup waits until the voters have settled.
-        let store = (&admin, admin::remote(&state_dir, own, self.etcd.as_ref())?);
-        let kept = (!is_busy).then(|| {
-            self.daily
-                .keep((store.0, Some(&store.1)), &state_dir, (own, &self.hosts))
-        });
-        if let Some(Err(error)) = kept {
+        let remote = admin::remote(&state_dir, own, self.etcd.as_ref())?;
+        let (etcd, daily) = (Some(&remote), &mut self.daily);
+        if !is_busy && let Err(error) = daily.keep(&admin, etcd, &state_dir, own, &self.hosts) {
             tracing::warn!("cannot create the daily backup: {error}");
         }
         self.admin = Some(admin);

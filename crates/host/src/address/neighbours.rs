@@ -167,14 +167,15 @@ pub(super) fn check(ctx: &Context, wanted: &Wanted<'_>) -> Result<()> {
 pub fn check_again(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (record, on): (&AttachmentRecord, &AttachPoint),
+    record: &AttachmentRecord,
+    on: &AttachPoint,
     ips: impl Iterator<Item = IpAddr>,
 ) -> Result<()> {
     let mut ips = ips.peekable();
     if record.leasing.unprobed || ips.peek().is_none() {
         return Ok(());
     }
-    let Some((link, mac)) = asked_by(ctx, host, (record.mode(), record.vlan.as_ref()), on)? else {
+    let Some((link, mac)) = asked_by(ctx, host, record.mode(), record.vlan.as_ref(), on)? else {
         return Ok(());
     };
     for ip in ips {
@@ -203,7 +204,8 @@ fn in_use(ip: IpAddr, holder: Mac, link: &Link) -> Error {
 pub fn asked_by<'l>(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (mode, vlan): (Option<NicMode>, Option<&PortVlan>),
+    mode: Option<NicMode>,
+    vlan: Option<&PortVlan>,
     on: &'l AttachPoint,
 ) -> Result<Option<(&'l Link, Mac)>> {
     let link = match on {

@@ -14,7 +14,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 /// [`super::admit`] for a link of this host. `ports` are the interfaces that are about to join it.
 pub fn admit(
     ctx: &Context,
-    (link, stage): (&HostLink, Stage),
+    link: &HostLink,
+    stage: Stage,
     ips: &[IpAddr],
     ports: &[IfName],
 ) -> Result<()> {
@@ -46,7 +47,7 @@ pub fn admit_listed(ctx: &Context, listed: &[HostAddress], stage: Stage) -> Resu
         return Ok(());
     };
     let ips: Vec<_> = listed.iter().map(|one| one.ip).collect();
-    admit(ctx, (holder, stage), &ips, &[])
+    admit(ctx, holder, stage, &ips, &[])
 }
 
 /// The links behind which a machine may have one of the addresses. Another host's entry for one is

@@ -43,7 +43,7 @@ pub(super) fn new(ctx: &Context, wanted: &NewBridge, steps: &[Step]) -> Result<V
 
 pub(super) fn admit(ctx: &Context, bridge: &NewBridge, ips: &[IpAddr], stage: Stage) -> Result<()> {
     let link = HostLink::new(&ctx.host, Role::Bridge, &bridge.name);
-    of_link::admit(ctx, (&link, stage), ips, &bridge.ports)
+    of_link::admit(ctx, &link, stage, ips, &bridge.ports)
 }
 
 /// A bridge's addresses, except those of link scope; none if it is missing.

@@ -17,11 +17,11 @@ use netpipe_sys::netlink::NetlinkSocket;
 pub fn turn_on(
     netlink: &mut NetlinkSocket,
     name: &IfName,
-    found: Option<(&Link, &[Link])>,
+    link: Option<&Link>,
+    ports: &[Link],
     protocol: Option<VlanProtocol>,
     set: Option<u32>,
 ) -> Result<Vec<Step>> {
-    let link = found.map(|(link, _)| link);
     if link.is_some_and(|link| link.vlan_filtering) {
         return Ok(Vec::new());
     }
@@ -35,7 +35,7 @@ pub fn turn_on(
         }));
     }
     // On a kernel without VLAN filtering, the step itself reports the error.
-    if let Some((link, ports)) = found.filter(|(link, _)| link.knows_vlans) {
+    if let Some(link) = link.filter(|link| link.knows_vlans) {
         let members = members(netlink)?;
         nobody_is_cut_off(link, ports, &members, set)?;
     }

@@ -181,22 +181,20 @@ pub(crate) fn add_steps(
     steps.extend(furnish(wanted, held, is_up));
     // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = wanted.vlans {
-        let found = existing.map(|found| (&found.link, found.ports.as_slice()));
-        steps.extend(filtering::turn_on(
+        let link = existing.map(|found| &found.link);
+        let ports = existing.map_or(&[][..], |found| &found.ports);
+        let on = filtering::turn_on(
             &mut netlink,
             &wanted.name,
-            found,
+            link,
+            ports,
             Some(protocol),
             None,
-        )?);
+        );
+        steps.extend(on?);
     }
     for port in &wanted.ports {
-        steps.extend(port_step(
-            ctx,
-            &mut netlink,
-            (existing, &wanted.name),
-            port,
-        )?);
+        steps.extend(port_step(ctx, &mut netlink, existing, &wanted.name, port)?);
     }
     // The mark comes last, so a bridge without it is recognised as left by a crash.
     let before = existing
@@ -224,7 +222,7 @@ fn beginning(
     match existing {
         Some(found) => {
             let is_newborn = plan::is_unfinished(&found.link, Some(ctx.store_id()?));
-            check_equal(found, wanted, (mac, is_newborn))?;
+            check_equal(found, wanted, mac, is_newborn)?;
         }
         None => steps.push(Step::AddBridge {
             name: wanted.name.clone(),
@@ -261,7 +259,8 @@ fn beginning(
 fn port_step(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    (bridge, name): (Option<&LinuxBridge>, &IfName),
+    bridge: Option<&LinuxBridge>,
+    name: &IfName,
     port: &IfName,
 ) -> Result<Option<Step>> {
     let found = links::there(netlink, port)?;
@@ -279,11 +278,7 @@ fn port_step(
 /// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
 /// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
 /// (`is_newborn`).
-fn check_equal(
-    found: &LinuxBridge,
-    wanted: &NewBridge,
-    (mac, is_newborn): (Mac, bool),
-) -> Result<()> {
+fn check_equal(found: &LinuxBridge, wanted: &NewBridge, mac: Mac, is_newborn: bool) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
     let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;

@@ -81,7 +81,7 @@ pub(crate) fn add_steps(
     steps.extend(furnish(wanted, held, link.is_some_and(|link| link.up)));
     let mut netlink = ctx.host_netlink()?;
     for port in &wanted.ports {
-        if is_new_port(ctx, (&mut netlink, &mut client), name, port)? {
+        if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
             let port = ovsdb::NewPort {
                 bridge: name.clone(),
                 name: port.clone(),
@@ -100,7 +100,8 @@ pub(crate) fn add_steps(
 /// Whether a link still has to be added to the bridge.
 fn is_new_port(
     ctx: &Context,
-    (netlink, client): (&mut NetlinkSocket, &mut Client),
+    netlink: &mut NetlinkSocket,
+    client: &mut Client,
     name: &IfName,
     port: &IfName,
 ) -> Result<bool> {

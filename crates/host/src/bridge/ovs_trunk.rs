@@ -17,7 +17,8 @@ pub(super) enum Wanted {
 /// Succeeds if the port is as the request wants it, and otherwise names the command that makes it so.
 pub(super) fn confirm(
     ctx: &Context,
-    (bridge, port): (&IfName, &IfName),
+    bridge: &IfName,
+    port: &IfName,
     vlans: &VlanSet,
     wanted: Wanted,
 ) -> Result<()> {

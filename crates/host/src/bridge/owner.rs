@@ -9,7 +9,6 @@ use netpipe_context::{Context, links};
 use netpipe_exec::fault;
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
 use netpipe_registry::keys;
-use netpipe_registry::lifecycle::is_elsewhere;
 use netpipe_spec::IfName;
 
 /// Records an object's topology, then creates it; removes the record if that fails. An existing
@@ -22,7 +21,7 @@ pub fn made_for<T>(
 ) -> Result<T> {
     let before = of(ctx, name)?;
     let record = noted(ctx, name, is_new, before.as_ref());
-    recorded(ctx, (before, record), make)
+    recorded(ctx, before.as_ref(), &record, make)
 }
 
 /// Records a bridge's options, then creates it. For an existing bridge they are merged with the
@@ -40,7 +39,7 @@ pub fn made_as<T>(
         Some(earlier) => earlier.and(asked),
         None => asked,
     });
-    recorded(ctx, (before, record), make)
+    recorded(ctx, before.as_ref(), &record, make)
 }
 
 /// Drops addresses from a bridge's record, then removes them; restores the record if that fails.
@@ -55,7 +54,7 @@ pub fn without_addresses(
     if let Some(made) = &mut record.made {
         made.addresses.retain(|ip| !leaving.contains(ip));
     }
-    recorded(ctx, (before, record), remove)
+    recorded(ctx, before.as_ref(), &record, remove)
 }
 
 fn noted(
@@ -93,18 +92,19 @@ fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
 /// Writes the record and runs `make`; restores the previous record if that fails.
 fn recorded<T>(
     ctx: &Context,
-    (before, record): (Option<BridgeRecord>, BridgeRecord),
+    before: Option<&BridgeRecord>,
+    record: &BridgeRecord,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let says_something = record.topology.is_some() || record.made.is_some();
-    if !says_something || before.as_ref() == Some(&record) {
+    if !says_something || before == Some(record) {
         return make();
     }
     let registry = ctx.registry()?;
-    registry.replace(before.as_ref(), &record)?;
+    registry.replace(before, record)?;
     let made = fault::point("the record").and_then(|()| make());
     if made.is_err() {
-        registry.restore(&record, before.as_ref())?;
+        registry.restore(record, before)?;
     }
     made
 }
@@ -157,14 +157,13 @@ pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
 /// of Compose's, which would come before all others: any process that changes such a record
 /// meanwhile has looked at the bridge.
 pub fn renew_claims(ctx: &Context, name: &IfName) -> Result<()> {
-    let here = (ctx.boot_id()?, ctx.host_cookie);
     for record in ctx.registry()?.each_compose()?.into_iter().flatten() {
         let mut after = record.clone();
         let claim = after.bridge.as_mut();
         let Some(claim) = claim.filter(|claim| claim.made && claim.name == *name) else {
             continue;
         };
-        if is_elsewhere((&record.boot_id, record.host_cookie), here) {
+        if ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
             continue;
         }
         // The claim of an Open vSwitch bridge has no index.
@@ -173,7 +172,7 @@ pub fn renew_claims(ctx: &Context, name: &IfName) -> Result<()> {
         {
             claim.index = link.index;
         }
-        (after.boot_id, after.host_cookie) = (here.0.to_owned(), here.1);
+        (after.boot_id, after.host_cookie) = (ctx.boot_id()?.to_owned(), ctx.host_cookie);
         if let Err(error) = ctx.registry()?.swap(&record, &after) {
             tracing::info!(%error, service = record.name(), "its record was changed meanwhile");
         }

@@ -6,6 +6,7 @@ use super::addresses::added_by;
 use super::host_bridge::own_mac;
 use super::{NewBridge, add_steps, ovs_bridge, owner, port};
 use crate::address::of_link::{self, Stage};
+use crate::lifecycle::refuse_made_elsewhere;
 use crate::{bridge, subnets};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::messages::{commands, not_so};
@@ -14,7 +15,6 @@ use netpipe_context::{Context, links};
 use netpipe_plan::{LanStep, OvsStep, Side, Step};
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
 use netpipe_registry::host_address::{HostLink, Role};
-use netpipe_registry::lifecycle::is_elsewhere;
 use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge};
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -79,7 +79,7 @@ impl Lack {
     /// Leaves out the addresses that somebody else uses by now; the rest is still restored.
     fn leave_taken(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
         let link = HostLink::new(&ctx.host, Role::Bridge, name);
-        let admit = |ips: &[IpAddr]| of_link::admit(ctx, (&link, Stage::Restoring), ips, &[]);
+        let admit = |ips: &[IpAddr]| of_link::admit(ctx, &link, Stage::Restoring, ips, &[]);
         let ips: Vec<_> = self.steps.iter().filter_map(added_by).collect();
         // All at once, so that they share one probe.
         if admit(&ips).is_ok() {
@@ -124,13 +124,7 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
             lost: Vec::new(),
         });
     };
-    let made_in = (made.boot_id.as_str(), made.host_cookie);
-    if is_elsewhere(made_in, (ctx.boot_id()?, ctx.host_cookie)) {
-        return Err(
-            Error::failed("it was created in another network namespace of this boot")
-                .hint("run netpipe there, or pass another --state-dir here"),
-        );
-    }
+    refuse_made_elsewhere(ctx, &made.boot_id, made.host_cookie)?;
     let mut wanted = NewBridge {
         name: name.clone(),
         addresses: made.addresses.clone(),

@@ -87,8 +87,8 @@ fn steps(
             Way::Add => ovs_trunk::Wanted::Tagged,
             Way::Del => ovs_trunk::Wanted::Absent,
         };
-        let place = (&wanted.bridge, &wanted.port);
-        return ovs_trunk::confirm(ctx, place, &wanted.vlans, how).map(|()| Vec::new());
+        ovs_trunk::confirm(ctx, &wanted.bridge, &wanted.port, &wanted.vlans, how)?;
+        return Ok(Vec::new());
     }
     let bridge = find_bridge(ctx, &wanted.bridge)?;
     may_change(&bridge)?;
@@ -114,8 +114,8 @@ fn steps(
         }));
     }
     if way == Way::Add {
-        let found = Some((&bridge.link, bridge.ports.as_slice()));
-        match filtering::turn_on(netlink, &wanted.bridge, found, None, Some(port.index)) {
+        let (link, ports) = (Some(&bridge.link), &bridge.ports);
+        match filtering::turn_on(netlink, &wanted.bridge, link, ports, None, Some(port.index)) {
             Ok(more) => steps.extend(more),
             // Only warn: this command is how users fix the ports that would be cut off, one by one.
             Err(error) => ctx.warn(format!("VLAN filtering stays off: {error}")),

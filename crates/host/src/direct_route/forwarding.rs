@@ -28,8 +28,20 @@ pub struct Forwarding<'a> {
     pub get: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// The interface by which a route leaves, and the values that it has saved.
-pub type Route<'a> = (&'a str, &'a [Sysctl]);
+/// What forwarding depends on in a route.
+#[derive(Clone, Copy)]
+pub struct ForwardedRoute<'a> {
+    /// The interface by which the route leaves.
+    pub uplink: &'a str,
+    /// The sysctls as they were before the first route.
+    pub saved: &'a [Sysctl],
+}
+
+impl<'a> ForwardedRoute<'a> {
+    pub fn new(uplink: &'a str, saved: &'a [Sysctl]) -> Self {
+        Self { uplink, saved }
+    }
+}
 
 fn write(key: &str, value: &str, before: &str) -> Step {
     Step::set(Side::Host, Sysctl::new(key, value), before)
@@ -103,7 +115,8 @@ impl Forwarding<'_> {
 
     /// The interfaces that have to forward for a route. Whoever has set the global switch has
     /// decided about those that are not netpipe's.
-    fn needed<'s>(&'s self, (uplink, saved): Route<'s>) -> BTreeSet<&'s str> {
+    fn needed<'s>(&'s self, route: ForwardedRoute<'s>) -> BTreeSet<&'s str> {
+        let ForwardedRoute { uplink, saved } = route;
         let by_index = |index| self.links.iter().find(|one| Some(one.index) == index);
         let may_route = |link: &Link| match by_index(link.master) {
             // The uplink may return the host's addresses to its port.
@@ -158,14 +171,14 @@ impl Forwarding<'_> {
     }
 
     /// The step that a link of netpipe's lacks to forward for a route.
-    pub fn turn_on_at(&self, route: Route<'_>, link: &str) -> Option<Step> {
+    pub fn turn_on_at(&self, route: ForwardedRoute<'_>, link: &str) -> Option<Step> {
         let is_needed = !(self.ipv6 && self.is_global()) && self.needed(route).contains(link);
         let step = self.change(&link_key(self.ipv6, link), "1");
         step.filter(|_| is_needed)
     }
 
     /// The steps that make the host forward between a route's uplink and its containers.
-    pub fn turn_on(&self, route: Route<'_>) -> Vec<Step> {
+    pub fn turn_on(&self, route: ForwardedRoute<'_>) -> Vec<Step> {
         if self.ipv6 && self.is_global() {
             return Vec::new();
         }
@@ -201,8 +214,8 @@ impl Forwarding<'_> {
     }
 
     /// The switches of single links that a route needs, each with whether it found it off.
-    pub fn switches(&self, route: Route<'_>) -> Vec<(String, bool)> {
-        let is_off = |name| !self.is_global() && !self.was_on(route.1, name);
+    pub fn switches(&self, route: ForwardedRoute<'_>) -> Vec<(String, bool)> {
+        let is_off = |name| !self.is_global() && !self.was_on(route.saved, name);
         let names = self.needed(route).into_iter();
         names
             .map(|name| (link_key(self.ipv6, name), is_off(name)))
@@ -210,8 +223,8 @@ impl Forwarding<'_> {
     }
 
     /// The steps that follow the removal of a route. `others` are the routes that stay.
-    pub fn turn_off(&self, route: Route<'_>, others: &[Route<'_>]) -> Vec<Step> {
-        let (_, saved) = route;
+    pub fn turn_off(&self, route: ForwardedRoute<'_>, others: &[ForwardedRoute<'_>]) -> Vec<Step> {
+        let saved = route.saved;
         if self.saved_global(saved) == Some("0") {
             return match others.is_empty() && !self.is_needed_by_engine() {
                 true => self.restore(saved),
@@ -265,6 +278,11 @@ mod tests {
     use super::*;
     use netpipe_spec::MARK;
 
+    const ETH0: ForwardedRoute<'_> = ForwardedRoute {
+        uplink: "eth0",
+        saved: &[],
+    };
+
     /// Runs `decide` on a host with two NICs and a bridge. Its sysctls are 0, except those in `on`.
     fn written(
         (ipv6, is_recent): (bool, bool),
@@ -301,7 +319,7 @@ mod tests {
     #[test]
     fn only_the_uplink_and_the_bridges_forward() {
         assert_eq!(
-            written((false, true), &[], |host| host.turn_on(("eth0", &[]))),
+            written((false, true), &[], |host| host.turn_on(ETH0)),
             "br0/forwarding=1 eth0/forwarding=1"
         );
     }
@@ -312,7 +330,7 @@ mod tests {
             written(
                 (true, false),
                 &["eth0/accept_ra", "br0/forwarding"],
-                |host| host.turn_on(("eth0", &[]))
+                |host| host.turn_on(ETH0)
             ),
             "eth0/accept_ra=2 all/forwarding=1 eth0/forwarding=0 eth1/forwarding=0 \
              default/forwarding=0 eth0/accept_ra=1"
@@ -323,15 +341,14 @@ mod tests {
     fn forwarding_stays_for_whoever_else_needs_it() {
         let saved = [("eth0", "0"), ("eth1", "0"), ("br0", "1"), (DEFAULT, "0")];
         let saved = saved.map(|(name, value)| Sysctl::new(link_key(false, name), value));
-        let off = |on: &[&str], others: &[Route<'_>]| {
-            written((false, true), on, |host| {
-                host.turn_off(("eth0", &saved), others)
-            })
+        let by = |uplink| ForwardedRoute::new(uplink, &saved);
+        let off = |on: &[&str], others: &[ForwardedRoute<'_>]| {
+            written((false, true), on, |host| host.turn_off(by("eth0"), others))
         };
         let all = ["/forwarding"];
         assert_eq!(off(&all, &[]), "eth0/forwarding=0");
-        assert_eq!(off(&all, &[("eth1", &saved)]), "eth0/forwarding=0");
-        assert_eq!(off(&all, &[("eth0", &saved)]), "");
+        assert_eq!(off(&all, &[by("eth1")]), "eth0/forwarding=0");
+        assert_eq!(off(&all, &[by("eth0")]), "");
         assert_eq!(off(&["/forwarding", "ip_forward"], &[]), "");
     }
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use facts::Facts;
+use forwarding::ForwardedRoute;
 use ipnetwork::IpNetwork;
 
 use crate::lent::Lent;
@@ -79,7 +80,7 @@ fn anew(
     let mut record = facts::record(ctx, request, &facts)?;
     record.lifecycle.restoring = earlier.is_some();
     let steps = make(&record, &facts)?;
-    install(ctx, netlink, (earlier, &record), &steps)
+    install(ctx, netlink, earlier, &record, &steps)
 }
 
 fn same(request: &Request, known: &DirectRouteRecord) -> Result<()> {
@@ -116,7 +117,7 @@ fn make(record: &DirectRouteRecord, facts: &Facts) -> Result<Vec<Step>> {
     let dev = facts.dev_of(record)?;
     let mut steps = facts
         .forwarding(record.subnet)
-        .turn_on((dev.as_str(), &record.saved));
+        .turn_on(ForwardedRoute::new(dev.as_str(), &record.saved));
     if record.firewall {
         let missing = firewall::missing_for_route(Subnet::new(record.subnet)?)?;
         let step = (!missing.is_empty()).then_some(LanStep::AddRules(missing));
@@ -140,7 +141,7 @@ pub fn admit(ctx: &Context, link: &IfName) {
         let mut netlink = ctx.host_netlink()?;
         let facts = Facts::read(ctx, &mut netlink)?;
         for record in readable(ctx)? {
-            let route = (record.dev.as_str(), record.saved.as_slice());
+            let route = ForwardedRoute::new(record.dev.as_str(), &record.saved);
             let step = facts
                 .forwarding(record.subnet)
                 .turn_on_at(route, link.as_str());
@@ -182,14 +183,13 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
     };
     let others = records(ctx)?.into_iter().filter(is_other);
     let others: Vec<_> = others.map(|other| (uplink(&other), other.saved)).collect();
-    let others: Vec<_> = others
-        .iter()
-        .map(|(dev, saved)| (dev.as_str(), saved.as_slice()))
-        .collect();
+    let others = others.iter();
+    let others = Vec::from_iter(others.map(|(dev, saved)| ForwardedRoute::new(dev, saved)));
     let forwarding = facts.forwarding(record.subnet);
-    let mut off = forwarding.turn_off((&uplink(record), &record.saved), &others);
+    let off_at = |dev: &str| forwarding.turn_off(ForwardedRoute::new(dev, &record.saved), &others);
+    let mut off = off_at(&uplink(record));
     // The route may have moved since it was added.
-    let first = forwarding.turn_off((record.dev.as_str(), &record.saved), &others);
+    let first = off_at(record.dev.as_str());
     off.retain(|step| !first.contains(step));
     let lent = Lent::read(ctx)?.unwrap_or_default();
     let is_nats = |step: &Step| {
@@ -299,7 +299,7 @@ pub fn switches(ctx: &Context) -> Result<BTreeMap<String, bool>> {
         all.extend(
             facts
                 .forwarding(route.subnet)
-                .switches((dev.as_str(), &route.saved)),
+                .switches(ForwardedRoute::new(dev.as_str(), &route.saved)),
         );
     }
     Ok(all)

@@ -23,7 +23,7 @@ pub struct Plan {
     /// The host with the settings that it will have.
     pub ctx: Context,
     pub steps: Vec<Step>,
-    places: Places,
+    pub places: Places,
     is_undo: bool,
     pub has_member: bool,
     /// Whether there are networks, for which Podman may need files.

@@ -176,7 +176,7 @@ fn check_vlans(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<()> {
     let ports = link::ports(netlink, bridge.index)
         .or_failed(|| format!("cannot look up the ports of `{name}`"))?;
     // Plan the change now, because it is refused if a port would be cut off.
-    filtering::turn_on(netlink, &name.parse()?, Some((bridge, &ports)), None, None).map(drop)
+    filtering::turn_on(netlink, &name.parse()?, Some(bridge), &ports, None, None).map(drop)
 }
 
 fn check_mtu(spec: &TunnelSpec, below: &Underlay, mtu: u32) -> Result<()> {

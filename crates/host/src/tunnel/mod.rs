@@ -144,7 +144,7 @@ fn install(
     steps: &[Step],
     pending: &TunnelRecord,
 ) -> Result<TunnelRecord> {
-    lifecycle::install(ctx, netlink, (None, pending), steps)
+    lifecycle::install(ctx, netlink, None, pending, steps)
         .map_err(|error| holder::name(ctx, pending, error))
 }
 

@@ -58,7 +58,7 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
         // If the link is missing, only the record changes; a repair creates the link with its
         // peers.
         let lacks = have.tunnel.is_some() && !have.peers.contains(&host);
-        change(ctx, &mut netlink, (&record, &after), lacks.then_some(&step))
+        change(ctx, &mut netlink, &record, &after, lacks.then_some(&step))
     })
 }
 
@@ -84,7 +84,7 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
             let name = name.clone();
             let step = Step::Tunnel(TunnelStep::DelPeer { name, host });
             let has = have.peers.contains(&host);
-            change(ctx, &mut netlink, (&record, &after), has.then_some(&step))
+            change(ctx, &mut netlink, &record, &after, has.then_some(&step))
         },
     )
 }
@@ -152,7 +152,8 @@ fn check(netlink: &mut NetlinkSocket, record: &TunnelRecord, host: IpAddr) -> Re
 fn change(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    (before, after): (&TunnelRecord, &TunnelRecord),
+    before: &TunnelRecord,
+    after: &TunnelRecord,
     step: Option<&Step>,
 ) -> Result<bool> {
     let registry = ctx.registry()?;

@@ -83,8 +83,8 @@ impl Add<'_> {
         let done = self
             .create_fabric(&requirements, &mut baseline)
             .and_then(|()| {
-                for (destination, host) in self.destinations.iter().zip(hosts) {
-                    let added = self.add(destination, host);
+                for (destination, (session, method)) in self.destinations.iter().zip(hosts) {
+                    let added = self.add(destination, session, method);
                     report.hosts.push(added.map_err(cannot(destination))?);
                 }
                 Ok(())
@@ -181,7 +181,12 @@ impl Add<'_> {
         Ok(())
     }
 
-    fn add(&self, destination: &Destination, (mut session, method): Checked) -> Result<Added> {
+    fn add(
+        &self,
+        destination: &Destination,
+        mut session: Session,
+        method: Option<Method>,
+    ) -> Result<Added> {
         self.interrupt.check()?;
         let name = session.facts.name.clone();
         let (address, version, action) = match method {
@@ -191,7 +196,7 @@ impl Add<'_> {
                 Action::Added,
             ),
             None => {
-                let address = self.health().wait((TIMEOUT, Duration::ZERO), |ctx| {
+                let address = self.health().wait(TIMEOUT, Duration::ZERO, |ctx| {
                     let found = Hosts::read(ctx.records.kv()?)?.0.remove(&name);
                     let gone = || Error::failed("it has just left the fabric");
                     found.map(|(_, vtep)| vtep.address).ok_or_else(gone)
@@ -218,7 +223,7 @@ impl Add<'_> {
         let (health, name) = (self.health(), session.facts.name.clone());
         // The previous host's join may still be changing the voters.
         let _ = health.settled();
-        let token = health.wait((TIMEOUT, Duration::ZERO), |ctx| {
+        let token = health.wait(TIMEOUT, Duration::ZERO, |ctx| {
             Admin::for_command(ctx, ACTION)?.token(TOKEN_LIFETIME, Some(1))
         })?;
         let request = Request::Install {
@@ -256,7 +261,7 @@ impl Add<'_> {
     /// Revokes a token, and removes the host that has used it, unless that host has left.
     fn withdraw(&self, token: &Token, name: &str) -> Result<()> {
         let (options, interrupt) = (self.options, &Interrupt::default());
-        Health { options, interrupt }.wait((TIMEOUT, Duration::ZERO), |ctx| {
+        Health { options, interrupt }.wait(TIMEOUT, Duration::ZERO, |ctx| {
             let admin = Admin::for_command(ctx, ACTION)?;
             if admin.tokens()?.iter().any(|(id, _)| *id == token.id()) {
                 return admin.revoke_token(token.id());

@@ -74,7 +74,7 @@ impl Health<'_> {
     /// The state of the fabric once it has all its voters and no fault for the time `steady`, or else after a timeout.
     /// A third host causes two promotions, which start after its join and restart every agent.
     pub fn calm(&self, steady: Duration) -> Result<Status> {
-        let calm = self.wait((PROMOTIONS, steady), |ctx| {
+        let calm = self.wait(PROMOTIONS, steady, |ctx| {
             let found = look(ctx)?;
             let voters = found
                 .hosts
@@ -97,7 +97,8 @@ impl Health<'_> {
     /// Repeats `look` until it has succeeded for the time `steady`. Returns its last error after the timeout.
     pub fn wait<T>(
         &self,
-        (timeout, steady): (Duration, Duration),
+        timeout: Duration,
+        steady: Duration,
         look: impl Fn(&Context) -> Result<T>,
     ) -> Result<T> {
         let (end, mut since) = (Instant::now() + timeout, None);
@@ -116,7 +117,7 @@ impl Health<'_> {
 
     /// Waits until a new host's agent runs and packets reach the host. Returns its address.
     pub fn await_joined(&self, name: &str, timeout: Duration) -> Result<std::net::IpAddr> {
-        self.wait((timeout, Duration::ZERO), |ctx| {
+        self.wait(timeout, Duration::ZERO, |ctx| {
             let found = look(ctx)?;
             let host = found.hosts.iter().find(|host| host.name == name);
             let host =
@@ -133,7 +134,7 @@ impl Health<'_> {
 
     /// Waits until a host's agent has this version, and the whole fabric has no fault.
     pub fn await_upgraded(&self, name: &str, timeout: Duration) -> Result<()> {
-        let healthy = self.wait((timeout, STEADY), |ctx| {
+        let healthy = self.wait(timeout, STEADY, |ctx| {
             if let Some(fault) = look(ctx)?.faults.first() {
                 return Err(error_of(fault));
             }

@@ -20,9 +20,9 @@ use netpipe_context::messages::while_doing;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{host_bridge, ovs_bridge, ovs_owner};
 use netpipe_registry::compose::{AddressKey, BridgeClaim, ComposeRecord};
+use netpipe_registry::keys;
 use netpipe_registry::record::{OWN_BRIDGE, State};
 use netpipe_registry::single::Single as _;
-use netpipe_registry::{keys, lifecycle};
 use netpipe_spec::{ComposeName, IfName, Segment};
 use netpipe_sys::lock::{self, Lock};
 
@@ -128,7 +128,7 @@ pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
     let Some(record) = ctx.registry()?.single::<ComposeRecord>(&seen.key())? else {
         return Ok(false);
     };
-    if !record.is_unfinished() || is_elsewhere(ctx, &record)? {
+    if !record.is_unfinished() || ctx.is_elsewhere(&record.boot_id, record.host_cookie)? {
         return Ok(false);
     }
     let left = down::leaving(ctx, &record)?;
@@ -146,21 +146,12 @@ fn known(
     service: &ComposeName,
 ) -> Result<Option<ComposeRecord>> {
     match find(ctx, project, service)? {
-        Some(record) if is_elsewhere(ctx, &record)? => Err(Error::conflict(
-            "it is up in another network namespace of this host",
-        )
-        .hint("take it down from there: `docker compose down`")),
+        Some(record) if ctx.is_elsewhere(&record.boot_id, record.host_cookie)? => Err(
+            Error::conflict("it is up in another network namespace of this host")
+                .hint("take it down from there: `docker compose down`"),
+        ),
         known => Ok(known),
     }
-}
-
-/// Whether the record was created in this boot, but in another network namespace.
-fn is_elsewhere(ctx: &Context, record: &ComposeRecord) -> Result<bool> {
-    let made_in = (record.boot_id.as_str(), record.host_cookie);
-    Ok(lifecycle::is_elsewhere(
-        made_in,
-        (ctx.boot_id()?, ctx.host_cookie),
-    ))
 }
 
 #[derive(Debug)]

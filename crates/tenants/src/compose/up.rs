@@ -320,7 +320,7 @@ impl Work<'_> {
                 Some((name, spec)) => Chosen::of(self.ctx, &done, (name, spec), wanted)?,
                 None => Chosen::default(),
             };
-            if registry.commit_compose((&self.stored, &done), &chosen.new, &chosen.free)? {
+            if registry.commit_compose(&self.stored, &done, &chosen.new, &chosen.free)? {
                 let new = chosen.new.iter();
                 self.outcome
                     .made

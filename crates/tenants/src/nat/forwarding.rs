@@ -14,7 +14,7 @@ use crate::served::nat::Nat;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::direct_route;
-use netpipe_host::direct_route::forwarding::Forwarding;
+use netpipe_host::direct_route::forwarding::{ForwardedRoute, Forwarding};
 use netpipe_host::lent::Lent;
 use netpipe_plan::router::names;
 use netpipe_plan::{Side, Step};
@@ -207,10 +207,11 @@ pub(crate) fn global_ipv6(
     if turns_on {
         lent.ipv6 = forwarding.saved();
         let line = "the host does not forward IPv6".into();
-        return Ok(Some(Change::new(line, forwarding.turn_on((DEFAULT, &[])))));
+        let steps = forwarding.turn_on(ForwardedRoute::new(DEFAULT, &[]));
+        return Ok(Some(Change::new(line, steps)));
     }
     let saved = std::mem::take(&mut lent.ipv6);
-    let steps = forwarding.turn_off((DEFAULT, &saved), &[]);
+    let steps = forwarding.turn_off(ForwardedRoute::new(DEFAULT, &saved), &[]);
     Ok(
         (!steps.is_empty())
             .then(|| Change::new("the host forwards IPv6 for nothing".into(), steps)),

@@ -52,7 +52,7 @@ pub(super) fn repair(ctx: &Context, id: &Id) -> Result<bool> {
         return Ok(false);
     };
     let doing = format!("cannot repair {}", object.label());
-    let found = netpipe_reconcile::reconcile(ctx, &mut Checker::new(ctx), (id.kind, object), true)?;
+    let found = netpipe_reconcile::reconcile(ctx, &mut Checker::new(ctx), id.kind, object, true)?;
     let done = found.repair.transpose();
     Ok(done.map_err(|error| error.while_doing(&doing))?.is_some())
 }

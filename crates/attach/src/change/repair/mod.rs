@@ -134,7 +134,7 @@ fn refuse_taken(
         return Ok(());
     }
     let on = nic::attach_point_of_record(ctx, &mut site.host, record)?;
-    neighbours::check_again(ctx, &mut site.host, (record, &on), lacks)
+    neighbours::check_again(ctx, &mut site.host, record, &on, lacks)
 }
 
 /// Repairs an attachment in place, atomically. Returns its record with what the steps displaced.
@@ -265,7 +265,7 @@ fn rebuild(
     let mut steps = taking_down(ctx, site, record, &mut pending)?;
     let found = attach_point(ctx, site, record, &mut pending)?;
     let own = record.addresses.iter().map(|ip| ip.ip());
-    neighbours::check_again(ctx, &mut site.host, (record, &found), own)?;
+    neighbours::check_again(ctx, &mut site.host, record, &found, own)?;
     let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
     if same_netns {
         forget_link(&mut site.inside, record);

@@ -73,7 +73,7 @@ pub fn record(
     }
     refuse_recorded(ctx, request)?;
     let moved = match request.take {
-        true => Some(moved(ctx, request, facts, (bridge, nic), is_repair)?),
+        true => Some(moved(ctx, request, facts, bridge, nic, is_repair)?),
         false => {
             refuse_addresses(facts, nic, was_port)?;
             None
@@ -188,7 +188,8 @@ fn moved(
     ctx: &Context,
     request: &Request,
     facts: &Facts,
-    (bridge, nic): (&Link, &Link),
+    bridge: &Link,
+    nic: &Link,
     is_repair: bool,
 ) -> Result<MovedConfig> {
     let is_expected = is_repair || facts.is_bridge_managed;

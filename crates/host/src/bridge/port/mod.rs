@@ -130,7 +130,7 @@ fn make(
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
     let steps = steps(&record, &facts, confirm);
-    install(ctx, netlink, (earlier, &record), &steps)?;
+    install(ctx, netlink, earlier, &record, &steps)?;
     Ok(Added {
         made: true,
         moved: record.moved,
