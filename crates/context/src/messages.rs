@@ -1,4 +1,4 @@
-//! Helpers for messages: error context, steps as commands, and lists.
+//! Helpers for messages: error context, and steps as commands or in words.
 
 use netpipe_base::Result;
 use netpipe_plan::{LanStep, Step, TunnelStep, VlanStep};
@@ -16,11 +16,6 @@ pub fn commands(steps: &[Step], enter: &str) -> Vec<String> {
 /// The commands equivalent to a plan; its error is prefixed with `what`.
 pub fn planned(what: &str, plan: impl FnOnce() -> Result<Vec<Step>>) -> Result<Vec<String>> {
     while_doing(what, || Ok(commands(&plan()?, "")))
-}
-
-pub fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
-    let all: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
-    all.join(", ")
 }
 
 /// The difference between kernel and record that a step would repair.

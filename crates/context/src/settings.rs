@@ -107,13 +107,11 @@ impl HostOptions {
 impl Settings {
     /// The store in words: `embedded`, or its members and its prefix.
     pub fn store(&self) -> String {
-        let Some(Remote { access, prefix }) = &self.remote else {
+        let Some(remote) = &self.remote else {
             return crate::EMBEDDED.into();
         };
-        let members: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
-        format!("{} {prefix}", members.join(","))
-            .trim_end()
-            .to_owned()
+        let words = format!("{} {}", remote.urls().join(","), remote.prefix);
+        words.trim_end().to_owned()
     }
 
     /// The cache of the host's records, started by the first call; it follows a member that takes the
@@ -126,12 +124,8 @@ impl Settings {
         ctx.records.refuse_second_registry()?;
         let host = ctx.host;
         let (state_dir, mark) = (self.state_dir.clone(), keys::mark(&host));
-        let location = match self.remote.clone() {
-            Some(Remote { access, prefix }) => Location::Shared {
-                access: Box::new(access),
-                prefix,
-                mark,
-            },
+        let location = match &self.remote {
+            Some(remote) => remote.location(mark),
             None => Location::Host { state_dir, mark },
         };
         let cache = RecordCache::start(location, &host)?;

@@ -25,19 +25,13 @@ pub fn make(
     }
     let has_vlans = options.vlan.is_some() || options.trunk.is_some();
     let wanted = NewBridge {
-        name: name.clone(),
         addresses: addresses.to_vec(),
         mtu: options
             .mtu
             .map(|mtu| mtu.0)
             .filter(|_| !addresses.is_empty()),
-        mac: None,
-        stp: false,
         vlans: has_vlans.then_some(VlanProtocol::Dot1q),
-        ports: Vec::new(),
-        ovs: false,
-        datapath: None,
-        compose: false,
+        ..NewBridge::plain(name)
     };
     bridge::add(ctx, &wanted).map(drop)
 }

@@ -12,7 +12,7 @@ use netpipe_plan::router::names::MOST_HOSTS;
 use netpipe_registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
 use netpipe_registry::own::{self, Pairs};
 use netpipe_registry::record::{VERSION, decode, encode};
-use netpipe_registry::{Registry, keys, restored};
+use netpipe_registry::{Registry, keys, restored, unchanged_since};
 use netpipe_spec::{Hex32, is_name, shown};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{
@@ -20,7 +20,7 @@ use netpipe_store::{
 };
 
 /// The allowed clock skew between two hosts, in seconds.
-const MAX_SKEW: u64 = 5 * 60;
+pub const MAX_SKEW: u64 = 5 * 60;
 
 /// A host that asks to join.
 pub struct Applicant<'a> {
@@ -112,11 +112,6 @@ pub(super) fn free_number(used: &std::collections::BTreeSet<u16>, restored_at: u
         .find(|number| !used.contains(number))
 }
 
-fn unchanged(prefix: Vec<u8>, since: Revision) -> Compare {
-    let end = prefix_end(&prefix);
-    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(since + 1)).over(end)
-}
-
 impl Admin {
     /// Checks the first message of a join. A host that resumes an interrupted join needs no valid token.
     pub(super) fn check_hello(&self, hello: &Hello, key: Hex32, now: u64) -> Result<Hosts> {
@@ -152,7 +147,7 @@ impl Admin {
             Hosts::refuse_defaults(&[applicant.name.to_owned()], &network)?;
         }
         if let Some(network) = restricted_network(&own) {
-            Hosts::refuse_defaults(&self.hosts()?.without_lists(), &network)?;
+            Hosts::refuse_defaults(&self.hosts()?.of_earlier_release(), &network)?;
         }
         self.refuse_services(applicant, &application.vtep, &own)?;
         let mut admitted = self.register(applicant, &application.vtep)?;
@@ -181,7 +176,7 @@ impl Admin {
         own: &Pairs,
     ) -> Result<()> {
         if let Some(service) = services::first(own.keys()) {
-            Hosts::refuse_services(&self.hosts()?.without_lists(), &service)?;
+            Hosts::refuse_services(&self.hosts()?.of_earlier_release(), &service)?;
         }
         if vtep.knows_lists() {
             return Ok(());
@@ -213,7 +208,7 @@ impl Admin {
                 ))
             };
             let number = number.ok_or_else(full)?;
-            let mut txn = Txn::when([unchanged(keys::nodes(), read.revision)]);
+            let mut txn = Txn::when([unchanged_since(keys::nodes(), read.revision)]);
             txn.success
                 .push(Op::put(keys::vtep(applicant.name), encode(vtep)?));
             if known.is_none() {
@@ -287,7 +282,7 @@ impl Admin {
                 let as_read = shared.map(|(key, _)| {
                     Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
                 });
-                let txn = Txn::when(as_read.chain([unchanged(keys::networks(), revision)]));
+                let txn = Txn::when(as_read.chain([unchanged_since(keys::networks(), revision)]));
                 let done = self.kv.txn(
                     &txn.then(
                         part.iter()

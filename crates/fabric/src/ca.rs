@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::pki::{self, Authority, PublicKey};
 use crate::tls::Chain;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::record::encode;
 use netpipe_spec::Hex32;
@@ -62,7 +61,7 @@ pub fn trusted(state_dir: &Path) -> Result<Hex32> {
 
 /// The certificates that follow a host's own in its TLS chain.
 pub fn chain(state_dir: &Path) -> Result<Chain> {
-    let history: History = json(File::CaHistory, state_dir)?.unwrap_or_default();
+    let history: History = File::CaHistory.json(state_dir)?.unwrap_or_default();
     chain_of(&File::Ca.read(state_dir)?, &history)
 }
 
@@ -74,12 +73,6 @@ fn chain_of(certificate: &str, history: &History) -> Result<Chain> {
         .chain(earlier)
         .map(pki::der)
         .collect()
-}
-
-fn json<T: DeserializeOwned>(file: File, state_dir: &Path) -> Result<Option<T>> {
-    let cannot = || format!("cannot read `{}`", file.path(state_dir).display());
-    let read = |text: String| serde_json::from_str(&text).or_failed(cannot);
-    file.find(state_dir)?.map(read).transpose()
 }
 
 impl History {
@@ -165,7 +158,7 @@ impl<'d> Files<'d> {
     pub fn lock(state_dir: &'d Path) -> Result<Self> {
         let _lock = lock::take(state_dir, "ca", "", &Interrupt::default())?;
         let files = Self { state_dir, _lock };
-        if let Some((ca, certificate)) = json::<Pending>(File::CaPending, state_dir)? {
+        if let Some((ca, certificate)) = File::CaPending.json::<Pending>(state_dir)? {
             files.finish(&ca, certificate)?;
         }
         Ok(files)
@@ -175,7 +168,7 @@ impl<'d> Files<'d> {
         Ok(Ca {
             certificate: File::Ca.read(self.state_dir)?,
             key: File::CaKey.find(self.state_dir)?,
-            history: json(File::CaHistory, self.state_dir)?.unwrap_or_default(),
+            history: File::CaHistory.json(self.state_dir)?.unwrap_or_default(),
         })
     }
 

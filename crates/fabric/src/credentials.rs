@@ -20,7 +20,7 @@ pub struct Credentials {
 impl Credentials {
     pub fn from_remote(remote: &Remote) -> Result<Self> {
         let (access, tls) = (&remote.access, &remote.access.tls);
-        let urls: Vec<_> = access.endpoints.iter().map(ToString::to_string).collect();
+        let urls = remote.urls();
         let is_local = |url: &&String| {
             ["unix:", "//localhost", "//127.", "//[::1]"]
                 .iter()

@@ -103,19 +103,11 @@ pub fn init(
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
     let fabric = fixed.record(authority.id()?, address)?;
     let own = Membership {
-        version: VERSION,
         fixed: fixed.for_host(asked).fixed(&host, &fabric, local)?,
-        fabric,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
-        name: host.alone.host.clone(),
-        number: 1,
-        local,
         address,
-        behind_nat: false,
-        mtu,
-        chosen: (local, mtu),
         votes: etcd.is_none(),
-        is_member_superseded: false,
+        ..Membership::new(fabric, &host.alone.host, local, mtu)
     };
     let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, key) = (enter::count(&records), host.key()?);

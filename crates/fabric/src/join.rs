@@ -14,7 +14,6 @@ use netpipe_context::{HostOptions, Purpose};
 use netpipe_registry::fabric;
 use netpipe_registry::lease::now;
 use netpipe_registry::own::Pairs;
-use netpipe_registry::record::VERSION;
 use netpipe_spec::Transport;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
@@ -167,19 +166,10 @@ fn membership(
         .mtu
         .map_or_else(|| underlay::mtu(local, &offer.peers), Ok)?;
     Ok(Membership {
-        version: VERSION,
-        fabric: offer.fabric.clone(),
-        etcd: None,
-        name: host.alone.host.clone(),
-        number: 1,
-        local,
         address,
         behind_nat,
-        mtu,
-        chosen: (local, mtu),
-        votes: false,
-        is_member_superseded: false,
         fixed: asked.fixed(host, &offer.fabric, local)?,
+        ..Membership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
     })
 }
 

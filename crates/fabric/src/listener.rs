@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
 use netpipe_base::{Context as _, Result};
+use netpipe_sys::lock::locked;
 
 /// The limits on open connections and on new connections per second: per client address, and in total.
 const PER_CLIENT: Limit = Limit { open: 8, rate: 10 };
@@ -97,17 +98,8 @@ pub fn serve(listener: TcpListener, answer: impl Fn(TcpStream) + Send + Sync + '
             continue;
         };
         let (from, counted, answer) = (client(from.ip()), limiter.clone(), answer.clone());
-        let leave = move || {
-            counted
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .leave(from);
-        };
-        if !limiter
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .enter(from, Instant::now())
-        {
+        let leave = move || locked(&counted).leave(from);
+        if !locked(&limiter).enter(from, Instant::now()) {
             continue;
         }
         let (at_end, builder) = (leave.clone(), std::thread::Builder::new());

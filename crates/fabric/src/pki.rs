@@ -227,10 +227,17 @@ pub fn was_issued_since(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, since
 }
 
 /// Whether a certificate is valid now and for `name`, with at least half of its lifetime left.
-pub fn is_fresh(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, name: Option<&str>) -> bool {
+fn is_fresh(own: &CertificateDer<'_>, ca: &CertificateDer<'_>, name: Option<&str>) -> bool {
     [now(), now() + LIFETIME / 2]
         .iter()
         .all(|at| verify(own, &[], ca, *at, name).is_ok())
+}
+
+/// Refuses a certificate that was just issued and is due for renewal already, which means that a clock is wrong.
+pub fn require_fresh(certificate: &str, ca: &str) -> Result<()> {
+    let wrong = || Error::failed("a new certificate is not valid by this host's clock");
+    let is_fresh = is_fresh(&der(certificate)?, &der(ca)?, None);
+    is_fresh.then_some(()).ok_or_else(wrong)
 }
 
 /// Whether one of the host's certificates is missing or not fresh.

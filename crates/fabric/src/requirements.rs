@@ -9,11 +9,10 @@ use crate::enter::{self, Entered, UnderlayOptions};
 use crate::init::{FabricOptions, init};
 use crate::{listener, underlay};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{Etcd, Fixed, Membership};
+use netpipe_context::records::membership::{Etcd, Membership};
 use netpipe_context::{Context, HostOptions};
 use netpipe_host::firewall;
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_registry::record::VERSION;
 use netpipe_spec::{Hex32, listed};
 use netpipe_sys::reach::{self, Connection};
 use netpipe_sys::signal::Interrupt;
@@ -73,19 +72,8 @@ impl Requirements {
     fn check_at(&self, ctx: &Context, local: IpAddr) -> Result<()> {
         let mtu = underlay::link_mtu(local)?;
         let own = Membership {
-            version: VERSION,
-            fabric: self.fabric.clone(),
             etcd: self.etcd.clone(),
-            name: ctx.host.clone(),
-            number: 1,
-            local,
-            address: local,
-            behind_nat: false,
-            mtu,
-            chosen: (local, mtu),
-            votes: false,
-            is_member_superseded: false,
-            fixed: Fixed::default(),
+            ..Membership::new(self.fabric.clone(), &ctx.host, local, mtu)
         };
         enter::vtep(ctx, &own)?;
         let mut joined = ctx.clone();

@@ -37,7 +37,7 @@ fn manager_keys(hosts: &Hosts) -> BTreeSet<Hex32> {
 /// Whether the acting manager `name`, which has the CA `own`, makes a new CA now.
 fn is_time(record: &CaRecord, name: &str, own: &Ca, hosts: &Hosts) -> Result<bool> {
     if record.digest == own.digest()? {
-        return Ok(record.due && hosts.bound_to_first_ca().is_empty());
+        return Ok(record.due && hosts.of_earlier_release().is_empty());
     }
     // The record's CA is out of date, or lost with its maker. Otherwise this manager is about to get it.
     let mut others = hosts.managers().filter(|other| *other != name);
@@ -46,7 +46,7 @@ fn is_time(record: &CaRecord, name: &str, own: &Ca, hosts: &Hosts) -> Result<boo
 
 /// The error for a fabric in which some hosts could not follow a replacement.
 fn refuse_older_releases(hosts: &Hosts) -> Result<()> {
-    let older = hosts.bound_to_first_ca();
+    let older = hosts.of_earlier_release();
     if older.is_empty() {
         return Ok(());
     }

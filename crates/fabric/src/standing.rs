@@ -10,7 +10,7 @@ use crate::ca::{self, Ca, Files};
 use crate::pki;
 use crate::token::Token;
 use crate::wire::{self, Request, Standing};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Kind, Result};
 use netpipe_context::records::membership::Membership;
 use netpipe_context::records::removed;
 use netpipe_registry::trust::Removed;
@@ -74,11 +74,7 @@ fn ask_one(state_dir: &Path, to: SocketAddr) -> Result<()> {
             if ca::trusted(state_dir)? != trusted || Membership::read(state_dir)?.is_none() {
                 return Ok(());
             }
-            if !pki::is_fresh(&pki::der(&certificate)?, &pki::der(&ca.certificate)?, None) {
-                return Err(Error::failed(
-                    "a new certificate is not valid by this host's clock",
-                ));
-            }
+            pki::require_fresh(&certificate, &ca.certificate)?;
             files.install(&ca, Some(certificate))
         }
     }

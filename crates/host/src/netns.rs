@@ -4,11 +4,10 @@ use std::path::Path;
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
 use netpipe_context::undo::run_or_undo;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NETNS_DIR, Target};
+use netpipe_spec::{NETNS_DIR, Target, listed};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns_file;
 

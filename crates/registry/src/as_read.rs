@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use crate::Registry;
 use crate::record::{decode, encode};
 use netpipe_base::Result;
-use netpipe_store::{Compare, KeyValue, Txn};
+use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_end};
 
 /// A record that a change was planned by.
 pub(super) struct AsRead {
@@ -25,6 +25,12 @@ impl AsRead {
             rewritten: |there| encode(&decode::<T>(&there.key, &there.value)?),
         })
     }
+}
+
+/// The condition that no key with a prefix was written after a revision.
+pub fn unchanged_since(prefix: Vec<u8>, revision: Revision) -> Compare {
+    let end = prefix_end(&prefix);
+    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).over(end)
 }
 
 /// Whether a change may be lost with the power, until the next one is made.

@@ -174,7 +174,7 @@ impl Registry<'_> {
     ) -> Result<Option<AddressRecord>> {
         let key = keys::address(network, ip);
         let own = |held: &AddressRecord| held.is_reservation() && record.label_in(held).is_some();
-        self.change_if(&key, own, Seen::given_up)
+        self.change_if(&key, own, Seen::given_up, Disk::Now)
     }
 
     /// Replaces a record, reserves the `new` addresses with their notes and frees others, in one

@@ -177,8 +177,8 @@ impl Hosts {
         all.find(|(_, node)| node.key == key)
     }
 
-    /// The hosts whose release does not know access lists.
-    pub fn without_lists(&self) -> Vec<String> {
+    /// The hosts of release 0.2.0, which knows neither access lists nor services, and cannot follow a new CA.
+    pub fn of_earlier_release(&self) -> Vec<String> {
         let all = self.0.iter().filter(|(_, (_, vtep))| !vtep.knows_lists());
         all.map(|(name, _)| name.clone()).collect()
     }

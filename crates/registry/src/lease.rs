@@ -130,16 +130,12 @@ pub struct Leasing {
     pub leases: Vec<Lease>,
     /// Whether they are to be there at all times, after a restart too. Without an agent, a process in
     /// the background renews them.
-    #[serde(skip_serializing_if = "is_false", default)]
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub held: bool,
     /// Whether the check for other users of an address is off, of one that a server gave or that a
     /// repair gives again.
-    #[serde(skip_serializing_if = "is_false", default)]
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unprobed: bool,
-}
-
-fn is_false(flag: &bool) -> bool {
-    !*flag
 }
 
 impl Leasing {

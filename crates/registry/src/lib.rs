@@ -56,6 +56,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Txn};
 use note::{Holder, Note};
 
+pub use as_read::unchanged_since;
 use as_read::{AsRead, Disk};
 use segment::room;
 

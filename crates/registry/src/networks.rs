@@ -12,11 +12,11 @@ use crate::numbers::Numbers;
 use crate::record::{AddressRecord, NetworkRecord, Owner, decode, encode};
 use crate::release::held;
 use crate::reservation::Seen;
-use crate::{Registry, Taken, keys, was_faster};
+use crate::{Registry, Taken, keys, unchanged_since, was_faster};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Op, RangeRequest, Revision, Txn};
+use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 
 /// Records of networks as they were read last, by their key.
 #[derive(Debug, Default)]
@@ -113,12 +113,8 @@ impl Registry<'_> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(before);
         let key = keys::address(network, ip);
-        let change = |seen: Seen| {
-            let note = Some(after.into());
-            let after = AddressRecord { note, ..seen.held };
-            Ok(Op::put(seen.key, encode(&after)?))
-        };
-        let changed = self.change_by(&key, is_it, change, disk_of(Some(before)))?;
+        let change = |seen: Seen| seen.with_note(Some(after.into()));
+        let changed = self.change_if(&key, is_it, change, disk_of(Some(before)))?;
         Ok(changed.is_some())
     }
 
@@ -133,17 +129,13 @@ impl Registry<'_> {
             let note = held.note.as_deref()?;
             change(note).filter(|after| after != note)
         };
+        let put = |seen: Seen| {
+            let note = changed(&seen.held);
+            seen.with_note(note)
+        };
         let key = keys::address(network, ip);
-        let done = self.change_if(
-            &key,
-            |held| changed(held).is_some(),
-            |seen| {
-                let note = changed(&seen.held);
-                let after = AddressRecord { note, ..seen.held };
-                Ok(Op::put(seen.key, encode(&after)?))
-            },
-        );
-        done.map(drop)
+        self.change_if(&key, |held| changed(held).is_some(), put, Disk::Now)
+            .map(drop)
     }
 
     /// Frees an unused reservation if it has this note, and returns whether it did.
@@ -151,7 +143,7 @@ impl Registry<'_> {
         let is_it =
             |held: &AddressRecord| held.owner.is_none() && held.note.as_deref() == Some(note);
         let key = keys::address(network, ip);
-        let freed = self.change_by(&key, is_it, Seen::given_up, disk_of(Some(note)))?;
+        let freed = self.change_if(&key, is_it, Seen::given_up, disk_of(Some(note)))?;
         Ok(freed.is_some())
     }
 
@@ -167,7 +159,7 @@ impl Registry<'_> {
     ) -> Result<Result<bool, Taken>> {
         let key = keys::address(network, ip);
         let may_free = |held: &AddressRecord| held.is_reservation() && held.service().is_none();
-        let freed = self.change_if(&key, may_free, Seen::given_up)?;
+        let freed = self.change_if(&key, may_free, Seen::given_up, Disk::Now)?;
         if freed.is_some() {
             return Ok(Ok(true));
         }
@@ -204,14 +196,9 @@ impl Registry<'_> {
     }
 
     fn named(&self, pairs: &[KeyValue]) -> Vec<(NetworkName, Result<NetworkRecord>)> {
-        let prefix = keys::networks();
-        let named = pairs.iter().filter_map(|pair| {
-            let name = std::str::from_utf8(pair.key.get(prefix.len()..)?);
-            Some((name.ok()?.parse().ok()?, pair))
-        });
-        named
-            .map(|(name, pair)| (name, self.network_in(pair)))
-            .collect()
+        let named =
+            |pair: &KeyValue| Some((keys::parse_network(&pair.key)?, self.network_in(pair)));
+        pairs.iter().filter_map(named).collect()
     }
 
     /// The record in a pair. An operation on many attachments reads the networks for each of them,
@@ -253,30 +240,20 @@ impl Registry<'_> {
         if let Some(numbers) = numbers {
             ops.push(Op::put(keys::numbers(), encode(numbers)?));
         }
-        self.unless_networks_changed(ops, since)
-    }
-
-    fn unless_networks_changed(&self, ops: Vec<Op>, since: Revision) -> Result<bool> {
-        let all = keys::networks();
-        let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
-        let txn = Txn::when([same.over(netpipe_store::prefix_end(&all))]);
+        let txn = Txn::when([unchanged_since(keys::networks(), since)]);
         self.run(&txn.then(ops), Disk::Now)
     }
 
     /// The network that was the first to have a subnet.
     pub fn first_with(&self, subnet: IpNetwork) -> Result<Option<NetworkName>> {
-        let prefix = keys::networks();
-        let mut pairs = self.kv.prefix(&prefix)?;
+        let mut pairs = self.kv.prefix(&keys::networks())?;
         pairs.sort_by_key(|pair| pair.create_revision);
         let has = |pair: &&KeyValue| {
             let record = self.network_in(pair);
             record.is_ok_and(|record| record.spec.subnets.contains(&subnet))
         };
-        let name = pairs.iter().find(has).and_then(|pair| {
-            let name = std::str::from_utf8(pair.key.get(prefix.len()..)?);
-            name.ok()?.parse().ok()
-        });
-        Ok(name)
+        let first = pairs.iter().find(has);
+        Ok(first.and_then(|pair| keys::parse_network(&pair.key)))
     }
 
     /// Refuses a network whose subnets would lack an address that is taken in it.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::as_read::Disk;
 use crate::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
 use crate::reservation::Seen;
 use crate::segment::spaces_of;
@@ -65,13 +66,7 @@ impl Registry<'_> {
     pub fn release(&self, record: &AttachmentRecord) -> Result<()> {
         let keys = held(record);
         for _ in 0..TRIES {
-            let mut owned = Vec::with_capacity(keys.len());
-            for key in &keys {
-                owned.extend(
-                    self.seen(key)?
-                        .filter(|seen| seen.held.lists(&record.owner)),
-                );
-            }
+            let mut owned = self.owned(&keys, &record.owner)?;
             // More than one transaction takes: the record stays until the last of them.
             let last = owned.len() <= MOST;
             owned.truncate(MOST);
@@ -198,7 +193,7 @@ impl Registry<'_> {
     /// Takes an address from one of its holders; whether it was one.
     pub(super) fn free_of(&self, key: &[u8], owner: &Owner) -> Result<bool> {
         let mine = |held: &AddressRecord| held.lists(owner);
-        let freed = self.change_if(key, mine, |seen| seen.given_back_by(owner))?;
+        let freed = self.change_if(key, mine, |seen| seen.given_back_by(owner), Disk::Now)?;
         Ok(freed.is_some())
     }
 }

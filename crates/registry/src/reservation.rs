@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use crate::as_read::Disk;
 use crate::note::Note;
-use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode};
+use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
 use crate::{Registry, TRIES, rival, was_faster};
 use netpipe_base::Result;
 use netpipe_spec::MARK;
@@ -90,6 +90,11 @@ impl Seen {
         Compare::mod_revision(self.key.clone(), self.revision)
     }
 
+    pub fn with_note(self, note: Option<String>) -> Result<Op> {
+        let after = AddressRecord { note, ..self.held };
+        Ok(Op::put(self.key, encode(&after)?))
+    }
+
     /// The change by which one of its holders, who may be a rival, leaves the address.
     pub fn given_back_by(self, owner: &Owner) -> Result<Op> {
         let left = |one: AddressRecord| match one.owner.as_ref() == Some(owner) {
@@ -140,19 +145,8 @@ impl Registry<'_> {
         Ok(self.seen(key)?.filter(|seen| may_lend(&seen.held)))
     }
 
-    /// Changes an address record to what `change` makes of it, if `mine` says so of the one that
-    /// is there; gives what it was. Between look and change nobody else can change it.
+    /// Changes an address record by compare-and-swap if `mine` accepts it, and returns the earlier record.
     pub(super) fn change_if(
-        &self,
-        key: &[u8],
-        mine: impl Fn(&AddressRecord) -> bool,
-        change: impl Fn(Seen) -> Result<Op>,
-    ) -> Result<Option<AddressRecord>> {
-        self.change_by(key, mine, change, Disk::Now)
-    }
-
-    /// The same, on disk at once or later.
-    pub(super) fn change_by(
         &self,
         key: &[u8],
         mine: impl Fn(&AddressRecord) -> bool,

@@ -9,10 +9,10 @@ use std::net::IpAddr;
 
 use crate::note::Note;
 use crate::record::{AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, encode};
-use crate::{Registry, TRIES, keys, own, veths, was_faster};
+use crate::{Registry, TRIES, keys, veths, was_faster};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, LinkKind, MARK, NetworkName, shown};
-use netpipe_store::{Compare, KeyValue, Op, Txn};
+use netpipe_store::{Compare, Op, RangeRequest, Txn};
 use netpipe_sys::link::Link;
 
 impl AddressRecord {
@@ -194,16 +194,6 @@ impl Registry<'_> {
         }
     }
 
-    /// A transaction saves questions to a shared store, but would pass the cache by, and needs an embedded
-    /// store that can be written.
-    fn get_each(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
-        if self.copy.is_some() {
-            return own::get_all(self.kv, keys);
-        }
-        let found = keys.iter().filter_map(|key| self.kv.get(key).transpose());
-        Ok(found.collect::<Result<_, _>>()?)
-    }
-
     /// The disputed ones among the addresses of these attachments, and among the keys `others`.
     pub fn disputed(
         &self,
@@ -231,7 +221,7 @@ impl Registry<'_> {
         }
         let wanted = had.iter().flat_map(|(.., keys)| keys).chain(&others);
         let mut found = BTreeMap::new();
-        for pair in self.get_each(&wanted.cloned().collect::<Vec<_>>())? {
+        for pair in self.ranges(wanted.cloned().map(RangeRequest::key))? {
             // `gc` and `ip list` tell of one that cannot be read.
             let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
             found.insert(pair.key, held);

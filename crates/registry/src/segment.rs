@@ -15,11 +15,11 @@ use std::net::IpAddr;
 pub use crate::names::Names;
 use crate::record::{AddressRecord, AttachmentRecord, decode, encode};
 use crate::reservation::Seen;
-use crate::{Registry, Reserving, Taken, keys};
+use crate::{Registry, Reserving, Taken, keys, unchanged_since};
 use netpipe_base::Result;
 use netpipe_spec::{IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Op, RangeRequest, prefix_end};
+use netpipe_store::{Compare, KeyValue, Op, RangeRequest};
 
 /// Up to so many entries are looked up one by one.
 const FEW: usize = 64;
@@ -384,9 +384,7 @@ impl<'a> Registry<'a> {
                     return Ok(vec![one.is_free()]);
                 }
             }
-            let since = CompareTarget::Mod(read.revision + 1);
-            let same = Compare::new(prefix.clone(), CompareOp::Less, since);
-            conditions.push(same.over(prefix_end(&prefix)));
+            conditions.push(unchanged_since(prefix, read.revision));
         }
         Ok(conditions)
     }

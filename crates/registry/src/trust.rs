@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fabric::{self, FabricRecord, Hosts};
+use crate::fabric::{self, FabricRecord};
 use crate::keys;
 use crate::record::{VERSION, decode};
 use netpipe_base::Result;
@@ -85,14 +85,6 @@ impl CaRecord {
 
     pub fn read(kv: &dyn Kv, fabric: &FabricRecord) -> Result<Self> {
         Ok(fabric::one(kv, &keys::ca())?.unwrap_or_else(|| Self::first(fabric)))
-    }
-}
-
-impl Hosts {
-    /// The hosts whose release of netpipe cannot follow a replacement of the CA.
-    pub fn bound_to_first_ca(&self) -> Vec<String> {
-        let all = self.0.iter().filter(|(_, (_, vtep))| vtep.ca.is_none());
-        all.map(|(name, _)| name.clone()).collect()
     }
 }
 

@@ -10,14 +10,14 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::locks::TargetLock;
-use netpipe_context::messages::{listed, while_doing};
+use netpipe_context::messages::while_doing;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::done;
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, lease, teardown};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{IfName, Target};
+use netpipe_spec::{IfName, Target, listed};
 use netpipe_sys::link;
 use netpipe_tenants::compose;
 

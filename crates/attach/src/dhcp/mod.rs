@@ -15,7 +15,7 @@ use judge::{Bench, judge};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
-use netpipe_context::messages::{listed, while_doing};
+use netpipe_context::messages::while_doing;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Locked, TargetState};
 use netpipe_context::undo::with_leftover;
@@ -24,7 +24,7 @@ use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes};
 use netpipe_registry::lease::{Lease, LeaseKind, now};
 use netpipe_registry::record::{AttachmentRecord, Owner, State};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{Attachment, IfName, Target};
+use netpipe_spec::{Attachment, IfName, Target, listed};
 use netpipe_sys::dhcp::Given;
 
 /// Validates the servers' answers and turns them into leases.

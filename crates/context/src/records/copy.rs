@@ -95,13 +95,12 @@ pub(super) struct HostCopy {
 
 impl HostCopy {
     pub(super) fn new(config: &StoreConfig, remote: &Remote) -> Self {
-        let members = remote.access.endpoints.iter().map(ToString::to_string);
         Self {
             state_dir: config.state_dir.clone(),
             directory: config.state_dir.join(DIRECTORY),
             given_back: None,
             source: Source {
-                members: members.collect(),
+                members: remote.urls(),
                 prefix: remote.prefix.clone(),
                 host: config.host.clone(),
                 revision: 0,

@@ -11,15 +11,10 @@ use netpipe_registry::numbers::Numbers;
 use netpipe_registry::own::Pairs;
 use netpipe_registry::record::{NetworkRecord, decode, encode};
 use netpipe_registry::restore::{self, Known};
-use netpipe_registry::{Registry, keys};
+use netpipe_registry::{Registry, TRIES, keys, unchanged_since};
 use netpipe_spec::NetworkName;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{
-    Compare, CompareOp, CompareTarget, KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_end,
-};
-
-/// The attempts while other hosts change networks.
-const TRIES: usize = 64;
+use netpipe_store::{KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_end};
 
 type Named = (NetworkName, NetworkRecord);
 
@@ -42,10 +37,9 @@ pub(super) fn run(kv: &dyn Kv, known: &Known<'_>) -> Result<(usize, Vec<String>)
 
 /// Makes the changes if nobody else has changed a network after the revision; returns whether it did.
 fn write(kv: &dyn Kv, changes: &[Op], mut since: Revision) -> Result<bool> {
-    let all = keys::networks();
     for part in changes.chunks(MAX_TXN_OPS / 2) {
-        let same = Compare::new(all.clone(), CompareOp::Less, CompareTarget::Mod(since + 1));
-        let answer = kv.txn(&Txn::when([same.over(prefix_end(&all))]).then(part.to_vec()))?;
+        let txn = Txn::when([unchanged_since(keys::networks(), since)]);
+        let answer = kv.txn(&txn.then(part.to_vec()))?;
         if !answer.succeeded {
             return Ok(false);
         }

@@ -10,7 +10,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::copy::{Copied, HostCopy};
@@ -28,6 +28,7 @@ use netpipe_spec::StoreId;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv, Op, Revision, Txn, TxnResponse};
 use netpipe_sys::boot;
+use netpipe_sys::lock::locked;
 
 /// A process that has had the store open for this long checks it again before a write.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
@@ -60,10 +61,6 @@ impl Findings {
     pub fn take_warnings(&self) -> Vec<String> {
         std::mem::take(&mut locked(&self.warnings))
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) struct LossDetector {

@@ -13,7 +13,7 @@ use super::remote::Remote;
 use netpipe_base::{Context as _, Result};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::{self, FabricRecord};
-use netpipe_registry::record::{decode, encode};
+use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_spec::IfName;
 use netpipe_store::Access;
 use netpipe_store::access::{Tls, User};
@@ -149,6 +149,13 @@ impl File {
         }
     }
 
+    /// The value in a file of JSON; none if the file is missing.
+    pub fn json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
+        let parsed = self.find(state_dir)?.map(|it| serde_json::from_str(&it));
+        let parsed = parsed.transpose();
+        parsed.or_failed(|| cannot("read", &self.path(state_dir)))
+    }
+
     pub fn read(self, state_dir: &Path) -> Result<String> {
         let path = self.path(state_dir);
         fs::read_to_string(&path).or_failed(|| cannot("read", &path))
@@ -238,6 +245,25 @@ pub struct Fixed {
 }
 
 impl Membership {
+    /// A host that does not vote, and that others reach at its own address. It has the number of the first host.
+    pub fn new(fabric: FabricRecord, name: &str, local: IpAddr, mtu: u32) -> Self {
+        Self {
+            version: VERSION,
+            fabric,
+            etcd: None,
+            name: name.to_owned(),
+            number: 1,
+            local,
+            address: local,
+            behind_nat: false,
+            mtu,
+            chosen: (local, mtu),
+            votes: false,
+            is_member_superseded: false,
+            fixed: Fixed::default(),
+        }
+    }
+
     pub fn read(state_dir: &Path) -> Result<Option<Self>> {
         let path = File::Membership.path(state_dir);
         // Other users have no store here either, and are told so.

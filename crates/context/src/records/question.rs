@@ -14,7 +14,7 @@ use super::removed::Fence;
 use netpipe_base::Result;
 use netpipe_registry::keys;
 use netpipe_registry::record::{VERSION, decode, encode};
-use netpipe_store::{Cache, Change, KeyRange, Location, Op, Txn};
+use netpipe_store::{Cache, Change, KeyRange, Op, Txn};
 use netpipe_sys::signal::Interrupt;
 
 /// How long the store and the answers are waited for.
@@ -90,11 +90,7 @@ impl Records {
         let Some(remote) = self.remote().filter(|_| !hosts.is_empty()) else {
             return Ok(answers);
         };
-        let location = Location::Shared {
-            access: Box::new(remote.access.clone()),
-            prefix: remote.prefix.clone(),
-            mark: keys::presence_mark(&self.config.host),
-        };
+        let location = remote.location(keys::presence_mark(&self.config.host));
         let cache = Cache::start(location, [KeyRange::prefix(keys::marks())])?;
         let awaited = hosts
             .iter()

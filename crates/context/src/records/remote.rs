@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use netpipe_base::{Context as _, Result};
 use netpipe_registry::keys;
+use netpipe_spec::listed;
 use netpipe_store::local::taken::was_taken;
-use netpipe_store::{Access, Kv, own_member};
+use netpipe_store::{Access, Kv, Location, own_member};
 
 /// The connect timeout of callers that wait for a limited time.
 const SOON_DIALLED: Duration = Duration::from_secs(1);
@@ -38,15 +39,22 @@ impl Remote {
         self.prefix == other.prefix && own.any(|url| other.access.endpoints.contains(url))
     }
 
+    pub fn urls(&self) -> Vec<String> {
+        Vec::from_iter(self.access.endpoints.iter().map(ToString::to_string))
+    }
+
     /// The members' URLs, for a message.
     pub fn members(&self) -> String {
-        let urls: Vec<_> = self
-            .access
-            .endpoints
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        urls.join(", ")
+        listed(&self.access.endpoints)
+    }
+
+    /// The store as a cache opens it, whose changes write the key `mark`.
+    pub fn location(&self, mark: Vec<u8>) -> Location {
+        Location::Shared {
+            access: Box::new(self.access.clone()),
+            prefix: self.prefix.clone(),
+            mark,
+        }
     }
 
     /// Opens the store; with a limit, only if a majority of its members answers within it.
@@ -61,15 +69,8 @@ impl Remote {
 
     /// The command line options for this store, with absolute paths and without the password.
     pub fn words(&self) -> Result<Vec<OsString>> {
-        let Access {
-            endpoints,
-            tls,
-            user,
-            request_timeout,
-            ..
-        } = &self.access;
-        let urls: Vec<_> = endpoints.iter().map(ToString::to_string).collect();
-        let mut words: Vec<OsString> = vec!["--kv".into(), urls.join(",").into()];
+        let (tls, user) = (&self.access.tls, &self.access.user);
+        let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
         let full =
             |path: &Path| absolute(path).or_failed(|| format!("cannot find `{}`", path.display()));
         for (name, path) in [
@@ -90,7 +91,7 @@ impl Remote {
         if !self.prefix.is_empty() {
             words.extend(["--kv-prefix".into(), self.prefix.clone().into()]);
         }
-        let seconds = request_timeout.as_secs().max(1).to_string();
+        let seconds = self.access.request_timeout.as_secs().max(1).to_string();
         words.extend(["--kv-timeout".into(), seconds.into()]);
         Ok(words)
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::Records;
 use super::membership::File;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_registry::keys;
 use netpipe_registry::record::{decode, encode};
 use netpipe_registry::trust::Removed;
@@ -27,11 +27,7 @@ pub fn error() -> Error {
 
 /// The removals that this host has learned of.
 pub fn read(state_dir: &Path) -> Result<Removed> {
-    let Some(text) = File::Removed.find(state_dir)? else {
-        return Ok(Removed::default());
-    };
-    let cannot = || format!("cannot read `{}`", File::Removed.path(state_dir).display());
-    serde_json::from_str(&text).or_failed(cannot)
+    Ok(File::Removed.json(state_dir)?.unwrap_or_default())
 }
 
 /// Adds removals. None is taken back, because a restored store may have lost it.

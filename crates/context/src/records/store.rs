@@ -1,7 +1,7 @@
 //! An open store. Reads of ranges come from the process's cache, if it has one.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::Records;
 use super::loss::LossDetector;
@@ -11,6 +11,7 @@ use netpipe_store::{
     Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
     TxnResponse,
 };
+use netpipe_sys::lock::locked;
 
 /// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
 /// store cannot find these changes by their revisions.
@@ -29,12 +30,11 @@ impl Touched {
     }
 
     pub(super) fn add(&self, keys: impl IntoIterator<Item = Vec<u8>>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.extend(keys);
+        locked(&self.0).extend(keys);
     }
 
     pub(super) fn take(&self) -> BTreeSet<Vec<u8>> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut locked(&self.0))
     }
 }
 

@@ -228,24 +228,12 @@ impl<'a> Stage<'a> {
         let free = admit::free_number(&used, now());
         let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
         Ok(Membership {
-            version: VERSION,
-            fabric: fabric.clone(),
-            etcd: self
-                .backup
-                .etcd
-                .as_ref()
-                .map(|credentials| credentials.etcd.clone()),
-            name: name.clone(),
+            etcd: self.backup.etcd.as_ref().map(|it| it.etcd.clone()),
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
-            local,
             address,
-            behind_nat: false,
-            mtu,
-            chosen: (local, mtu),
-            votes: false,
-            is_member_superseded: false,
             fixed: asked.fixed(self.host, fabric, local)?,
+            ..Membership::new(fabric.clone(), name, local, mtu)
         })
     }
 
@@ -348,10 +336,8 @@ impl<'a> Stage<'a> {
             .membership
             .as_ref()
             .map_or(&*self.directory, |_| self.host.state_dir());
-        let admin = Admin::open(
-            &admin::remote(files, own, self.host.alone.records.remote())?,
-            false,
-        )?;
+        let remote = admin::remote(files, own, self.host.alone.records.remote())?;
+        let admin = Admin::open(&remote, false)?;
         let (stored, agents) = (admin.hosts()?, host::agents(&admin.kv)?);
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {

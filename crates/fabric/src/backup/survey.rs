@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::Admin;
+use crate::admit::MAX_SKEW;
 use crate::ca::Ca;
 use crate::pki::{self, PublicKey};
 use crate::tls::Chain;
@@ -25,9 +26,6 @@ use netpipe_registry::trust::Removed;
 use netpipe_spec::{Hex32, is_name, shown};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 use netpipe_tenants::mesh::awaited::Saved;
-
-/// The allowed clock skew between two hosts, in seconds.
-const MAX_SKEW: u64 = 5 * 60;
 
 /// How many seconds an epoch may be ahead of this host's clock.
 const MAX_LEAD: u64 = 365 * 24 * 60 * 60;

@@ -5,7 +5,7 @@ use crate::admin::change_in;
 use crate::ca::{self, Ca, Files};
 use crate::pki;
 use crate::wire::{self, Renewal, Request};
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::VtepRecord;
@@ -28,15 +28,8 @@ impl Controller {
         let renewed = wire::ask_managers::<Renewal>(state_dir, own, &Request::Renew);
         let renewed = renewed.map_err(|error| error.while_doing("cannot renew the certificate"))?;
         let files = Files::lock(state_dir)?;
-        let ca = pki::der(&files.read()?.certificate)?;
-        // If the clock is wrong, the new certificate is due for renewal too.
-        if pki::is_fresh(&pki::der(&renewed.certificate)?, &ca, None) {
-            File::Certificate.write(state_dir, &renewed.certificate)
-        } else {
-            Err(Error::failed(
-                "a new certificate is not valid by this host's clock",
-            ))
-        }
+        pki::require_fresh(&renewed.certificate, &files.read()?.certificate)?;
+        File::Certificate.write(state_dir, &renewed.certificate)
     }
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.

@@ -27,7 +27,7 @@ use netpipe_context::{HostOptions, Remote};
 use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
-use netpipe_store::{Cache, KeyRange, Location};
+use netpipe_store::{Cache, KeyRange};
 use netpipe_sys::events::RouteEvents;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
@@ -217,15 +217,9 @@ impl Controller {
     }
 
     fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
-        let location = Location::Shared {
-            access: Box::new(remote.access.clone()),
-            prefix: remote.prefix.clone(),
-            mark: keys::presence_mark(name),
-        };
-        let (cache, wake) = (
-            Cache::start(location, [KeyRange::prefix(prefix)])?,
-            self.wake.clone(),
-        );
+        let location = remote.location(keys::presence_mark(name));
+        let cache = Cache::start(location, [KeyRange::prefix(prefix)])?;
+        let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
         Ok(cache)
     }

@@ -76,6 +76,20 @@ fn nobody_is_cut_off(
     Ok(())
 }
 
+/// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
+pub(crate) fn refuse_foreign(bridge: &Link) -> Result<()> {
+    if bridge.vlan_filtering || host_bridge::is_ours(bridge) {
+        return Ok(());
+    }
+    let name = &bridge.name;
+    Err(Error::conflict(format!(
+        "`{name}` has VLAN filtering off, and it is not netpipe's"
+    ))
+    .hint(format!(
+        "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
+    )))
+}
+
 pub fn members(netlink: &mut NetlinkSocket) -> Result<Vec<Membership>> {
     bridge_vlan::list(netlink).or_failed(|| "cannot read the VLANs of bridges".into())
 }

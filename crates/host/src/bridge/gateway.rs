@@ -74,16 +74,8 @@ fn give(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -> Result<()> {
         return Ok(());
     }
     let wanted = NewBridge {
-        name: name.clone(),
         addresses: missing,
-        mtu: None,
-        mac: None,
-        stp: false,
-        vlans: None,
-        ports: Vec::new(),
-        ovs: false,
-        datapath: None,
-        compose: false,
+        ..NewBridge::plain(name)
     };
     let mut netlink = ctx.host_netlink()?;
     let bridge = links::there(&mut netlink, name)?;

@@ -69,6 +69,13 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     Ok(Some(LinuxBridge { ports, ..found }))
 }
 
+/// Like [`find`], for a bridge that must exist.
+pub(crate) fn existing(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
+    find(ctx, name)?.ok_or_else(|| {
+        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
+    })
+}
+
 /// Looks up a bridge without its ports, for which the kernel would scan all links.
 pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let mut netlink = ctx.host_netlink()?;

@@ -49,6 +49,24 @@ pub struct NewBridge {
     pub compose: bool,
 }
 
+impl NewBridge {
+    /// A Linux bridge without addresses, ports or options.
+    pub fn plain(name: &IfName) -> Self {
+        Self {
+            name: name.clone(),
+            addresses: Vec::new(),
+            mtu: None,
+            mac: None,
+            stp: false,
+            vlans: None,
+            ports: Vec::new(),
+            ovs: false,
+            datapath: None,
+            compose: false,
+        }
+    }
+}
+
 /// What [`add`] did.
 #[derive(Debug)]
 pub struct Added {

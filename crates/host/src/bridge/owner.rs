@@ -146,11 +146,7 @@ pub fn without(ctx: &Context, name: &IfName, remove: impl FnOnce() -> Result<()>
 /// Deletes the record of a bridge that is gone. Returns whether it had options, not just a
 /// topology.
 pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
-    let Some(record) = of(ctx, name)? else {
-        return Ok(false);
-    };
-    ctx.registry()?.forget(&record)?;
-    Ok(record.made.is_some())
+    without(ctx, name, || Ok(()))
 }
 
 /// Points the claims of the Compose services that made a bridge at its new link. This takes no lock

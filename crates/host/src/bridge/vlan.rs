@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::filtering::{self, members};
-use super::{LinuxBridge, ovs_bridge, ovs_trunk};
+use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk};
 use crate::bridge;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::commands;
@@ -62,12 +62,6 @@ fn doing(way: Way, wanted: &Change) -> String {
     }
 }
 
-fn find_bridge(ctx: &Context, name: &IfName) -> Result<LinuxBridge> {
-    bridge::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
-    })
-}
-
 fn vlans_of(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
     let mut members = members(netlink)?.into_iter();
     let member = members.find(|member| member.index == port.index);
@@ -90,8 +84,8 @@ fn steps(
         ovs_trunk::confirm(ctx, &wanted.bridge, &wanted.port, &wanted.vlans, how)?;
         return Ok(Vec::new());
     }
-    let bridge = find_bridge(ctx, &wanted.bridge)?;
-    may_change(&bridge)?;
+    let bridge = host_bridge::existing(ctx, &wanted.bridge)?;
+    filtering::refuse_foreign(&bridge.link)?;
     let own = wanted.port == wanted.bridge;
     let port = match own {
         true => &bridge.link,
@@ -122,20 +116,6 @@ fn steps(
         }
     }
     Ok(steps)
-}
-
-/// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
-fn may_change(bridge: &LinuxBridge) -> Result<()> {
-    if bridge.is_ours() || bridge.link.vlan_filtering {
-        return Ok(());
-    }
-    let name = &bridge.link.name;
-    Err(Error::conflict(format!(
-        "`{name}` has VLAN filtering off, and it is not netpipe's"
-    ))
-    .hint(format!(
-        "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
-    )))
 }
 
 fn port<'a>(
@@ -245,7 +225,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
     let mut netlink = ctx.host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {
         Some(name) => {
-            let found = find_bridge(ctx, name)?;
+            let found = host_bridge::existing(ctx, name)?;
             if !found.link.vlan_filtering {
                 ctx.warn(format!("`{name}` has VLAN filtering off"));
             }

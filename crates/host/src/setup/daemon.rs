@@ -57,7 +57,7 @@ impl Runtime {
             return Ok(text);
         }
         runtimes.insert(NAME.to_owned(), own);
-        written(&settings)
+        Ok(format!("{:#}\n", Value::Object(settings)))
     }
 }
 
@@ -84,7 +84,7 @@ pub(super) fn without_runtime(text: &str) -> Result<String> {
     if settings.get(DEFAULT).is_some_and(|name| name == NAME) {
         settings.remove(DEFAULT);
     }
-    written(&settings)
+    Ok(format!("{:#}\n", Value::Object(settings)))
 }
 
 fn parse(text: &str) -> Result<Map<String, Value>> {
@@ -95,9 +95,4 @@ fn parse(text: &str) -> Result<Map<String, Value>> {
         Value::Object(settings) => Ok(settings),
         _ => Err(Error::failed("Docker's settings are not a JSON object")),
     }
-}
-
-fn written(settings: &Map<String, Value>) -> Result<String> {
-    let text = serde_json::to_string_pretty(settings).or_failed(|| "cannot write JSON".into())?;
-    Ok(text + "\n")
 }

@@ -10,7 +10,7 @@ use super::Places;
 use super::files::{read, remove, replace};
 use super::podman::Podman;
 use super::runtime::HOOK_TIMEOUT;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::Context as _;
 use netpipe_context::Context;
 use netpipe_context::settings_file::{NOTE, hook_in, noted_root};
 use netpipe_spec::NetworkName;
@@ -35,7 +35,7 @@ pub(super) fn cdi(
     program: &Path,
     options: &[String],
     networks: impl IntoIterator<Item = NetworkName>,
-) -> Result<String> {
+) -> String {
     let device = |name: &str, network: Option<&str>| {
         let mut hook = hook(program, network, options);
         hook["hookName"] = "createRuntime".into();
@@ -50,7 +50,8 @@ pub(super) fn cdi(
         }
         devices.push(device(name.as_str(), Some(name.as_str())));
     }
-    text(&json!({ "cdiVersion": version, "kind": "netpipe/net", "devices": devices }))
+    let file = json!({ "cdiVersion": version, "kind": "netpipe/net", "devices": devices });
+    format!("{file:#}\n")
 }
 
 /// Whether a network's name can be that of a device (`ValidateDeviceName` in CDI's pkg/parser).
@@ -80,18 +81,14 @@ pub fn warn_if_none(ctx: &Context, name: &NetworkName) {
     ));
 }
 
-pub(super) fn podman(program: &Path, options: &[String]) -> Result<String> {
-    text(&json!({
+pub(super) fn podman(program: &Path, options: &[String]) -> String {
+    let file = json!({
         "version": "1.0.0",
         "hook": hook(program, None, options),
         "when": { "annotations": { "^netpipe\\.": ".*" } },
         "stages": ["createRuntime"],
-    }))
-}
-
-fn text(value: &Value) -> Result<String> {
-    let text = serde_json::to_string_pretty(value).or_failed(|| "cannot write JSON".into())?;
-    Ok(text + "\n")
+    });
+    format!("{file:#}\n")
 }
 
 pub fn note_file(state_dir: &Path) -> PathBuf {
@@ -166,7 +163,7 @@ pub fn outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
         return Ok(None);
     };
     let networks = ctx.registry()?.networks()?.into_iter();
-    let wanted = cdi(&program, &options, networks.map(|(name, _)| name))?;
+    let wanted = cdi(&program, &options, networks.map(|(name, _)| name));
     Ok(Some(wanted).filter(|wanted| now.as_ref() != Some(wanted)))
 }
 
@@ -222,7 +219,7 @@ mod tests {
             ("lan 10g", "0.5.0", "label lan 10g"),
         ] {
             let names = networks.split(' ').map(|name| name.parse().unwrap());
-            let text = super::cdi("/netpipe".as_ref(), &[], names).unwrap();
+            let text = super::cdi("/netpipe".as_ref(), &[], names);
             let file: Value = serde_json::from_str(&text).unwrap();
             let all = file["devices"].as_array().unwrap().iter();
             let all: Vec<_> = all.map(|one| one["name"].as_str().unwrap()).collect();

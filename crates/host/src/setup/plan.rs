@@ -85,8 +85,8 @@ impl Plan {
                 true => Step::of(file.path.clone(), Change::Unchanged),
                 false => Step::write(file.path.clone(), text)?,
             },
-            Step::write(places.devices(), devices::cdi(&program, &words, networks)?)?,
-            Step::write(places.hook(), devices::podman(&program, &words)?)?,
+            Step::write(places.devices(), devices::cdi(&program, &words, networks))?,
+            Step::write(places.hook(), devices::podman(&program, &words))?,
         ];
         steps.extend(units::steps(&places, &program, &words)?);
         steps.extend(stand_in::removing(&places));

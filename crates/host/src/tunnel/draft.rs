@@ -165,14 +165,7 @@ fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Optio
 
 fn check_vlans(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<()> {
     let name = &bridge.name;
-    if !bridge.vlan_filtering && !is_ours(bridge) {
-        return Err(Error::conflict(format!(
-            "`{name}` has VLAN filtering off, and it is not netpipe's"
-        ))
-        .hint(format!(
-            "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
-        )));
-    }
+    filtering::refuse_foreign(bridge)?;
     let ports = link::ports(netlink, bridge.index)
         .or_failed(|| format!("cannot look up the ports of `{name}`"))?;
     // Plan the change now, because it is refused if a port would be cut off.

@@ -7,7 +7,7 @@ use crate::lifecycle::{self, Resource};
 use crate::subnets;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::messages::not_so;
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::undo::{done, run_or_undo};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, TunnelStep, tunnel as plan};
@@ -72,22 +72,16 @@ pub fn remove_unrecorded(ctx: &Context, name: &IfName) -> Result<bool> {
     let _lock = ctx.lock_tunnel(name)?;
     let cannot = || format!("cannot look up the link `{name}`");
     let mut netlink = ctx.host_netlink()?;
-    let Some(found) = tunnel::find(&mut netlink, name.as_str()).or_failed(cannot)? else {
-        return Ok(false);
+    let found = match tunnel::find(&mut netlink, name.as_str()).or_failed(cannot)? {
+        Some(found) if holder::is_unrecorded(ctx, &found)? => found,
+        _ => return Ok(false),
     };
-    if !holder::is_unrecorded(ctx, &found)? {
-        return Ok(false);
-    }
     let step = Step::Tunnel(TunnelStep::Del {
         name: name.clone(),
         mark: found.link.alias,
         group: 0,
     });
-    let failed = Executor::new(&mut netlink, None, &ctx.interrupt).run_all(&[step]);
-    match failed.into_iter().next() {
-        None => Ok(true),
-        Some((_, error)) => Err(error),
-    }
+    done(Executor::new(&mut netlink, None, &ctx.interrupt).run_all(&[step])).map(|()| true)
 }
 
 /// Records a marked tunnel that has no record: as the host remembers it, or else as the kernel has it.

@@ -8,7 +8,7 @@ use nix::unistd::{AccessFlags, access};
 use super::{Check, Status};
 use crate::fabric::{self, Fault};
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
+use netpipe_spec::listed;
 use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
 use netpipe_store::{Kv, RangeRequest};
 

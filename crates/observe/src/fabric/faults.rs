@@ -137,7 +137,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
             "start the agents of its last managers".into(),
         );
     } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
-        let older = Hosts::read(ctx.records.kv()?)?.bound_to_first_ca();
+        let older = Hosts::read(ctx.records.kv()?)?.of_earlier_release();
         add(
             "the fabric's CA is to be replaced, and is still in use".into(),
             match older.is_empty() {

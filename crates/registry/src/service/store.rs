@@ -10,11 +10,11 @@ use crate::query::may_be_backend;
 use crate::record::{AddressRecord, AttachmentRecord, Owner, VERSION, decode, encode};
 use crate::restore::Known;
 use crate::segment::Networks;
-use crate::{Registry, TRIES, keys, was_faster};
+use crate::{Registry, TRIES, keys, unchanged_since, was_faster};
 use netpipe_base::Result;
 use netpipe_spec::{NetworkName, ServiceName, TenantName};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, CompareOp, CompareTarget, Op, RangeRequest, Revision, Txn};
+use netpipe_store::{Compare, Op, RangeRequest, Revision, Txn};
 
 /// A service's tenant and name.
 pub type ServiceId = (TenantName, ServiceName);
@@ -70,12 +70,6 @@ impl AddressRecord {
             _ => None,
         }
     }
-}
-
-/// The condition that no key with a prefix was written after a revision.
-fn unchanged_since(prefix: Vec<u8>, revision: Revision) -> Compare {
-    let end = netpipe_store::prefix_end(&prefix);
-    Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).over(end)
 }
 
 impl Registry<'_> {

@@ -50,7 +50,7 @@ pub fn older_hosts(ctx: &Context) -> Result<Vec<String>> {
     if ctx.overlay().is_none() {
         return Ok(Vec::new());
     }
-    let mut older = Hosts::read(ctx.records.kv()?)?.without_lists();
+    let mut older = Hosts::read(ctx.records.kv()?)?.of_earlier_release();
     older.retain(|host| *host != ctx.host);
     Ok(older)
 }

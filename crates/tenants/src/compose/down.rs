@@ -9,7 +9,6 @@ use netpipe_host::bridge::{self, NewBridge, owner};
 use netpipe_host::tunnel as tunnels;
 use netpipe_registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use netpipe_registry::record::Owner;
-use netpipe_spec::IfName;
 
 #[derive(Debug, Default)]
 pub struct Down {
@@ -222,26 +221,14 @@ fn remove_bridge(
     if !claim.ovs && !found.stays {
         // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
         // would.
-        bridge::add(ctx, &plain(name))?;
+        let wanted = NewBridge {
+            compose: true,
+            ..NewBridge::plain(name)
+        };
+        bridge::add(ctx, &wanted)?;
     }
     let gone = bridge::del(ctx, name, claim.ovs);
     outcome.note(format!("bridge {name}"), gone)
-}
-
-/// A request for a bridge without any options.
-fn plain(name: &IfName) -> NewBridge {
-    NewBridge {
-        name: name.clone(),
-        addresses: Vec::new(),
-        mtu: None,
-        mac: None,
-        stp: false,
-        vlans: None,
-        ports: Vec::new(),
-        ovs: false,
-        datapath: None,
-        compose: true,
-    }
 }
 
 /// Removes from a shared bridge the addresses that only this service wants.

@@ -6,12 +6,11 @@
 use super::{network, register};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
 use netpipe_host::setup;
 use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec};
+use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec, listed};
 
 /// Creates the network that a Docker network asks for, or joins the existing one.
 ///

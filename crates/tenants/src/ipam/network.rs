@@ -8,7 +8,6 @@ use super::register::{self, Put};
 use super::stopped;
 use crate::{Scope, access, exit, lookup};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::listed;
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted};
 use netpipe_host::bridge::ovs_bridge;
@@ -18,7 +17,7 @@ use netpipe_registry::segment::Segment;
 use netpipe_resolve::host;
 use netpipe_spec::{
     AddressSpec, Attachment, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
-    NetworkSpec, PeerSpec, VlanId,
+    NetworkSpec, PeerSpec, VlanId, listed,
 };
 
 /// Registers a network, makes its gateway if it is served, and returns whether it is new. Repeating the same

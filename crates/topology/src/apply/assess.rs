@@ -13,13 +13,12 @@ use netpipe_attach::attach::served;
 use netpipe_attach::check::Checker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
 use netpipe_reconcile::Remedy;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::place::canonical;
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::topology::AttachmentItem;
-use netpipe_spec::{Attachment, IfName, Lists, ServiceName, Shape, Target, Topology};
+use netpipe_spec::{Attachment, IfName, Lists, ServiceName, Shape, Target, Topology, listed};
 use netpipe_tenants::ipam::network;
 
 /// The work for one attachment.

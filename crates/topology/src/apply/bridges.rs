@@ -8,7 +8,7 @@ use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::Result;
-use netpipe_context::messages::{commands, listed};
+use netpipe_context::messages::commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, NewBridge, addresses, port};
 use netpipe_host::lifecycle;
@@ -17,7 +17,7 @@ use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::place::canonical;
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{Attachment, IfName};
+use netpipe_spec::{Attachment, IfName, listed};
 use netpipe_tenants::served;
 
 /// The work for one bridge.

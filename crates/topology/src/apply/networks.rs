@@ -7,11 +7,10 @@ use super::survey::Survey;
 use super::{Action, Assessed, Change, Sort};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
 use netpipe_reconcile::{Id, Kind};
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::topology::NetworkItem;
-use netpipe_spec::{NetworkName, NetworkSpec};
+use netpipe_spec::{NetworkName, NetworkSpec, listed};
 use netpipe_tenants::ipam::network;
 
 /// The work for one network.

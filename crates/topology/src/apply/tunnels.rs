@@ -7,14 +7,13 @@ use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::messages::listed;
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_reconcile::{Id, Kind};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::TunnelItem;
-use netpipe_spec::{TunnelKind, TunnelSpec};
+use netpipe_spec::{TunnelKind, TunnelSpec, listed};
 
 /// A tunnel as the file defines it.
 #[derive(Debug)]

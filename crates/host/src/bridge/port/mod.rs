@@ -386,9 +386,7 @@ fn unrecorded(
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
-    let found = host_bridge::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
-    })?;
+    let found = host_bridge::existing(ctx, name)?;
     let mut records = records_of(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
