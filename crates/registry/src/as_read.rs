@@ -8,12 +8,12 @@ use crate::record::{decode, encode};
 use netpipe_base::Result;
 use netpipe_store::{Compare, CompareOp, CompareTarget, KeyValue, Revision, Txn, prefix_end};
 
-/// A record that a change was planned by.
+/// A record on which a change depends.
 pub(super) struct AsRead {
     key: Vec<u8>,
     /// Its text, as this release writes it.
     value: Vec<u8>,
-    /// The text of what is there, as this release would write that.
+    /// Encodes a stored value again, as this release would write it.
     rewritten: fn(&KeyValue) -> Result<Vec<u8>>,
 }
 
@@ -33,7 +33,7 @@ pub fn unchanged_since(prefix: Vec<u8>, revision: Revision) -> Compare {
     Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).over(end)
 }
 
-/// Whether a change may be lost with the power, until the next one is made.
+/// When a change is synced. With `Later`, a power cut may undo it until the next change is synced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disk {
     Now,
@@ -49,11 +49,10 @@ impl Registry<'_> {
         Ok(answer?.succeeded)
     }
 
-    /// Runs a transaction if these records still say the same; whether it did.
+    /// Runs a transaction if these records are unchanged, and returns whether it did.
     ///
-    /// Mostly the text tells, without another question to the store. Another release writes a
-    /// field more or less, and its text never matches: then the record is read again, and the
-    /// revision that says the same is compared.
+    /// Comparing the text usually decides this without another read. A record of another release has other fields,
+    /// so its text never matches. Such a record is read again, and the transaction compares its revision instead.
     pub(super) fn change(&self, read: &[AsRead], mut txn: Txn, disk: Disk) -> Result<bool> {
         let others = txn.compares.len();
         let text = |one: &AsRead| Compare::value(one.key.clone(), one.value.clone());

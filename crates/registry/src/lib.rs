@@ -137,8 +137,8 @@ impl From<Taken> for Error {
     }
 }
 
-/// A link that an engine is about to take is gone with its container if the power is, and its record is
-/// changed once the engine has it.
+/// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
+/// once the engine has moved it.
 fn disk_of(records: &[&AttachmentRecord]) -> Disk {
     match records.iter().all(|record| record.awaits_engine()) {
         true => Disk::Later,
@@ -190,7 +190,7 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// The same with a local copy of this host's records, which makes searches cheap.
+    /// Adds a local copy of this host's records, which makes searches cheap.
     #[must_use]
     pub fn with_copy(mut self, copy: &'a dyn own::LocalCopy) -> Self {
         self.copy = Some(copy);
@@ -250,8 +250,8 @@ impl<'a> Registry<'a> {
         Ok(all.collect())
     }
 
-    /// The pairs in several ranges. A transaction saves questions to a shared store, but would pass the
-    /// cache by, and needs an embedded store that exists.
+    /// The pairs in several ranges. Only a shared store without a cache gets them as one transaction, which saves
+    /// round trips. A transaction would bypass a cache, and fails on a read-only embedded store.
     fn ranges(&self, requests: impl IntoIterator<Item = RangeRequest>) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
         let mut found = Vec::new();

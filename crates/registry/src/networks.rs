@@ -22,7 +22,7 @@ use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Revision, Txn};
 #[derive(Debug, Default)]
 pub(super) struct Decoded(RefCell<HashMap<Vec<u8>, (Revision, NetworkRecord)>>);
 
-/// What Docker's containers have is noted again with each of them, and is gone with them if the power is.
+/// The note of a Docker container needs no sync: a power cut stops the container, and its next start writes it again.
 fn disk_of(note: Option<&str>) -> Disk {
     match note.map(Note::from) {
         Some(Note::Docker(..)) => Disk::Later,
@@ -67,7 +67,7 @@ impl Registry<'_> {
         self.each_taken(network)?.into_iter().collect()
     }
 
-    /// The same with each record that cannot be read for itself.
+    /// Like [`Registry::taken`], but each unreadable record is an error of its own.
     pub fn each_taken(
         &self,
         network: Option<&NetworkName>,
@@ -183,14 +183,13 @@ impl Registry<'_> {
         Ok(all.map(|(name, record)| (name, record.spec)).collect())
     }
 
-    /// The same with all that is recorded of each.
+    /// Like [`Registry::networks`], with the whole records.
     pub fn network_records(&self) -> Result<Vec<(NetworkName, NetworkRecord)>> {
         let each = self.each_network()?.into_iter();
         each.map(|(name, record)| Ok((name, record?))).collect()
     }
 
-    /// The same with each record that cannot be read for itself: another host may have a newer
-    /// netpipe.
+    /// Each unreadable record is an error of its own, because another host may have a newer netpipe.
     pub fn each_network(&self) -> Result<Vec<(NetworkName, Result<NetworkRecord>)>> {
         Ok(self.named(&self.kv.prefix(&keys::networks())?))
     }

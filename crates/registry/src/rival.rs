@@ -210,7 +210,7 @@ impl Registry<'_> {
                 segments.insert(network, self.spaces_with(network)?);
             }
             let spaces = segments.get(network).into_iter().flatten();
-            // A lease may have run out, and have gone to another: its holder finds that out.
+            // Leased addresses are left out: an expired lease may belong to another attachment by now.
             for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
                 let keys: Vec<_> = spaces.clone().map(|it| keys::address(it, ip)).collect();
                 for key in &keys {
@@ -222,7 +222,7 @@ impl Registry<'_> {
         let wanted = had.iter().flat_map(|(.., keys)| keys).chain(&others);
         let mut found = BTreeMap::new();
         for pair in self.ranges(wanted.cloned().map(RangeRequest::key))? {
-            // `gc` and `ip list` tell of one that cannot be read.
+            // `gc` and `ip list` report an unreadable record.
             let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
             found.insert(pair.key, held);
         }

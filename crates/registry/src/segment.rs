@@ -344,7 +344,7 @@ impl<'a> Registry<'a> {
                 true => self.seen(&key)?.filter(|seen| one.admits(&seen.held)),
                 false => None,
             };
-            // One that is there already is its own.
+            // An existing entry already belongs to this attachment.
             if let Some(record) = one.record.filter(|_| one.claims && seen.is_none()) {
                 let held = AddressRecord {
                     of: record.network.clone(),
@@ -360,7 +360,7 @@ impl<'a> Registry<'a> {
         Ok(Some(alone))
     }
 
-    /// The same in one condition for each register: nothing in it has changed since it was read.
+    /// One condition for each address space instead of each address: nothing in it has changed since it was read.
     fn unchanged(&self, all: &[Elsewhere<'_>]) -> Result<Vec<Compare>> {
         let mut conditions = Vec::new();
         let mut spaces: Vec<&NetworkName> = all.iter().map(|one| &one.space).collect();
@@ -380,7 +380,7 @@ impl<'a> Registry<'a> {
                 if taken.contains(&one.ip)
                     && !self.seen(&key)?.is_some_and(|seen| one.admits(&seen.held))
                 {
-                    // It fails, and who has the address is looked up.
+                    // This condition fails, and the caller then looks up the holder.
                     return Ok(vec![one.is_free()]);
                 }
             }

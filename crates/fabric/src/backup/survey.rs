@@ -65,7 +65,7 @@ pub type Answers = BTreeMap<Hex32, Knowledge>;
 pub fn ask_all(stage: &Path, ca: &Ca, backup: &Knowledge, mut answers: Answers) -> Result<Answers> {
     let mut asked = BTreeSet::new();
     while asked.len() < MAX_ASKED {
-        // Nobody's word keeps a host from being asked, because its answer may contradict that word.
+        // Also ask hosts that another host reports as removed, because that report may be false.
         let hosts = answers
             .values()
             .chain([backup])
