@@ -14,7 +14,6 @@ use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait};
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
 use netpipe_spec::{near_miss, shown};
-use netpipe_store::Kv as _;
 use netpipe_sys::boot::{self, Phase};
 use netpipe_tenants::{drain, mesh};
 

@@ -15,9 +15,7 @@ use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_registry::{Registry, keys, restored, unchanged_since};
 use netpipe_spec::{Hex32, is_name, shown};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{
-    Compare, CompareOp, CompareTarget, Kv as _, Op, RangeRequest, Revision, Txn, prefix_end,
-};
+use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Revision, Txn, prefix_end};
 
 /// The allowed clock skew between two hosts, in seconds.
 pub const MAX_SKEW: u64 = 5 * 60;

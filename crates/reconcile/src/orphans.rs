@@ -21,7 +21,7 @@ use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::on_nic::{auto_vlan, shim_mark};
 use netpipe_registry::record::{AttachmentRecord, Owner, auto_bridge, mark, may_be_shortened};
 use netpipe_registry::tunnel::of_mark;
-use netpipe_spec::{IfName, LinkKind, StoreId, shown};
+use netpipe_spec::{IfName, LinkKind, StoreId, Target, shown};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -112,6 +112,19 @@ pub fn links(ctx: &Context, force: bool, pruned: &mut Pruned) -> Result<()> {
     Ok(())
 }
 
+/// The target in `owner`, which is the `TARGET/IFNAME` of a link's mark. A target may be a path.
+fn target_of(name: &IfName, mark: &str, owner: &str) -> Result<Target> {
+    let parts = owner.rsplit_once('/').filter(|_| !may_be_shortened(mark));
+    let target = parts.and_then(|(target, _)| target.parse().ok());
+    target.ok_or_else(|| {
+        Error::failed(format!(
+            "link `{name}` has no record, and its mark `{}` does not name its owner",
+            shown(mark)
+        ))
+        .hint(format!("if nothing needs it: ip link del {name}"))
+    })
+}
+
 /// A link or a port of Open vSwitch that has netpipe's mark. The methods that remove it return whether it is gone.
 pub struct MarkedLink<'a> {
     pub ctx: &'a Context,
@@ -124,18 +137,9 @@ impl<'a> MarkedLink<'a> {
         Self { ctx, name, mark }
     }
 
-    /// Locks the target in `owner`, which is the `TARGET/IFNAME` of the mark. A target may be a path.
     pub fn lock_target(&self, owner: &str) -> Result<TargetLock> {
-        let Self { ctx, name, mark } = self;
-        let parts = owner.rsplit_once('/').filter(|_| !may_be_shortened(mark));
-        let target = parts.and_then(|(target, _)| target.parse().ok());
-        ctx.lock_target(&target.ok_or_else(|| {
-            Error::failed(format!(
-                "link `{name}` has no record, and its mark `{}` does not name its owner",
-                shown(mark)
-            ))
-            .hint(format!("if nothing needs it: ip link del {name}"))
-        })?)
+        let target = target_of(self.name, self.mark, owner)?;
+        self.ctx.lock_target(&target)
     }
 
     pub fn is_recorded(&self) -> Result<bool> {

@@ -4,7 +4,7 @@
 use crate::port::PortRecord;
 use crate::record::{AttachmentRecord, Owner, decode};
 use crate::tunnel::TunnelRecord;
-use crate::{Registry, keys, own};
+use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};

@@ -266,7 +266,7 @@ mod tests {
         };
         let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
         journal.write(&header, 3, first).unwrap();
-        let append = |at, op| journal.append(&header, (at, at), &[op]).unwrap();
+        let append = |at, op| journal.append(&header, at, at, &[op]).unwrap();
         append(6, Op::put("passed", "on"));
         append(5, Op::delete("passed"));
         assert_eq!(journal.head().unwrap().position, 6);

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 
 use super::filtering::{self, members};
 use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk};
-use crate::bridge;
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::commands;
 use netpipe_context::undo::run_or_undo;

@@ -10,7 +10,7 @@ use super::Places;
 use super::files::{read, remove, replace};
 use super::podman::Podman;
 use super::runtime::HOOK_TIMEOUT;
-use netpipe_base::Context as _;
+use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_context::settings_file::{NOTE, hook_in, noted_root};
 use netpipe_spec::NetworkName;
