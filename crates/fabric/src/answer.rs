@@ -10,7 +10,7 @@ use crate::ca::{self, Ca, History};
 use crate::credentials::Credentials;
 use crate::pki::{Authority, PublicKey};
 use crate::tls;
-use crate::wire::{self, Channel, Hello, Offer, Renewal, Request, Standing, Verdict, Welcome};
+use crate::wire::{self, Channel, Hello, JoinOffer, Renewal, Request, Standing, Verdict, Welcome};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::Membership;
@@ -98,8 +98,8 @@ impl Handler {
             Request::AuthorityKey => channel.reply(manager.authority_key()).map(drop),
             Request::Leave { keeps_records } => channel.reply(manager.leave(keeps_records)),
             Request::Return(name, records) => {
-                let proof = (&channel.chain(), manager.authority.certificate.as_str());
-                channel.reply(manager.admin.readmit(proof, &name, &records))
+                let (chain, ca) = (channel.chain(), &manager.authority.certificate);
+                channel.reply(manager.admin.readmit(&chain, ca, &name, &records))
             }
             Request::Knowledge
             | Request::Managers(_)
@@ -188,7 +188,7 @@ impl Manager {
                 .0
                 .into_values()
                 .filter(|(node, vtep)| node.key != key && !vtep.behind_nat);
-            Ok(Offer {
+            Ok(JoinOffer {
                 fabric: self.admin.fabric()?,
                 ca: self.authority.certificate.clone(),
                 ca_history: self.history.clone(),

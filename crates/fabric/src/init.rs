@@ -9,7 +9,7 @@ use crate::admit::{Admitted, Applicant};
 use crate::ca::Ca;
 use crate::credentials::Credentials;
 use crate::enter::{self, Entered, Host, UnderlayOptions};
-use crate::member::Member;
+use crate::member::MemberProcess;
 use crate::pki::{Authority, PublicKey};
 use crate::wire::Application;
 use crate::{process, underlay};
@@ -103,19 +103,11 @@ pub fn init(
     let mtu = asked.mtu.map_or_else(|| underlay::link_mtu(local), Ok)?;
     let fabric = fixed.record(authority.id()?, address)?;
     let own = Membership {
-        version: VERSION,
         fixed: fixed.for_host(asked).fixed(&host, &fabric, local)?,
-        fabric,
         etcd: etcd.as_ref().map(|credentials| credentials.etcd.clone()),
-        name: host.alone.host.clone(),
-        number: 1,
-        local,
         address,
-        behind_nat: false,
-        mtu,
-        chosen: (local, mtu),
         votes: etcd.is_none(),
-        is_member_superseded: false,
+        ..Membership::new(fabric, &host.alone.host, local, mtu)
     };
     let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, key) = (enter::count(&records), host.key()?);
@@ -139,33 +131,21 @@ pub fn init(
             .try_for_each(|key| File::WireguardKey.write(state_dir, key.to_string()))?;
         etcd.map(|credentials| credentials.save(state_dir))
             .transpose()?;
-        create_records(
-            &host,
-            &own,
-            (&applicant, &Application { vtep, records }),
-            &mut created,
-        )?;
-        host.switch(&own, setup)
+        let application = Application { vtep, records };
+        create_records(&host, &own, &applicant, &application, &mut created)?;
+        host.switch(&own, setup, brought)
     };
-    match work() {
-        Ok((ctx, has_units)) => Ok(Entered {
-            ctx,
-            is_new: true,
-            brought,
-            has_units,
-        }),
-        Err(error) => {
-            // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
-            let in_etcd = created.filter(|_| own.etcd.is_some());
-            let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
-                admitted
-                    .iter()
-                    .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
-                Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
-            });
-            Err(undo(&host, &own, error, undone))
-        }
-    }
+    work().map_err(|error| {
+        // The fabric's own store is deleted with the member's files; only an external etcd needs a rollback.
+        let in_etcd = created.filter(|_| own.etcd.is_some());
+        let undone = in_etcd.map_or(Ok(()), |(admin, admitted): (Admin, Option<Admitted>)| {
+            admitted
+                .iter()
+                .try_for_each(|admitted| admin.roll_back(&applicant, admitted))?;
+            Ok(admin.kv.delete(&keys::fabric()).map(drop)?)
+        });
+        undo(&host, &own, error, undone)
+    })
 }
 
 /// Also deletes the first daily backup, which the controller may have made of a fabric that now never was.
@@ -180,9 +160,9 @@ pub(super) fn open_new_store(
     host: &Host<'_>,
     state_dir: &Path,
     own: &Membership,
-) -> Result<(Admin, Option<Member>)> {
+) -> Result<(Admin, Option<MemberProcess>)> {
     let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
-    let start = || Member::start(state_dir, own, &[], process::log(state_dir)?);
+    let start = || MemberProcess::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
     let end = Instant::now() + START_TIMEOUT;
     let admin = loop {
@@ -215,7 +195,8 @@ pub(super) fn open_new_store(
 fn create_records(
     host: &Host<'_>,
     own: &Membership,
-    (applicant, application): (&Applicant<'_>, &Application),
+    applicant: &Applicant<'_>,
+    application: &Application,
     created: &mut Option<(Admin, Option<Admitted>)>,
 ) -> Result<()> {
     let (admin, _member) = open_new_store(host, host.state_dir(), own)?;

@@ -6,15 +6,14 @@ use std::path::Path;
 use crate::enter::{self, Entered, Host, UnderlayOptions};
 use crate::tls::Identity;
 use crate::token::Token;
-use crate::wire::{self, Application, Hello, Offer, Renewal, Request, Verdict, Welcome};
-use crate::{ca, pki, standing, underlay};
+use crate::wire::{self, Application, Hello, JoinOffer, Renewal, Request, Verdict, Welcome};
+use crate::{pki, standing, underlay};
 use netpipe_base::{Error, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::{HostOptions, Purpose};
 use netpipe_registry::fabric;
 use netpipe_registry::lease::now;
 use netpipe_registry::own::Pairs;
-use netpipe_registry::record::VERSION;
 use netpipe_spec::Transport;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh;
@@ -55,13 +54,13 @@ pub fn join(
         name: host.alone.host.clone(),
         clock: now(),
     });
-    let (mut channel, offer): (_, Offer) =
-        wire::ask_any(&token.addresses(), (&identity, token.fabric), &hello)?;
+    let (mut channel, offer): (_, JoinOffer) =
+        wire::ask_any(&token.addresses(), &identity, token.fabric, &hello)?;
     offer.check_ca(&channel.chain())?;
     let pairs = records.iter().filter(|_| !offer.knows_lists).cloned();
     let pairs = pairs.map(|(key, value)| (key.into(), value.into()));
     refuse_older_manager(&pairs.collect())?;
-    let mut own = membership(&host, (&offer, channel.local), asked)?;
+    let mut own = membership(&host, &offer, channel.local, asked)?;
     let ((vtep, wireguard), setup) = (enter::vtep(&host.alone, &own)?, host.setup()?);
     let (brought, mut is_admitted) = (enter::count(&records), false);
     let work = || {
@@ -81,18 +80,13 @@ pub fn join(
             .transpose()?;
         own.number = welcome.number;
         refuse_other_store(&host, &own)?;
-        host.switch(&own, setup)
+        host.switch(&own, setup, brought)
     };
     match work() {
-        Ok((ctx, has_units)) => {
+        Ok(entered) => {
             // The manager also keeps the host if this message is lost.
             let _ = channel.send(&Verdict::Done);
-            Ok(Entered {
-                ctx,
-                is_new: true,
-                brought,
-                has_units,
-            })
+            Ok(entered)
         }
         // The manager may have admitted this key, so keep it for the next attempt.
         Err(error) if !is_admitted && error.kind() == netpipe_base::Kind::Unreachable => {
@@ -118,9 +112,8 @@ fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()
     // The token may list managers that this host does not know.
     let known = own.managers().into_iter().map(|ip| (ip, token.port).into());
     let managers: Vec<_> = token.addresses().into_iter().chain(known).collect();
-    let credentials = (&wire::identity(state_dir)?, ca::trusted(state_dir)?);
-    let renew = || wire::ask_any::<Renewal>(&managers, credentials, &Request::Renew);
-    let (_, renewal) = match renew() {
+    let renew = || wire::ask_as_host::<Renewal>(state_dir, &managers, &Request::Renew);
+    let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::Kind::NotFound => {
             crate::seek::ask_to_return(state_dir, own, &managers).map_err(|_| error)?;
             renew()?
@@ -137,7 +130,8 @@ fn find_managers(state_dir: &Path, own: &Membership, token: &Token) -> Result<()
 /// Builds the membership from a manager's offer. The host's number is assigned later.
 fn membership(
     host: &Host<'_>,
-    (offer, source): (&Offer, IpAddr),
+    offer: &JoinOffer,
+    source: IpAddr,
     asked: UnderlayOptions,
 ) -> Result<Membership> {
     let (local, mut address) = asked.addresses(|| Ok(source))?;
@@ -172,19 +166,10 @@ fn membership(
         .mtu
         .map_or_else(|| underlay::mtu(local, &offer.peers), Ok)?;
     Ok(Membership {
-        version: VERSION,
-        fabric: offer.fabric.clone(),
-        etcd: None,
-        name: host.alone.host.clone(),
-        number: 1,
-        local,
         address,
         behind_nat,
-        mtu,
-        chosen: (local, mtu),
-        votes: false,
-        is_member_superseded: false,
         fixed: asked.fixed(host, &offer.fabric, local)?,
+        ..Membership::new(offer.fabric.clone(), &host.alone.host, local, mtu)
     })
 }
 
@@ -256,11 +241,5 @@ pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) 
     asked.apply(host.state_dir(), own)?;
     Membership::change(host.state_dir(), |own| own.fixed.port = port)?;
     let own = Membership::read(host.state_dir())?.ok_or_else(crate::no_fabric)?;
-    let (ctx, has_units) = host.switch(&own, host.setup()?)?;
-    Ok(Entered {
-        ctx,
-        is_new: false,
-        brought: 0,
-        has_units,
-    })
+    host.switch(&own, host.setup()?, 0)
 }

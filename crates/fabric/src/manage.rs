@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::admin::Admin;
 use crate::member::peer_url;
 use crate::reachable::Unreachable;
-use crate::roles::{self, Host, Member, Step};
+use crate::roles::{self, Host, MemberStatus, Step};
 use crate::starts::{Start, Starts};
 use crate::wire::{self, Channel, Request};
 use netpipe_base::Result;
@@ -50,7 +50,8 @@ impl Timers {
     pub fn act(
         &mut self,
         admin: &Admin,
-        (state_dir, own): (&Path, &str),
+        state_dir: &Path,
+        own: &str,
         live: &BTreeSet<String>,
     ) -> Result<bool> {
         let (fabric, records) = (admin.fabric()?, admin.hosts()?);
@@ -58,7 +59,7 @@ impl Timers {
             .retain(|name, _| records.0.contains_key(name) && !live.contains(name));
         let members = admin.has_members.then(|| admin.members()).transpose()?;
         let members: Option<Vec<_>> = members.map(|all| {
-            let member = |member: netpipe_store::proto::etcdserverpb::Member| Member {
+            let member = |member: netpipe_store::proto::etcdserverpb::Member| MemberStatus {
                 id: member.id,
                 url: member.peer_ur_ls.join(","),
                 votes: !member.is_learner,
@@ -67,7 +68,7 @@ impl Timers {
             };
             all.into_iter().map(member).collect()
         });
-        let hosts = self.assess((&fabric, &records), members.as_deref(), (own, live));
+        let hosts = self.assess(&fabric, &records, members.as_deref(), own, live);
         let managers = manager_addresses(&records, members.as_deref());
         if managers != fabric.managers && !managers.is_empty() {
             admin.change(&keys::fabric(), |fabric: &mut FabricRecord| {
@@ -80,7 +81,7 @@ impl Timers {
         self.notify(state_dir, &fabric, &records);
         let step = roles::next(&hosts, members.as_deref());
         let may_replace = !matches!(step, Some(Step::RemoveMember(_)));
-        if admin.keep_ca((state_dir, own), &records, may_replace)? {
+        if admin.keep_ca(state_dir, own, &records, may_replace)? {
             return Ok(true);
         }
         let Some(step) = step else {
@@ -97,9 +98,11 @@ impl Timers {
     /// The state of each host, sorted by number. A host whose member does not work counts as lost.
     fn assess(
         &mut self,
-        (fabric, records): (&FabricRecord, &Hosts),
-        members: Option<&[Member]>,
-        (own, live): (&str, &BTreeSet<String>),
+        fabric: &FabricRecord,
+        records: &Hosts,
+        members: Option<&[MemberStatus]>,
+        own: &str,
+        live: &BTreeSet<String>,
     ) -> Vec<Host> {
         self.starts.retain(|key| records.with_key(key).is_some());
         let (mut hosts, now) = (Vec::new(), Instant::now());
@@ -176,7 +179,7 @@ fn since(all: &mut BTreeMap<String, Instant>, name: &str) -> Duration {
 }
 
 /// The managers' addresses. In the fabric's own store, only voters count.
-fn manager_addresses(hosts: &Hosts, members: Option<&[Member]>) -> Vec<IpAddr> {
+fn manager_addresses(hosts: &Hosts, members: Option<&[MemberStatus]>) -> Vec<IpAddr> {
     let votes = |node: &NodeRecord| {
         members.is_none_or(|all| {
             all.iter()

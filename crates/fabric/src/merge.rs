@@ -28,8 +28,7 @@ pub fn is_imported(host: &str, key: &[u8]) -> bool {
 }
 
 fn networks(pairs: &Pairs) -> Networks {
-    let read =
-        |(key, value): (&Vec<u8>, &Vec<u8>)| keys::parse_network(key).zip(decode(key, value).ok());
+    let read = |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::at(key, value);
     pairs.iter().filter_map(read).collect()
 }
 
@@ -81,7 +80,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
             .get(key)
             .filter(|_| key.starts_with(&keys::of_services()))
         {
-            let both = services::merged(key, (value, existing), &mut conflicts)?;
+            let both = services::merged(key, value, existing, &mut conflicts)?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
         }

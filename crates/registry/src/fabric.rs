@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::keys;
 use crate::record::decode;
+use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{Hex32, NetworkName, ServiceName, Transport, listed, shown};
 use netpipe_store::Kv;
@@ -138,6 +138,11 @@ pub fn one<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Result<Option<T>> {
         .transpose()
 }
 
+/// The readable tokens, by the digests of their secrets.
+pub fn tokens(kv: &dyn Kv) -> Result<Vec<(Hex32, TokenRecord)>> {
+    Registry::new(kv, "").readable(&keys::tokens(), keys::parse_token)
+}
+
 /// The hosts of a fabric by their names. A record that cannot be read is left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hosts(pub BTreeMap<String, (NodeRecord, VtepRecord)>);
@@ -172,8 +177,8 @@ impl Hosts {
         all.find(|(_, node)| node.key == key)
     }
 
-    /// The hosts whose release does not know access lists.
-    pub fn without_lists(&self) -> Vec<String> {
+    /// The hosts of release 0.2.0, which knows neither access lists nor services, and cannot follow a new CA.
+    pub fn of_earlier_release(&self) -> Vec<String> {
         let all = self.0.iter().filter(|(_, (_, vtep))| !vtep.knows_lists());
         all.map(|(name, _)| name.clone()).collect()
     }

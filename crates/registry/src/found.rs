@@ -4,14 +4,14 @@
 use crate::port::PortRecord;
 use crate::record::{AttachmentRecord, Owner, decode};
 use crate::tunnel::TunnelRecord;
-use crate::{Registry, keys, own};
+use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{IfName, Target};
-use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
 
+/// The attachments in a range of keys.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct AttachmentList {
     pub records: Vec<AttachmentRecord>,
     pub broken: Vec<Broken>,
 }
@@ -32,7 +32,7 @@ impl std::fmt::Display for Broken {
     }
 }
 
-impl Found {
+impl AttachmentList {
     pub(super) fn of(pairs: &[KeyValue]) -> Self {
         let mut found = Self::default();
         for pair in pairs {
@@ -47,10 +47,6 @@ impl Found {
         }
         found
     }
-}
-
-fn names(pair: &KeyValue, word: &str) -> bool {
-    std::str::from_utf8(&pair.value).is_ok_and(|text| text.contains(word))
 }
 
 /// The attachment that a key and its value stand for.
@@ -69,88 +65,23 @@ pub fn read(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
 }
 
 impl Registry<'_> {
-    pub fn attachments(&self) -> Result<Found> {
+    pub fn attachments(&self) -> Result<AttachmentList> {
         let pairs = self.kv.prefix(&keys::attachments(self.host))?;
-        Ok(Found::of(&pairs))
+        Ok(AttachmentList::of(&pairs))
     }
 
     /// The attachments of all other hosts.
-    pub fn attachments_elsewhere(&self) -> Result<Found> {
+    pub fn attachments_elsewhere(&self) -> Result<AttachmentList> {
         let own = keys::attachments(self.host);
         let mut pairs = self.kv.prefix(&keys::all_attachments())?;
         pairs.retain(|pair| !pair.key.starts_with(&own));
-        Ok(Found::of(&pairs))
-    }
-
-    /// The readable attachments whose records have one of these words. The others, of which there may
-    /// be many, are not decoded.
-    pub fn attachments_naming(&self, words: &[&str]) -> Result<Vec<AttachmentRecord>> {
-        let is_meant = |pair: &KeyValue| words.iter().any(|word| names(pair, word));
-        Ok(Found::of(&self.search(is_meant, usize::MAX)?).records)
-    }
-
-    /// This host's attachments that publish ports.
-    pub fn published(&self) -> Result<Vec<AttachmentRecord>> {
-        let mut all = self.attachments_naming(&["\"publish\":"])?;
-        all.retain(|record| !record.publish.is_empty());
-        Ok(all)
-    }
-
-    pub fn is_named(&self, word: &str) -> Result<bool> {
-        Ok(!self.search(|pair| names(pair, word), 1)?.is_empty())
-    }
-
-    /// Those of [`Registry::users_of`] that meet a condition.
-    pub fn users_where(
-        &self,
-        link: &IfName,
-        is_meant: impl Fn(&AttachmentRecord) -> bool,
-    ) -> Result<Vec<AttachmentRecord>> {
-        if self.copy.is_none() {
-            return Ok(self.users_of(link)?.into_iter().filter(is_meant).collect());
-        }
-        let is_user = |pair: &KeyValue| {
-            let record = || read(&pair.key, &pair.value);
-            names(pair, link.as_str())
-                && record().is_ok_and(|record| record.uplink() == link && is_meant(&record))
-        };
-        Ok(Found::of(&self.search(is_user, usize::MAX)?).records)
-    }
-
-    /// Finds up to `most` attachments of this host by their contents. A local copy says which records
-    /// are worth reading; the shared store then sends only these, and those that are newer than the copy.
-    fn search(&self, is_meant: impl Fn(&KeyValue) -> bool, most: usize) -> Result<Vec<KeyValue>> {
-        let all = RangeRequest::prefix(keys::attachments(self.host));
-        let pick = |pairs: Vec<KeyValue>| pairs.into_iter().filter(&is_meant).take(most).collect();
-        let Some((since, copied)) = self.copy.and_then(|copy| copy.attachments()) else {
-            return Ok(pick(self.kv.range(&all)?.kvs));
-        };
-        let newer = self.kv.range(&own::after(all.clone(), since))?;
-        // The store was restored from a backup.
-        if newer.revision < since {
-            return Ok(pick(self.kv.range(&all)?.kvs));
-        }
-        let mut found: Vec<KeyValue> = pick(newer.kvs);
-        let is_found = |pair: &KeyValue| found.iter().any(|one| one.key == pair.key);
-        let older = copied
-            .into_iter()
-            .filter(&is_meant)
-            .filter(|one| !is_found(one));
-        let older: Vec<_> = older.map(|pair| pair.key).collect();
-        for keys in older.chunks(most.min(MAX_TXN_OPS)) {
-            if found.len() >= most {
-                break;
-            }
-            found.extend(own::get_all(self.kv, keys)?.into_iter().filter(&is_meant));
-        }
-        found.sort_by(|one, other| one.key.cmp(&other.key));
-        Ok(found)
+        Ok(AttachmentList::of(&pairs))
     }
 
     /// The attachments of one target of this host, those that cannot be read included.
-    pub fn all_of_target(&self, target: &Target) -> Result<Found> {
+    pub fn all_of_target(&self, target: &Target) -> Result<AttachmentList> {
         let pairs = self.kv.prefix(&keys::of_target(self.host, target))?;
-        Ok(Found::of(&pairs))
+        Ok(AttachmentList::of(&pairs))
     }
 
     pub fn knows(&self, target: &Target) -> Result<bool> {
@@ -161,7 +92,7 @@ impl Registry<'_> {
 
 #[derive(Debug, Default)]
 pub struct Everything {
-    pub attachments: Found,
+    pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<PortRecord>,
     pub broken: Vec<String>,
@@ -176,7 +107,7 @@ impl Registry<'_> {
     pub fn everything(&self) -> Result<Everything> {
         let mut broken = Vec::new();
         Ok(Everything {
-            attachments: Found::of(&self.kv.prefix(&keys::all_attachments())?),
+            attachments: AttachmentList::of(&self.kv.prefix(&keys::all_attachments())?),
             tunnels: readable(self.singles(&keys::all_tunnels())?, &mut broken),
             ports: readable(self.singles(&keys::all_ports())?, &mut broken),
             broken,

@@ -30,6 +30,7 @@ pub mod own;
 mod pinned;
 pub mod pool;
 pub mod port;
+pub mod query;
 pub mod record;
 mod release;
 mod rename;
@@ -56,6 +57,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Txn};
 use note::{Holder, Note};
 
+pub use as_read::unchanged_since;
 use as_read::{AsRead, Disk};
 use segment::room;
 
@@ -136,8 +138,8 @@ impl From<Taken> for Error {
     }
 }
 
-/// A link that an engine is about to take is gone with its container if the power is, and its record is
-/// changed once the engine has it.
+/// A link that waits for its engine needs no sync: a power cut removes the link, and its record is written again
+/// once the engine has moved it.
 fn disk_of(records: &[&AttachmentRecord]) -> Disk {
     match records.iter().all(|record| record.awaits_engine()) {
         true => Disk::Later,
@@ -189,7 +191,7 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// The same with a local copy of this host's records, which makes searches cheap.
+    /// Adds a local copy of this host's records, which makes searches cheap.
     #[must_use]
     pub fn with_copy(mut self, copy: &'a dyn own::LocalCopy) -> Self {
         self.copy = Some(copy);
@@ -235,12 +237,22 @@ impl<'a> Registry<'a> {
     }
 
     fn get<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>> {
-        let pair = self.kv.get(key)?;
-        pair.map(|pair| decode(&pair.key, &pair.value)).transpose()
+        fabric::one(self.kv, key)
     }
 
-    /// The pairs in several ranges. A transaction saves questions to a shared store, but would pass the
-    /// cache by, and needs an embedded store that exists.
+    /// The readable records below a prefix, each with the name that `parse` finds in its key.
+    fn readable<K, T: DeserializeOwned>(
+        &self,
+        prefix: &[u8],
+        parse: fn(&[u8]) -> Option<K>,
+    ) -> Result<Vec<(K, T)>> {
+        let pairs = self.kv.prefix(prefix)?.into_iter();
+        let all = pairs.filter_map(|it| Some((parse(&it.key)?, decode(&it.key, &it.value).ok()?)));
+        Ok(all.collect())
+    }
+
+    /// The pairs in several ranges. Only a shared store without a cache gets them as one transaction, which saves
+    /// round trips. A transaction would bypass a cache, and fails on a read-only embedded store.
     fn ranges(&self, requests: impl IntoIterator<Item = RangeRequest>) -> Result<Vec<KeyValue>> {
         let requests: Vec<_> = requests.into_iter().collect();
         let mut found = Vec::new();
@@ -253,7 +265,7 @@ impl<'a> Registry<'a> {
         Ok(found.into_iter().flat_map(|range| range.kvs).collect())
     }
 
-    /// Writes a record if its key is free; whether it was.
+    /// Describes the holder of an address, for an error.
     pub fn taken_by(&self, mut held: AddressRecord, network: &NetworkName, ip: IpAddr) -> Taken {
         // The attachment may be in another network by now.
         if let (Some(of), Some(owner)) = (&mut held.of, &held.owner)

@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::note::Note;
-use crate::record::{AddressRecord, AttachmentRecord, Owner, decode, encode};
-use crate::{Registry, TRIES, keys, own, veths, was_faster};
+use crate::record::{AddressRecord, AttachmentRecord, Owner, State, VERSION, decode, encode};
+use crate::{Registry, TRIES, keys, veths, was_faster};
 use netpipe_base::Result;
-use netpipe_spec::{MARK, NetworkName, shown};
-use netpipe_store::{Compare, KeyValue, Op, Txn};
+use netpipe_spec::{IfName, LinkKind, MARK, NetworkName, shown};
+use netpipe_store::{Compare, Op, RangeRequest, Txn};
+use netpipe_sys::link::Link;
 
 impl AddressRecord {
     /// The holder, and after it its rivals.
@@ -100,6 +101,19 @@ impl AddressRecord {
     }
 }
 
+impl AttachmentRecord {
+    /// The start of a record for [`Registry::adopt`], from the interface in the target. All optional fields have
+    /// their defaults, as in a record of an earlier release.
+    pub fn minimal(owner: &Owner, kind: LinkKind, link: &IfName, inside: &Link) -> Result<Self> {
+        let fields = serde_json::json!({
+            "version": VERSION, "state": State::Active, "boot_id": "", "netns_cookie": 0,
+            "host": owner.host, "target": owner.target, "ifname": owner.ifname,
+            "kind": kind, "link": link, "mac": inside.mac, "mtu": inside.mtu,
+        });
+        decode(&keys::attachment(owner), fields.to_string().as_bytes())
+    }
+}
+
 /// The operation that leaves an address with these holders.
 pub(super) fn written(key: &[u8], holders: Vec<AddressRecord>) -> Result<Op> {
     Ok(match AddressRecord::of_holders(holders) {
@@ -180,16 +194,6 @@ impl Registry<'_> {
         }
     }
 
-    /// A transaction saves questions to a shared store, but would pass the cache by, and needs an embedded
-    /// store that can be written.
-    fn get_each(&self, keys: &[Vec<u8>]) -> Result<Vec<KeyValue>> {
-        if self.copy.is_some() {
-            return own::get_all(self.kv, keys);
-        }
-        let found = keys.iter().filter_map(|key| self.kv.get(key).transpose());
-        Ok(found.collect::<Result<_, _>>()?)
-    }
-
     /// The disputed ones among the addresses of these attachments, and among the keys `others`.
     pub fn disputed(
         &self,
@@ -206,7 +210,7 @@ impl Registry<'_> {
                 segments.insert(network, self.spaces_with(network)?);
             }
             let spaces = segments.get(network).into_iter().flatten();
-            // A lease may have run out, and have gone to another: its holder finds that out.
+            // Leased addresses are left out: an expired lease may belong to another attachment by now.
             for ip in record.addresses.iter().map(ipnetwork::IpNetwork::ip) {
                 let keys: Vec<_> = spaces.clone().map(|it| keys::address(it, ip)).collect();
                 for key in &keys {
@@ -217,8 +221,8 @@ impl Registry<'_> {
         }
         let wanted = had.iter().flat_map(|(.., keys)| keys).chain(&others);
         let mut found = BTreeMap::new();
-        for pair in self.get_each(&wanted.cloned().collect::<Vec<_>>())? {
-            // `gc` and `ip list` tell of one that cannot be read.
+        for pair in self.ranges(wanted.cloned().map(RangeRequest::key))? {
+            // `gc` and `ip list` report an unreadable record.
             let held = decode::<AddressRecord>(&pair.key, &pair.value).ok();
             found.insert(pair.key, held);
         }
@@ -228,7 +232,7 @@ impl Registry<'_> {
             let Some(entries) = entries.collect::<Option<Vec<_>>>() else {
                 continue;
             };
-            let one = judged(record, (network, ip), entries);
+            let one = judged(record, network, ip, entries);
             let new = one.filter(|one| !all.contains(one));
             all.extend(new);
         }
@@ -253,7 +257,8 @@ impl Registry<'_> {
 /// The dispute about an attachment's address, given the entries for it on its segment.
 fn judged(
     record: &AttachmentRecord,
-    (network, ip): (&NetworkName, IpAddr),
+    network: &NetworkName,
+    ip: IpAddr,
     entries: Vec<AddressRecord>,
 ) -> Option<Disputed> {
     let mut holders: Vec<AddressRecord> = Vec::new();

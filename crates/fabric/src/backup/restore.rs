@@ -228,24 +228,12 @@ impl<'a> Stage<'a> {
         let free = admit::free_number(&used, now());
         let number = hosts.0.get(name).map(|(node, _)| node.number).or(free);
         Ok(Membership {
-            version: VERSION,
-            fabric: fabric.clone(),
-            etcd: self
-                .backup
-                .etcd
-                .as_ref()
-                .map(|credentials| credentials.etcd.clone()),
-            name: name.clone(),
+            etcd: self.backup.etcd.as_ref().map(|it| it.etcd.clone()),
             number: number
                 .ok_or_else(|| Error::conflict("the fabric has no room for another host"))?,
-            local,
             address,
-            behind_nat: false,
-            mtu,
-            chosen: (local, mtu),
-            votes: false,
-            is_member_superseded: false,
             fixed: asked.fixed(self.host, fabric, local)?,
+            ..Membership::new(fabric.clone(), name, local, mtu)
         })
     }
 
@@ -348,10 +336,8 @@ impl<'a> Stage<'a> {
             .membership
             .as_ref()
             .map_or(&*self.directory, |_| self.host.state_dir());
-        let admin = Admin::open(
-            &admin::remote(files, own, self.host.alone.records.remote())?,
-            false,
-        )?;
+        let remote = admin::remote(files, own, self.host.alone.records.remote())?;
+        let admin = Admin::open(&remote, false)?;
         let (stored, agents) = (admin.hosts()?, host::agents(&admin.kv)?);
         // An interrupted restore leaves this host a manager without the CA's key.
         let runs = |name: &String, node: &NodeRecord| {
@@ -417,15 +403,8 @@ impl<'a> Stage<'a> {
     }
 
     /// Takes a new host into the fabric, as `init` does.
-    fn enter(
-        &self,
-        Prepared {
-            own,
-            wireguard,
-            brought,
-            ..
-        }: &Prepared,
-    ) -> Result<Entered> {
+    fn enter(&self, prepared: &Prepared) -> Result<Entered> {
+        let Prepared { own, wireguard, .. } = prepared;
         let (host, state_dir) = (self.host, self.host.state_dir());
         let work = || {
             let setup = host.setup()?;
@@ -444,7 +423,7 @@ impl<'a> Stage<'a> {
                 member::set_aside(state_dir)?;
                 self.move_member(File::Member)?;
             }
-            host.switch(own, setup)
+            host.switch(own, setup, prepared.brought)
         };
         let failed = |error: Error| {
             // Other hosts may follow the new store already, so it must stay.
@@ -457,13 +436,7 @@ impl<'a> Stage<'a> {
                 host.undone(error, Ok(()))
             }
         };
-        let (ctx, has_units) = work().map_err(failed)?;
-        Ok(Entered {
-            ctx,
-            is_new: true,
-            brought: *brought,
-            has_units,
-        })
+        work().map_err(failed)
     }
 }
 

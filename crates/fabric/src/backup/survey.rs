@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::Admin;
+use crate::admit::MAX_SKEW;
 use crate::ca::Ca;
 use crate::pki::{self, PublicKey};
 use crate::tls::Chain;
@@ -25,9 +26,6 @@ use netpipe_registry::trust::Removed;
 use netpipe_spec::{Hex32, is_name, shown};
 use netpipe_store::{Compare, Kv as _, Op, Revision, Txn};
 use netpipe_tenants::mesh::awaited::Saved;
-
-/// The allowed clock skew between two hosts, in seconds.
-const MAX_SKEW: u64 = 5 * 60;
 
 /// How many seconds an epoch may be ahead of this host's clock.
 const MAX_LEAD: u64 = 365 * 24 * 60 * 60;
@@ -67,7 +65,7 @@ pub type Answers = BTreeMap<Hex32, Knowledge>;
 pub fn ask_all(stage: &Path, ca: &Ca, backup: &Knowledge, mut answers: Answers) -> Result<Answers> {
     let mut asked = BTreeSet::new();
     while asked.len() < MAX_ASKED {
-        // Nobody's word keeps a host from being asked, because its answer may contradict that word.
+        // Also ask hosts that another host reports as removed, because that report may be false.
         let hosts = answers
             .values()
             .chain([backup])
@@ -105,7 +103,7 @@ fn ask(
     let mut channel = Channel::open(to, &wire::identity(stage).ok()?).ok()?;
     let (chain, trusted) = (channel.chain(), pki::der(&ca.certificate).ok()?);
     let (certificate, issuers) = chain.split_first()?;
-    pki::verify_through((certificate, issuers), &trusted, now(), None).ok()?;
+    pki::verify(certificate, issuers, &trusted, now(), None).ok()?;
     if issuers.first() != Some(&trusted) {
         return Some(Err(replaced_ca()));
     }
@@ -210,7 +208,8 @@ impl Admin {
     /// proof is a certificate that the CA issued between the backup and the restore.
     pub(crate) fn readmit(
         &self,
-        (chain, ca): (&Chain, &str),
+        chain: &Chain,
+        ca: &str,
         name: &str,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {

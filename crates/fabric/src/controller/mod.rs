@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::admin::{self, Admin};
 use crate::answer::Handler;
 use crate::backup::daily::{self, Daily};
-use crate::member::{self as data, Member};
+use crate::member::{self as data, MemberProcess};
 use crate::seek::Seeker;
 use crate::standing::Inquirer;
 use crate::underlay::Publisher;
@@ -27,7 +27,7 @@ use netpipe_context::{HostOptions, Remote};
 use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::record::decode;
-use netpipe_store::{Cache, KeyRange, Location};
+use netpipe_store::{Cache, KeyRange};
 use netpipe_sys::events::RouteEvents;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
@@ -59,7 +59,7 @@ struct Controller {
     view: Option<View>,
     /// The last known hosts.
     hosts: Hosts,
-    member: Option<(Member, Instant)>,
+    member: Option<(MemberProcess, Instant)>,
     health: member::Health,
     admin: Option<Admin>,
     publisher: Publisher,
@@ -213,19 +213,13 @@ impl Controller {
             }
         }
         self.seeker
-            .ask(&self.state_dir, own, (&all, live.is_empty()), wait);
+            .ask(&self.state_dir, own, &all, live.is_empty(), wait);
     }
 
     fn watch(&self, remote: &Remote, name: &str, prefix: Vec<u8>) -> Result<Cache> {
-        let location = Location::Shared {
-            access: Box::new(remote.access.clone()),
-            prefix: remote.prefix.clone(),
-            mark: keys::presence_mark(name),
-        };
-        let (cache, wake) = (
-            Cache::start(location, [KeyRange::prefix(prefix)])?,
-            self.wake.clone(),
-        );
+        let location = remote.location(keys::presence_mark(name));
+        let cache = Cache::start(location, [KeyRange::prefix(prefix)])?;
+        let wake = self.wake.clone();
         cache.subscribe(move |_, _| _ = wake.try_send(()));
         Ok(cache)
     }
@@ -303,7 +297,7 @@ impl Controller {
             .hearing
             .update(&self.state_dir, own, &self.hosts, &vtep)?;
         self.publisher
-            .publish(&cache, (own, member_fails, &hears), &vtep)?;
+            .publish(&cache, own, member_fails, &hears, &vtep)?;
         let pause = self.follow_role(own, &node, &cache)?;
         // The report of a failure ends by time.
         Ok(if member_fails {
@@ -424,19 +418,16 @@ impl Controller {
         }
         let live = live.filter(|live| manage::acts(&own.name, &self.hosts, live));
         let is_busy = match live {
-            Some(live) => self.timers.act(&admin, (&state_dir, &own.name), &live)?,
+            Some(live) => self.timers.act(&admin, &state_dir, &own.name, &live)?,
             None => {
                 self.timers.pause();
                 false
             }
         };
         // A backup waits until the voters have settled.
-        let store = (&admin, admin::remote(&state_dir, own, self.etcd.as_ref())?);
-        let kept = (!is_busy).then(|| {
-            self.daily
-                .keep((store.0, Some(&store.1)), &state_dir, (own, &self.hosts))
-        });
-        if let Some(Err(error)) = kept {
+        let remote = admin::remote(&state_dir, own, self.etcd.as_ref())?;
+        let (etcd, daily) = (Some(&remote), &mut self.daily);
+        if !is_busy && let Err(error) = daily.keep(&admin, etcd, &state_dir, own, &self.hosts) {
             tracing::warn!("cannot create the daily backup: {error}");
         }
         self.admin = Some(admin);

@@ -12,7 +12,7 @@ pub mod port;
 pub mod repair;
 pub mod vlan;
 
-pub use host_bridge::{Found, find, list};
+pub use host_bridge::{LinuxBridge, find, list};
 
 use ipnetwork::IpNetwork;
 
@@ -47,6 +47,24 @@ pub struct NewBridge {
     pub datapath: Option<Datapath>,
     /// Whether it is created for a Compose service.
     pub compose: bool,
+}
+
+impl NewBridge {
+    /// A Linux bridge without addresses, ports or options.
+    pub fn plain(name: &IfName) -> Self {
+        Self {
+            name: name.clone(),
+            addresses: Vec::new(),
+            mtu: None,
+            mac: None,
+            stp: false,
+            vlans: None,
+            ports: Vec::new(),
+            ovs: false,
+            datapath: None,
+            compose: false,
+        }
+    }
 }
 
 /// What [`add`] did.
@@ -124,7 +142,7 @@ fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Ve
 }
 
 /// Looks up the bridge, with as much detail as [`add_steps`] needs.
-pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<Found>> {
+pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),
         None => host_bridge::without_ports(ctx, &wanted.name),
@@ -171,7 +189,7 @@ pub(crate) fn taken_port(ctx: &Context, port: &IfName) -> Error {
 
 pub(crate) fn add_steps(
     ctx: &Context,
-    existing: Option<&Found>,
+    existing: Option<&LinuxBridge>,
     wanted: &NewBridge,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.host_netlink()?;
@@ -181,22 +199,20 @@ pub(crate) fn add_steps(
     steps.extend(furnish(wanted, held, is_up));
     // Turn filtering on before adding ports, which start in the default VLAN.
     if let Some(protocol) = wanted.vlans {
-        let found = existing.map(|found| (&found.link, found.ports.as_slice()));
-        steps.extend(filtering::turn_on(
+        let link = existing.map(|found| &found.link);
+        let ports = existing.map_or(&[][..], |found| &found.ports);
+        let on = filtering::turn_on(
             &mut netlink,
             &wanted.name,
-            found,
+            link,
+            ports,
             Some(protocol),
             None,
-        )?);
+        );
+        steps.extend(on?);
     }
     for port in &wanted.ports {
-        steps.extend(port_step(
-            ctx,
-            &mut netlink,
-            (existing, &wanted.name),
-            port,
-        )?);
+        steps.extend(port_step(ctx, &mut netlink, existing, &wanted.name, port)?);
     }
     // The mark comes last, so a bridge without it is recognised as left by a crash.
     let before = existing
@@ -214,13 +230,17 @@ pub(crate) fn add_steps(
 }
 
 /// The steps that create a bridge if it is missing, and apply its own settings.
-fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Result<Vec<Step>> {
+fn beginning(
+    ctx: &Context,
+    existing: Option<&LinuxBridge>,
+    wanted: &NewBridge,
+) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mac = wanted.mac.unwrap_or_else(|| own_mac(ctx, &wanted.name));
     match existing {
         Some(found) => {
             let is_newborn = plan::is_unfinished(&found.link, Some(ctx.store_id()?));
-            check_equal(found, wanted, (mac, is_newborn))?;
+            check_equal(found, wanted, mac, is_newborn)?;
         }
         None => steps.push(Step::AddBridge {
             name: wanted.name.clone(),
@@ -257,7 +277,8 @@ fn beginning(ctx: &Context, existing: Option<&Found>, wanted: &NewBridge) -> Res
 fn port_step(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    (bridge, name): (Option<&Found>, &IfName),
+    bridge: Option<&LinuxBridge>,
+    name: &IfName,
     port: &IfName,
 ) -> Result<Option<Step>> {
     let found = links::there(netlink, port)?;
@@ -275,7 +296,7 @@ fn port_step(
 /// Refuses an existing bridge that is foreign or differs. An unmarked bridge counts as netpipe's if
 /// it has `mac`, which a killed `bridge add` would have given it, or if a killed attach created it
 /// (`is_newborn`).
-fn check_equal(found: &Found, wanted: &NewBridge, (mac, is_newborn): (Mac, bool)) -> Result<()> {
+fn check_equal(found: &LinuxBridge, wanted: &NewBridge, mac: Mac, is_newborn: bool) -> Result<()> {
     let link = &found.link;
     let mut differs = Vec::new();
     let unmarked = link.alias.is_none() && link.mac == Some(mac) || is_newborn;
@@ -400,7 +421,7 @@ fn refuse_tunnels(ctx: &Context, bridge: &IfName) -> Result<()> {
 
 /// Refuses a bridge with ports that carry another store's mark, or lead into containers although the
 /// caller has found no record of them.
-fn refuse_others_ports(ctx: &Context, bridge: &Found) -> Result<()> {
+fn refuse_others_ports(ctx: &Context, bridge: &LinuxBridge) -> Result<()> {
     let own = mark(Some(ctx.store_id()?), "");
     let mut marks = bridge.ports.iter().filter_map(|port| port.alias.as_deref());
     if !marks.any(|alias| alias.starts_with(MARK) && !alias.starts_with(&own)) {

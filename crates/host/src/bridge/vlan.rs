@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 
 use super::filtering::{self, members};
-use super::{Found, ovs_bridge, ovs_trunk};
-use crate::bridge;
+use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::commands;
 use netpipe_context::undo::run_or_undo;
@@ -62,12 +61,6 @@ fn doing(way: Way, wanted: &Change) -> String {
     }
 }
 
-fn find_bridge(ctx: &Context, name: &IfName) -> Result<Found> {
-    bridge::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
-    })
-}
-
 fn vlans_of(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
     let mut members = members(netlink)?.into_iter();
     let member = members.find(|member| member.index == port.index);
@@ -87,11 +80,11 @@ fn steps(
             Way::Add => ovs_trunk::Wanted::Tagged,
             Way::Del => ovs_trunk::Wanted::Absent,
         };
-        let place = (&wanted.bridge, &wanted.port);
-        return ovs_trunk::confirm(ctx, place, &wanted.vlans, how).map(|()| Vec::new());
+        ovs_trunk::confirm(ctx, &wanted.bridge, &wanted.port, &wanted.vlans, how)?;
+        return Ok(Vec::new());
     }
-    let bridge = find_bridge(ctx, &wanted.bridge)?;
-    may_change(&bridge)?;
+    let bridge = host_bridge::existing(ctx, &wanted.bridge)?;
+    filtering::refuse_foreign(&bridge.link)?;
     let own = wanted.port == wanted.bridge;
     let port = match own {
         true => &bridge.link,
@@ -114,8 +107,8 @@ fn steps(
         }));
     }
     if way == Way::Add {
-        let found = Some((&bridge.link, bridge.ports.as_slice()));
-        match filtering::turn_on(netlink, &wanted.bridge, found, None, Some(port.index)) {
+        let (link, ports) = (Some(&bridge.link), &bridge.ports);
+        match filtering::turn_on(netlink, &wanted.bridge, link, ports, None, Some(port.index)) {
             Ok(more) => steps.extend(more),
             // Only warn: this command is how users fix the ports that would be cut off, one by one.
             Err(error) => ctx.warn(format!("VLAN filtering stays off: {error}")),
@@ -124,21 +117,11 @@ fn steps(
     Ok(steps)
 }
 
-/// Refuses a foreign bridge without VLAN filtering, where VLANs have no effect.
-fn may_change(bridge: &Found) -> Result<()> {
-    if bridge.is_ours() || bridge.link.vlan_filtering {
-        return Ok(());
-    }
-    let name = &bridge.link.name;
-    Err(Error::conflict(format!(
-        "`{name}` has VLAN filtering off, and it is not netpipe's"
-    ))
-    .hint(format!(
-        "turn it on yourself: ip link set {name} type bridge vlan_filtering 1"
-    )))
-}
-
-fn port<'a>(netlink: &mut NetlinkSocket, bridge: &'a Found, name: &IfName) -> Result<&'a Link> {
+fn port<'a>(
+    netlink: &mut NetlinkSocket,
+    bridge: &'a LinuxBridge,
+    name: &IfName,
+) -> Result<&'a Link> {
     if let Some(port) = bridge.ports.iter().find(|port| port.name == name.as_str()) {
         return Ok(port);
     }
@@ -207,7 +190,12 @@ fn added(before: &PortVlans, wanted: &Change) -> Result<PortVlans> {
 }
 
 /// A port's VLANs after a removal. On a foreign bridge, removing the PVID needs --pvid.
-fn removed(before: &PortVlans, wanted: &Change, bridge: &Found, port: &Link) -> Result<PortVlans> {
+fn removed(
+    before: &PortVlans,
+    wanted: &Change,
+    bridge: &LinuxBridge,
+    port: &Link,
+) -> Result<PortVlans> {
     let mut after = before.clone();
     after.remove(&wanted.vlans);
     let of_netpipe = bridge.is_ours() || links::is_marked(port);
@@ -236,7 +224,7 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
     let mut netlink = ctx.host_netlink()?;
     let bridges: HashMap<u32, Link> = match bridge {
         Some(name) => {
-            let found = find_bridge(ctx, name)?;
+            let found = host_bridge::existing(ctx, name)?;
             if !found.link.vlan_filtering {
                 ctx.warn(format!("`{name}` has VLAN filtering off"));
             }

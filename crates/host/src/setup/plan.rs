@@ -12,7 +12,7 @@ use super::{
     Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
 };
 use netpipe_base::{Error, Kind, Result};
-use netpipe_context::settings_file::{self, Member, SettingsFile};
+use netpipe_context::settings_file::{self, MemberSettings, SettingsFile};
 use netpipe_context::{Context, HostOptions, Purpose, Settings};
 use netpipe_resolve::endpoint;
 use netpipe_spec::{NetworkName, shown};
@@ -23,7 +23,7 @@ pub struct Plan {
     /// The host with the settings that it will have.
     pub ctx: Context,
     pub steps: Vec<Step>,
-    places: Places,
+    pub places: Places,
     is_undo: bool,
     pub has_member: bool,
     /// Whether there are networks, for which Podman may need files.
@@ -36,7 +36,7 @@ impl Plan {
     /// Sets a host up. The `given` options, and `member`, replace those in its settings.
     pub fn new(
         given: &HostOptions,
-        member: Option<&Member>,
+        member: Option<&MemberSettings>,
         adds_runtime: bool,
         places: Places,
         interrupt: Interrupt,
@@ -85,8 +85,8 @@ impl Plan {
                 true => Step::of(file.path.clone(), Change::Unchanged),
                 false => Step::write(file.path.clone(), text)?,
             },
-            Step::write(places.devices(), devices::cdi(&program, &words, networks)?)?,
-            Step::write(places.hook(), devices::podman(&program, &words)?)?,
+            Step::write(places.devices(), devices::cdi(&program, &words, networks))?,
+            Step::write(places.hook(), devices::podman(&program, &words))?,
         ];
         steps.extend(units::steps(&places, &program, &words)?);
         steps.extend(stand_in::removing(&places));

@@ -12,6 +12,7 @@ use crate::{access, lookup, mesh};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
+use netpipe_registry::query::Having;
 use netpipe_resolve::router::Contents;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{OpenTable, Patch, SeenTable};
@@ -62,9 +63,7 @@ fn facts<'f>(ctx: &Context, site: &RouterSite<'f>) -> Result<Facts<'f>> {
         there,
         ..
     } = *site;
-    let word = format!("\"{tenant}\"");
-    let mut records = ctx.registry()?.attachments_naming(&[&word])?;
-    records.retain(|record| record.tenant.as_ref() == Some(tenant));
+    let records = ctx.registry()?.select(&[Having::Tenant(tenant)])?;
     let (mut far, mut is_current) = (BTreeMap::new(), true);
     if served.overlay.is_some() {
         let mut known = mesh::read_members(ctx)?;

@@ -21,7 +21,7 @@ use netpipe_context::{Context, links};
 use netpipe_plan::port::{Facts, give_back, join};
 use netpipe_plan::{LanStep, Step};
 use netpipe_registry::keys;
-use netpipe_registry::port::{Moved, PortRecord};
+use netpipe_registry::port::{MovedConfig, PortRecord};
 use netpipe_registry::single::Single as _;
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
@@ -45,7 +45,7 @@ pub struct Request {
 #[derive(Debug, Default)]
 pub struct Added {
     pub made: bool,
-    pub moved: Option<Moved>,
+    pub moved: Option<MovedConfig>,
     pub confirmed: Vec<IpAddr>,
 }
 
@@ -130,7 +130,7 @@ fn make(
     let confirmed = confirm.iter().flat_map(|(questions, _)| questions);
     let confirmed = confirmed.map(|question| question.neighbour).collect();
     let steps = steps(&record, &facts, confirm);
-    install(ctx, netlink, (earlier, &record), &steps)?;
+    install(ctx, netlink, earlier, &record, &steps)?;
     Ok(Added {
         made: true,
         moved: record.moved,
@@ -387,9 +387,7 @@ fn unrecorded(
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
-    let found = host_bridge::find(ctx, name)?.ok_or_else(|| {
-        Error::not_found(format!("there is no bridge `{name}`")).hint("see `netpipe bridge list`")
-    })?;
+    let found = host_bridge::existing(ctx, name)?;
     let mut records = records_of(ctx, name)?;
     let ports = found.ports.into_iter().map(|link| {
         let own = records
