@@ -29,7 +29,7 @@ struct Scope<'v> {
 }
 
 /// The addresses of a name.
-pub(super) struct Found<'v> {
+pub(super) struct NameMatch<'v> {
     pub(super) all: Vec<&'v Named>,
     /// Whether it is the bare name of containers in other networks, which must not hide one of the engine's names.
     pub(super) is_far: bool,
@@ -152,7 +152,7 @@ impl<'v> View<'v> {
     }
 
     /// As in Docker, the first of the client's networks that has the name answers alone.
-    pub(super) fn find(&self, name: &str) -> Option<Found<'v>> {
+    pub(super) fn find(&self, name: &str) -> Option<NameMatch<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let near = self.scopes.iter().filter_map(|scope| {
             // A service is in all networks of its tenant, and comes before any answer of Docker's.
@@ -160,7 +160,7 @@ impl<'v> View<'v> {
             let is_dockers = service.is_none() && scope.link.is_some_and(|link| link.is_dockers);
             let all =
                 service.or_else(|| scope.visible(scope.names.find_near(&name, scope.near)))?;
-            Some(Found {
+            Some(NameMatch {
                 all,
                 is_far: false,
                 is_dockers,
@@ -174,7 +174,7 @@ impl<'v> View<'v> {
                     || self
                         .container
                         .is_some_and(|it| !it.foreign_subnets().is_empty()));
-            Some(Found {
+            Some(NameMatch {
                 all,
                 is_far,
                 is_dockers: false,
@@ -184,7 +184,7 @@ impl<'v> View<'v> {
     }
 
     /// The subnets of the client's other networks of Docker's. A container there may have the same name, and come first.
-    pub(super) fn rivals(&self, found: &Found<'_>) -> Vec<IpNetwork> {
+    pub(super) fn rivals(&self, found: &NameMatch<'_>) -> Vec<IpNetwork> {
         let container = self.container.filter(|_| found.is_dockers);
         container
             .map(Container::recent_foreign_subnets)
@@ -193,11 +193,12 @@ impl<'v> View<'v> {
 
     /// The first, without its dead containers. If all seem dead, they may yet answer, and the same name in a later
     /// network is another service.
-    fn best(&self, candidates: impl Iterator<Item = Found<'v>>) -> Option<Found<'v>> {
+    fn best(&self, candidates: impl Iterator<Item = NameMatch<'v>>) -> Option<NameMatch<'v>> {
         let now = Instant::now();
         let is_live = |one: &&Named| self.liveness.is_none_or(|it| !it.is_dead(&one.host, now));
-        let may_be_unreachable =
-            |found: &Found<'_>| found.is_far && found.all.iter().all(|one| one.tenant.is_none());
+        let may_be_unreachable = |found: &NameMatch<'_>| {
+            found.is_far && found.all.iter().all(|one| one.tenant.is_none())
+        };
         let mut best = candidates.min_by_key(may_be_unreachable)?;
         if best.all.iter().any(is_live) {
             best.all.retain(is_live);

@@ -235,7 +235,7 @@ pub fn is_probe(question: &[u8]) -> bool {
 #[derive(Default)]
 struct Records {
     all: Vec<Data>,
-    /// See [`crate::view::Found::is_far`].
+    /// See [`crate::view::NameMatch::is_far`].
     is_far: bool,
     /// See [`View::rivals`].
     rivals: Vec<IpNetwork>,

@@ -88,7 +88,7 @@ impl Perf {
         self.nothing_is_there(remote).await?;
         let (count, rate) = self.load.numbers();
         let clients = try_join_all((0..count).map(|_| remote.another())).await?;
-        let found = Found::default();
+        let found = PutResults::default();
         let pace = Pace::new(rate, self.duration);
         let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress(seconds, "seconds");
@@ -128,7 +128,7 @@ impl Perf {
     }
 
     /// One client, which puts at the given rate.
-    async fn put(&self, client: &Remote, pace: &Pace, found: &Found) {
+    async fn put(&self, client: &Remote, pace: &Pace, found: &PutResults) {
         let value = vec![0; VALUE];
         while let Some(number) = pace.next().await {
             // Scattered over the prefix: the golden ratio's multiples fill an interval evenly.
@@ -209,12 +209,12 @@ impl Pace {
 
 /// The durations of the puts, and the errors.
 #[derive(Default)]
-struct Found {
+struct PutResults {
     took: RefCell<Vec<f64>>,
     errors: RefCell<std::collections::BTreeMap<String, u64>>,
 }
 
-impl Found {
+impl PutResults {
     fn note(&self, time: Duration, error: Option<Error>) {
         match error {
             None => self.took.borrow_mut().push(time.as_secs_f64()),

@@ -11,7 +11,7 @@ use super::value::{member_id, quoted};
 ///
 /// MEMBER is the hexadecimal id from `netpipe kv member list`.
 #[derive(Debug, Subcommand)]
-pub enum Member {
+pub enum MemberVerb {
     /// Add a member to the cluster, before you start it
     ///
     /// Prints the options with which to start the new member.
@@ -71,7 +71,7 @@ Example:
     },
 }
 
-impl Member {
+impl MemberVerb {
     pub async fn run(self, remote: Remote, printer: Printer<'_>) -> Result<()> {
         let (id, what, header, members) = match self {
             Self::Add {

@@ -84,7 +84,7 @@ pub enum Verb {
     #[command(subcommand)]
     Service(service::Service),
     #[command(subcommand)]
-    Member(member::Member),
+    Member(member::MemberVerb),
     #[command(subcommand)]
     Endpoint(endpoint::Endpoint),
     MoveLeader(move_leader::MoveLeader),

@@ -102,8 +102,8 @@ fn is_shared(address: IpAddr) -> bool {
     names::uplinks(address.is_ipv6()).contains(address) || uplinks::link_local_of(address).is_some()
 }
 
-/// A container's link to a tenant.
-pub struct Member {
+/// A container's attachment to a tenant, as access lists see it.
+pub struct AccessSubject {
     pub record: AttachmentRecord,
     pub tenant: TenantName,
     /// Its Compose service, or else its own name. A service that several projects have is `PROJECT-SERVICE`.
@@ -113,7 +113,7 @@ pub struct Member {
     pub outbound: Option<OutList>,
 }
 
-impl Member {
+impl AccessSubject {
     pub fn host(&self) -> &str {
         &self.record.owner.host
     }
@@ -174,7 +174,7 @@ impl Member {
 
 #[derive(Default)]
 pub struct Members {
-    pub all: Vec<Member>,
+    pub all: Vec<AccessSubject>,
     /// Indices into `all`.
     holders: BTreeMap<(TenantName, IpAddr), usize>,
     /// The names of Docker's stopped containers, which keep their addresses.
@@ -210,7 +210,7 @@ impl Members {
         let service = record.compose_service();
         let alias = record.aliases.first().map(|name| name.as_str());
         let name = service.or(record.own_name()).or(alias);
-        self.all.push(Member {
+        self.all.push(AccessSubject {
             tenant,
             label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
             inbound: record.inbound_list(&network.spec).cloned(),
@@ -221,7 +221,7 @@ impl Members {
 
     /// Tells the services of the same name in one tenant apart, and its hosts, because each has its own lists.
     fn part_projects(&mut self) {
-        let key = |member: &Member| (member.tenant.clone(), member.label.clone());
+        let key = |member: &AccessSubject| (member.tenant.clone(), member.label.clone());
         let mut projects: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for member in &self.all {
             let full = member.full_label();
@@ -253,7 +253,7 @@ impl Members {
         Ok(self)
     }
 
-    pub fn at(&self, tenant: &TenantName, ip: IpAddr) -> Option<&Member> {
+    pub fn at(&self, tenant: &TenantName, ip: IpAddr) -> Option<&AccessSubject> {
         self.all.get(*self.holders.get(&(tenant.clone(), ip))?)
     }
 
@@ -294,7 +294,7 @@ impl Members {
     }
 
     /// The links of each service, by tenant and label.
-    pub fn services(&self) -> BTreeMap<(&TenantName, &str), Vec<&Member>> {
+    pub fn services(&self) -> BTreeMap<(&TenantName, &str), Vec<&AccessSubject>> {
         let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for member in &self.all {
             let key = (&member.tenant, member.label.as_str());

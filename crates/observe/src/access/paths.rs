@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::Survey;
-use super::members::{Member, Peer, State};
+use super::members::{AccessSubject, Peer, State};
 use super::seen::Seen;
 use netpipe_base::{Error, Result};
 use netpipe_spec::TenantName;
@@ -102,7 +102,7 @@ impl Builder {
         edge
     }
 
-    fn service(&mut self, name: &str, members: &[&Member]) {
+    fn service(&mut self, name: &str, members: &[&AccessSubject]) {
         let index = self.node(Kind::Service, name);
         let (node, all) = (&mut self.nodes[index], || members.iter());
         let containers = all().map(|it| (it.host(), &it.record.owner.target));
@@ -115,7 +115,7 @@ impl Builder {
     }
 
     /// Adds the entries of a container's lists. `named` has the services that each name stands for.
-    fn entries(&mut self, member: &Member, named: &BTreeMap<Who, BTreeSet<usize>>) {
+    fn entries(&mut self, member: &AccessSubject, named: &BTreeMap<Who, BTreeSet<usize>>) {
         let own = self.node(Kind::Service, &member.label);
         for entry in member.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(Ports::to_string));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Survey;
-use super::members::{Member, Peer, State};
+use super::members::{AccessSubject, Peer, State};
 use super::notes::{Other, Pair};
 use netpipe_spec::access::{Destination, Traffic, Who};
 use netpipe_spec::{Target, TenantName};
@@ -13,12 +13,12 @@ pub(super) struct Seen<'s> {
     pub host: &'s str,
     pub pair: &'s Pair,
     /// The container whose list has noted it, if that still has the address.
-    pub owner: Option<&'s Member>,
+    pub owner: Option<&'s AccessSubject>,
     pub owner_name: String,
     pub peer: Peer,
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
-    pub client: Option<&'s Member>,
+    pub client: Option<&'s AccessSubject>,
     /// Whether the client's address is of the tenant, and no container has it any more.
     pub is_client_gone: bool,
     /// The most packets that `trace` has sent itself.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::Survey;
-use super::members::{Member, Peer, State};
+use super::members::{AccessSubject, Peer, State};
 use super::seen::Seen;
 use netpipe_spec::access::{ECHO_PORT, Fit, List, MOST_ENTRIES, Traffic};
 use netpipe_spec::{InList, OutList, Target, TenantName, listed};
@@ -54,7 +54,7 @@ impl Survey {
 
 fn suggestion(
     (tenant, service): (&TenantName, &str),
-    members: &[&Member],
+    members: &[&AccessSubject],
     seen: &[Seen<'_>],
 ) -> Option<Suggestion> {
     let inbound = united(members.iter().filter_map(|it| it.inbound.as_ref()));

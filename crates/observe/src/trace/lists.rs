@@ -12,7 +12,7 @@ use super::published::behind;
 use super::wiring::Wiring;
 use super::{Stop, Walk};
 use crate::access::State;
-use crate::access::members::{Member, Peer, Zone};
+use crate::access::members::{AccessSubject, Peer, Zone};
 use crate::access::probes::{self, Probe};
 use netpipe_context::Context;
 use netpipe_dns::lookups;
@@ -46,7 +46,7 @@ pub struct Unlisted {
 
 /// A container whose list judges the connection, with the ends and the traffic as that list sees them.
 struct Gate<'a> {
-    member: &'a Member,
+    member: &'a AccessSubject,
     peer: Peer,
     ends: (IpAddr, IpAddr),
     traffic: Traffic,
@@ -245,7 +245,7 @@ impl<'a> Walk<'a> {
             return Gates::default();
         };
         let traffic = port.map_or(Traffic::Ping, |port| Traffic::Port(Protocol::Tcp, port));
-        let gate = |member: &'a Member, peer| Gate {
+        let gate = |member: &'a AccessSubject, peer| Gate {
             member,
             peer,
             ends: (source, ip),
@@ -316,7 +316,11 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn at_port<'a>(member: &'a Member, (client, inner): (IpAddr, SocketAddr), lan: &Lan) -> Gate<'a> {
+fn at_port<'a>(
+    member: &'a AccessSubject,
+    (client, inner): (IpAddr, SocketAddr),
+    lan: &Lan,
+) -> Gate<'a> {
     Gate {
         member,
         peer: Peer::outside(client, &Zone::all_of(lan, client)),

@@ -18,7 +18,7 @@ use netpipe_sys::reach::{self, Connection};
 
 /// A container's attachment to a tenant.
 #[derive(Clone, Copy)]
-pub(super) struct Member<'a> {
+pub(super) struct TenantAttachment<'a> {
     pub record: &'a AttachmentRecord,
     pub network: &'a Network,
     pub tenant: &'a TenantName,
@@ -28,8 +28,8 @@ pub(super) struct Member<'a> {
 pub(super) type Passed<T = ()> = std::result::Result<T, Stop>;
 
 impl<'a> Walk<'a> {
-    pub(super) fn member(&self, record: &'a AttachmentRecord) -> Option<Member<'a>> {
-        Some(Member {
+    pub(super) fn member(&self, record: &'a AttachmentRecord) -> Option<TenantAttachment<'a>> {
+        Some(TenantAttachment {
             record,
             network: self.wiring.network_of(record)?,
             tenant: record.tenant.as_ref()?,
@@ -37,14 +37,18 @@ impl<'a> Walk<'a> {
     }
 
     /// The source's attachment, if its packets go to a tenant's router.
-    pub(super) fn to_router(&self, leaving: &Leaving) -> Option<Member<'a>> {
+    pub(super) fn to_router(&self, leaving: &Leaving) -> Option<TenantAttachment<'a>> {
         let own = self.member(self.wiring.record_on(self.from, &leaving.link)?)?;
         let (spec, next) = (&own.network.spec, leaving.gateway.unwrap_or(self.address));
         (spec.is_routed() || spec.gateways.contains(&next)).then_some(own)
     }
 
     /// Follows the path from the source into its router, and keeps that for its counters.
-    pub(super) fn enters(&mut self, leaving: &Leaving, own: Member<'a>) -> Result<Option<Stop>> {
+    pub(super) fn enters(
+        &mut self,
+        leaving: &Leaving,
+        own: TenantAttachment<'a>,
+    ) -> Result<Option<Stop>> {
         self.is_proxied = own.network.spec.is_routed();
         if !self.is_proxied
             && let Err(stop) = self.onto_bridge(leaving)
@@ -56,7 +60,11 @@ impl<'a> Walk<'a> {
     }
 
     /// Follows the path from the source to wherever its router sends the packets.
-    pub(super) fn in_tenant(&mut self, leaving: &Leaving, own: Member<'a>) -> Result<Option<Stop>> {
+    pub(super) fn in_tenant(
+        &mut self,
+        leaving: &Leaving,
+        own: TenantAttachment<'a>,
+    ) -> Result<Option<Stop>> {
         if let Some(stop) = self.enters(leaving, own)? {
             return Ok(Some(stop));
         }
@@ -77,14 +85,14 @@ impl<'a> Walk<'a> {
     }
 
     /// The router's link to an attachment: its port, or the leg into its VLAN.
-    pub(super) fn door(&self, member: Member<'_>) -> Passed<IfName> {
+    pub(super) fn door(&self, member: TenantAttachment<'_>) -> Passed<IfName> {
         let port = member.record.router_port.clone();
         let name = port.unwrap_or_else(|| names::leg(&member.network.name));
         self.in_router(member, name.as_str()).map(|()| name)
     }
 
     /// Checks that a link of the router is there and works.
-    fn in_router(&self, member: Member<'_>, name: &str) -> Passed {
+    fn in_router(&self, member: TenantAttachment<'_>, name: &str) -> Passed {
         let Some(router) = &self.router else {
             let why = format!("the router of tenant `{}` is missing", member.tenant);
             return Err(Stop::broken(&self.ctx.host, why));
@@ -148,7 +156,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Follows the path from the router into one of its networks.
-    fn inside(&mut self, own: Member<'a>, network: &'a Network) -> Passed {
+    fn inside(&mut self, own: TenantAttachment<'a>, network: &'a Network) -> Passed {
         let (ip, wiring, name) = (self.address, self.wiring, &network.name);
         let detail = match own.network.name == *name {
             true => format!("routed within {name}"),
@@ -197,7 +205,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Follows the path out of the router. Gives the host's end, and the source that the host sees.
-    pub(super) fn leaves(&mut self, own: Member<'_>) -> Passed<(IfName, IpAddr)> {
+    pub(super) fn leaves(&mut self, own: TenantAttachment<'_>) -> Passed<(IfName, IpAddr)> {
         let (network, ip) = (own.network, self.address);
         let (Some(uplink), Some(number)) = (network.uplink(), network.router) else {
             let why = format!(
@@ -220,7 +228,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Checks both ends of the router's uplink.
-    pub(super) fn uplink(&self, member: Member<'_>, name: &IfName) -> Passed {
+    pub(super) fn uplink(&self, member: TenantAttachment<'_>, name: &IfName) -> Passed {
         let state = match self.wiring.host.link_named(name.as_str()) {
             None => "missing",
             Some(link) if !link.up => "down",
@@ -234,7 +242,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Follows the path to an address that is not the tenant's.
-    fn outside(&mut self, own: Member<'a>) -> Result<Option<Stop>> {
+    fn outside(&mut self, own: TenantAttachment<'a>) -> Result<Option<Stop>> {
         let (ip, wiring, here) = (self.address, self.wiring, self.ctx.host.as_str());
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),
@@ -310,7 +318,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-impl Member<'_> {
+impl TenantAttachment<'_> {
     /// The router's name among the hops.
     pub fn router(&self) -> String {
         format!("router of {}", self.tenant)
