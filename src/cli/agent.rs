@@ -11,6 +11,7 @@ use netpipe_console::{Global, telemetry};
 use netpipe_context::agent::{Event, follow};
 use netpipe_context::pause::{self, Pause};
 use netpipe_context::{Context, Purpose, Settings};
+use netpipe_dns::server as dns;
 use netpipe_engines::docker::server;
 use netpipe_reconcile::Kind;
 use netpipe_registry::lease::now;
@@ -124,15 +125,12 @@ impl Agent {
                     log,
                     |docker| {
                         if !self.no_dns {
-                            let started =
-                                netpipe_dns::server::start(settings, docker.sandboxes.clone());
+                            let started = dns::start(settings, docker.sandboxes.clone());
                             server = started.map_err(|error| out.warn(&error.to_string())).ok();
                         }
                     },
                 )?;
-                server
-                    .into_iter()
-                    .for_each(netpipe_dns::server::Running::stop);
+                server.into_iter().for_each(dns::Running::stop);
                 // It ends without a signal when the settings have changed.
                 match interrupt.release() {
                     Ok(()) => Err(inherited::begin_again()),

@@ -6,7 +6,7 @@ use super::Run;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose, agent};
-use netpipe_dns::{Directory, Named, Names};
+use netpipe_dns::{Directory, Named, Names, is_served, servers};
 use netpipe_host::dns::server;
 use netpipe_spec::{TenantName, listed};
 
@@ -51,10 +51,8 @@ impl Run for Dns {
         }
         let found: Vec<_> = asked.iter().flat_map(|names| self.find(names)).collect();
         if let (Some(name), true) = (&self.name, found.is_empty()) {
-            let missing = Error::not_found(format!(
-                "there is no DNS record for `{}`",
-                netpipe_spec::shown(name)
-            ));
+            let name = netpipe_spec::shown(name);
+            let missing = Error::not_found(format!("there is no DNS record for `{name}`"));
             return Err(missing.hint("list the DNS records with: netpipe dns"));
         }
         let has_tenants = found.iter().any(|one| one.tenant.is_some());
@@ -107,13 +105,10 @@ impl Dns {
 }
 
 fn print_servers(ctx: &Context, out: &Output, answers_tenants: bool) -> Result<()> {
-    let all: Vec<_> = netpipe_dns::servers(ctx)?
-        .into_iter()
-        .map(|(_, ip)| ip)
-        .collect();
+    let all: Vec<_> = servers(ctx)?.into_iter().map(|(_, ip)| ip).collect();
     let mut served = all
         .iter()
-        .filter(|server| netpipe_dns::is_served(server.ip()))
+        .filter(|server| is_served(server.ip()))
         .peekable();
     if served.peek().is_none() && !answers_tenants {
         out.line(match (agent::status(&ctx.state_dir), all.is_empty()) {

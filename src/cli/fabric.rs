@@ -14,11 +14,11 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_console::{Global, seconds, telemetry};
 use netpipe_context::{Purpose, agent};
-use netpipe_fabric::{Admin, Entered, FabricOptions, Token, UnderlayOptions};
+use netpipe_fabric::{Admin, Entered, FabricOptions, Token, UnderlayOptions, no_fabric};
 use netpipe_host::setup::{Places, systemd};
 use netpipe_observe::drain::{self, Wait};
 use netpipe_observe::fabric::{self as observed, Fault, Host, Status};
-use netpipe_spec::{Transport, shown};
+use netpipe_spec::{Transport, listed, shown};
 use netpipe_sys::signal::Interrupt;
 
 const DAY: u64 = 24 * 60 * 60;
@@ -318,10 +318,7 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
         (backup_at, missing) = (restored.backup_at, restored.missing);
         Ok(restored.entered)
     })?;
-    let own = ctx
-        .membership
-        .as_ref()
-        .ok_or_else(netpipe_fabric::no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
     ctx.warnings().iter().for_each(|text| out.warn(text));
     out.both(
         &json!({ "host": own.name, "address": own.address, "backup_at": backup_at, "missing": missing }),
@@ -333,7 +330,7 @@ fn restore(global: &Global, out: &Output, file: &Path, asked: UnderlayOptions) -
              agent is running; a host that is behind NAT or has a new address may need `netpipe \
              fabric join TOKEN` again. Remove a permanently lost host with `netpipe host del \
              HOST`",
-            netpipe_spec::listed(&missing)
+            listed(&missing)
         ));
     }
     if !has_units && agent::process(&ctx.state_dir).is_none() {
@@ -372,10 +369,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
         brought,
         has_units,
     } = entered;
-    let own = ctx
-        .membership
-        .as_ref()
-        .ok_or_else(netpipe_fabric::no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
     // It has joined, whatever the probes find.
     let probed = observed::status(ctx, own, Some(PROBED.0), PROBED.1);
     let faults = probed.map(|it| it.faults).unwrap_or_default();
@@ -427,10 +421,7 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
 fn status(global: &Global, out: &Output) -> Result<()> {
     let open = || global.context(Purpose::Report, Interrupt::default());
     let ctx = open()?;
-    let own = ctx
-        .membership
-        .as_ref()
-        .ok_or_else(netpipe_fabric::no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
     let status = observed::settled_status(&ctx, own, open);
     let status =
         status.map_err(|error| netpipe_fabric::removal(&ctx.state_dir, own).unwrap_or(error))?;

@@ -12,6 +12,7 @@ use super::help;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::Output;
 use netpipe_host::setup::manual::TITLE;
+use netpipe_spec::shown;
 
 /// The reference on a page without a parent.
 const RELATED: [&str; 4] = ["docker (1)", "bridge (8)", "ip-link (8)", "ip-netns (8)"];
@@ -50,11 +51,8 @@ impl Man {
         for name in &self.subcommand {
             parents.push(page_name(command));
             command = command.find_subcommand(name).ok_or_else(|| {
-                Error::usage(format!(
-                    "there is no subcommand `{}`",
-                    netpipe_spec::shown(name)
-                ))
-                .hint("`netpipe --help` lists the commands")
+                Error::usage(format!("there is no subcommand `{}`", shown(name)))
+                    .hint("`netpipe --help` lists the commands")
             })?;
         }
         let page = render(command, &parents)?;

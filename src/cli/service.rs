@@ -1,4 +1,4 @@
-//! The tenants' services in `netpipe service list` and `show`. `kv::client::service` has the subcommands, because they
+//! The tenants' services in `netpipe service list` and `show`. The crate `kv` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
 use super::view::{listed, toned_state};
@@ -41,7 +41,35 @@ impl TenantServices for OfTenants {
         tenant: Option<&TenantName>,
         out: &Output,
     ) -> Result<()> {
-        show(ctx, name, tenant, out)
+        let mut services = Services::read(ctx)?;
+        if let Err(error) = services.choose(name, tenant) {
+            let is_unknown = services.all.is_empty();
+            return Err(ctx.records.outage().filter(|_| is_unknown).unwrap_or(error));
+        }
+        for service in completed(ctx, services)? {
+            out.json(&service);
+            out.line(service.name.as_str());
+            out.field("tenant", &service.tenant);
+            out.field("network", listed(&service.network));
+            out.field("addresses", listed(&service.addresses));
+            if !service.ports.is_empty() {
+                out.field("ports", listed(&service.ports));
+            }
+            conflicts(&service).for_each(|text| out.field("conflict", out.toned(Tone::Bad, &text)));
+            out.field("backends", service.health());
+            if service.backends.is_empty() {
+                continue;
+            }
+            let row = |backend: &Backend| {
+                let mut row = cells(backend, out).to_vec();
+                row.insert(2, listed(&backend.addresses));
+                row
+            };
+            out.line("");
+            let head = columns("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
+            out.table_sparing(&head, &["PORTS"], service.backends.iter().map(row));
+        }
+        Ok(())
     }
 }
 
@@ -107,41 +135,4 @@ fn conflicts(service: &Service) -> impl Iterator<Item = String> {
             one.holder
         )
     })
-}
-
-fn show(
-    ctx: &Context,
-    name: &ServiceName,
-    tenant: Option<&TenantName>,
-    out: &Output,
-) -> Result<()> {
-    let mut services = Services::read(ctx)?;
-    if let Err(error) = services.choose(name, tenant) {
-        let is_unknown = services.all.is_empty();
-        return Err(ctx.records.outage().filter(|_| is_unknown).unwrap_or(error));
-    }
-    for service in completed(ctx, services)? {
-        out.json(&service);
-        out.line(service.name.as_str());
-        out.field("tenant", &service.tenant);
-        out.field("network", listed(&service.network));
-        out.field("addresses", listed(&service.addresses));
-        if !service.ports.is_empty() {
-            out.field("ports", listed(&service.ports));
-        }
-        conflicts(&service).for_each(|text| out.field("conflict", out.toned(Tone::Bad, &text)));
-        out.field("backends", service.health());
-        if service.backends.is_empty() {
-            continue;
-        }
-        let row = |backend: &Backend| {
-            let mut row = cells(backend, out).to_vec();
-            row.insert(2, listed(&backend.addresses));
-            row
-        };
-        out.line("");
-        let head = columns("BACKEND HOST ADDRESSES STATE CONNECTIONS PORTS");
-        out.table_sparing(&head, &["PORTS"], service.backends.iter().map(row));
-    }
-    Ok(())
 }

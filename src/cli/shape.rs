@@ -82,12 +82,8 @@ impl Run for Shape {
             (Some(target), ifname) if changes => {
                 let shape = (!self.clear).then(|| wanted.validated()).transpose()?;
                 let only = || shape::only_interface(ctx, target);
-                self.set(
-                    ctx,
-                    out,
-                    (target, &ifname.clone().map_or_else(only, Ok)?),
-                    shape,
-                )
+                let ifname = ifname.clone().map_or_else(only, Ok)?;
+                self.set(ctx, out, target, &ifname, shape)
             }
             _ if changes => Err(Error::usage("no target is specified").hint(
                 "specify a target: netpipe shape TARGET …; `netpipe list` shows the targets",
@@ -105,7 +101,8 @@ impl Shape {
         &self,
         ctx: &Context,
         out: &Output,
-        (target, ifname): (&Target, &IfName),
+        target: &Target,
+        ifname: &IfName,
         shape: Option<Wanted>,
     ) -> Result<()> {
         if self.dry_run {

@@ -110,9 +110,9 @@ impl Run for Vlan {
                     return Err(Error::usage("--pvid accepts only one VLAN")
                         .hint("add the other VLANs with a second command"));
                 }
-                change(ctx, out, Way::Add, add.port, (add.pvid, add.untagged))
+                change(ctx, out, Way::Add, add.port, add.pvid, add.untagged)
             }
-            Self::Del(del) => change(ctx, out, Way::Del, del.port, (del.pvid, false)),
+            Self::Del(del) => change(ctx, out, Way::Del, del.port, del.pvid, false),
             Self::List { bridge } => {
                 let all = vlan::list(ctx, bridge.as_ref())?;
                 out.list(HEAD, all.iter().map(View::from), row);
@@ -127,7 +127,8 @@ fn change(
     out: &Output,
     way: Way,
     port: Port,
-    (pvid, untagged): (bool, bool),
+    pvid: bool,
+    untagged: bool,
 ) -> Result<()> {
     let wanted = &Change {
         bridge: ctx.link_name(&port.bridge)?,

@@ -24,35 +24,35 @@ mod services;
 mod view;
 mod wire;
 
-pub use container::{Container, Containers};
 pub use directory::Directory;
-pub use history::{History, Newest};
-pub use hosts::Hosts;
-pub use index::Edit;
-pub use joined::{Notice, Sandboxes};
-pub use liveness::Liveness;
-pub use message::{DATAGRAM, Message, SMALLEST, Verdict};
+pub use joined::Sandboxes;
 pub use named::Named;
-pub use names::{Account, Names};
-pub use policy::{Policy, Resolves, to_learn};
-pub use view::View;
-pub use wire::{
+pub use names::Names;
+pub use netpipe_host::dns::server::{ANSWERS, LABEL, is_served, needs_agent, server_for, servers};
+
+use std::net::IpAddr;
+
+use container::{Container, Containers};
+use history::{History, Newest};
+use hosts::Hosts;
+use index::Edit;
+use joined::Notice;
+use liveness::Liveness;
+use message::{DATAGRAM, Message, SMALLEST, Verdict};
+use names::Account;
+use netpipe_host::dns::server::asks_itself;
+use netpipe_host::dns::upstream::Upstream;
+use netpipe_sys::procfile;
+use policy::{Policy, Resolves, to_learn};
+use rationed::Rationed;
+use view::View;
+use wire::{
     Asker, Reply, Subject, addresses, answer, failure, for_ipv4, from_hosts, is_probe, name,
     refusal, subject,
 };
 
-pub use netpipe_host::dns::server::{
-    ANSWERS, LABEL, asks_itself, is_served, needs_agent, server_for, servers,
-};
-pub use netpipe_host::dns::upstream::Upstream;
-
-use std::net::IpAddr;
-
-use netpipe_sys::procfile;
-use rationed::Rationed;
-
 /// Whether a socket of this host has port 53 at one of the agent's addresses, or at all addresses.
-pub fn is_shared(server: IpAddr) -> bool {
+fn is_shared(server: IpAddr) -> bool {
     // proc_net(5) has an address as words in the machine's order.
     let words = match server {
         IpAddr::V4(ip) => ip.octets().to_vec(),

@@ -318,7 +318,8 @@ impl<'m> Message<'m> {
     /// The response to this query with these records, and these flags besides the usual ones.
     pub(super) fn response(
         &self,
-        (code, flags): (u16, u16),
+        code: u16,
+        flags: u16,
         answers: &[Vec<u8>],
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
@@ -343,7 +344,7 @@ impl<'m> Message<'m> {
         // Servers leave the question out when they say nothing about the name.
         let says_nothing = truncated != 0 || !matches!(code, code::NOERROR | code::NXDOMAIN);
         let bytes = match word(received, 4)? {
-            0 if says_nothing => self.response((code, truncated), &[], &[]),
+            0 if says_nothing => self.response(code, truncated, &[], &[]),
             _ => received.to_vec(),
         };
         let answer = Message::parse(&bytes).filter(|answer| answer.asks_as(self))?;
@@ -446,7 +447,7 @@ pub(super) mod tests {
             record(&[0xc0, 12], 5, b"\x04edge\xc0\x10"),
         ];
         let sent = Message::parse(&bytes).unwrap();
-        let response = sent.response((code::NOERROR, 0), &records, &[]);
+        let response = sent.response(code::NOERROR, 0, &records, &[]);
         let answers = Message::parse(&response).unwrap().answers(1);
         assert_eq!(answers, [[192, 0, 2, 1]]);
         assert_eq!(super::whole_name(&[0xc0, 0], 0), None);
@@ -479,7 +480,7 @@ pub(super) mod tests {
     fn only_the_answer_to_the_question_is_accepted() {
         let bytes = query("example.test", 1, None);
         let sent = Message::parse(&bytes).unwrap();
-        let right = sent.response((code::NOERROR, 0), &addresses(1), &[]);
+        let right = sent.response(code::NOERROR, 0, &addresses(1), &[]);
         let changed = |at: usize, bits: u8| {
             let mut other = right.clone();
             other[at] ^= bits;
@@ -498,7 +499,7 @@ pub(super) mod tests {
         assert_eq!(bare(code::REFUSED), Some(Verdict::Failed));
         assert_eq!(bare(code::FORMERR), Some(Verdict::Misread));
         assert_eq!(bare(code::NXDOMAIN), None);
-        let mut empty = sent.response((code::NOERROR, 0), &[], &[]);
+        let mut empty = sent.response(code::NOERROR, 0, &[], &[]);
         assert_eq!(verdict(&empty), Some(Verdict::Absent));
         empty[3] = 0;
         assert_eq!(verdict(&empty), Some(Verdict::Failed), "a referral");
@@ -515,7 +516,7 @@ pub(super) mod tests {
         ] {
             let bytes = query("example.test", 1, size);
             let asked = Message::parse(&bytes).unwrap();
-            let whole = asked.response((code::NOERROR, 0), &addresses(255), &[]);
+            let whole = asked.response(code::NOERROR, 0, &addresses(255), &[]);
             let fitted = asked.fitted(&whole, by_tcp).unwrap();
             let told = Packet::parse(&fitted).unwrap();
             assert_eq!(told.answers.len(), count, "{size:?}");

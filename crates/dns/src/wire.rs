@@ -73,7 +73,7 @@ pub fn answer(view: &View<'_>, question: &[u8], asker: Asker) -> Reply {
     let is_served = matches!(query.class(), IN | ANY) && !matches!(query.kind(), IXFR | AXFR);
     let unserved = (!is_served).then_some(code::REFUSED);
     match other_opcode.or(query.flaw()).or(unserved) {
-        Some(code) => Reply::Answer(query.response((code, 0), &[], &[])),
+        Some(code) => Reply::Answer(query.response(code, 0, &[], &[])),
         None => reply(view, &query, asker),
     }
 }
@@ -96,8 +96,8 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
         }
         return Reply::Answer(match short.is_none() && view.has_tenant() {
             // The container may have outbound access that netpipe knows nothing of, and a next server there.
-            true => query.response((code::REFUSED, 0), &[], &[]),
-            false => query.response((code::NXDOMAIN, 0), &[], &[soa(ROOT)]),
+            true => query.response(code::REFUSED, 0, &[], &[]),
+            false => query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT)]),
         });
     };
     match told(query, &all, asker) {
@@ -116,11 +116,13 @@ fn told(query: &Message<'_>, all: &[Data], asker: Asker) -> Option<Vec<u8>> {
     let wanted: Vec<_> = wanted
         .map(|(kind, data)| record(ASKED, *kind, data))
         .collect();
-    let own = (code::NOERROR, flag::AUTHORITATIVE);
+    let respond = |answers: &[_], authority: &[_]| {
+        query.response(code::NOERROR, flag::AUTHORITATIVE, answers, authority)
+    };
     let whole = match (query.kind(), wanted.is_empty()) {
-        (SOA, _) => query.response(own, &[soa(ASKED)], &[]),
-        (_, true) => query.response(own, &[], &[soa(ASKED)]),
-        (_, false) => query.response(own, &wanted, &[]),
+        (SOA, _) => respond(&[soa(ASKED)], &[]),
+        (_, true) => respond(&[], &[soa(ASKED)]),
+        (_, false) => respond(&wanted, &[]),
     };
     query.fitted(&whole, asker.by_tcp)
 }
@@ -213,7 +215,7 @@ pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
     } else {
         code::NXDOMAIN
     };
-    let mut response = query.response((code, 0), &[], &[soa(ROOT)]);
+    let mut response = query.response(code, 0, &[], &[soa(ROOT)]);
     if query.has_edns() {
         // The response ends with the length of its EDNS options.
         response.truncate(response.len() - 2);
@@ -269,7 +271,7 @@ fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.
 pub fn failure(question: &[u8]) -> Option<Vec<u8>> {
-    Some(Message::parse(question)?.response((code::SERVFAIL, 0), &[], &[]))
+    Some(Message::parse(question)?.response(code::SERVFAIL, 0, &[], &[]))
 }
 
 fn data(address: IpAddr) -> Data {

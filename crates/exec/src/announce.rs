@@ -84,7 +84,8 @@ impl Executor<'_> {
 
     pub(super) fn announce(
         &mut self,
-        (dev, port): (&IfName, Option<&IfName>),
+        dev: &IfName,
+        port: Option<&IfName>,
         mac: Mac,
         addresses: &[std::net::IpAddr],
     ) -> Result<bool> {

@@ -7,7 +7,7 @@ use crate::dhcp::Unanswered;
 use crate::{fault, pretend};
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::nic_step::NicStep;
-use netpipe_plan::{LanStep, Side, Step};
+use netpipe_plan::{LanStep, Side, Step, teardown};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::dhcp::Given;
@@ -148,14 +148,18 @@ impl<'a> Executor<'a> {
         }
         match step {
             Step::AddVeth(pair) => self.add_veth(pair),
-            Step::DelUnusedBridge { name, mac, mark } => self.del_unused_bridge(name, *mac, mark),
+            Step::DelUnusedBridge { name, mac, mark } => {
+                self.del_unused("bridge", name, |bridge, links, addresses| {
+                    teardown::is_unused(bridge, *mac, mark, links, addresses)
+                })
+            }
             Step::AddLink(link) => self.add_link(link),
             Step::DelLink {
                 side,
                 name,
                 mac,
                 mark,
-            } => self.del_link(*side, name, (*mac, mark.as_deref())),
+            } => self.del_link(*side, name, *mac, mark.as_deref()),
             Step::DelLinks { names } => self.del_links(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::AddAddress { .. } | Step::DelAddress { .. } => self.address(step),
@@ -172,7 +176,7 @@ impl<'a> Executor<'a> {
                 port,
                 mac,
                 addresses,
-            } => self.announce((dev, port.as_ref()), *mac, addresses),
+            } => self.announce(dev, port.as_ref(), *mac, addresses),
             Step::Router(within, step) => self.router(within, step),
             Step::Lan(step) => self.lan(step),
             Step::Ovs(step) => self.ovs(step),

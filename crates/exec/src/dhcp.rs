@@ -17,6 +17,7 @@ use netpipe_sys::dhcp::{self, Asking, Given, Given4, Held4};
 use netpipe_sys::dhcp6::{self, Asking6, Held6};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::router::{self, Made};
+use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, dhcp_keep, neighbour, route, sysctl};
 
 /// The least that is left of a lease that is kept: it must outlast the question and the probe.
@@ -199,13 +200,7 @@ impl Executor<'_> {
     /// Another host that answers for an address from a server. An address that the link already has
     /// was checked before.
     pub fn other_holder(&mut self, client: &Client, ip: IpAddr) -> Result<Option<Mac>> {
-        let cannot = || format!("cannot read the addresses of `{}`", client.dev);
-        let own = self.link_of(Side::Target, &client.dev)?;
-        let held = addr::list(self.netlink(Side::Target)?).or_failed(cannot)?;
-        if held
-            .iter()
-            .any(|held| held.link == own && held.ip.ip() == ip)
-        {
+        if self.has(client, ip)? {
             return Ok(None);
         }
         let interrupt = self.interrupt;
@@ -213,7 +208,7 @@ impl Executor<'_> {
             neighbour::probe((asking.link, asking.mac), &[ip], interrupt)
         })?;
         self.spent.extend(answers.spent);
-        // The link of before, in a namespace that is about to end, has the same MAC.
+        // The previous link has the same MAC, and still answers until its namespace is deleted.
         let mut others = answers.macs.into_iter().filter(|mac| *mac != client.mac);
         Ok(others.next())
     }
@@ -310,7 +305,7 @@ impl Executor<'_> {
             Held::V4(held, _) => dhcp::release(&asking(client, &client.dev, link), held, next),
             Held::V6(held) => {
                 let end = Instant::now() + Duration::from_secs(2);
-                let uninterrupted = netpipe_sys::signal::Interrupt::default();
+                let uninterrupted = Interrupt::default();
                 let source = router::await_link_local(link, end, &uninterrupted)?;
                 dhcp6::release(&asking6(client, link, source), held)
             }

@@ -1,16 +1,12 @@
 //! Runs the steps of [`ExitStep`] on the host.
 
-use crate::refusal::{absent_is_done, refused};
+use crate::refusal::{absent_is_done, added, refused};
 use netpipe_base::Result;
 use netpipe_plan::ExitStep;
-use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{conntrack, exit_rule, policy};
 
 pub(super) fn run(netlink: &mut NetlinkSocket, step: &ExitStep) -> Result<bool> {
-    let added = |done: KernelResult<()>| match done {
-        Err(error) if error.is_exists() => Ok(false),
-        done => done.map(|()| true),
-    };
     let outcome = match step {
         ExitStep::AddRule(rule) => added(exit_rule::add(netlink, *rule)),
         ExitStep::DelRule(rule) => absent_is_done(exit_rule::delete(netlink, *rule)),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::Executor;
 use crate::apply::add_rules;
-use crate::refusal::{absent_is_done, refused};
+use crate::refusal::{absent_is_done, added, refused};
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::{LanStep, Side};
 use netpipe_spec::{IfName, Mac};
@@ -49,7 +49,7 @@ impl Executor<'_> {
                 mac,
                 questions,
                 seconds,
-            } => self.confirm((dev, *mac), questions, *seconds),
+            } => self.confirm(dev, *mac, questions, *seconds),
             LanStep::Announce {
                 dev,
                 mac,
@@ -79,10 +79,7 @@ impl Executor<'_> {
             return Ok(false);
         };
         let index = self.index(Side::Host, dev)?;
-        let added = |done: KernelResult<()>| match done {
-            Err(error) if error.is_exists() => Ok(false),
-            done => done.map(|()| true),
-        };
+
         let host = &mut *self.host;
         let outcome = match step {
             LanStep::AddAddress { address, .. } => {
@@ -124,7 +121,8 @@ impl Executor<'_> {
 
     fn confirm(
         &mut self,
-        (dev, mac): (&IfName, Mac),
+        dev: &IfName,
+        mac: Mac,
         questions: &[Question],
         seconds: u32,
     ) -> Result<bool> {

@@ -1,21 +1,25 @@
 //! Changes on a NIC of the host and to links on it.
 
+use crate::Executor;
 use crate::refusal::refused;
-use crate::{Executor, pretend};
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_plan::nic_step::{HostRoute, NewVlan, NicStep};
 use netpipe_plan::{Side, teardown};
 use netpipe_registry::on_nic::Shim;
-use netpipe_spec::{IfName, VlanProtocol};
+use netpipe_spec::VlanProtocol;
 use netpipe_sys::netlink::{KernelError, KernelResult};
 use netpipe_sys::new_link::{self, New};
 use netpipe_sys::route::Route;
-use netpipe_sys::{addr, elsewhere, link, neigh, route};
+use netpipe_sys::{neigh, route};
 
 impl Executor<'_> {
     pub(super) fn nic(&mut self, step: &NicStep) -> Result<bool> {
         let done = match step {
-            NicStep::DelUnusedVlan { name, mark } => return self.del_unused_vlan(name, mark),
+            NicStep::DelUnusedVlan { name, mark } => {
+                return self.del_unused("the VLAN", name, |vlan, links, addresses| {
+                    teardown::is_unused_vlan(vlan, mark, links, addresses)
+                });
+            }
             NicStep::AddVlan(vlan) => self.add_vlan(vlan)?.map(|()| true),
             NicStep::AddShim { shim } => self.add_shim(shim)?.map(|()| true),
             NicStep::Mark { side, name, mark } | NicStep::Unmark { side, name, mark } => {
@@ -28,10 +32,9 @@ impl Executor<'_> {
             }
             NicStep::AddHostRoute(route) => self.add_host_route(route)?.map(|()| true),
             NicStep::DelHostRoute(route) => self.del_host_route(route)?,
-            NicStep::AddProxy { dev, ip } => match self.index(Side::Host, dev)? {
-                Ok(index) => neigh::add_proxy(self.host, index, *ip).map(|()| true),
-                Err(error) => Err(error),
-            },
+            NicStep::AddProxy { dev, ip } => self
+                .index(Side::Host, dev)?
+                .and_then(|index| neigh::add_proxy(self.host, index, *ip).map(|()| true)),
         };
         done.map_err(|error| explain(step, error))
     }
@@ -62,32 +65,7 @@ impl Executor<'_> {
         Ok(parent.and_then(|parent| new_link::add_on_nic(self.host, &link, parent, what)))
     }
 
-    /// Deletes a VLAN of netpipe's once nothing is on it, in any namespace: the kernel would
-    /// delete that as well. The plan has counted the containers of its own store alone.
-    fn del_unused_vlan(&mut self, name: &IfName, mark: &str) -> Result<bool> {
-        let cannot = || format!("cannot delete the VLAN `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_failed(cannot)? else {
-            return Ok(false);
-        };
-        // Check the owner first: most are not ours to delete, and need no dumps.
-        if !teardown::is_unused_vlan(&found, mark, &[], &[]) {
-            return Ok(false);
-        }
-        let links = link::list(self.host).or_failed(cannot)?;
-        let addresses = addr::list(self.host).or_failed(cannot)?;
-        if !teardown::is_unused_vlan(&found, mark, &links, &addresses)
-            || !elsewhere::links_on(found.index)?.is_empty()
-        {
-            return Ok(false);
-        }
-        if pretend::is_on() {
-            return Ok(true);
-        }
-        self.indices.clear();
-        link::delete(self.host, name).or_failed(cannot)
-    }
-
-    /// The route, and what goes with it; both or neither.
+    /// Adds the route and its neighbour entry, both or neither.
     fn add_host_route(&mut self, wanted: &HostRoute) -> Result<KernelResult<()>> {
         let index = match self.index(Side::Host, &wanted.dev)? {
             Ok(index) => index,

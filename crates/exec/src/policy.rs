@@ -1,7 +1,7 @@
 //! Runs the steps of [`PolicyStep`] in the target.
 
 use crate::Executor;
-use crate::refusal::{absent_is_done, refused};
+use crate::refusal::{absent_is_done, added, refused};
 use netpipe_base::{Error, Result};
 use netpipe_plan::{PolicyStep, Side};
 use netpipe_spec::IfName;
@@ -11,10 +11,6 @@ use netpipe_sys::policy::{self, TableRoute};
 impl Executor<'_> {
     /// An existing rule was not added by this step: undo leaves it.
     pub(super) fn policy(&mut self, step: &PolicyStep) -> Result<bool> {
-        let added = |done: KernelResult<()>| match done {
-            Err(error) if error.is_exists() => Ok(false),
-            done => done.map(|()| true),
-        };
         let outcome = match step {
             PolicyStep::AddRoute { dev, route } => {
                 let route = self.on_link(dev, route)?;

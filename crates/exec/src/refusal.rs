@@ -17,12 +17,20 @@ pub(super) fn refused(what: impl Into<String>, error: KernelError) -> Error {
     }
 }
 
-/// Says of a link that a plan counted on, and that is not there, what became of it.
+/// Adds the hint for a link that existed when the plan was made, and is missing now.
 pub(super) fn vanished(error: Error) -> Error {
     error.hint(
         "another program deleted that link while netpipe was working: find that program, and \
          repeat the command",
     )
+}
+
+/// Whether something was added. An existing object is no error, and the rollback leaves it.
+pub(super) fn added(outcome: KernelResult<()>) -> KernelResult<bool> {
+    match outcome {
+        Err(error) if error.is_exists() => Ok(false),
+        outcome => outcome.map(|()| true),
+    }
 }
 
 pub(super) fn absent_is_done(outcome: KernelResult<bool>) -> KernelResult<bool> {

@@ -7,10 +7,12 @@ use crate::refusal::{absent_is_done, refused, vanished};
 use crate::{Executor, pretend};
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::step::VethPair;
-use netpipe_plan::{DevRoute, Side, Step, teardown};
+use netpipe_plan::{DevRoute, Side, Step};
 use netpipe_spec::{IfName, Mac};
+use netpipe_sys::addr::{self, Address};
+use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::{KernelError, KernelResult};
-use netpipe_sys::{addr, link, route};
+use netpipe_sys::{elsewhere, route};
 
 impl Executor<'_> {
     pub(super) fn link(&mut self, step: &Step) -> Result<bool> {
@@ -120,7 +122,8 @@ impl Executor<'_> {
         &mut self,
         side: Side,
         name: &IfName,
-        (mac, mark): (Option<Mac>, Option<&str>),
+        mac: Option<Mac>,
+        mark: Option<&str>,
     ) -> Result<bool> {
         let cannot = || format!("cannot delete link `{name}`");
         let netlink = self.netlink(side)?;
@@ -151,25 +154,26 @@ impl Executor<'_> {
         Ok(true)
     }
 
-    /// Deletes a bridge of netpipe's once it has no ports and no addresses of its own.
-    pub(super) fn del_unused_bridge(
+    /// Deletes a link that netpipe created, if `is_unused` holds for it and for the host's links and addresses.
+    pub(super) fn del_unused(
         &mut self,
+        what: &str,
         name: &IfName,
-        mac: Option<Mac>,
-        mark: &str,
+        is_unused: impl Fn(&Link, &[Link], &[Address]) -> bool,
     ) -> Result<bool> {
-        let cannot = || format!("cannot delete bridge `{name}`");
-        let Some(found) = link::find(self.host, name.as_str()).or_failed(cannot)? else {
+        let cannot = || format!("cannot delete {what} `{name}`");
+        let found = link::find(self.host, name.as_str()).or_failed(cannot)?;
+        // Check the owner first: most links are not ours to delete, and need no dumps.
+        let Some(found) = found.filter(|link| is_unused(link, &[], &[])) else {
             return Ok(false);
         };
-        // Check the owner first: most bridges are not ours to delete, and need no dumps.
-        let proof = (mac, mark);
-        if !teardown::is_unused(&found, proof, &[], &[]) {
-            return Ok(false);
-        }
         let links = link::list(self.host).or_failed(cannot)?;
         let addresses = addr::list(self.host).or_failed(cannot)?;
-        if !teardown::is_unused(&found, proof, &links, &addresses) {
+        // The kernel deletes the links on a VLAN with it, in any namespace. The plan has counted only the containers
+        // of its own store.
+        if !is_unused(&found, &links, &addresses)
+            || found.vlan.is_some() && !elsewhere::links_on(found.index)?.is_empty()
+        {
             return Ok(false);
         }
         if pretend::is_on() {

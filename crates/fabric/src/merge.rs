@@ -146,7 +146,7 @@ fn add_network(
     )?;
     // A host of the fabric may still have a removed tenant of that number.
     record.router = record.router.filter(|number| !numbers.is_spent(*number));
-    let record = renumber::fitted((name, record), all, numbers)?;
+    let record = renumber::fitted(name, record, all, numbers)?;
     all.push((name.clone(), record));
     Ok(all.last().and_then(|(_, network)| network.router))
 }

@@ -9,8 +9,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, ServiceId, State};
 use netpipe_spec::{listed, shown};
-use netpipe_tenants::mesh;
-use netpipe_tenants::mesh::unreachable;
+use netpipe_tenants::mesh::{self, unreachable};
 
 /// The usual limit of the wait.
 pub const TIMEOUT: Duration = Duration::from_mins(1);

@@ -12,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
-use netpipe_spec::{DhcpClientId, DhcpHostname, LinkKind, RouteSpec, Target};
+use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, LinkKind, RouteSpec, Target};
 use netpipe_sys::route::Route;
 
 /// The DHCP client of an attachment. Its identity depends on the owner alone, so servers recognise
@@ -42,9 +42,8 @@ pub fn client(record: &AttachmentRecord) -> Client {
     }
 }
 
-/// Whether an attachment takes the default routes it is given, of IPv4 and of IPv6: it was
-/// asked to, or there is none of that family in its target. A gateway that was named comes
-/// before any that is given.
+/// Whether an attachment accepts the default routes that servers offer, for IPv4 and for IPv6. It does if the user asked
+/// for that, or if the target has no other default route of that family. An explicit gateway takes precedence.
 pub fn takes_defaults(record: &AttachmentRecord, inside: &Inside) -> (bool, bool) {
     let own = inside.link(&record.owner.ifname).map(|link| link.index);
     let takes = |v4: bool| {
@@ -108,61 +107,121 @@ pub fn following(record: &AttachmentRecord, default_route: bool) -> Following {
     }
 }
 
-/// The steps from the current leases of a kind to the new ones. The kernel itself handles addresses
-/// from routers.
-pub fn change(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-    at: u64,
-) -> Result<Vec<Step>> {
-    let mut steps: Vec<_> = mtu(record, (old, new), inside).into_iter().collect();
-    steps.extend(addresses(record, (old, new), inside, at)?);
-    let there = |route: &Route| inside.has_route(&record.owner.ifname, route);
-    let wanted = wanted_routes(record, (old, new), inside)?;
-    let stale = stale_routes(record, (old, new), inside)?;
-    let kept = |step: &Step| match step {
-        Step::DelRoute(route) => wanted.contains(&Step::AddRoute(route.clone())),
-        _ => false,
-    };
-    let already = |step: &Step| steps.contains(step);
-    let mut more: Vec<_> = stale
-        .into_iter()
-        .filter(|step| !kept(step) && !already(step))
-        .collect();
-    more.extend(wanted.into_iter().filter(|step| match step {
-        Step::AddRoute(route) => {
-            let deleted = |one: &Step| matches!(one, Step::DelRoute(gone) if gone == route);
-            !there(&route.route) || steps.iter().any(deleted)
-        }
-        Step::DelRoute(rival) => rival.dev != record.owner.ifname,
-        _ => false,
-    }));
-    steps.extend(more);
-    Ok(steps)
+/// The replacement of an attachment's leases of one kind.
+pub struct LeaseChange<'a> {
+    pub record: &'a AttachmentRecord,
+    pub old: &'a [Lease],
+    pub new: &'a [Lease],
+    pub inside: &'a Inside,
 }
 
-/// The steps from the addresses that the link has to those that it is to have.
-fn addresses(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-    at: u64,
-) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    let held = |all: &[Lease], ip: IpNetwork| all.iter().any(|lease| lease.address == ip);
-    let ours = |lease: &&Lease| lease.kind != LeaseKind::Slaac;
-    // Remove the old lease first: the deletion of an address also deletes others of its subnet that
-    // are secondary to it (`__inet_del_ifa` in net/ipv4/devinet.c).
-    let gone = old.iter().filter(ours);
-    for lease in gone.filter(|lease| !held(new, lease.address)) {
-        steps.extend(leave(record, lease, inside)?);
+impl LeaseChange<'_> {
+    /// The steps from the old leases to the new ones. The kernel itself handles addresses from routers.
+    pub fn steps(&self, at: u64) -> Result<Vec<Step>> {
+        let dev = &self.record.owner.ifname;
+        let mut steps: Vec<_> = self.mtu().into_iter().collect();
+        steps.extend(self.addresses(at)?);
+        let (wanted, stale) = (self.wanted_routes()?, self.stale_routes()?);
+        let kept = |step: &Step| match step {
+            Step::DelRoute(route) => wanted.contains(&Step::AddRoute(route.clone())),
+            _ => false,
+        };
+        let already = |step: &Step| steps.contains(step);
+        let mut more: Vec<_> = stale
+            .into_iter()
+            .filter(|step| !kept(step) && !already(step))
+            .collect();
+        more.extend(wanted.into_iter().filter(|step| match step {
+            Step::AddRoute(route) => {
+                let deleted = |one: &Step| matches!(one, Step::DelRoute(gone) if gone == route);
+                !self.has_route(&route.route) || steps.iter().any(deleted)
+            }
+            Step::DelRoute(rival) => rival.dev != *dev,
+            _ => false,
+        }));
+        steps.extend(more);
+        Ok(steps)
     }
-    for lease in new.iter().filter(ours) {
-        let had = held(old, lease.address);
-        steps.push(Step::Dhcp(address(record, lease, had, at)));
+
+    fn has_route(&self, route: &Route) -> bool {
+        self.inside.has_route(&self.record.owner.ifname, route)
     }
-    Ok(steps)
+
+    /// The step to the MTU of the new lease, or back to the recorded MTU.
+    fn mtu(&self) -> Option<Step> {
+        let (dev, recorded) = (&self.record.owner.ifname, self.record.mtu);
+        let given = |all: &[Lease]| all.iter().find_map(|lease| lease.mtu);
+        let wanted = given(self.new).or(given(self.old).map(|_| recorded))?;
+        let now = self.inside.link(dev).map_or(recorded, |link| link.mtu);
+        (now != wanted).then(|| Step::SetMtu {
+            side: Side::Target,
+            name: dev.clone(),
+            mtu: wanted,
+            before: now,
+        })
+    }
+
+    fn addresses(&self, at: u64) -> Result<Vec<Step>> {
+        let mut steps = Vec::new();
+        let held = |all: &[Lease], ip: IpNetwork| all.iter().any(|lease| lease.address == ip);
+        let ours = |lease: &&Lease| lease.kind != LeaseKind::Slaac;
+        // Remove the old lease first: the deletion of an address also deletes others of its subnet that
+        // are secondary to it (`__inet_del_ifa` in net/ipv4/devinet.c).
+        let gone = self.old.iter().filter(ours);
+        for lease in gone.filter(|lease| !held(self.new, lease.address)) {
+            steps.extend(leave(self.record, lease, self.inside)?);
+        }
+        for lease in self.new.iter().filter(ours) {
+            let had = held(self.old, lease.address);
+            steps.push(Step::Dhcp(address(self.record, lease, had, at)));
+        }
+        Ok(steps)
+    }
+
+    /// The steps that add the routes of the new leases, including routes that already exist.
+    fn wanted_routes(&self) -> Result<Vec<Step>> {
+        let (record, inside) = (self.record, self.inside);
+        let mut wanted = routing(record, &routes(self.new), &[], inside)?;
+        let (own_routes, mut own_defaults) =
+            leased_routes::to_add(record, self.old, self.new, inside);
+        own_defaults.extend(defaults(self.new));
+        wanted.extend(routing(record, &own_routes, &own_defaults, inside)?);
+        Ok(wanted)
+    }
+
+    /// The steps that delete the routes of the old leases, including routes that the new leases have too.
+    fn stale_routes(&self) -> Result<Vec<Step>> {
+        let (routes, defaults) = (routes(self.old), defaults(self.old));
+        let given = routing(self.record, &routes, &defaults, self.inside)?;
+        let stale = given.into_iter().filter_map(|step| match step {
+            Step::AddRoute(route) if self.has_route(&route.route) => Some(Step::DelRoute(route)),
+            _ => None,
+        });
+        Ok(stale.chain(self.former_defaults()).collect())
+    }
+
+    /// The steps that delete the default routes through routers that only the old leases name. Any metric matches,
+    /// because earlier releases used another metric.
+    fn former_defaults(&self) -> Vec<Step> {
+        let dev = &self.record.owner.ifname;
+        let own = self.inside.link(dev).map(|link| link.index);
+        let via = |all: &[Lease], gateway| all.iter().any(|lease| lease.default_via == gateway);
+        let is_gone = |route: &&Route| {
+            let by = route.gateway;
+            Some(route.link) == own
+                && route.is_default()
+                && by.is_some_and(|by| by.is_ipv4())
+                && via(self.old, by)
+                && !via(self.new, by)
+        };
+        let gone = self.inside.routes.iter().filter(is_gone);
+        gone.map(|route| del_route(dev, route.clone())).collect()
+    }
+}
+
+fn del_route(dev: &IfName, route: Route) -> Step {
+    let dev = dev.clone();
+    Step::DelRoute(DevRoute { dev, route })
 }
 
 fn routes(leases: &[Lease]) -> Vec<RouteSpec> {
@@ -175,62 +234,6 @@ fn defaults(leases: &[Lease]) -> Vec<DefaultRoute> {
     each.filter(IpAddr::is_ipv4)
         .map(DefaultRoute::Via)
         .collect()
-}
-
-/// The steps to the routes that the link is to have, whether they are there or not.
-fn wanted_routes(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-) -> Result<Vec<Step>> {
-    let mut wanted = routing(record, &routes(new), &[], inside)?;
-    let (own_routes, mut own_defaults) = leased_routes::to_add(record, (old, new), inside);
-    own_defaults.extend(defaults(new));
-    wanted.extend(routing(record, &own_routes, &own_defaults, inside)?);
-    Ok(wanted)
-}
-
-/// The steps that delete what leases gave before, whether it is given again or not.
-fn stale_routes(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-) -> Result<Vec<Step>> {
-    let there = |route: &Route| inside.has_route(&record.owner.ifname, route);
-    let given = routing(record, &routes(old), &defaults(old), inside)?.into_iter();
-    let stale = given.filter_map(|step| match step {
-        Step::AddRoute(route) if there(&route.route) => Some(Step::DelRoute(route)),
-        _ => None,
-    });
-    Ok(stale.chain(former(record, (old, new), inside)).collect())
-}
-
-/// The steps that delete default routes by routers that are none any more, whatever their metric:
-/// earlier releases gave them another.
-fn former(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-) -> Vec<Step> {
-    let dev = &record.owner.ifname;
-    let own = inside.link(dev).map(|link| link.index);
-    let via = |all: &[Lease], gateway| all.iter().any(|lease| lease.default_via == gateway);
-    let is_gone = |route: &&Route| {
-        let by = route.gateway;
-        Some(route.link) == own
-            && route.is_default()
-            && by.is_some_and(|by| by.is_ipv4())
-            && via(old, by)
-            && !via(new, by)
-    };
-    let gone = inside.routes.iter().filter(is_gone);
-    gone.map(|route| {
-        Step::DelRoute(DevRoute {
-            dev: dev.clone(),
-            route: route.clone(),
-        })
-    })
-    .collect()
 }
 
 /// The steps that are known before there is a lease: the user's own routes.
@@ -281,25 +284,7 @@ fn routing(
     Ok(steps)
 }
 
-/// The step to the MTU that was given, or back to the link's own.
-fn mtu(
-    record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
-    inside: &Inside,
-) -> Option<Step> {
-    let given = |all: &[Lease]| all.iter().find_map(|lease| lease.mtu);
-    let wanted = given(new).or(given(old).map(|_| record.mtu))?;
-    let dev = &record.owner.ifname;
-    let now = inside.link(dev).map_or(record.mtu, |link| link.mtu);
-    (now != wanted).then(|| Step::SetMtu {
-        side: Side::Target,
-        name: dev.clone(),
-        mtu: wanted,
-        before: now,
-    })
-}
-
-/// The steps that take a lease off the link: routes first, for some would go with the address.
+/// The steps that remove a lease from the link. Routes come first, because the kernel deletes some with the address.
 fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
     let default = lease.default_via.filter(IpAddr::is_ipv4);
@@ -307,7 +292,7 @@ fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Ve
     let mut others = record.leasing.leases.iter().filter(|one| *one != lease);
     let (own_routes, own_defaults) =
         match others.any(|other| other.kind.is_v4() == v4 && is_on(record, other, inside)) {
-            // That one leads there as well.
+            // The other lease still reaches the gateways of the user's routes.
             true => Default::default(),
             false => leased_routes::own(record, v4),
         };
@@ -320,13 +305,7 @@ fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Ve
     let there = routes
         .into_iter()
         .filter(|route| inside.has_route(dev, route));
-    let gone = |route| {
-        Step::DelRoute(DevRoute {
-            dev: dev.clone(),
-            route,
-        })
-    };
-    let mut steps: Vec<Step> = there.map(gone).collect();
+    let mut steps: Vec<Step> = there.map(|route| del_route(dev, route)).collect();
     let mut held = inside
         .link(dev)
         .into_iter()
@@ -337,8 +316,8 @@ fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Ve
     Ok(steps)
 }
 
-/// The steps that give leases back, each before its address goes: the routes to its server may
-/// go along. `kinds` says which.
+/// The steps that release the leases of these kinds. Each release precedes the deletion of its address, which may also
+/// delete the route to the server.
 pub fn give_back(record: &AttachmentRecord, kinds: &[LeaseKind]) -> Vec<Step> {
     let leases = record.leasing.leases.iter();
     let given =
@@ -352,7 +331,7 @@ pub fn give_back(record: &AttachmentRecord, kinds: &[LeaseKind]) -> Vec<Step> {
         .collect()
 }
 
-/// The steps that take back what a crash left of asking for more.
+/// The steps that roll back a request for further leases that a crash interrupted.
 pub fn take_back(record: &AttachmentRecord) -> Vec<Step> {
     let adding = &record.leasing.adding;
     let mut steps = give_back(record, adding);

@@ -98,10 +98,11 @@ pub fn unreached(record: &AttachmentRecord, new: &[Lease]) -> Vec<Error> {
         .collect()
 }
 
-/// Those that are to be added along with new leases: all, unless one that stays leads there.
+/// The user's own routes to add with the new leases. A family that keeps a lease has its routes already.
 pub(super) fn to_add(
     record: &AttachmentRecord,
-    (old, new): (&[Lease], &[Lease]),
+    old: &[Lease],
+    new: &[Lease],
     inside: &Inside,
 ) -> (Vec<RouteSpec>, Vec<DefaultRoute>) {
     let stays = |lease: &Lease| {

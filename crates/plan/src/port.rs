@@ -129,7 +129,7 @@ fn take_over(
     };
     let routes = moved.routes.iter().filter(is_due);
     for route in routes.chain(facts.following(found)) {
-        move_route(&mut steps, (facts, route), (nic, found), to);
+        move_route(&mut steps, facts, route, (nic, found), to);
     }
     for route in &moved.connected {
         if facts.has_route(found, route) {
@@ -250,7 +250,8 @@ fn set(facts: &Facts, wanted: &Sysctl) -> Option<Step> {
 /// Adds the new route before it deletes the old one.
 fn move_route(
     steps: &mut Vec<Step>,
-    (facts, route): (&Facts, &VerbatimRoute),
+    facts: &Facts,
+    route: &VerbatimRoute,
     (from, from_link): (&IfName, Option<&Link>),
     (to, to_link): (&IfName, Option<&Link>),
 ) {
@@ -343,7 +344,7 @@ fn return_routes(record: &PortRecord, moved: &Moved, facts: &Facts) -> Vec<Step>
     };
     for route in own.chain(following) {
         match found {
-            Some(_) => move_route(&mut steps, (facts, route), (bridge, held), (nic, found)),
+            Some(_) => move_route(&mut steps, facts, route, (bridge, held), (nic, found)),
             None if facts.has_route(held, route) => {
                 let (dev, route) = (bridge.clone(), route.clone());
                 steps.push(Step::Lan(LanStep::DelRoute { dev, route }));

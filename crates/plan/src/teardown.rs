@@ -93,7 +93,8 @@ pub fn last_user(record: &AttachmentRecord, rules: Vec<BridgeRule>) -> Vec<Step>
 /// `links` are the links of its namespace, `addresses` theirs.
 pub fn is_unused(
     bridge: &Link,
-    (mac, mark): (Option<Mac>, &str),
+    mac: Option<Mac>,
+    mark: &str,
     links: &[Link],
     addresses: &[Address],
 ) -> bool {

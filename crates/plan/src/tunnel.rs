@@ -80,9 +80,8 @@ fn make_bridge(record: &TunnelRecord, have: &Have) -> Vec<Step> {
             bridge::finish(found, Some(record.store), accept_ra).unwrap_or_default()
         }
         (Some(name), None) => {
-            let owner = record.owner();
-            let whose = (Some(record.store), owner.as_str());
-            bridge::make(name, whose, Some(record.mtu), accept_ra)
+            let (store, owner) = (Some(record.store), record.owner());
+            bridge::make(name, store, &owner, Some(record.mtu), accept_ra)
         }
         (None, None) => Vec::new(),
     }

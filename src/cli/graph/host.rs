@@ -342,7 +342,7 @@ impl<'g> Draft<'g> {
         if ports.is_empty() {
             return (edge, 0);
         }
-        ports.sort_by(|one, other| wished((one.0, one.1), (other.0, other.1)));
+        ports.sort_by(wished);
         let width = ports.iter().map(|(_, node)| {
             let about = Face::Small.width(&brief(node));
             about.max(Face::Name.width(&title(node))) + 22

@@ -57,8 +57,8 @@ pub fn lay_out(graph: &Graph, palette: &Palette<'_>) -> Picture {
         }
     }
     let bottom = y + if row_height > 0 { row_height } else { -BELOW };
-    let lane = (EDGE + left, lane);
-    let lowest = between(graph, palette, &mut picture, (&doors, &peers), lane);
+    let left = EDGE + left;
+    let lowest = between(graph, palette, &mut picture, &doors, &peers, left, lane);
     picture.width = width;
     picture.height = bottom.max(lowest).max(picture.height) + EDGE;
     picture
@@ -93,12 +93,14 @@ fn between<'g>(
     graph: &'g Graph,
     palette: &Palette<'_>,
     picture: &mut Picture,
-    (doors, peers): (&Doors, &[&'g Node]),
-    (left, lane): (i32, i32),
+    doors: &Doors,
+    peers: &[&'g Node],
+    left: i32,
+    lane: i32,
 ) -> i32 {
     let beside = |peer: &&'g Node| (height_of_tunnels(graph, peer, doors), *peer);
     let mut wishes: Vec<(i32, &Node)> = peers.iter().map(beside).collect();
-    wishes.sort_by(|one, other| wished((one.0, one.1), (other.0, other.1)));
+    wishes.sort_by(wished);
     let mut places: BTreeMap<&str, Rect> = BTreeMap::new();
     let mut y = picture.height;
     for (wish, peer) in wishes {
@@ -110,7 +112,7 @@ fn between<'g>(
         places.insert(&peer.id, place);
     }
     for edge in edges(graph, EdgeKind::Tunnel) {
-        let line = tunnel(graph, palette, edge, (doors, &places));
+        let line = tunnel(graph, palette, edge, doors, &places);
         picture.lines.extend(line);
     }
     for peer in peers {
@@ -152,7 +154,8 @@ fn tunnel(
     graph: &Graph,
     palette: &Palette<'_>,
     edge: &Edge,
-    (doors, places): (&Doors, &BTreeMap<&str, Rect>),
+    doors: &Doors,
+    places: &BTreeMap<&str, Rect>,
 ) -> Option<Line> {
     let (x, y, right) = *doors.get(&edge.from)?;
     let out = |right: bool| if right { 60 } else { -60 };

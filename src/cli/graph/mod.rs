@@ -184,7 +184,7 @@ fn network_of<'g>(graph: &'g Model, edge: &'g Edge) -> Option<&'g str> {
 }
 
 /// The order of things that want to be at a height: by that, then by name.
-fn wished(one: (i32, &Node), other: (i32, &Node)) -> Ordering {
+fn wished(one: &(i32, &Node), other: &(i32, &Node)) -> Ordering {
     let by_name = || text::natural(&one.1.name, &other.1.name);
     one.0.cmp(&other.0).then_with(by_name)
 }

@@ -8,7 +8,7 @@ use ratatui::text::Line as Text;
 use ratatui::widgets::{Block, Clear, Paragraph, Row, Table, TableState, Wrap};
 
 use super::screen::{HISTORY, Line, Screen, Sort, networks, traffic};
-use netpipe_observe::stats::{Container, Host};
+use netpipe_observe::stats::{Container, Host, Interface, Load};
 
 const TENANT: &str = "TENANT";
 const SERVICE: &str = "SERVICE";
@@ -171,12 +171,8 @@ fn style(screen: &Screen, colour: Color) -> Style {
 /// All cells of a container, also of columns that are not shown.
 fn cells(screen: &Screen, one: &Container) -> [String; 13] {
     let load = one.usage.as_ref();
-    let of = |value: &dyn Fn(&netpipe_observe::stats::Load) -> String| {
-        load.map(value).unwrap_or_default()
-    };
-    let sum = |of: fn(&netpipe_observe::stats::Interface) -> f64| {
-        one.interfaces.iter().map(of).sum::<f64>()
-    };
+    let of = |value: &dyn Fn(&Load) -> String| load.map(value).unwrap_or_default();
+    let sum = |of: fn(&Interface) -> f64| one.interfaces.iter().map(of).sum::<f64>();
     let name = match screen.grouped {
         true => format!("  {}", one.target),
         false => one.target.clone(),

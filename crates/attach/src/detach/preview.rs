@@ -265,7 +265,7 @@ impl<'a> Preview<'a> {
         let addresses = links::addresses(&mut ctx.host_netlink()?)?;
         steps.retain(|step| match step {
             Step::DelUnusedBridge { mac, mark, .. } => bridge.is_some_and(|bridge| {
-                teardown::is_unused(bridge, (*mac, mark), &self.links, &addresses)
+                teardown::is_unused(bridge, *mac, mark, &self.links, &addresses)
             }),
             _ => true,
         });

@@ -75,7 +75,13 @@ impl Change {
         let on_link = |lease: &Lease| plan::is_on(record, lease, inside);
         // A recreated link has none of the old leases yet.
         let there: Vec<Lease> = old.iter().filter(|lease| on_link(lease)).cloned().collect();
-        let steps = plan::change(record, (&there, &new), inside, now())?;
+        let change = plan::LeaseChange {
+            record,
+            old: &there,
+            new: &new,
+            inside,
+        };
+        let steps = change.steps(now())?;
         let mut after = record.clone();
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);

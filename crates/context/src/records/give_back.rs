@@ -100,7 +100,7 @@ impl Plan {
                 plan.conflicts.push(line);
                 continue;
             }
-            let record = renumber::fitted((&name, record), &all, &numbers)?;
+            let record = renumber::fitted(&name, record, &all, &numbers)?;
             plan.changes
                 .push(Op::put(keys::network(&name), encode(&record)?));
             all.push((name, record));
@@ -112,7 +112,7 @@ impl Plan {
                 plan.changes.push(Op::delete(keys::network(&name)));
                 continue;
             }
-            let fitted = renumber::fitted((&name, record.clone()), &all, &numbers)?;
+            let fitted = renumber::fitted(&name, record.clone(), &all, &numbers)?;
             if fitted != record {
                 plan.changes
                     .push(Op::put(keys::network(&name), encode(&fitted)?));

@@ -170,7 +170,7 @@ impl Verb {
             Self::Barrier(verb) => verb.run(store(Need::Write)?, printer),
             Self::Status(verb) => verb.run(server("status")?, printer),
             Self::Discovery(verb) => verb.run(server("discovery")?, printer),
-            Self::Service(verb) => verb.run((connect, global), is_named, printer, tenants),
+            Self::Service(verb) => verb.run(connect, global, is_named, printer, tenants),
             Self::Member(verb) => server("member")?.run(|remote| verb.run(remote, printer)),
             Self::Endpoint(verb) => verb.run(server("endpoint")?, printer),
             Self::MoveLeader(verb) => verb.run(server("move-leader")?, printer),

@@ -218,18 +218,18 @@ impl Service {
     /// `is_named` tells whether the options name servers, which need not have this host's records.
     pub fn run(
         self,
-        options: (&Connect, &Global),
+        connect: &Connect,
+        global: &Global,
         is_named: bool,
         printer: Printer<'_>,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
-        let (connect, global) = options;
         let server = || Server::of(connect, global, "service");
         match self {
             Self::List(list) if is_named && list.tenant.is_none() => {
-                printer.print(&list.announced(options)?)
+                printer.print(&list.announced(connect, global)?)
             }
-            Self::List(list) => list.run(options, printer, tenants),
+            Self::List(list) => list.run(connect, global, printer, tenants),
             Self::Show { name, tenant } => {
                 let as_json = (printer.form == Form::Json).then(|| Output::new(true));
                 let out = as_json.as_ref().unwrap_or(printer.out);
@@ -252,7 +252,7 @@ impl Service {
 
 impl List {
     /// A store without a server has none, because they need leases.
-    fn announced(&self, (connect, global): (&Connect, &Global)) -> Result<Vec<Place>> {
+    fn announced(&self, connect: &Connect, global: &Global) -> Result<Vec<Place>> {
         let Some(access) = connect.access(global)? else {
             return Ok(Vec::new());
         };
@@ -267,12 +267,13 @@ impl List {
     /// Without a tenant's service, the output and the errors are those of the announced addresses alone.
     fn run(
         self,
-        options: (&Connect, &Global),
+        connect: &Connect,
+        global: &Global,
         printer: Printer<'_>,
         tenants: &dyn TenantServices,
     ) -> Result<()> {
         let (out, tenant) = (printer.out, self.tenant.as_ref());
-        let ctx = options.1.context(Purpose::Report, Interrupt::default());
+        let ctx = global.context(Purpose::Report, Interrupt::default());
         let found = ctx.and_then(|ctx| {
             ctx.finish(&|warning| out.warn(warning), |ctx| {
                 Ok((
@@ -287,12 +288,12 @@ impl List {
             {
                 (Vec::new(), services)
             }
-            Ok((services, _)) => (self.announced(options)?, services),
-            Err(error) if tenant.is_some() || options.0.access(options.1)?.is_none() => {
+            Ok((services, _)) => (self.announced(connect, global)?, services),
+            Err(error) if tenant.is_some() || connect.access(global)?.is_none() => {
                 return Err(error);
             }
             Err(error) => {
-                let places = self.announced(options)?;
+                let places = self.announced(connect, global)?;
                 out.warn(&format!("the tenants' services are not listed: {error}"));
                 return printer.print(&places);
             }

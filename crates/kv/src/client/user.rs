@@ -2,9 +2,8 @@
 
 use clap::{ArgAction, Args, Subcommand};
 
-use super::password;
 use super::prelude::*;
-use super::role;
+use super::{password, role};
 use netpipe_store::proto::authpb::UserAddOptions;
 
 /// Manage users

@@ -45,7 +45,7 @@ impl Survey {
         for ((tenant, service), members) in self.members.services() {
             let seen = by_service.remove(&(tenant, service)).unwrap_or_default();
             if target.is_none_or(|target| members.iter().any(|it| it.is_called(target))) {
-                all.extend(suggestion((tenant, service), &members, &seen));
+                all.extend(suggestion(tenant, service, &members, &seen));
             }
         }
         all
@@ -53,7 +53,8 @@ impl Survey {
 }
 
 fn suggestion(
-    (tenant, service): (&TenantName, &str),
+    tenant: &TenantName,
+    service: &str,
     members: &[&AccessSubject],
     seen: &[Seen<'_>],
 ) -> Option<Suggestion> {

@@ -2,8 +2,7 @@
 
 use super::{Check, Status};
 use netpipe_context::Context;
-use netpipe_tenants::exit::faults;
-use netpipe_tenants::exit::faults::Fault;
+use netpipe_tenants::exit::faults::{self, Fault};
 
 const NAME: &str = "exit";
 

@@ -11,9 +11,8 @@ use netpipe_host::firewall::Survey;
 use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
-use netpipe_tenants::lookup;
-use netpipe_tenants::ports::every_host;
-use netpipe_tenants::ports::every_host::Share;
+use netpipe_tenants::ports::every_host::{self, Share};
+use netpipe_tenants::{firewall, lookup};
 
 /// The records are read only if the store `answers`.
 pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
@@ -78,12 +77,12 @@ fn recorded(
     survey.fabric()?;
     let served = lookup::networks(ctx)?;
     for name in served.networks.keys() {
-        netpipe_tenants::firewall::outbound_access(survey, &served, name)?;
+        firewall::outbound_access(survey, &served, name)?;
     }
     for record in ctx.registry()?.published()? {
-        netpipe_tenants::firewall::ports(survey, &served, &record)?;
+        firewall::ports(survey, &served, &record)?;
     }
-    netpipe_tenants::firewall::fabric_ports(survey, &served, &Share::of_host(ctx)?.forwards)?;
+    firewall::fabric_ports(survey, &served, &Share::of_host(ctx)?.forwards)?;
     for tunnel in registry.tunnels()? {
         let name = tunnel.name.as_str();
         survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;

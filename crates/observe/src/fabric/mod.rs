@@ -137,25 +137,24 @@ fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
     }
 }
 
-/// Probes hosts, given by number and MTU. None without a hub.
-fn probe_all(ctx: &Context, hosts: &[(u16, u32)], measures: bool) -> Result<Option<Vec<Probe>>> {
+/// Probes the hosts, each given with its number. Does nothing without a hub.
+fn probe_all(ctx: &Context, hosts: &mut [&mut (u16, Host)], measures: bool) -> Result<()> {
     let Some(hub) = lookup::open_hub(ctx)? else {
-        return Ok(None);
+        return Ok(());
     };
     // A thread is in the namespace of the one that starts it.
-    let some = |some: &[(u16, u32)]| {
+    let some = |some: &mut [&mut (u16, Host)]| {
         std::thread::scope(|scope| {
-            let all = some
-                .iter()
-                .map(|&(number, mtu)| scope.spawn(move || probe(number, mtu, measures)));
-            let all: Vec<_> = all.collect();
-            Vec::from_iter(
-                all.into_iter()
-                    .map(|thread| thread.join().unwrap_or_default()),
-            )
-        })
+            let threads = some.iter().map(|(number, host)| {
+                let (number, mtu) = (*number, host.mtu);
+                scope.spawn(move || probe(number, mtu, measures))
+            });
+            for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(some) {
+                host.probe = Some(thread.join().unwrap_or_default());
+            }
+        });
     };
-    hub.run(|| Some(hosts.chunks(AT_ONCE).flat_map(some).collect()))
+    hub.run(|| hosts.chunks_mut(AT_ONCE).for_each(some))
 }
 
 fn role(own: &Membership, node: &NodeRecord, vtep: &VtepRecord) -> Role {
@@ -205,17 +204,7 @@ pub fn probed(ctx: &Context, measures: bool, chosen: impl Fn(&Host) -> bool) -> 
     };
     let mut all = hosts(ctx, own)?;
     let due = all.iter_mut().filter(|(_, it)| !it.this_host && chosen(it));
-    let due: Vec<_> = due.collect();
-    let asked: Vec<_> = due
-        .iter()
-        .map(|(number, host)| (*number, host.mtu))
-        .collect();
-    for ((_, host), probe) in due
-        .into_iter()
-        .zip(probe_all(ctx, &asked, measures)?.unwrap_or_default())
-    {
-        host.probe = Some(probe);
-    }
+    probe_all(ctx, &mut Vec::from_iter(due), measures)?;
     Ok(all.into_iter().map(|(_, host)| host).collect())
 }
 
@@ -234,14 +223,7 @@ pub fn status(
         .filter(|(_, host)| !host.this_host && (most.is_none() || host.agent == Some(true)));
     let mut due: Vec<_> = due.take(most.unwrap_or(usize::MAX)).collect();
     while !due.is_empty() {
-        let asked: Vec<_> = due
-            .iter()
-            .map(|(number, host)| (*number, host.mtu))
-            .collect();
-        let probes = probe_all(ctx, &asked, true)?.unwrap_or_default();
-        due.iter_mut()
-            .zip(probes)
-            .for_each(|((_, host), probe)| host.probe = Some(probe));
+        probe_all(ctx, &mut due, true)?;
         due.retain(|(_, host)| host.probe.is_some_and(|it| !it.small) && Instant::now() < end);
     }
     let mut hosts: Vec<_> = all.into_iter().map(|(_, host)| host).collect();

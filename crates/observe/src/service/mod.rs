@@ -17,9 +17,8 @@ use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
 use netpipe_spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
-use netpipe_tenants::mesh;
 use netpipe_tenants::mesh::services::Offer;
-use netpipe_tenants::mesh::unreachable;
+use netpipe_tenants::mesh::{self, unreachable};
 
 #[derive(Debug, Default)]
 pub struct Services {

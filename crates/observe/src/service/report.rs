@@ -13,8 +13,7 @@ use netpipe_registry::{host, keys};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
 use netpipe_tenants::lookup::open_router;
-use netpipe_tenants::ports::every_host;
-use netpipe_tenants::ports::every_host::Conflict;
+use netpipe_tenants::ports::every_host::{self, Conflict};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

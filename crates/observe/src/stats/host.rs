@@ -103,7 +103,8 @@ impl HostLook {
 impl Host {
     pub(super) fn new(
         ctx: &Context,
-        (before, now): (&HostLook, &HostLook),
+        before: &HostLook,
+        now: &HostLook,
         seconds: f64,
         purpose: Purpose,
     ) -> Result<Self> {

@@ -266,7 +266,7 @@ impl<'a> Sampler<'a> {
         if let Some(before) = &self.before {
             look.fill_up(before);
         }
-        let stats = self.compare(&known, (self.before.as_ref().unwrap_or(&look), &look));
+        let stats = self.compare(&known, self.before.as_ref().unwrap_or(&look), &look);
         if self.purpose == Purpose::Stats {
             last::write(self.ctx, &look);
         }
@@ -291,8 +291,14 @@ impl<'a> Sampler<'a> {
             };
             wanted.is_none_or(is_wanted)
         };
-        let from = (&self.controllers, self.purpose);
-        Ok(Look::at(&known.spots, from, &self.files, &closely))
+        let (controllers, purpose) = (&self.controllers, self.purpose);
+        Ok(Look::at(
+            &known.spots,
+            controllers,
+            purpose,
+            &self.files,
+            &closely,
+        ))
     }
 
     /// The cached survey, if it is still valid.
@@ -328,8 +334,15 @@ impl<'a> Sampler<'a> {
             let groups: HashSet<_> = groups.collect();
             let is_there = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
             self.files.keep_only(is_there);
-            let from = (&self.controllers, self.purpose);
-            let look = || Look::at(&spots, from, &self.files, &|_| true);
+            let look = || {
+                Look::at(
+                    &spots,
+                    &self.controllers,
+                    self.purpose,
+                    &self.files,
+                    &|_| true,
+                )
+            };
             let passed = self.before.as_ref().map(|before| before.at.elapsed());
             if self.before.is_none() && self.purpose != Purpose::Metrics {
                 let now = look();
@@ -366,22 +379,14 @@ impl<'a> Sampler<'a> {
         Ok(all)
     }
 
-    fn compare(&self, known: &Known, looks: (&Look, &Look)) -> Result<Stats> {
-        let (before, look) = looks;
+    fn compare(&self, known: &Known, before: &Look, look: &Look) -> Result<Stats> {
         let seconds = (look.at - before.at).as_secs_f64();
-        let mut containers = known.containers(looks, seconds);
+        let mut containers = known.containers(before, look, seconds);
         if !self.targets.is_empty() {
             containers = self.wanted(containers)?;
         }
-        let host = match self.targets.is_empty() {
-            false => None,
-            true => Some(Host::new(
-                self.ctx,
-                (&before.host, &look.host),
-                seconds,
-                self.purpose,
-            )?),
-        };
+        let host = || Host::new(self.ctx, &before.host, &look.host, seconds, self.purpose);
+        let host = self.targets.is_empty().then(host).transpose()?;
         Ok(Stats {
             time: now(),
             seconds: (seconds * 1000.0).round() / 1000.0,
@@ -408,7 +413,7 @@ impl Known {
     }
 
     /// All containers, sorted by name, including those and the namespaces that no engine lists.
-    fn containers(&self, (before, look): (&Look, &Look), seconds: f64) -> Vec<Container> {
+    fn containers(&self, before: &Look, look: &Look, seconds: f64) -> Vec<Container> {
         let measured = |key: &str| Measured {
             now: look.all.get(key),
             before: before.all.get(key),

@@ -270,7 +270,8 @@ impl Look {
     /// Takes a sample: all counters where `closely` holds, otherwise only processor time.
     pub fn at(
         spots: &Spots,
-        (controllers, purpose): (&Controllers, Purpose),
+        controllers: &Controllers,
+        purpose: Purpose,
         files: &Files,
         closely: &(dyn Fn(&str) -> bool + Sync),
     ) -> Self {

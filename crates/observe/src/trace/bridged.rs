@@ -43,7 +43,7 @@ impl Walk<'_> {
         }
         let stop = match self.to {
             None => self.beyond(&near)?,
-            Some(to) => self.last_part((&leaving.link, &near), to),
+            Some(to) => self.last_part(&leaving.link, &near, to),
         };
         if stop.is_some() {
             return Ok(stop);
@@ -126,7 +126,7 @@ impl Walk<'_> {
         Some(Stop::new(own, why, hint))
     }
 
-    fn last_part(&self, (own, near): (&Link, &Port), to: &End) -> Option<Stop> {
+    fn last_part(&self, own: &Link, near: &Port, to: &End) -> Option<Stop> {
         let inner = match to.interface(self.address) {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
@@ -138,14 +138,14 @@ impl Walk<'_> {
             Ok(far) => far,
             Err(stop) => return Some(stop),
         };
-        self.apart(&near.segment, (to, inner), &far.segment)
+        self.apart(&near.segment, to, inner, &far.segment)
             .or_else(|| self.port_stop(&far))
             .or_else(|| self.same_mac(to, inner, own))
             .or_else(|| self.isolated(&near.end, &far.end))
     }
 
     /// Detects ends on different bridges or in different VLANs, which may well be meant.
-    fn apart(&self, ours: &Segment, (to, inner): (&End, &Link), theirs: &Segment) -> Option<Stop> {
+    fn apart(&self, ours: &Segment, to: &End, inner: &Link, theirs: &Segment) -> Option<Stop> {
         if ours.reaches(theirs) {
             return None;
         }

@@ -274,7 +274,7 @@ impl<'a> Walk<'a> {
             gates.extend(members.at(tenant, source).map(|it| gate(it, to)));
         }
         gates.extend(match published {
-            Some((record, inner)) => self.at_own_port(record, (source, inner), &lan),
+            Some((record, inner)) => self.at_own_port(record, source, inner, &lan),
             None => port.and_then(|port| self.at_other_hosts_port(port)),
         });
         Gates(gates)
@@ -283,7 +283,8 @@ impl<'a> Walk<'a> {
     fn at_own_port(
         &self,
         record: &AttachmentRecord,
-        (source, inner): (IpAddr, SocketAddr),
+        source: IpAddr,
+        inner: SocketAddr,
         lan: &Lan,
     ) -> Option<Gate<'a>> {
         let wiring = self.wiring;
@@ -297,7 +298,7 @@ impl<'a> Walk<'a> {
             source
         };
         let member = wiring.members.at(record.tenant.as_ref()?, inner.ip())?;
-        Some(at_port(member, (client, inner), lan))
+        Some(at_port(member, client, inner, lan))
     }
 
     /// The list behind a port that another host of the fabric publishes. That host sees this host as the client.
@@ -312,13 +313,14 @@ impl<'a> Walk<'a> {
         let mut members = wiring.members.all.iter().filter(|it| it.host() == host);
         let outer = SocketAddr::new(ip, port);
         let (member, inner) = members.find_map(|it| Some((it, behind(&it.record, outer)?)))?;
-        Some(at_port(member, (client, inner), &Lan::new(vtep.subnets)))
+        Some(at_port(member, client, inner, &Lan::new(vtep.subnets)))
     }
 }
 
 fn at_port<'a>(
     member: &'a AccessSubject,
-    (client, inner): (IpAddr, SocketAddr),
+    client: IpAddr,
+    inner: SocketAddr,
     lan: &Lan,
 ) -> Gate<'a> {
     Gate {

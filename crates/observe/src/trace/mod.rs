@@ -211,6 +211,12 @@ impl<'a> Walk<'a> {
             .flatten()
     }
 
+    /// Adds the first hop.
+    fn departs(&mut self, leaving: &Leaving) {
+        let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
+        self.passes(&self.from.name, &leaving.link.name, source);
+    }
+
     fn passes(&mut self, at: &str, link: &str, detail: impl Into<String>) {
         self.hops.push(Hop {
             at: at.to_owned(),
@@ -225,9 +231,14 @@ impl<'a> Walk<'a> {
 pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result<Trace> {
     let wiring = Wiring::read(ctx)?;
     let from = far::source(&wiring, from)?;
-    let mut all = service::at_address(&wiring, (&from, to), port)?;
+    let tracer = Tracer {
+        wiring: &wiring,
+        from: &from,
+        port,
+    };
+    let mut all = tracer.to_service(to)?;
     if all.is_empty() {
-        all = to_each(&wiring, (&from, to), port)?;
+        all = tracer.to_each(to)?;
     }
     let service = all.iter().find_map(|one| one.service.clone());
     for one in &mut all {
@@ -244,83 +255,85 @@ pub fn trace(ctx: &Context, from: &Spot, to: &Spot, port: Option<u16>) -> Result
     })
 }
 
-/// The traces to a destination that is no service's name or address.
-fn to_each(
-    wiring: &Wiring<'_>,
-    (from, to): (&End, &Spot),
+/// What all traces of one command have in common.
+struct Tracer<'a> {
+    wiring: &'a Wiring<'a>,
+    from: &'a End,
     port: Option<u16>,
-) -> Result<Vec<Trace>> {
-    let (mut all, found) = (Vec::new(), far::destinations(wiring, to, from));
-    for mut found in found.map_err(|error| service::or_foreign(wiring, (from, to), error))? {
-        wiring.ctx.interrupt.check()?;
-        if let (Spot::Host, Some(port)) = (to, port) {
-            found.address = wiring.host_at(from, found.address, port);
-        }
-        let outer = port.map(|port| SocketAddr::new(found.address, port));
-        let shared = outer.map(|outer| service::at_port(wiring, from, outer));
-        match shared.transpose()?.filter(|traces| !traces.is_empty()) {
-            Some(traces) => all.extend(traces),
-            None => all.push(follow(wiring, from, (to, found), port)?),
-        }
-    }
-    Ok(all)
 }
 
-fn follow(
-    wiring: &Wiring<'_>,
-    from: &End,
-    (to, mut found): (&Spot, far::Destination),
-    port: Option<u16>,
-) -> Result<Trace> {
-    let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
-    let outer = port
-        .filter(|_| is_host)
-        .map(|port| SocketAddr::new(found.address, port));
-    let published = outer.and_then(|outer| wiring.published(from, outer));
-    if let Some(published) = &published {
-        found.name = published.record.owner.target.to_string();
-    }
-    let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
-    let wall = walk.wall(&found.name, port).filter(|_| published.is_none());
-    let name = match to {
-        Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
-        _ => None,
-    };
-    let gates = match wall {
-        Some(_) => Gates::default(),
-        None => walk.gates(
-            published.as_ref().map(|it| (it.record, it.inner)),
-            name,
-            port,
-        ),
-    };
-    let (source, stop) = match from.leave(found.address, walk.to, wiring) {
-        _ if let Some(published) = &published => walk.published(published, gates.denial())?,
-        _ if wall.is_some() => (None, wall),
-        _ if let Some(link) = from.link_with(found.address) => {
-            (Some(found.address), walk.stays(link, port)?)
+impl Tracer<'_> {
+    /// The traces to a destination that is no service's name or address.
+    fn to_each(&self, to: &Spot) -> Result<Vec<Trace>> {
+        let Self { wiring, from, port } = *self;
+        let (mut all, found) = (Vec::new(), far::destinations(wiring, to, from));
+        for mut found in found.map_err(|error| service::or_foreign(wiring, from, to, error))? {
+            wiring.ctx.interrupt.check()?;
+            if let (Spot::Host, Some(port)) = (to, port) {
+                found.address = wiring.host_at(from, found.address, port);
+            }
+            let outer = port.map(|port| SocketAddr::new(found.address, port));
+            let shared = outer.map(|outer| service::at_port(wiring, from, outer));
+            match shared.transpose()?.filter(|traces| !traces.is_empty()) {
+                Some(traces) => all.extend(traces),
+                None => all.push(self.follow(to, found)?),
+            }
         }
-        Err(stop) => (None, Some(walk.unrouted(stop))),
-        Ok(leaving) => (leaving.source, walk.probed(&leaving, &gates, port)?),
-    };
-    gates.remember_probes(wiring);
-    let stop = stop.map(|stop| walk.with_namesake(walk.with_repair(stop)));
-    if let Some(stop) = &stop {
-        walk.end_at(stop, &found.name, gates.denial().is_some());
+        Ok(all)
     }
-    Ok(Trace {
-        from: from.name.clone(),
-        to: found.name.clone(),
-        source,
-        address: found.address,
-        reached: stop.is_none(),
-        way: walk.hops,
-        access: gates.unlisted(stop.is_none()),
-        notes: gates.notes(wiring.ctx, stop.is_none()),
-        stop,
-        service: None,
-        others: Vec::new(),
-    })
+
+    fn follow(&self, to: &Spot, mut found: far::Destination) -> Result<Trace> {
+        let Self { wiring, from, port } = *self;
+        let is_host = found.end.as_ref().is_some_and(|end| end.is_host);
+        let outer = port
+            .filter(|_| is_host)
+            .map(|port| SocketAddr::new(found.address, port));
+        let published = outer.and_then(|outer| wiring.published(from, outer));
+        if let Some(published) = &published {
+            found.name = published.record.owner.target.to_string();
+        }
+        let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
+        let wall = walk.wall(&found.name, port).filter(|_| published.is_none());
+        let name = match to {
+            Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
+            _ => None,
+        };
+        let gates = match wall {
+            Some(_) => Gates::default(),
+            None => walk.gates(
+                published.as_ref().map(|it| (it.record, it.inner)),
+                name,
+                port,
+            ),
+        };
+        let (source, stop) = match from.leave(found.address, walk.to, wiring) {
+            _ if let Some(published) = &published => walk.published(published, gates.denial())?,
+            _ if wall.is_some() => (None, wall),
+            _ if let Some(link) = from.link_with(found.address) => {
+                (Some(found.address), walk.stays(link, port)?)
+            }
+            Err(stop) => (None, Some(walk.unrouted(stop))),
+            Ok(leaving) => (leaving.source, walk.probed(&leaving, &gates, port)?),
+        };
+        gates.remember_probes(wiring);
+        let stop = stop.map(|stop| walk.with_namesake(walk.with_repair(stop)));
+        if let Some(stop) = &stop {
+            walk.end_at(stop, &found.name, gates.denial().is_some());
+        }
+        Ok(Trace {
+            from: from.name.clone(),
+            to: found.name.clone(),
+            source,
+            address: found.address,
+            reached: stop.is_none(),
+            way: walk.hops,
+            access: gates.unlisted(stop.is_none()),
+            notes: gates.notes(wiring.ctx, stop.is_none()),
+            stop,
+            service: None,
+            others: Vec::new(),
+        })
+    }
 }
 
 impl Walk<'_> {
@@ -441,8 +454,7 @@ impl Walk<'_> {
     /// Follows the configured path, and returns the first thing that would stop every packet.
     fn walk(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
         let from = self.from;
-        let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
-        self.passes(&from.name, &leaving.link.name, source);
+        self.departs(leaving);
         if let Some(stop) = from.link_stop(&leaving.link) {
             return Ok(Some(stop));
         }

@@ -92,8 +92,7 @@ impl<'a> Walk<'a> {
         };
         let mut expected = None;
         if !from.is_host {
-            let source = leaving.source.map(|ip| ip.to_string()).unwrap_or_default();
-            self.passes(&from.name, &leaving.link.name, source);
+            self.departs(&leaving);
             expected = match (from.link_stop(&leaving.link), self.to_router(&leaving)) {
                 (Some(stop), _) => Some(stop),
                 (None, Some(own)) => self

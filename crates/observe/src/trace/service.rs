@@ -10,7 +10,7 @@ use super::end::End;
 use super::far::{self, Destination};
 use super::published::translated;
 use super::wiring::Wiring;
-use super::{Spot, Stop, Trace, Walk, follow, named};
+use super::{Spot, Stop, Trace, Tracer, Walk, named};
 use crate::service::{Backend, Service, lack};
 use netpipe_base::{Error, Result};
 use netpipe_registry::record::AttachmentRecord;
@@ -20,76 +20,73 @@ use netpipe_tenants::ports::every_host;
 use netpipe_tenants::services::wanted::Front as InRouter;
 use netpipe_tenants::{mesh, services};
 
-/// The traces to a service's name or address; none if the destination is no service of the source's tenants.
-pub(super) fn at_address(
-    wiring: &Wiring<'_>,
-    (from, to): (&End, &Spot),
-    port: Option<u16>,
-) -> Result<Vec<Trace>> {
-    if wiring.services.all.is_empty() {
-        return Ok(Vec::new());
-    }
-    let addresses = match to {
-        Spot::Address(ip) => vec![*ip],
-        Spot::Target(Target::Container(name)) => named::addresses(wiring, name.as_str(), from)?,
-        _ => Vec::new(),
-    };
-    let mut all = Vec::new();
-    for ip in addresses {
-        let tenant = wiring.tenant_towards(from, ip);
-        let mut services = wiring.services.all.iter();
-        let is_its = |one: &&Service| Some(&one.tenant) == tenant && one.addresses.contains(&ip);
-        if let Some(service) = services.find(is_its) {
-            all.extend(to_address(wiring, from, (service, ip), port)?);
+impl Tracer<'_> {
+    /// The traces to a service's name or address; none if the destination is no service of the source's tenants.
+    pub(super) fn to_service(&self, to: &Spot) -> Result<Vec<Trace>> {
+        let (wiring, from) = (self.wiring, self.from);
+        if wiring.services.all.is_empty() {
+            return Ok(Vec::new());
         }
-    }
-    Ok(all)
-}
-
-fn to_address(
-    wiring: &Wiring<'_>,
-    from: &End,
-    (service, ip): (&Service, IpAddr),
-    port: Option<u16>,
-) -> Result<Vec<Trace>> {
-    let of_family = |one: &Backend| {
-        let mut own = one.addresses.iter().copied();
-        own.find(|own| own.is_ipv4() == ip.is_ipv4())
-    };
-    let mut all = Vec::new();
-    for (backend, own) in service
-        .healthy()
-        .filter_map(|it| Some((it, of_family(it)?)))
-    {
-        wiring.ctx.interrupt.check()?;
-        let mut found = far::at_address(wiring, own, from)?;
-        found.name.clone_from(&backend.target);
-        all.push(follow(wiring, from, (&Spot::Address(own), found), port)?);
-    }
-    if all.iter().all(|one| one.reached) {
-        let front = Front {
-            wiring,
-            from,
-            service,
-            address: ip,
+        let addresses = match to {
+            Spot::Address(ip) => vec![*ip],
+            Spot::Target(Target::Container(name)) => named::addresses(wiring, name.as_str(), from)?,
+            _ => Vec::new(),
         };
-        let stop = if all.is_empty() {
-            let backends = service.backends.iter().filter(|it| of_family(it).is_some());
-            Some(front.refusal(&lack(backends), port)?)
-        } else if let Some(stop) = front.outdated(&all.iter().map(|one| one.address).collect()) {
-            Some(stop)
-        } else {
-            front.connects(port)?.err().map(|proof| {
+        let mut all = Vec::new();
+        for ip in addresses {
+            let tenant = wiring.tenant_towards(from, ip);
+            let mut services = wiring.services.all.iter();
+            let is_its =
+                |one: &&Service| Some(&one.tenant) == tenant && one.addresses.contains(&ip);
+            if let Some(service) = services.find(is_its) {
+                all.extend(self.to_backends(service, ip)?);
+            }
+        }
+        Ok(all)
+    }
+
+    fn to_backends(&self, service: &Service, ip: IpAddr) -> Result<Vec<Trace>> {
+        let Self { wiring, from, port } = *self;
+        let of_family = |one: &Backend| {
+            let mut own = one.addresses.iter().copied();
+            own.find(|own| own.is_ipv4() == ip.is_ipv4())
+        };
+        let mut all = Vec::new();
+        for (backend, own) in service
+            .healthy()
+            .filter_map(|it| Some((it, of_family(it)?)))
+        {
+            wiring.ctx.interrupt.check()?;
+            let mut found = far::at_address(wiring, own, from)?;
+            found.name.clone_from(&backend.target);
+            all.push(self.follow(&Spot::Address(own), found)?);
+        }
+        if all.iter().all(|one| one.reached) {
+            let front = Front {
+                wiring,
+                from,
+                service,
+                address: ip,
+            };
+            let stop = if all.is_empty() {
+                let backends = service.backends.iter().filter(|it| of_family(it).is_some());
+                Some(front.refusal(&lack(backends), port)?)
+            } else if let Some(stop) = front.outdated(&all.iter().map(|one| one.address).collect())
+            {
+                Some(stop)
+            } else {
+                front.connects(port)?.err().map(|proof| {
                 let why =
                     "the backends answer at their own addresses, but not at the service address";
                 let drift = wiring.drift(wiring.records_of(from));
                 let stop = drift.unwrap_or_else(|| Stop::broken(front.router(), why));
                 stop.proven(proof)
             })
-        };
-        all.insert(0, front.trace(None, stop));
+            };
+            all.insert(0, front.trace(None, stop));
+        }
+        Ok(with_service(all, service))
     }
-    Ok(with_service(all, service))
 }
 
 /// The traces to a port that the backends of a service publish; none if it is no such port.
@@ -123,7 +120,7 @@ pub(super) fn at_port(wiring: &Wiring<'_>, from: &End, outer: SocketAddr) -> Res
     let denied = Vec::from_iter(
         healthy
             .iter()
-            .filter_map(|it| front.denied(it, (&host, port))),
+            .filter_map(|it| front.denied(it, &host, port)),
     );
     let stop = if let Some(stop) = (host == here).then(|| front.taken(port)).flatten() {
         Some(stop)
@@ -163,7 +160,7 @@ fn with_service(mut all: Vec<Trace>, service: &Service) -> Vec<Trace> {
 }
 
 /// Explains a name that was not found by the service of a tenant that the source is not in.
-pub(super) fn or_foreign(wiring: &Wiring<'_>, (from, to): (&End, &Spot), error: Error) -> Error {
+pub(super) fn or_foreign(wiring: &Wiring<'_>, from: &End, to: &Spot, error: Error) -> Error {
     let Spot::Target(target) = to else {
         return error;
     };
@@ -268,7 +265,7 @@ impl Front<'_> {
     }
 
     /// The trace to a backend behind a host's port, if an access list stops it.
-    fn denied(&self, backend: &Backend, (host, port): (&str, u16)) -> Option<Trace> {
+    fn denied(&self, backend: &Backend, host: &str, port: u16) -> Option<Trace> {
         let inner = behind(backend, SocketAddr::new(self.address, port))?;
         let found = self.destination();
         let walk = Walk::new(self.wiring, self.from, &found, true);
@@ -330,8 +327,7 @@ impl Front<'_> {
         let leaving = from.leave(self.address, None, self.wiring).ok();
         let source = leaving.as_ref().and_then(|it| it.source);
         if let Some(leaving) = &leaving {
-            let source = source.map(|ip| ip.to_string()).unwrap_or_default();
-            walk.passes(&from.name, &leaving.link.name, source);
+            walk.departs(leaving);
         }
         if let Some((host, port)) = published {
             walk.passes(

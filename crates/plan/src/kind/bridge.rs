@@ -28,7 +28,8 @@ pub fn pinned_mac(owner: &str, bridge: &IfName) -> Mac {
 /// The steps that make a bridge for an attachment; it goes with its last one.
 pub fn make(
     name: &IfName,
-    (store, owner): (Option<StoreId>, &str),
+    store: Option<StoreId>,
+    owner: &str,
     mtu: Option<u32>,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
@@ -99,8 +100,8 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &Bridge) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         Bridge::Missing(name) => {
-            let whose = (record.store, owner.as_str());
-            steps.extend(make(name, whose, Some(record.mtu), wanted.accept_ra));
+            let mtu = Some(record.mtu);
+            steps.extend(make(name, record.store, &owner, mtu, wanted.accept_ra));
             (name.clone(), None)
         }
         Bridge::Existing(link) => {

@@ -7,7 +7,7 @@ use crate::{OvsStep, Side, Step};
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge};
 use netpipe_resolve::ovs::OvsBridge;
-use netpipe_spec::{LEAST_MTU_OF_IPV6, Mac};
+use netpipe_spec::{LEAST_MTU_OF_IPV6, StoreId};
 use netpipe_sys::ovsdb::{NewBridge, NewPort};
 
 /// The steps that give the target a link into the bridge, without addresses yet. The port
@@ -35,10 +35,11 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The steps that make a bridge which goes with its last port, with that MAC and mark.
+/// The steps that create a bridge which is deleted with its last port. Its MAC is derived from `owner`.
 pub fn make(
     bridge: &OvsBridge,
-    (mac, mark): (Mac, String),
+    store: Option<StoreId>,
+    owner: &str,
     mtu: Option<u32>,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
@@ -49,10 +50,10 @@ pub fn make(
         bridge: NewBridge {
             name: name.clone(),
             datapath_type: bridge.datapath_type.clone(),
-            mac,
+            mac: pinned_mac(owner, name),
             mtu,
             stp: false,
-            mark,
+            mark: auto_bridge(store),
         },
     })];
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= LEAST_MTU_OF_IPV6));
@@ -67,9 +68,8 @@ pub fn make_for(
     bridge: &OvsBridge,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
-    let mac = pinned_mac(&record.owner.to_string(), &bridge.name);
-    let mark = auto_bridge(record.store);
-    make(bridge, (mac, mark), Some(record.mtu), accept_ra)
+    let owner = record.owner.to_string();
+    make(bridge, record.store, &owner, Some(record.mtu), accept_ra)
 }
 
 /// The step that makes the host's end a port of its bridge.

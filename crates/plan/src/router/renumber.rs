@@ -11,7 +11,8 @@ use netpipe_spec::{LinkKind, NetworkName};
 
 /// Gives a network numbers that clash with none of `all`. It keeps its own if it can.
 pub fn fitted(
-    (name, mut record): (&NetworkName, NetworkRecord),
+    name: &NetworkName,
+    mut record: NetworkRecord,
     all: &[(NetworkName, NetworkRecord)],
     numbers: &Numbers,
 ) -> Result<NetworkRecord> {

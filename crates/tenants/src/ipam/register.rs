@@ -245,7 +245,7 @@ fn put_back(ctx: &Context, (name, record): &Named) -> Result<()> {
     for _ in 0..TRIES {
         let (revision, mut all) = registry.networks_now()?;
         all.retain(|(other, _)| other != name);
-        let record = renumber::fitted((name, record.clone()), &all, &registry.numbers()?)?;
+        let record = renumber::fitted(name, record.clone(), &all, &registry.numbers()?)?;
         if registry.put_networks(&[(name.clone(), record)], None, revision)? {
             return Ok(());
         }

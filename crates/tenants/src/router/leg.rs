@@ -49,14 +49,13 @@ pub(crate) fn bridge(
     let steps = match &found {
         _ if !prepared.insert(name.clone()) => Vec::new(),
         AttachPoint::Bridge(Bridge::Missing(_)) => {
-            bridge::make(name, (store, &ctx.host), None, accept_ra().as_deref())
+            bridge::make(name, store, &ctx.host, None, accept_ra().as_deref())
         }
         AttachPoint::Bridge(Bridge::Existing(link)) if bridge::is_unfinished(link, store) => {
             bridge::finish(link, store, accept_ra().as_deref())?
         }
         AttachPoint::Ovs(switch) if switch.found.is_none() => {
-            let own = (bridge::pinned_mac(&ctx.host, name), auto_bridge(store));
-            ovs::make(switch, own, None, accept_ra().as_deref())
+            ovs::make(switch, store, &ctx.host, None, accept_ra().as_deref())
         }
         _ => Vec::from_iter(is_down.then(|| Step::up(Side::Host, name))),
     };

@@ -23,6 +23,7 @@ use std::time::Duration;
 use netpipe_attach::attach::Outcome;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, Origin};
+use netpipe_spec::Topology;
 pub use settle::{Settled, settle};
 use survey::Survey;
 
@@ -179,7 +180,7 @@ fn signal(error: &Error) -> Option<i32> {
 }
 
 /// The context in which new records belong to the topology, if it has a name.
-fn context_for(ctx: &Context, topology: &netpipe_spec::topology::Topology) -> Context {
+fn context_for(ctx: &Context, topology: &Topology) -> Context {
     match &topology.name {
         Some(name) => ctx.for_origin(Origin::Topology(name.clone())),
         None => ctx.clone(),

@@ -115,10 +115,7 @@ pub(super) fn may_change(
         return Ok(());
     }
     if known.spec.tenant.is_some() && known.spec.tenant != wanted.tenant {
-        return Err(netpipe_tenants::ipam::network::of_other_tenant(
-            name,
-            &known.spec,
-        ));
+        return Err(network::of_other_tenant(name, &known.spec));
     }
     Err(Error::conflict(format!(
         "network `{name}` is registered already, and {}",

@@ -2,7 +2,6 @@
 //! others run one by one. Either way a target gets all its changes or none.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
 
 use super::assess::{Item, TargetPlan, Verdict};
 use super::{Fate, Options, Report, repairs, signal};
@@ -202,6 +201,7 @@ fn refused_first(items: Vec<Item>) -> VecDeque<Item> {
 /// Applies one target's changes in the order of the file, all or none.
 fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut Report) {
     let wait = plan.wait.or(options.wait);
+    let options = &Options { wait, ..*options };
     if let Err(error) = plan.place {
         let target = plan.items.first().map(|item| item.request.target.clone());
         let target = target.map(|target| target.to_string()).unwrap_or_default();
@@ -213,8 +213,7 @@ fn one_target(ctx: &Context, plan: TargetPlan, options: &Options, report: &mut R
     let mut fates: Vec<(super::Change, Fate)> = Vec::new();
     let mut items = refused_first(plan.items);
     while let Some(item) = items.pop_front() {
-        let how = (wait, options.replace);
-        let done = ctx.unless_stopped(|| act(ctx, &item, how, &mut undos));
+        let done = ctx.unless_stopped(|| act(ctx, &item, options, &mut undos));
         match done {
             Ok(outcome) => fates.push((item.change, Fate::Attached(Box::new(outcome)))),
             Err(error) => {
@@ -258,12 +257,7 @@ fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i3
 }
 
 /// Applies one item, and records its undo.
-fn act(
-    ctx: &Context,
-    item: &Item,
-    (wait, replace): (Option<Duration>, bool),
-    undos: &mut Vec<Undo>,
-) -> Result<Outcome> {
+fn act(ctx: &Context, item: &Item, options: &Options, undos: &mut Vec<Undo>) -> Result<Outcome> {
     let request = &item.request;
     let unknown = || Error::failed("there is no record of it");
     let mut record = item.record.clone();
@@ -276,16 +270,16 @@ fn act(
     let recorded = || record.as_ref().ok_or_else(unknown);
     let outcome = match &item.verdict {
         Verdict::Refused(error) => return Err(again(error)),
-        Verdict::New => attach::attach(ctx, request, wait)?,
-        _ if item.services.is_some() => mend(ctx, item, (wait, replace), undos)?,
-        Verdict::Mend => mend(ctx, item, (wait, replace), undos)?,
+        Verdict::New => attach::attach(ctx, request, options.wait)?,
+        _ if item.services.is_some() => mend(ctx, item, options, undos)?,
+        Verdict::Mend => mend(ctx, item, options, undos)?,
         Verdict::Anew => {
             let mut request = request.clone();
             request.replace = true;
             if let Some(record) = &item.record {
                 request.ifname = Some(record.owner.ifname.clone());
             }
-            attach::anew(ctx, &request, wait)?
+            attach::anew(ctx, &request, options.wait)?
         }
         Verdict::Repair => repair(ctx, recorded()?)?,
         Verdict::Reshape => Outcome::new(Change::Reshaped, recorded()?.clone()),
@@ -298,30 +292,23 @@ fn act(
 
 /// Repeats the attach, which first recovers an interrupted replacement and then compares again. It also changes the
 /// services, because a new backend needs its container's health and the routes for its answers.
-fn mend(
-    ctx: &Context,
-    item: &Item,
-    (wait, replace): (Option<Duration>, bool),
-    undos: &mut Vec<Undo>,
-) -> Result<Outcome> {
+fn mend(ctx: &Context, item: &Item, options: &Options, undos: &mut Vec<Undo>) -> Result<Outcome> {
     let record = item.record.as_ref();
     let of = record.and_then(|record| record.topology.as_ref());
     let mut request = item.request.clone();
-    request.replace |= replace || of.is_some() && of == ctx.origin.topology();
+    request.replace |= options.replace || of.is_some() && of == ctx.origin.topology();
     if let Some((before, services)) = record.zip(item.services.as_ref()) {
         request.ifname = Some(before.owner.ifname.clone());
         request.services.clone_from(services);
         request.no_service = services.is_empty();
         undos.push(Undo::Rejoin(Box::new(before.clone())));
     }
-    attach::attach(ctx, &request, wait)
+    attach::attach(ctx, &request, options.wait)
 }
 
 fn repair(ctx: &Context, seen: &AttachmentRecord) -> Result<Outcome> {
-    let (kind, key) = (
-        netpipe_reconcile::Kind::Attachment,
-        keys::attachment(&seen.owner),
-    );
+    let kind = netpipe_reconcile::Kind::Attachment;
+    let key = keys::attachment(&seen.owner);
     let change = match repairs::repair(ctx, &Id { kind, key })? {
         true => Change::Repaired,
         false => Change::Unchanged,

@@ -85,13 +85,14 @@ pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, 
         return Some((change, Ok(wanted)));
     };
     let change = Change::new(Action::Change, Sort::Tunnel, name, what);
-    compare_tunnel(survey, (item, record), wanted, change)
+    compare_tunnel(survey, item, record, wanted, change)
 }
 
 /// The change that a recorded tunnel needs.
 fn compare_tunnel(
     survey: &Survey<'_>,
-    (item, record): (&TunnelItem, &TunnelRecord),
+    item: &TunnelItem,
+    record: &TunnelRecord,
     mut wanted: Wanted,
     mut change: Change,
 ) -> Option<(Change, Result<Wanted>)> {

@@ -51,8 +51,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
             let owner = record.owner.to_string();
-            let whose = (record.store, owner.as_str());
-            let mut steps = bridge::make(name, whose, None, accept_ra().as_deref());
+            let mut steps = bridge::make(name, record.store, &owner, None, accept_ra().as_deref());
             steps.extend(plug_in(record, host));
             steps
         }

@@ -28,7 +28,7 @@ struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    fn of(container: &'a Container, (controllers, files): (&Controllers, &Files)) -> Option<Self> {
+    fn of(container: &'a Container, controllers: &Controllers, files: &Files) -> Option<Self> {
         let group = container.group.as_ref()?;
         let mut labels = Labels::default();
         // Prometheus rejects the whole scrape if two labels have the same sanitised name.
@@ -53,7 +53,7 @@ impl<'a> Group<'a> {
     }
 
     /// The host, which cAdvisor reports as the root cgroup.
-    fn host(host: &'a Host, (controllers, files): (&Controllers, &Files)) -> Self {
+    fn host(host: &'a Host, controllers: &Controllers, files: &Files) -> Self {
         let mut used = controllers.read(files, Path::new(""));
         if used.memory.usage == 0 {
             // cgroup v2 reports no usage for the root.
@@ -234,10 +234,13 @@ const VALUES: [Value; 22] = {
 
 pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
     let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
-    let by = (&controllers, files);
-    let host = stats.host.iter().map(|host| Group::host(host, by));
+
+    let host = stats
+        .host
+        .iter()
+        .map(|host| Group::host(host, &controllers, files));
     let others = stats.containers.iter();
-    let all = host.chain(others.filter_map(|one| Group::of(one, by)));
+    let all = host.chain(others.filter_map(|one| Group::of(one, &controllers, files)));
     let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
     for (kind, name, help, value) in VALUES {
         text.each((kind, name, help), &all, value);
