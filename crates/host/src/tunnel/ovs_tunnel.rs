@@ -96,10 +96,10 @@ fn steps(ctx: &Context, spec: &TunnelSpec) -> Result<(Vec<Step>, u32)> {
     let db = bridge.db.clone();
     let mut steps = Vec::new();
     if bridge.found.is_none() {
-        let mark = auto_bridge(Some(ctx.store_id()?));
+        let store = Some(ctx.store_id()?);
         let mac = host_bridge::own_mac(ctx, &bridge.name);
         let accept_ra = host_bridge::accept_ra();
-        steps.extend(plan::make(&bridge, (mac, mark), None, accept_ra.as_deref()));
+        steps.extend(plan::make(&bridge, store, mac, None, accept_ra.as_deref()));
     }
     steps.extend(unfinished(ctx, &bridge)?);
     steps.push(Step::Ovs(OvsStep::AddPort { db, port }));

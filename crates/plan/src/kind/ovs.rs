@@ -7,7 +7,7 @@ use crate::{OvsStep, Side, Step};
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge};
 use netpipe_resolve::ovs::OvsBridge;
-use netpipe_spec::{LEAST_MTU_OF_IPV6, StoreId};
+use netpipe_spec::{LEAST_MTU_OF_IPV6, Mac, StoreId};
 use netpipe_sys::ovsdb::{NewBridge, NewPort};
 
 /// The steps that give the target a link into the bridge, without addresses yet. The port
@@ -35,11 +35,11 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The steps that create a bridge which is deleted with its last port. Its MAC is derived from `owner`.
+/// The steps that create a bridge which is deleted with its last port.
 pub fn make(
     bridge: &OvsBridge,
     store: Option<StoreId>,
-    owner: &str,
+    mac: Mac,
     mtu: Option<u32>,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
@@ -50,7 +50,7 @@ pub fn make(
         bridge: NewBridge {
             name: name.clone(),
             datapath_type: bridge.datapath_type.clone(),
-            mac: pinned_mac(owner, name),
+            mac,
             mtu,
             stp: false,
             mark: auto_bridge(store),
@@ -68,8 +68,8 @@ pub fn make_for(
     bridge: &OvsBridge,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
-    let owner = record.owner.to_string();
-    make(bridge, record.store, &owner, Some(record.mtu), accept_ra)
+    let mac = pinned_mac(&record.owner.to_string(), &bridge.name);
+    make(bridge, record.store, mac, Some(record.mtu), accept_ra)
 }
 
 /// The step that makes the host's end a port of its bridge.

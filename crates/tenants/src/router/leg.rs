@@ -55,7 +55,8 @@ pub(crate) fn bridge(
             bridge::finish(link, store, accept_ra().as_deref())?
         }
         AttachPoint::Ovs(switch) if switch.found.is_none() => {
-            ovs::make(switch, store, &ctx.host, None, accept_ra().as_deref())
+            let mac = bridge::pinned_mac(&ctx.host, name);
+            ovs::make(switch, store, mac, None, accept_ra().as_deref())
         }
         _ => Vec::from_iter(is_down.then(|| Step::up(Side::Host, name))),
     };
