@@ -13,7 +13,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::hints::complete;
 use netpipe_context::{Context, Purpose};
-use netpipe_dns::{Directory, Names};
+use netpipe_dns::Directory;
 use netpipe_host::setup::manual::ASKED;
 use netpipe_sys::signal::Interrupt;
 
@@ -134,7 +134,9 @@ fn names(parent: &str, argument: &str) -> Option<Names> {
 fn dns_names(ctx: &Context) -> Vec<String> {
     let found = Directory::read(ctx);
     let all = found.iter().flat_map(Directory::all);
-    let names = all.flat_map(Names::all).map(|one| one.name.clone());
+    let names = all
+        .flat_map(netpipe_dns::Names::all)
+        .map(|one| one.name.clone());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 

@@ -79,7 +79,6 @@ impl Executor<'_> {
             return Ok(false);
         };
         let index = self.index(Side::Host, dev)?;
-
         let host = &mut *self.host;
         let outcome = match step {
             LanStep::AddAddress { address, .. } => {

@@ -74,8 +74,12 @@ impl Text {
         let _ = writeln!(self.0, " {value}");
     }
 
-    /// A gauge with one sample.
-    pub fn gauge(&mut self, name: &str, help: &str, labels: &Labels, value: impl Display) {
+    /// A gauge with one sample and no labels.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.labelled_gauge(name, help, &Labels::default(), value);
+    }
+
+    pub fn labelled_gauge(&mut self, name: &str, help: &str, labels: &Labels, value: impl Display) {
         self.metric(Kind::Gauge, name, help);
         self.sample(name, labels, value);
     }
@@ -83,7 +87,9 @@ impl Text {
     /// Writes a metric with one sample for each item that has a value.
     pub fn each<T, V: Display>(
         &mut self,
-        (kind, name, help): (Kind, &str, &str),
+        kind: Kind,
+        name: &str,
+        help: &str,
         all: &[(Labels, T)],
         value: impl Fn(&T) -> Option<V>,
     ) {

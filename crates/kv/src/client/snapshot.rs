@@ -12,7 +12,7 @@ use super::prelude::*;
 use super::value::size;
 #[cfg(feature = "cluster")]
 use netpipe_console::output::Output;
-use netpipe_store::bolt::{self, Bolt, Checksum, Found};
+use netpipe_store::bolt::{self, Bolt, BoltRow, Checksum};
 
 /// Back up and restore the data of a cluster
 #[derive(Debug, Subcommand)]
@@ -201,11 +201,11 @@ impl Status {
         let (mut revision, mut keys, mut is_history) = (0, 0, false);
         database.each(&mut |found| {
             match found {
-                Found::Bucket(name) => {
+                BoltRow::Bucket(name) => {
                     is_history = name == b"key";
                     hash = crc32c(hash, name);
                 }
-                Found::Pair(key, value) => {
+                BoltRow::Pair(key, value) => {
                     keys += 1;
                     hash = crc32c(crc32c(hash, key), value);
                     // A revision is its main number, `_`, and which change of it this is.

@@ -8,7 +8,7 @@ use std::path::Path;
 use netpipe_member::machine::{self, Machine, MachineOptions, Position};
 use netpipe_member::tls::{Tls, TlsFiles};
 use netpipe_store::RangeRequest;
-use netpipe_store::bolt::{Bolt, Found, Writer};
+use netpipe_store::bolt::{Bolt, BoltRow, Writer};
 use netpipe_store::proto::mvccpb::KeyValue;
 use prost::Message as _;
 use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair};
@@ -46,8 +46,8 @@ fn read(path: &Path) -> Result<Buckets> {
     let mut all: Vec<(Vec<u8>, Rows)> = Vec::new();
     Bolt::open(path)?.each(&mut |found| {
         match found {
-            Found::Bucket(name) => all.push((name.into(), Rows::new())),
-            Found::Pair(key, value) => {
+            BoltRow::Bucket(name) => all.push((name.into(), Rows::new())),
+            BoltRow::Pair(key, value) => {
                 all.last_mut().unwrap().1.insert(key.into(), value.into());
             }
         }

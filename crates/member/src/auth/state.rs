@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::command::{Applied, AuthCommand, Identity, Permission};
 use super::ranges::{Ranges, is_valid};
 use super::rows;
-use crate::error::Checked;
-use crate::error::EtcdError;
+use crate::error::{Checked, EtcdError};
 
 /// How many bytes the permissions of a role may take: they are one row of the state.
 const MOST_BYTES: usize = 8 << 20;

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use openraft::Raft;
-use openraft::StepDownPolicy;
 use openraft::errors::{InitializeError, RaftError};
+use openraft::{Raft, StepDownPolicy};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -186,7 +185,7 @@ async fn new_identity(
     let cluster = ids::cluster(members.keys().copied());
     let mut answers: FuturesUnordered<_> = listeners
         .iter()
-        .map(|listener| peer::begins((own, cluster), listener))
+        .map(|listener| peer::begins(own, cluster, listener))
         .collect();
     tokio::select! {
         refused = refuse_second_start(config, connector, cluster, own) => refused?,

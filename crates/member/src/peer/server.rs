@@ -81,10 +81,10 @@ pub(in super::super) async fn serve(handler: impl Handler, listener: Listener) {
 
 /// Tells those who ask that this member begins too, while it asks others itself: two that start at once
 /// would wait for each other. Does not end.
-pub(in super::super) async fn begins(own: (MemberId, u64), listener: &Listener) {
+pub(in super::super) async fn begins(own: MemberId, cluster: u64, listener: &Listener) {
     loop {
         match listener.next().await {
-            Some(connection) => drop(tokio::spawn(timeout(GREET, tell_begins(own, connection)))),
+            Some(new) => drop(tokio::spawn(timeout(GREET, tell_begins(own, cluster, new)))),
             None => tokio::time::sleep(PAUSE).await,
         }
     }
@@ -92,7 +92,8 @@ pub(in super::super) async fn begins(own: (MemberId, u64), listener: &Listener) 
 
 /// Others than those who ask come again when it serves.
 async fn tell_begins(
-    (own, cluster): (MemberId, u64),
+    own: MemberId,
+    cluster: u64,
     connection: impl Future<Output = Option<Connection>>,
 ) -> io::Result<()> {
     let Some(connection) = connection.await else {

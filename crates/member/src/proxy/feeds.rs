@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Request, Status, Streaming};
 
-use super::members::{Choice, Member, SLOW};
+use super::members::{Choice, ProxiedMember, SLOW};
 use super::way::{Way, through_a_proxy};
 use netpipe_store::Revision;
 use netpipe_store::etcd::open_stream;
@@ -383,7 +383,7 @@ type Opened = (
 );
 
 /// Begins a watch at a member, which ends if that has no leader.
-async fn open(member: &Member, wish: &Wish, start: Revision) -> Result<Opened, Status> {
+async fn open(member: &ProxiedMember, wish: &Wish, start: Revision) -> Result<Opened, Status> {
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
         key: wish.key.clone(),
         range_end: wish.range_end.clone(),

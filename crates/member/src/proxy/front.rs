@@ -19,7 +19,7 @@ use super::way::Way;
 use crate::service::{Answer, Gateway, is_grpc, text};
 use netpipe_base::Result;
 use netpipe_store::etcd::Namespace;
-use netpipe_store::prometheus::{Labels, Text};
+use netpipe_store::prometheus::Text;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::cluster_server::ClusterServer;
 use pb::kv_client::KvClient;
@@ -152,12 +152,7 @@ impl Front {
         ];
         let mut text = Text::default();
         for (name, help, value) in rows {
-            text.gauge(
-                &format!("netpipe_proxy_{name}"),
-                help,
-                &Labels::default(),
-                value,
-            );
+            text.gauge(&format!("netpipe_proxy_{name}"), help, value);
         }
         text.finish()
     }

@@ -27,7 +27,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// The least pause: many requests may fail at once.
 const MOMENT: Duration = Duration::from_millis(100);
 
-pub struct Member {
+pub struct ProxiedMember {
     url: KvUrl,
     transport: Transport,
     /// For watches: clients that do not read an answer hold up all that comes by the same connection.
@@ -59,14 +59,14 @@ pub enum Choice {
 
 pub struct Members {
     access: Access,
-    all: RwLock<Vec<Arc<Member>>>,
+    all: RwLock<Vec<Arc<ProxiedMember>>>,
     /// The id of the member that led when it was asked last; 0 if none did.
     leader: AtomicU64,
     turn: AtomicUsize,
     failed: Notify,
 }
 
-impl Member {
+impl ProxiedMember {
     fn new(access: &Access, url: &KvUrl, is_given: bool) -> Result<Self> {
         let mut access = access.clone();
         access.endpoints = vec![url.clone()];
@@ -136,7 +136,7 @@ impl Member {
 impl Members {
     pub fn new(access: &Access) -> Result<Arc<Self>> {
         let given = access.endpoints.iter();
-        let given = given.map(|url| Member::new(access, url, true).map(Arc::new));
+        let given = given.map(|url| ProxiedMember::new(access, url, true).map(Arc::new));
         Ok(Arc::new(Self {
             access: access.clone(),
             all: RwLock::new(given.collect::<Result<_>>()?),
@@ -146,7 +146,7 @@ impl Members {
         }))
     }
 
-    fn all(&self) -> RwLockReadGuard<'_, Vec<Arc<Member>>> {
+    fn all(&self) -> RwLockReadGuard<'_, Vec<Arc<ProxiedMember>>> {
         self.all.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -159,14 +159,15 @@ impl Members {
     }
 
     /// The member for the next request, but none of those; without one that answers, any.
-    pub fn next(&self, tried: &[Arc<Member>], choice: Choice) -> Option<Arc<Member>> {
+    pub fn next(&self, tried: &[Arc<ProxiedMember>], choice: Choice) -> Option<Arc<ProxiedMember>> {
         let all = self.all();
-        let is_tried = |one: &Arc<Member>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
+        let is_tried = |one: &Arc<ProxiedMember>| tried.iter().any(|tried| Arc::ptr_eq(tried, one));
         let left: Vec<_> = all.iter().filter(|one| !is_tried(one)).collect();
         let live: Vec<_> = left.iter().filter(|one| !one.is_away()).copied().collect();
         let these = if live.is_empty() { left } else { live };
         let leader = self.leader.load(Ordering::Relaxed);
-        let leads = |one: &&Arc<Member>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
+        let leads =
+            |one: &&Arc<ProxiedMember>| leader != 0 && one.id.load(Ordering::Relaxed) == leader;
         let chosen = match choice {
             Choice::Any => None,
             Choice::Soonest => these.iter().position(|one| leads(one) && one.is_idle()),
@@ -186,7 +187,7 @@ impl Members {
     }
 
     /// Notes that a member failed: it gets no more requests until it answers again.
-    pub fn failed(&self, member: &Member) {
+    pub fn failed(&self, member: &ProxiedMember) {
         member.away.store(true, Ordering::Relaxed);
         self.failed.notify_one();
     }
@@ -239,7 +240,7 @@ impl Members {
                 .iter()
                 .filter_map(|url| url.parse().ok())
             {
-                let Ok(new) = Member::new(&self.access, &url, false) else {
+                let Ok(new) = ProxiedMember::new(&self.access, &url, false) else {
                     continue;
                 };
                 let same = new

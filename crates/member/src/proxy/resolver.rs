@@ -9,10 +9,9 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::members::{Members, SLOW};
-use netpipe_store::LeaseId;
 use netpipe_store::etcd::Connection;
-use netpipe_store::prefix_end;
 use netpipe_store::proto::etcdserverpb as pb;
+use netpipe_store::{LeaseId, prefix_end};
 
 #[derive(Debug, Clone)]
 pub struct Resolver {

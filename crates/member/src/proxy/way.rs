@@ -13,7 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Bytes, Service, http};
 use tonic::{Code, Status};
 
-use super::members::{Choice, Member, Members, SLOW};
+use super::members::{Choice, Members, ProxiedMember, SLOW};
 use crate::service::{Answer, last_frame};
 use netpipe_store::etcd::{is_endless, is_of_member, was_not_done, was_not_sent};
 use netpipe_store::proto::etcdserverpb::RangeRequest;
@@ -127,7 +127,7 @@ impl Way {
 
     async fn send(
         &self,
-        member: &Member,
+        member: &ProxiedMember,
         request: http::Request<Body>,
         is_read: bool,
     ) -> Result<Answer, Status> {

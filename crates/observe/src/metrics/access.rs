@@ -44,8 +44,8 @@ pub(super) fn write(
         return;
     }
     let help = "Containers of this host that have an access list, their own or their network's.";
-    let metric = (Kind::Gauge, "netpipe_access_containers", help);
-    text.each(metric, &counts, |count| Some(*count));
+    let name = "netpipe_access_containers";
+    text.each(Kind::Gauge, name, help, &counts, |count| Some(*count));
     let (mut packets, mut watched) = (Vec::new(), Vec::new());
     for tenant in BTreeSet::from_iter(containers.keys().map(|(tenant, ..)| *tenant)) {
         if let Ok(Some(denied)) = access::denied(ctx, tenant) {
@@ -55,9 +55,9 @@ pub(super) fn write(
         }
     }
     let help = "Packets that access lists have denied on this host.";
-    let metric = (Kind::Counter, "netpipe_access_denied_packets_total", help);
-    text.each(metric, &packets, |count| Some(*count));
+    let name = "netpipe_access_denied_packets_total";
+    text.each(Kind::Counter, name, help, &packets, |count| Some(*count));
     let help = "Packets that no entry allows, and that have passed because of `watch`.";
-    let metric = (Kind::Counter, "netpipe_access_watched_packets_total", help);
-    text.each(metric, &watched, |count| Some(*count));
+    let name = "netpipe_access_watched_packets_total";
+    text.each(Kind::Counter, name, help, &watched, |count| Some(*count));
 }

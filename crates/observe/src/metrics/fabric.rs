@@ -28,7 +28,7 @@ pub(super) fn write(ctx: &Context, text: &mut Text) -> Result<()> {
     }
     let all: Vec<_> = all.iter().map(|host| (peer(host), host)).collect();
     let mut gauge = |name: &str, help: &str, value: fn(&Host) -> Option<f64>| {
-        text.each((Kind::Gauge, name, help), &all, |host| value(host));
+        text.each(Kind::Gauge, name, help, &all, |host| value(host));
     };
     let help = "Whether a host's agent runs.";
     gauge("netpipe_fabric_agent_up", help, |it| {

@@ -19,7 +19,7 @@ use netpipe_tenants::ipam::network;
 
 pub(super) fn write(ctx: &Context, stats: &Stats, text: &mut Text) {
     let version = Labels::of(&[("version", env!("CARGO_PKG_VERSION"))]);
-    text.gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
+    text.labelled_gauge("netpipe_build_info", "The version of netpipe.", &version, 1);
     let parts = [
         attachments(ctx, stats, text),
         networks(ctx, text),
@@ -43,21 +43,15 @@ fn attachments(ctx: &Context, stats: &Stats, text: &mut Text) -> Result<()> {
         *states.entry(one.record.state_word()).or_default() += 1;
     }
     let name = "netpipe_attachments";
-    text.metric(
-        Kind::Gauge,
-        name,
-        "Recorded attachments of this host by state.",
-    );
+    let help = "Recorded attachments of this host by state.";
+    text.metric(Kind::Gauge, name, help);
     for (state, count) in states {
         text.sample(name, &Labels::of(&[("state", state)]), count);
     }
     let all: Vec<_> = all.iter().map(|one| (labels(&one.record), one)).collect();
-    let up = (
-        Kind::Gauge,
-        "netpipe_attachment_up",
-        "Whether the link of an attachment is in the kernel, up and has carrier.",
-    );
-    text.each(up, &all, |one| {
+    let name = "netpipe_attachment_up";
+    let help = "Whether the link of an attachment is in the kernel, up and has carrier.";
+    text.each(Kind::Gauge, name, help, &all, |one| {
         Some(u8::from(one.kernel == list::Kernel::Up))
     });
     leases(&all, text);
@@ -124,18 +118,12 @@ fn networks(ctx: &Context, text: &mut Text) -> Result<()> {
             }
         }
     }
-    let size = (
-        Kind::Gauge,
-        "netpipe_network_addresses",
-        "Addresses that a network has for containers.",
-    );
-    text.each(size, &all, |(size, _)| Some(*size));
-    let free = (
-        Kind::Gauge,
-        "netpipe_network_addresses_free",
-        "Those that nobody has yet.",
-    );
-    text.each(free, &all, |(_, free)| Some(*free));
+    let name = "netpipe_network_addresses";
+    let help = "Addresses that a network has for containers.";
+    text.each(Kind::Gauge, name, help, &all, |(size, _)| Some(*size));
+    let name = "netpipe_network_addresses_free";
+    let help = "Those that nobody has yet.";
+    text.each(Kind::Gauge, name, help, &all, |(_, free)| Some(*free));
     Ok(())
 }
 
@@ -215,11 +203,8 @@ fn span(range: &AddressRange) -> Span {
 
 fn tunnels(ctx: &Context, text: &mut Text) -> Result<()> {
     let name = "netpipe_tunnel_up";
-    text.metric(
-        Kind::Gauge,
-        name,
-        "Whether a recorded tunnel is in the kernel and up.",
-    );
+    let help = "Whether a recorded tunnel is in the kernel and up.";
+    text.metric(Kind::Gauge, name, help);
     for record in ctx.registry()?.each_tunnel()?.into_iter().flatten() {
         let link = links::find(&mut ctx.host_netlink()?, &record.name)?;
         let up = link.is_some_and(|link| link.up && link.alias == Some(record.mark()));
@@ -265,12 +250,12 @@ fn interfaces(stats: &Stats, text: &mut Text) {
     for (unit, what, count) in COUNTS {
         let name = format!("netpipe_interface_received_{unit}_total");
         let help = format!("{what} that a container's interface received.");
-        text.each((Kind::Counter, &name, &help), &all, |one| {
+        text.each(Kind::Counter, &name, &help, &all, |one| {
             Some(count(&one.received))
         });
         let name = format!("netpipe_interface_sent_{unit}_total");
         let help = format!("{what} that a container's interface sent.");
-        text.each((Kind::Counter, &name, &help), &all, |one| {
+        text.each(Kind::Counter, &name, &help, &all, |one| {
             Some(count(&one.sent))
         });
     }
@@ -282,42 +267,31 @@ fn containers(stats: &Stats, text: &mut Text) {
         Some((labels, one.usage?))
     });
     let all: Vec<_> = all.collect();
-    let cpu = (
-        Kind::Counter,
-        "netpipe_container_cpu_seconds_total",
-        "Processor time of a container.",
-    );
-    text.each(cpu, &all, |used| Some(used.cpu_seconds));
-    let memory = (
-        Kind::Gauge,
-        "netpipe_container_memory_bytes",
-        "Memory of a container, without what the kernel can drop at once.",
-    );
-    text.each(memory, &all, |used| Some(used.memory_bytes));
+    let name = "netpipe_container_cpu_seconds_total";
+    let help = "Processor time of a container.";
+    text.each(Kind::Counter, name, help, &all, |used| {
+        Some(used.cpu_seconds)
+    });
+    let name = "netpipe_container_memory_bytes";
+    let help = "Memory of a container, without what the kernel can drop at once.";
+    text.each(Kind::Gauge, name, help, &all, |used| {
+        Some(used.memory_bytes)
+    });
 }
 
 /// The agent's event counts since its start, if it is running.
 fn events(ctx: &Context, text: &mut Text) {
     let status = agent::status(&ctx.state_dir).ok();
     let name = "netpipe_agent_up";
-    text.gauge(
-        name,
-        "Whether the agent runs.",
-        &Labels::default(),
-        u8::from(status.is_some()),
-    );
+    text.gauge(name, "Whether the agent runs.", u8::from(status.is_some()));
     let Some(status) = status else { return };
     let help = "Things that differ from their records, and that the agent cannot repair.";
-    let (none, count) = (Labels::default(), status.problems.len());
-    text.gauge("netpipe_agent_problems", help, &none, count);
+    text.gauge("netpipe_agent_problems", help, status.problems.len());
     let help = "Pauses of the agent's repairs that are in force.";
-    text.gauge("netpipe_agent_pauses", help, &none, status.paused.len());
+    text.gauge("netpipe_agent_pauses", help, status.paused.len());
     let name = "netpipe_agent_events_total";
-    text.metric(
-        Kind::Counter,
-        name,
-        "Events of the agent: links repaired, failures and more.",
-    );
+    let help = "Events of the agent: links repaired, failures and more.";
+    text.metric(Kind::Counter, name, help);
     for (event, count) in &status.events {
         text.sample(name, &Labels::of(&[("event", event)]), count);
     }
@@ -329,17 +303,11 @@ fn store(ctx: &Context, text: &mut Text) {
     text.gauge(
         name,
         "Whether the store with the records answers.",
-        &Labels::default(),
         u8::from(is_up),
     );
     if let Ok(file) = fs::metadata(ctx.state_dir.join(FILE_NAME)) {
         let name = "netpipe_store_bytes";
-        text.gauge(
-            name,
-            "Size of this host's own store.",
-            &Labels::default(),
-            file.len(),
-        );
+        text.gauge(name, "Size of this host's own store.", file.len());
     }
 }
 

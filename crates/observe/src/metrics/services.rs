@@ -14,8 +14,7 @@ pub(super) fn write(ctx: &Context, text: &mut Text) -> Result<()> {
         return Ok(());
     }
     let help = "Whether this host is drained, so that its backends get no new connections.";
-    let none = Labels::of(&[]);
-    text.gauge("netpipe_host_drained", help, &none, u8::from(is_drained));
+    text.gauge("netpipe_host_drained", help, u8::from(is_drained));
     let name = "netpipe_service_backends";
     let help = "Backends of a service on all hosts, by their state as this host sees it.";
     text.metric(Kind::Gauge, name, help);

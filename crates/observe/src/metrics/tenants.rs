@@ -40,21 +40,20 @@ pub(super) fn write(
         return Ok(());
     }
     let mut gauge = |name: &str, help: &str, value: fn(&Tenant<'_>) -> usize| {
-        text.each((Kind::Gauge, name, help), &all, |one| Some(value(one)));
+        text.each(Kind::Gauge, name, help, &all, |one| Some(value(one)));
     };
     let help = "Networks of a tenant.";
     gauge("netpipe_tenant_networks", help, |one| one.networks);
     let help = "Containers of this host in a tenant's networks.";
     gauge("netpipe_tenant_containers", help, |one| one.containers);
     let help = "Whether a tenant's router is on this host.";
-    text.each(
-        (Kind::Gauge, "netpipe_tenant_router_up", help),
-        &all,
-        |one| one.has_router.map(u8::from),
-    );
+    let name = "netpipe_tenant_router_up";
+    text.each(Kind::Gauge, name, help, &all, |one| {
+        one.has_router.map(u8::from)
+    });
     let name = "netpipe_tenant_dropped_packets_total";
     let help = "Packets that the rules in a tenant's router have dropped.";
-    text.each((Kind::Counter, name, help), &all, |one| {
+    text.each(Kind::Counter, name, help, &all, |one| {
         Some(one.counts.as_ref()?.dropped)
     });
     connections(&all, text);
@@ -68,7 +67,7 @@ pub(super) fn write(
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
             let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
-            text.each((Kind::Counter, &name, &help), &all, |one| {
+            text.each(Kind::Counter, &name, &help, &all, |one| {
                 let all = traffic(one.uplink?);
                 Some(if is_bytes { all.bytes } else { all.packets })
             });
@@ -81,25 +80,25 @@ fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
     let name = "netpipe_tenant_tracked_connections";
     let help =
         "Connections that a tenant's router tracks, also closed ones and those within the tenant.";
-    text.each((Kind::Gauge, name, help), all, |one| {
+    text.each(Kind::Gauge, name, help, all, |one| {
         Some(one.counts.as_ref()?.usage?.entries)
     });
     let name = "netpipe_tenant_max_connections";
     let help = "The limit on a tenant's open connections from this host to external networks.";
-    text.each((Kind::Gauge, name, help), all, |one| {
+    text.each(Kind::Gauge, name, help, all, |one| {
         Some(one.max_connections)
     });
     let name = "netpipe_tenant_refused_connections_total";
     let help = "Attempts to connect that this limit has dropped.";
-    text.each((Kind::Counter, name, help), all, |one| {
+    text.each(Kind::Counter, name, help, all, |one| {
         Some(one.counts.as_ref()?.refused)
     });
     if let Some(usage) = conntrack::usage() {
-        let (none, help) = (Labels::of(&[]), "Connections that the host tracks.");
-        text.gauge("netpipe_conntrack_entries", help, &none, usage.entries);
+        let help = "Connections that the host tracks.";
+        text.gauge("netpipe_conntrack_entries", help, usage.entries);
         let help =
             "The size of the host's conntrack table; when it is full, new connections are dropped.";
-        text.gauge("netpipe_conntrack_entries_limit", help, &none, usage.size);
+        text.gauge("netpipe_conntrack_entries_limit", help, usage.size);
     }
 }
 
@@ -154,7 +153,7 @@ fn ports(attachments: &[(Labels, &Listed)], text: &mut Text) {
     let all: Vec<_> = all.collect();
     if !all.is_empty() {
         let help = "Ports of the host that lead to a container: 1, or the length of a range.";
-        let metric = (Kind::Gauge, "netpipe_published_ports", help);
-        text.each(metric, &all, |count| Some(*count));
+        let name = "netpipe_published_ports";
+        text.each(Kind::Gauge, name, help, &all, |count| Some(*count));
     }
 }

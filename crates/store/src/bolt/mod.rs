@@ -10,7 +10,7 @@ mod read;
 mod write;
 
 pub use checksum::{Checksum, verify};
-pub use read::{Bolt, Found};
+pub use read::{Bolt, BoltRow};
 pub use write::Writer;
 
 const MAGIC: u32 = 0xED0C_DAED;

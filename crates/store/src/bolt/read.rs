@@ -23,7 +23,7 @@ pub struct Bolt {
 
 /// The rows that [`Bolt::each`] finds, in the order of the keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found<'a> {
+pub enum BoltRow<'a> {
     Bucket(&'a [u8]),
     /// A key of the bucket that began last, and its value.
     Pair(&'a [u8], &'a [u8]),
@@ -57,11 +57,11 @@ impl Bolt {
         self.pages * self.page_size as u64
     }
 
-    pub fn each(&self, visit: &mut dyn FnMut(Found<'_>) -> Result<()>) -> Result<()> {
+    pub fn each(&self, visit: &mut dyn FnMut(BoltRow<'_>) -> Result<()>) -> Result<()> {
         self.buckets(&mut |_, name, value, left| {
-            visit(Found::Bucket(name))?;
+            visit(BoltRow::Bucket(name))?;
             self.pairs(value, left, &mut |key, value| {
-                visit(Found::Pair(key, value))
+                visit(BoltRow::Pair(key, value))
             })
         })
     }

@@ -9,11 +9,10 @@ use crate::{
 
 use super::codec::{change_key, decode_record, encode_record, history_key, value_of};
 use super::events::{Change, Event};
-use super::lease;
 use super::paths::{Path, branch, choose};
 use super::rows::Row;
 use super::tables::{META_KEY, Meta, Tables};
-use super::{UnixMillis, check, read};
+use super::{UnixMillis, check, lease, read};
 
 pub(super) const PUT: u8 = 0;
 pub(super) const DELETE: u8 = 1;

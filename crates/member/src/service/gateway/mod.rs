@@ -55,7 +55,7 @@ impl Gateway {
         let Some(method) = self.method(call) else {
             return refusal(&Status::not_found("Not Found"));
         };
-        match forward((service, longest), call, &method, request).await {
+        match forward(service, longest, call, &method, request).await {
             Ok(answer) => answer,
             Err(status) => refusal(&status),
         }
@@ -86,7 +86,8 @@ impl<S> Answerer for S where
 }
 
 async fn forward<S: Answerer>(
-    (service, longest): (&S, usize),
+    service: &S,
+    longest: usize,
     call: &'static str,
     method: &MethodDescriptor,
     request: http::Request<Body>,

@@ -41,19 +41,19 @@ impl Services {
 
     /// Which server it is, in labels, as Prometheus has what is no number.
     fn identity(&self, text: &mut Text) {
-        text.gauge(
+        text.labelled_gauge(
             "etcd_cluster_version",
             "Which version is running. 1 for 'cluster_version' label with current cluster version",
             &Labels::of(&[("cluster_version", CLUSTER_VERSION.trim_end_matches(".0"))]),
             1,
         );
-        text.gauge(
+        text.labelled_gauge(
             "etcd_server_version",
             "Which version is running. 1 for 'server_version' label with current version.",
             &Labels::of(&[("server_version", VERSION)]),
             1,
         );
-        text.gauge(
+        text.labelled_gauge(
             "etcd_server_id",
             "Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.",
             &Labels::of(&[("server_id", &format!("{:x}", self.node.id()))]),

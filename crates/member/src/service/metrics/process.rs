@@ -6,7 +6,7 @@ use std::fs;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{SysconfVar, sysconf};
 
-use netpipe_store::prometheus::{Labels, Text};
+use netpipe_store::prometheus::Text;
 
 use super::text::metrics;
 
@@ -56,7 +56,6 @@ fn time_and_memory(text: &mut Text) {
         text.gauge(
             "process_start_time_seconds",
             "Start time of the process since unix epoch in seconds.",
-            &Labels::default(),
             boot + seconds(field(START)),
         );
     }
@@ -68,7 +67,6 @@ fn descriptors(text: &mut Text) {
         text.gauge(
             "process_open_fds",
             "Number of open file descriptors.",
-            &Labels::default(),
             open.count().saturating_sub(1),
         );
     }
@@ -76,7 +74,6 @@ fn descriptors(text: &mut Text) {
         text.gauge(
             "process_max_fds",
             "Maximum number of open file descriptors.",
-            &Labels::default(),
             most,
         );
     }

@@ -185,10 +185,6 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn watchers(&self) -> usize {
-        self.state().watchers.len()
-    }
-
     pub async fn has_room(&self) {
         loop {
             let room = self.room.notified();

@@ -129,9 +129,7 @@ pub(super) fn write(host: Option<&Host>, all: &[(Labels, Group<'_>)], text: &mut
     let mounted: Vec<_> = mounted.collect();
     for (part, help, value) in SPACE {
         let name = format!("container_fs_{part}");
-        text.each((Kind::Gauge, &name, help), &mounted, |disk| {
-            Some(value(disk))
-        });
+        text.each(Kind::Gauge, &name, help, &mounted, |disk| Some(value(disk)));
     }
     work(&mounted, all, text);
 }
@@ -146,7 +144,7 @@ fn work(mounted: &[(Labels, &Disk)], all: &[(Labels, Group<'_>)], text: &mut Tex
             true => Kind::Counter,
             false => Kind::Gauge,
         };
-        text.each((kind, &name, help), mounted, |disk| {
+        text.each(kind, &name, help, mounted, |disk| {
             Some(find(disk.number).map_or(0.0, of_disk?))
         });
         let Some(value) = of_group else { continue };

@@ -234,7 +234,6 @@ const VALUES: [Value; 22] = {
 
 pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
     let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
-
     let host = stats
         .host
         .iter()
@@ -243,7 +242,7 @@ pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()>
     let all = host.chain(others.filter_map(|one| Group::of(one, &controllers, files)));
     let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
     for (kind, name, help, value) in VALUES {
-        text.each((kind, name, help), &all, value);
+        text.each(kind, name, help, &all, value);
     }
     processors(&all, text);
     faults(&all, text);
@@ -253,22 +252,17 @@ pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()>
         machine(host, text);
     }
     let is_unread = |one: &Container| one.group.is_some() && one.used.is_none();
-    let (name, help) = (
-        "container_scrape_error",
-        "Whether a container could not be read.",
-    );
+    let name = "container_scrape_error";
+    let help = "Whether a container could not be read.";
     let has_failed = stats.containers.iter().any(is_unread);
-    text.gauge(name, help, &Labels::default(), u8::from(has_failed));
+    text.gauge(name, help, u8::from(has_failed));
     Ok(())
 }
 
 fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
     let name = "container_cpu_usage_seconds_total";
-    text.metric(
-        Kind::Counter,
-        name,
-        "Cumulative cpu time consumed in seconds.",
-    );
+    let help = "Cumulative cpu time consumed in seconds.";
+    text.metric(Kind::Counter, name, help);
     for (labels, one) in all {
         if one.detail.by_processor.is_empty() {
             text.sample(
@@ -291,11 +285,8 @@ fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
 
 fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
     let name = "container_memory_failures_total";
-    text.metric(
-        Kind::Counter,
-        name,
-        "Cumulative count of memory allocation failures.",
-    );
+    let help = "Cumulative count of memory allocation failures.";
+    text.metric(Kind::Counter, name, help);
     for (labels, one) in all {
         let memory = &one.used.memory;
         for (kind, value) in [
@@ -385,15 +376,13 @@ fn machine(host: &Host, text: &mut Text) {
         ("machine_cpu_physical_cores", "Physical cores.", cores.len()),
         ("machine_cpu_sockets", "Processor sockets.", sockets.len()),
     ] {
-        text.gauge(name, help, &labels, count);
+        text.labelled_gauge(name, help, &labels, count);
     }
     let memory = host.memory.total_bytes;
-    text.gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
-    let (name, help) = (
-        "machine_scrape_error",
-        "Whether the hardware could not be read.",
-    );
-    text.gauge(name, help, &Labels::default(), u8::from(cores.is_empty()));
+    text.labelled_gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
+    let name = "machine_scrape_error";
+    let help = "Whether the hardware could not be read.";
+    text.gauge(name, help, u8::from(cores.is_empty()));
     // Dashboards discover their hosts by this metric.
     let versions = Labels::of(&[
         (
@@ -402,7 +391,7 @@ fn machine(host: &Host, text: &mut Text) {
         ),
         ("kernelVersion", &read("/proc/sys/kernel/osrelease")),
     ]);
-    text.gauge(
+    text.labelled_gauge(
         "cadvisor_version_info",
         "Versions, as labels.",
         &versions,
