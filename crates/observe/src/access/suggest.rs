@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::Survey;
-use super::members::{Member, Peer, State};
+use super::members::{AccessSubject, Peer, State};
 use super::seen::Seen;
 use netpipe_spec::access::{ECHO_PORT, Fit, List, MOST_ENTRIES, Traffic};
 use netpipe_spec::{InList, OutList, Target, TenantName, listed};
@@ -45,7 +45,7 @@ impl Survey {
         for ((tenant, service), members) in self.members.services() {
             let seen = by_service.remove(&(tenant, service)).unwrap_or_default();
             if target.is_none_or(|target| members.iter().any(|it| it.is_called(target))) {
-                all.extend(suggestion((tenant, service), &members, &seen));
+                all.extend(suggestion(tenant, service, &members, &seen));
             }
         }
         all
@@ -53,8 +53,9 @@ impl Survey {
 }
 
 fn suggestion(
-    (tenant, service): (&TenantName, &str),
-    members: &[&Member],
+    tenant: &TenantName,
+    service: &str,
+    members: &[&AccessSubject],
     seen: &[Seen<'_>],
 ) -> Option<Suggestion> {
     let inbound = united(members.iter().filter_map(|it| it.inbound.as_ref()));

@@ -7,7 +7,7 @@ use crate::{OvsStep, Side, Step};
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge};
 use netpipe_resolve::ovs::OvsBridge;
-use netpipe_spec::{LEAST_MTU_OF_IPV6, Mac};
+use netpipe_spec::{LEAST_MTU_OF_IPV6, Mac, StoreId};
 use netpipe_sys::ovsdb::{NewBridge, NewPort};
 
 /// The steps that give the target a link into the bridge, without addresses yet. The port
@@ -35,10 +35,11 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The steps that make a bridge which goes with its last port, with that MAC and mark.
+/// The steps that create a bridge which is deleted with its last port.
 pub fn make(
     bridge: &OvsBridge,
-    (mac, mark): (Mac, String),
+    store: Option<StoreId>,
+    mac: Mac,
     mtu: Option<u32>,
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
@@ -52,7 +53,7 @@ pub fn make(
             mac,
             mtu,
             stp: false,
-            mark,
+            mark: auto_bridge(store),
         },
     })];
     let accept_ra = accept_ra.filter(|_| mtu.is_none_or(|mtu| mtu >= LEAST_MTU_OF_IPV6));
@@ -68,8 +69,7 @@ pub fn make_for(
     accept_ra: Option<&str>,
 ) -> Vec<Step> {
     let mac = pinned_mac(&record.owner.to_string(), &bridge.name);
-    let mark = auto_bridge(record.store);
-    make(bridge, (mac, mark), Some(record.mtu), accept_ra)
+    make(bridge, record.store, mac, Some(record.mtu), accept_ra)
 }
 
 /// The step that makes the host's end a port of its bridge.

@@ -28,7 +28,7 @@ struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    fn of(container: &'a Container, (controllers, files): (&Controllers, &Files)) -> Option<Self> {
+    fn of(container: &'a Container, controllers: &Controllers, files: &Files) -> Option<Self> {
         let group = container.group.as_ref()?;
         let mut labels = Labels::default();
         // Prometheus rejects the whole scrape if two labels have the same sanitised name.
@@ -53,7 +53,7 @@ impl<'a> Group<'a> {
     }
 
     /// The host, which cAdvisor reports as the root cgroup.
-    fn host(host: &'a Host, (controllers, files): (&Controllers, &Files)) -> Self {
+    fn host(host: &'a Host, controllers: &Controllers, files: &Files) -> Self {
         let mut used = controllers.read(files, Path::new(""));
         if used.memory.usage == 0 {
             // cgroup v2 reports no usage for the root.
@@ -234,13 +234,15 @@ const VALUES: [Value; 22] = {
 
 pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
     let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
-    let by = (&controllers, files);
-    let host = stats.host.iter().map(|host| Group::host(host, by));
+    let host = stats
+        .host
+        .iter()
+        .map(|host| Group::host(host, &controllers, files));
     let others = stats.containers.iter();
-    let all = host.chain(others.filter_map(|one| Group::of(one, by)));
+    let all = host.chain(others.filter_map(|one| Group::of(one, &controllers, files)));
     let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
     for (kind, name, help, value) in VALUES {
-        text.each((kind, name, help), &all, value);
+        text.each(kind, name, help, &all, value);
     }
     processors(&all, text);
     faults(&all, text);
@@ -250,22 +252,17 @@ pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()>
         machine(host, text);
     }
     let is_unread = |one: &Container| one.group.is_some() && one.used.is_none();
-    let (name, help) = (
-        "container_scrape_error",
-        "Whether a container could not be read.",
-    );
+    let name = "container_scrape_error";
+    let help = "Whether a container could not be read.";
     let has_failed = stats.containers.iter().any(is_unread);
-    text.gauge(name, help, &Labels::default(), u8::from(has_failed));
+    text.gauge(name, help, u8::from(has_failed));
     Ok(())
 }
 
 fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
     let name = "container_cpu_usage_seconds_total";
-    text.metric(
-        Kind::Counter,
-        name,
-        "Cumulative cpu time consumed in seconds.",
-    );
+    let help = "Cumulative cpu time consumed in seconds.";
+    text.metric(Kind::Counter, name, help);
     for (labels, one) in all {
         if one.detail.by_processor.is_empty() {
             text.sample(
@@ -288,11 +285,8 @@ fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
 
 fn faults(all: &[(Labels, Group<'_>)], text: &mut Text) {
     let name = "container_memory_failures_total";
-    text.metric(
-        Kind::Counter,
-        name,
-        "Cumulative count of memory allocation failures.",
-    );
+    let help = "Cumulative count of memory allocation failures.";
+    text.metric(Kind::Counter, name, help);
     for (labels, one) in all {
         let memory = &one.used.memory;
         for (kind, value) in [
@@ -382,15 +376,13 @@ fn machine(host: &Host, text: &mut Text) {
         ("machine_cpu_physical_cores", "Physical cores.", cores.len()),
         ("machine_cpu_sockets", "Processor sockets.", sockets.len()),
     ] {
-        text.gauge(name, help, &labels, count);
+        text.labelled_gauge(name, help, &labels, count);
     }
     let memory = host.memory.total_bytes;
-    text.gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
-    let (name, help) = (
-        "machine_scrape_error",
-        "Whether the hardware could not be read.",
-    );
-    text.gauge(name, help, &Labels::default(), u8::from(cores.is_empty()));
+    text.labelled_gauge("machine_memory_bytes", "Installed memory.", &labels, memory);
+    let name = "machine_scrape_error";
+    let help = "Whether the hardware could not be read.";
+    text.gauge(name, help, u8::from(cores.is_empty()));
     // Dashboards discover their hosts by this metric.
     let versions = Labels::of(&[
         (
@@ -399,7 +391,7 @@ fn machine(host: &Host, text: &mut Text) {
         ),
         ("kernelVersion", &read("/proc/sys/kernel/osrelease")),
     ]);
-    text.gauge(
+    text.labelled_gauge(
         "cadvisor_version_info",
         "Versions, as labels.",
         &versions,
