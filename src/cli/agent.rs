@@ -14,7 +14,7 @@ use netpipe_context::{Context, Purpose, Settings};
 use netpipe_engines::docker::server;
 use netpipe_reconcile::Kind;
 use netpipe_registry::lease::now;
-use netpipe_spec::{near_miss, released, shown};
+use netpipe_spec::{near_miss, shown};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, inherited};
 
@@ -160,12 +160,7 @@ impl Agent {
 }
 
 fn status(global: &Global, out: &Output) -> Result<()> {
-    let mut status = netpipe_context::agent::status(&global.completed()?.directory())?;
-    if out.is_json() {
-        for problem in &mut status.problems {
-            problem.detail = released::text(&problem.detail);
-        }
-    }
+    let status = netpipe_context::agent::status(&global.completed()?.directory())?;
     out.json(&status);
     out.field("pid", status.pid);
     out.field("since", ago(now().saturating_sub(status.since)));
@@ -297,11 +292,7 @@ fn say(event: &Event, before: &str, out: &Output) {
         &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-    // The agent's socket carries the plain text, because people read it too.
-    out.json_line(&Event {
-        detail: event.detail.as_deref().map(released::text),
-        ..event.clone()
-    });
+    out.json_line(event);
     out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
 }
 

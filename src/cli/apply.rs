@@ -10,7 +10,6 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::kept;
-use netpipe_spec::released;
 use netpipe_topology::apply::{self, Action, Change, Fate, Report, Sort};
 
 /// Create or update the networks, links and attachments that a topology file describes
@@ -139,7 +138,7 @@ fn view((change, fate): &(Change, Fate)) -> Value {
     let mut view = json!(change);
     view["result"] = fate.word().into();
     match fate {
-        Fate::Failed(error) => view["error"] = released::value(&error.to_string()),
+        Fate::Failed(error) => view["error"] = error.to_string().into(),
         Fate::Attached(outcome) => view["attachment"] = json!(attach::Report::from(&**outcome)),
         _ => {}
     }

@@ -13,7 +13,7 @@ use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
 use netpipe_observe::fabric::{self, Fault};
 use netpipe_reconcile::{Finding, Kind, Remedy, Scope};
-use netpipe_spec::{TargetArg, released, shown};
+use netpipe_spec::{TargetArg, shown};
 use netpipe_tenants::exit::faults;
 
 /// Check that the host's networks match netpipe's records, and optionally repair them
@@ -169,7 +169,7 @@ impl Check {
             row[name] = value.clone();
         }
         let refused = (self.repair && is_unreadable(one)).then_some(false);
-        row["drift"] = released::value(&one.diff.lines);
+        row["drift"] = json!(one.diff.lines);
         row["repaired"] = json!(one.repair.as_ref().map(Result::is_ok).or(refused));
         row
     }

@@ -9,7 +9,6 @@ use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::holder;
 use netpipe_exec::pretend;
-use netpipe_spec::released;
 
 /// Clean up after crashed commands and removed containers
 ///
@@ -47,12 +46,9 @@ impl Run for Gc {
             true => (Vec::new(), outcome.done),
             false => (outcome.done, Vec::new()),
         };
-        let mut report = serde_json::json!({
-            "done": released::value(&done),
-            "errors": released::value(&errors),
-        });
+        let mut report = serde_json::json!({ "done": done, "errors": errors });
         if self.dry_run {
-            report["would"] = released::value(&would);
+            report["would"] = serde_json::json!(would);
         }
         out.json(&report);
         done.iter().for_each(|done| out.line(done));

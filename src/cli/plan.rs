@@ -8,7 +8,6 @@ use super::topology::FileOptions;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
-use netpipe_spec::released;
 use netpipe_topology::apply::{self, Action, Change};
 
 /// The exit status with --exit-code if there are changes.
@@ -111,7 +110,7 @@ fn view((change, commands): &(Change, Result<Vec<String>>)) -> Value {
     let mut view = json!(change);
     view["commands"] = json!(commands.as_deref().unwrap_or_default());
     if let Err(error) = commands {
-        view["error"] = released::value(&error.to_string());
+        view["error"] = error.to_string().into();
     }
     view
 }

@@ -23,7 +23,6 @@ pub mod options;
 mod ovsdb;
 pub mod pipework;
 mod publish;
-pub mod released;
 mod route;
 mod served;
 mod service;

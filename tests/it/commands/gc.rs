@@ -227,7 +227,7 @@ fn json_lists_what_was_done() {
     let report = host.netpipe("gc --json").status(0).json();
     assert_eq!(
         report["done"][0],
-        "netns:blue eth1: released, the target is gone"
+        "netns:blue eth1: released, the target no longer exists"
     );
     assert_eq!(report["errors"], serde_json::json!([]));
 }

@@ -250,7 +250,7 @@ fn closed_ways_are_explained() {
     ends(&host, "netns:db 203.0.113.1", internal).stdout_has("has no outbound access");
     let report = host.netpipe("trace netns:db 203.0.113.1 --json").json();
     let why = report["stop"]["why"].as_str().unwrap();
-    assert!(why.contains("it has no way out"), "{report}");
+    assert!(why.contains("it has no outbound access"), "{report}");
     let _service = host
         .place()
         .run(|| TcpListener::bind("0.0.0.0:22").unwrap());

@@ -42,9 +42,7 @@ pub enum Status {
 pub struct Check {
     pub check: String,
     pub status: Status,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub detail: String,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub fix: Option<String>,
     /// Whether it concerns this host as it is used, so that `doctor` shows it without `--all`.
     pub matters: bool,

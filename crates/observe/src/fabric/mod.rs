@@ -114,9 +114,7 @@ impl Probe {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fault {
     pub host: String,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub what: String,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub hint: String,
 }
 

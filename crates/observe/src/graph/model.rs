@@ -1,6 +1,17 @@
 //! The graph's data. Field names and values are those of `--json`, and are stable.
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
+
+/// The `about` of an uplink on the terminal.
+pub(super) const NAT: &str = "outbound NAT";
+
+/// Scripts may match the `about` of an uplink, so JSON keeps its released value.
+fn about_in_json<S: Serializer>(about: &Option<String>, out: S) -> Result<S::Ok, S::Error> {
+    match about.as_deref() {
+        Some(NAT) => out.serialize_some("way out, by NAT"),
+        other => other.serialize(out),
+    }
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Graph {
@@ -90,7 +101,7 @@ pub struct Node {
     pub parent: Option<String>,
     pub state: State,
     /// Further details, such as a tunnel's kind and ends.
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
+    #[serde(serialize_with = "about_in_json")]
     pub about: Option<String>,
     pub network: Option<String>,
     /// Those of a bridge of this host, or of a service.

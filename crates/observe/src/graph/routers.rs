@@ -1,7 +1,7 @@
 //! Routers with their networks and legs, and the ways out.
 
 use super::Draft;
-use super::model::{Edge, EdgeKind, NodeKind, State};
+use super::model::{Edge, EdgeKind, NAT, NodeKind, State};
 use crate::served::Network;
 use netpipe_context::Context;
 use netpipe_context::hints::complete;
@@ -106,7 +106,7 @@ impl Draft<'_> {
     fn way_out(&mut self, name: &str, of: &str, state: State, network: Option<&str>) {
         let id = self.thing(NodeKind::Uplink, self.here, name, state);
         if let Some(node) = self.node(NodeKind::Uplink, &id) {
-            node.about = Some("outbound NAT".into());
+            node.about = Some(NAT.into());
             node.network = network.map(str::to_owned);
         }
         self.edges.push(Edge::plain(EdgeKind::Port, &id, of, state));

@@ -99,13 +99,11 @@ pub struct Hop {
 #[derive(Debug, Clone, Serialize)]
 pub struct Stop {
     pub at: String,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub why: String,
     /// The measurement that confirms it, if one was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proof: Option<String>,
     /// A command that fixes it.
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub hint: String,
     /// Whether the hint applies even if an end has drifted from its record.
     #[serde(skip)]

@@ -58,9 +58,7 @@ pub struct FamilyState {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Warning {
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub detail: String,
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub fix: Option<String>,
 }
 

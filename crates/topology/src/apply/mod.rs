@@ -93,7 +93,6 @@ pub struct Change {
     pub what: String,
     /// For an existing object, the reasons for the change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[serde(serialize_with = "netpipe_spec::released::serialize")]
     pub reasons: Vec<String>,
 }
 
