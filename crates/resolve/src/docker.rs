@@ -17,7 +17,7 @@ use crate::labels::LinkLabels;
 use crate::starting::Starting;
 use crate::{endpoint, inspect};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Alias, Health, Offer, near_miss, shown};
+use netpipe_spec::{Alias, Health, ServicesAndPorts, near_miss, shown};
 use netpipe_sys::connect::to_listener;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{boot, watch};
@@ -87,7 +87,7 @@ impl Container {
     /// their service.
     pub(super) fn with_labels<'l>(self, label: impl Fn(&str) -> Option<&'l String>) -> Self {
         let is_own = label(COMPOSE_HASH).is_some()
-            && label(Offer::ONE_OFF).is_none_or(|oneoff| oneoff != "True");
+            && label(ServicesAndPorts::ONE_OFF).is_none_or(|oneoff| oneoff != "True");
         let name = label("com.docker.compose.service").filter(|_| is_own);
         let service = name.and_then(|name| name.parse().ok());
         Self { service, ..self }

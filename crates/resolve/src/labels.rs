@@ -9,7 +9,7 @@ use crate::api::filters;
 use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::Result;
-use netpipe_spec::Offer;
+use netpipe_spec::ServicesAndPorts;
 use netpipe_spec::access::labels::is_list;
 use netpipe_sys::signal::Interrupt;
 
@@ -29,9 +29,11 @@ type Given<'g> = Option<&'g HashMap<String, String>>;
 fn of_links<'a>(
     all: impl Iterator<Item = (&'a String, &'a String)> + Clone,
 ) -> BTreeMap<String, String> {
-    let is_one_off = (all.clone()).any(|(name, value)| name == Offer::ONE_OFF && value == "True");
-    let is_offer =
-        |name: &str, value: &str| name == Offer::PUBLISH || Offer::names_service(name, value);
+    let is_one_off =
+        (all.clone()).any(|(name, value)| name == ServicesAndPorts::ONE_OFF && value == "True");
+    let is_offer = |name: &str, value: &str| {
+        name == ServicesAndPorts::PUBLISH || ServicesAndPorts::names_service(name, value)
+    };
     let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && is_offer(name, value));
     let owned = meant.map(|(name, value)| (name.clone(), value.clone()));
     owned.collect()
@@ -72,7 +74,7 @@ impl LinkLabels {
     }
 
     pub fn has_offer(&self) -> bool {
-        self.names().any(|name| Offer::is_label(name))
+        self.names().any(|name| ServicesAndPorts::is_label(name))
     }
 
     /// The names of all, whoever has set them.

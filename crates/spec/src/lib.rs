@@ -53,7 +53,7 @@ pub use netpipe_base::shown;
 pub use network::{AddressRange, NetworkName, NetworkSpec, overlap};
 pub use nic::{LinkMode, NicMode};
 pub use number::{LEAST_MTU_OF_IPV6, Mtu, Tos, Ttl, TunnelKey, UdpPort, Vni};
-pub use offer::Offer;
+pub use offer::ServicesAndPorts;
 pub use ovsdb::{Datapath, OvsdbRemote};
 pub use publish::{Protocol, Publish};
 pub use route::RouteSpec;

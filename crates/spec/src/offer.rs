@@ -7,12 +7,12 @@ use netpipe_base::{Error, Result};
 
 /// The services and the published ports that a container's labels ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Offer {
+pub struct ServicesAndPorts {
     pub services: Vec<ServiceName>,
     pub ports: Vec<Publish>,
 }
 
-impl Offer {
+impl ServicesAndPorts {
     pub const PUBLISH: &str = "netpipe.publish";
 
     /// `docker compose run` sets this label to `True`, beside all labels of the Compose service.
@@ -73,7 +73,7 @@ impl Offer {
 mod tests {
     use std::collections::BTreeMap;
 
-    use super::{Offer, Publish};
+    use super::{Publish, ServicesAndPorts};
 
     fn labels(text: &str) -> BTreeMap<String, String> {
         let all = text.split('|').filter_map(|label| label.split_once('='));
@@ -89,16 +89,16 @@ mod tests {
             ("", false),
         ] {
             let all = labels(&format!("netpipe.service={value}"));
-            assert_eq!(Offer::is_backend(&all), is_backend, "{value}");
+            assert_eq!(ServicesAndPorts::is_backend(&all), is_backend, "{value}");
         }
     }
 
     #[test]
     fn a_one_off_container_offers_nothing() {
         let text = "netpipe.service=api|netpipe.publish=fabric:443:8000, 53:53/udp|com.docker.compose.oneoff=";
-        let offer = Offer::of_labels(&labels(&format!("{text}False"))).unwrap();
+        let offer = ServicesAndPorts::of_labels(&labels(&format!("{text}False"))).unwrap();
         assert_eq!((offer.services.len(), offer.ports.len()), (1, 2));
-        let one_off = Offer::of_labels(&labels(&format!("{text}True")));
+        let one_off = ServicesAndPorts::of_labels(&labels(&format!("{text}True")));
         assert!(one_off.unwrap().is_empty());
     }
 
@@ -108,7 +108,7 @@ mod tests {
             text.split(' ').map(|one| one.parse().unwrap()).collect()
         };
         let mut all = ports("80:80 443:443");
-        Offer::add_ports(&mut all, &ports("80:81 82:82 fabric:443:8000"));
+        ServicesAndPorts::add_ports(&mut all, &ports("80:81 82:82 fabric:443:8000"));
         assert_eq!(all, ports("80:80 443:443 82:82 fabric:443:8000"));
     }
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::pipework::{self, Found, Line};
+use crate::pipework::{self, ExistingLink, Line};
 use crate::*;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_fuzz::{assert_plain, assert_told};
@@ -231,7 +231,7 @@ fn pipework_lines() {
             return;
         };
         let name = plug.link.to_string().parse().unwrap_or(IfName::eth(0));
-        use Found::{Bridge, Infiniband, Missing, Nic, Ovs};
+        use ExistingLink::{Bridge, Infiniband, Missing, Nic, Ovs};
         for found in [Missing, Bridge, Ovs, Infiniband, Nic] {
             let meaning = plug.clone().meaning(&name, |_| Ok(found));
             if let Ok(meaning) = meaning.inspect_err(assert_told) {

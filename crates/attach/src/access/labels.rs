@@ -9,7 +9,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::labels::Labelled;
 use netpipe_resolve::{Engine, Place};
 use netpipe_spec::access::labels::{IN, OUT, is_list};
-use netpipe_spec::{Lists, Offer, Publish, ServiceLabel, ServiceName, shown};
+use netpipe_spec::{Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown};
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
@@ -147,7 +147,7 @@ fn unoffered(
     labels: &BTreeMap<String, String>,
     links: &[AttachmentRecord],
 ) -> Result<Option<String>> {
-    let offer = match Offer::of_labels(labels) {
+    let offer = match ServicesAndPorts::of_labels(labels) {
         Ok(offer) => offer,
         Err(error) => return Ok(Some(format!("{error}; {}", error.hints().join("; ")))),
     };
@@ -163,7 +163,7 @@ fn unoffered(
     };
     if offer.services.iter().all(is_served) {
         let mut closed = offer.ports.iter().filter(|port| !is_published(port));
-        let label = Offer::PUBLISH;
+        let label = ServicesAndPorts::PUBLISH;
         return Ok(closed
             .next()
             .map(|port| format!("port {port} of its label {label} is not published")));

@@ -11,7 +11,7 @@ use netpipe_spec::Target;
 use netpipe_tenants::access;
 
 /// A record that belonged to another container until this start.
-pub(super) struct Moved {
+pub(super) struct InheritedRecord {
     before: AttachmentRecord,
     now: AttachmentRecord,
 }
@@ -23,7 +23,7 @@ pub(super) fn records(
     ctx: &Context,
     place: &Place,
     asks: bool,
-    moved: &mut Vec<Moved>,
+    moved: &mut Vec<InheritedRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     follow_rename(ctx, place)?;
     let registry = ctx.registry()?;
@@ -49,7 +49,7 @@ pub(super) fn records(
         };
         registry.update(&record, &now)?;
         own.push(now.clone());
-        moved.push(Moved {
+        moved.push(InheritedRecord {
             before: record,
             now,
         });
@@ -131,9 +131,9 @@ fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord>
 
 /// Returns the records that a container took over if it fails to start. Their previous owner may
 /// still run under another name.
-pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
+pub(super) fn give_back(ctx: &Context, moved: &[InheritedRecord]) -> Result<()> {
     let registry = ctx.registry()?;
-    for Moved { before, now } in moved {
+    for InheritedRecord { before, now } in moved {
         let current = registry.attachment(&before.owner)?;
         let back = AttachmentRecord {
             container: before.container.clone(),

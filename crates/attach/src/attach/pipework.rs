@@ -7,7 +7,7 @@ use netpipe_context::messages::while_doing;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_resolve::{cgroup, host};
-use netpipe_spec::pipework::{Found, HostLink, Meaning, Plug};
+use netpipe_spec::pipework::{ExistingLink, HostLink, Meaning, Plug};
 use netpipe_spec::{IfName, Target};
 
 /// How long to wait for a container to run. pipework tries three times, a second apart.
@@ -24,14 +24,14 @@ pub fn meaning(ctx: &Context, plug: Plug) -> Result<Meaning> {
     })
 }
 
-fn found(ctx: &Context, name: &IfName) -> Result<Found> {
+fn found(ctx: &Context, name: &IfName) -> Result<ExistingLink> {
     let link = links::find(&mut ctx.host_netlink()?, name)?;
     Ok(match link {
-        None => Found::Missing,
-        Some(link) if link.is_bridge() => Found::Bridge,
-        Some(link) if link.hardware == libc::ARPHRD_INFINIBAND => Found::Infiniband,
-        Some(_) if ovs_bridge::has(ctx, name)? => Found::Ovs,
-        Some(_) => Found::Nic,
+        None => ExistingLink::Missing,
+        Some(link) if link.is_bridge() => ExistingLink::Bridge,
+        Some(link) if link.hardware == libc::ARPHRD_INFINIBAND => ExistingLink::Infiniband,
+        Some(_) if ovs_bridge::has(ctx, name)? => ExistingLink::Ovs,
+        Some(_) => ExistingLink::Nic,
     })
 }
 

@@ -11,7 +11,7 @@ use netpipe_base::Result;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Attachment, NetworkSpec, Offer, Publish, ServiceName, TenantName};
+use netpipe_spec::{Attachment, NetworkSpec, Publish, ServiceName, ServicesAndPorts, TenantName};
 
 /// Another link of the same container.
 #[derive(Debug, Default)]
@@ -60,13 +60,17 @@ pub fn network_of(ctx: &Context, record: &AttachmentRecord) -> Result<NetworkSpe
 
 /// The part of an offer that a link in `network` gets. A link with outbound access takes the services from an
 /// internal one, which cannot have ports.
-pub fn share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Offer {
+pub fn share(
+    offer: &ServicesAndPorts,
+    network: &NetworkSpec,
+    others: &[Other],
+) -> ServicesAndPorts {
     let is_preferred = |other: &Other| {
         other.is_backend_in(network) && (other.has_way_out || !network.has_way_out())
     };
     let serves = network.why_unrouted().is_none() && !others.iter().any(is_preferred);
     let publishes = network.has_way_out() && (serves || offer.services.is_empty());
-    Offer {
+    ServicesAndPorts {
         services: Vec::from_iter(offer.services.iter().filter(|_| serves).cloned()),
         ports: match publishes {
             true => left(offer, others).ports,
@@ -76,7 +80,7 @@ pub fn share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Offer {
 }
 
 /// The part of an offer that none of these links has.
-pub fn left(offer: &Offer, links: &[Other]) -> Offer {
+pub fn left(offer: &ServicesAndPorts, links: &[Other]) -> ServicesAndPorts {
     let mut left = offer.clone();
     if links.iter().any(|link| link.backend_in.is_some()) {
         left.services.clear();
@@ -89,7 +93,11 @@ pub fn left(offer: &Offer, links: &[Other]) -> Offer {
 
 /// [`share`] for a container's last link. It also gets all that no link can have, so that the checks of its
 /// network refuse the container with the cause.
-pub fn last_share(offer: &Offer, network: &NetworkSpec, others: &[Other]) -> Offer {
+pub fn last_share(
+    offer: &ServicesAndPorts,
+    network: &NetworkSpec,
+    others: &[Other],
+) -> ServicesAndPorts {
     let (own, mut left) = (share(offer, network, others), left(offer, others));
     if !own.services.is_empty() {
         left.services = own.services;
@@ -108,7 +116,7 @@ pub fn connected(ctx: &Context, cookie: u64) -> Result<Vec<AttachmentRecord>> {
 /// Adds its share of an offer to the request of a plugin. Returns the container's other links, for [`retire`].
 pub fn add(
     ctx: &Context,
-    offer: &Offer,
+    offer: &ServicesAndPorts,
     (request, network): (&mut Attachment, &NetworkSpec),
     is_last: bool,
 ) -> Result<Vec<AttachmentRecord>> {
@@ -123,7 +131,7 @@ pub fn add(
         request.services = own.services;
     }
     let bound = request.publish.len();
-    Offer::add_ports(&mut request.config.publish, &own.ports);
+    ServicesAndPorts::add_ports(&mut request.config.publish, &own.ports);
     // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
     let mut labelled = request.publish[bound..].to_vec();
     // The attach checks a port on every host, unless the service has it already.
@@ -193,7 +201,7 @@ pub(crate) fn with_services(
 
 #[cfg(test)]
 mod tests {
-    use super::{NetworkSpec, Offer, Other, last_share, share};
+    use super::{NetworkSpec, Other, ServicesAndPorts, last_share, share};
 
     fn network(tenant: &str, internal: bool, layer2: bool) -> NetworkSpec {
         NetworkSpec {
@@ -206,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_container_is_a_backend_once_in_each_tenant() {
-        let offer = Offer {
+        let offer = ServicesAndPorts {
             services: vec!["api".parse().unwrap()],
             ports: vec!["80:80".parse().unwrap()],
         };
@@ -217,7 +225,7 @@ mod tests {
         };
         let (open, inner) = (network("a", false, false), network("a", true, false));
         let (far, flat) = (network("b", false, false), network("a", false, true));
-        let count = |it: Offer| (it.services.len(), it.ports.len());
+        let count = |it: ServicesAndPorts| (it.services.len(), it.ports.len());
         for (case, network, other, own, as_last) in [
             ("the first", &open, None, (1, 1), (1, 1)),
             ("the second", &open, Some(backend(true)), (0, 0), (0, 0)),

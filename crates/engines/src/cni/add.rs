@@ -6,7 +6,7 @@ use super::call::{Call, Refused};
 use super::config::Config;
 use super::delegate::Delegate;
 use super::keys::Gateway;
-use super::network::{Network, Offer, bare, fixed};
+use super::network::{AddressPlan, Network, bare, fixed};
 use super::ranges::first_host;
 use super::result::Answer;
 use super::{labels, routes, served};
@@ -84,7 +84,7 @@ impl Adding<'_> {
         let (ctx, target) = (self.ctx, self.call.target()?);
         let mut args = self.network.args(ctx)?;
         let mut inside = None;
-        let Offer { mut given, pool } = match self.delegate {
+        let AddressPlan { mut given, pool } = match self.delegate {
             Some(_) => self.ask(
                 inside.insert(engine_network::inside(ctx, &target)?),
                 &mut args,
@@ -188,9 +188,9 @@ impl Adding<'_> {
     }
 
     /// Gets the addresses from another plugin.
-    fn ask(&mut self, inside: &Inside, args: &mut AttachArgs) -> Result<Offer, Refused> {
+    fn ask(&mut self, inside: &Inside, args: &mut AttachArgs) -> Result<AddressPlan, Refused> {
         let Some(delegate) = &self.delegate else {
-            return Ok(Offer::default());
+            return Ok(AddressPlan::default());
         };
         let masquerades = self.network.keys.masquerades;
         let (link, _, network) = self.network.registered(self.ctx, args)?;
@@ -216,7 +216,7 @@ impl Adding<'_> {
         let given = delegate.add()?;
         let addresses = given.ips.iter().map(|ip| fixed(ip.address));
         args.addresses = addresses.collect::<Result<_>>()?;
-        Ok(Offer { given, pool: None })
+        Ok(AddressPlan { given, pool: None })
     }
 
     /// Makes the host the gateway of the container's addresses.

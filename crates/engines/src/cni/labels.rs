@@ -7,9 +7,9 @@ use serde::Deserialize;
 use super::call::Call;
 use super::config::{Config, typed};
 use netpipe_base::{Error, Result};
-use netpipe_resolve::podman_database::Found;
+use netpipe_resolve::podman_database::PodmanContainer;
 use netpipe_spec::access::labels::{IN, OUT};
-use netpipe_spec::{Lists, Offer, ServiceLabel};
+use netpipe_spec::{Lists, ServiceLabel, ServicesAndPorts};
 
 /// A label as CNI's conventions have it.
 #[derive(Deserialize)]
@@ -30,7 +30,7 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]
             "NETPIPE_IN" => IN,
             "NETPIPE_OUT" => OUT,
             "NETPIPE_SERVICE" => ServiceLabel::NAME,
-            "NETPIPE_PUBLISH" => Offer::PUBLISH,
+            "NETPIPE_PUBLISH" => ServicesAndPorts::PUBLISH,
             key => key,
         };
         (key.to_owned(), value.clone())
@@ -39,17 +39,18 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]
         annotations.transpose()?.unwrap_or_default(),
         labels.into_iter().map(|it| (it.key, it.value)).collect(),
         args.collect(),
-        Found::of_caller(&call.container).map_or(Ok(BTreeMap::new()), |it| it.link_labels())?,
+        PodmanContainer::of_caller(&call.container)
+            .map_or(Ok(BTreeMap::new()), |it| it.link_labels())?,
         config.dotted_keys(),
     ])
 }
 
 /// For each label, the first source that has it decides. Containers that are no backends have `portMappings`.
-pub(super) fn offer(call: &Call, config: &Config) -> Result<Offer> {
+pub(super) fn offer(call: &Call, config: &Config) -> Result<ServicesAndPorts> {
     let all: BTreeMap<_, _> = sources(call, config)?.into_iter().rev().flatten().collect();
-    match Offer::is_backend(&all) {
-        true => Offer::of_labels(&all),
-        false => Ok(Offer::default()),
+    match ServicesAndPorts::is_backend(&all) {
+        true => ServicesAndPorts::of_labels(&all),
+        false => Ok(ServicesAndPorts::default()),
     }
 }
 

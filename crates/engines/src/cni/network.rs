@@ -35,7 +35,7 @@ pub struct Network<'a> {
 
 /// netpipe's own addresses for a container, before `auto` has chosen.
 #[derive(Default)]
-pub struct Offer {
+pub struct AddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
     pub given: Answer,
     pub pool: Option<NetworkSpec>,
@@ -187,7 +187,7 @@ impl<'a> Network<'a> {
     }
 
     /// Puts netpipe's own addresses into the arguments: the container's, those of `address`, or `auto`.
-    pub fn offer(&self, ctx: &Context, args: &mut AttachArgs) -> Result<Offer, Refused> {
+    pub fn offer(&self, ctx: &Context, args: &mut AttachArgs) -> Result<AddressPlan, Refused> {
         let asked = self.config.ips(self.call);
         let texts = if asked.is_empty() {
             &self.addresses
@@ -267,7 +267,7 @@ impl<'a> Network<'a> {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
-        Ok(Offer { given, pool })
+        Ok(AddressPlan { given, pool })
     }
 
     /// The network with the subnets of `address`, which tell the length of a wanted address too.

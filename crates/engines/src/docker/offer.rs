@@ -20,7 +20,7 @@ use netpipe_plan::{DevRoute, Step, policy_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::connected::Endpoints;
 use netpipe_resolve::{Place, Starting, Wait, created};
-use netpipe_spec::{Health, NetworkSpec, Offer, Publish, RouteSpec, Target, shown};
+use netpipe_spec::{Health, NetworkSpec, Publish, RouteSpec, ServicesAndPorts, Target, shown};
 use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
@@ -58,7 +58,8 @@ pub(super) fn awaits_backend(
     if !record.awaits_engine() || record.dns.is_none() || network.why_unrouted().is_none() {
         return Ok(false);
     }
-    let Some(found) = Starting::in_namespace(netns).filter(|it| Offer::is_backend(&it.labels))
+    let Some(found) =
+        Starting::in_namespace(netns).filter(|it| ServicesAndPorts::is_backend(&it.labels))
     else {
         return Ok(false);
     };
@@ -77,7 +78,7 @@ pub(super) fn join(
 ) -> Result<()> {
     let labels = &found.container.link_labels;
     let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
-    let joined = Offer::of_labels(&labels).and_then(|offer| {
+    let joined = ServicesAndPorts::of_labels(&labels).and_then(|offer| {
         if offer.is_empty() {
             return Ok(());
         }
@@ -118,8 +119,9 @@ pub(super) fn join(
 
 /// Whether an error in these labels fails the container's start.
 fn is_binding(labels: &BTreeMap<String, String>) -> bool {
-    let is_everywhere = |offer: Offer| offer.ports.iter().any(|port| port.fabric);
-    Offer::is_backend(labels) || Offer::of_labels(labels).is_ok_and(is_everywhere)
+    let is_everywhere = |offer: ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
+    ServicesAndPorts::is_backend(labels)
+        || ServicesAndPorts::of_labels(labels).is_ok_and(is_everywhere)
 }
 
 fn warn(ctx: &Context, container: &str, error: &Error) {
@@ -142,7 +144,7 @@ pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: boo
 fn give(
     ctx: &Context,
     (record, others): (&AttachmentRecord, &[AttachmentRecord]),
-    own: &Offer,
+    own: &ServicesAndPorts,
     health: Health,
 ) -> Result<AttachmentRecord> {
     if own.is_empty() {
@@ -181,8 +183,8 @@ fn set_ports(
     }
     let mut all = record.publish.clone();
     all.retain(|port| !record.labelled_ports.contains(port));
-    Offer::add_ports(&mut all, ports);
-    let doing = format!("label {}", Offer::PUBLISH);
+    ServicesAndPorts::add_ports(&mut all, ports);
+    let doing = format!("label {}", ServicesAndPorts::PUBLISH);
     publish::set(ctx, record, all).map_err(|error| error.while_doing(&doing))?;
     note(ctx, record, |it| it.labelled_ports = ports.to_vec())
 }
@@ -301,7 +303,7 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     let Some(former) = links.iter().find(is_movable) else {
         return Ok(());
     };
-    let own = Offer {
+    let own = ServicesAndPorts {
         services: former.service_names(),
         ports: former.labelled_ports.clone(),
     };
@@ -328,7 +330,7 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
     let labels = &found.link_labels;
     let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
     // The agent reports a mistake with the other labels that have no effect.
-    let offer = Offer::of_labels(&labels).unwrap_or_default();
+    let offer = ServicesAndPorts::of_labels(&labels).unwrap_or_default();
     let target = Target::Container(found.name.clone());
     let _lock = ctx.lock_target(&target)?;
     for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {

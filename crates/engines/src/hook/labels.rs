@@ -14,14 +14,14 @@ use netpipe_resolve::starting::is_own_label;
 use netpipe_spec::access::labels::{IN, OUT};
 use netpipe_spec::options::mistake;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Offer, Publish,
-    ServiceLabel, StaticAddress, Target, near_miss, shown,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish,
+    ServiceLabel, ServicesAndPorts, StaticAddress, Target, near_miss, shown,
 };
 use netpipe_tenants::ipam::network;
 
 const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
-const PUBLISH: &str = Offer::PUBLISH;
+const PUBLISH: &str = ServicesAndPorts::PUBLISH;
 pub(super) const OPTIONAL: &str = "netpipe.optional";
 const DNS: &str = netpipe_dns::LABEL;
 const LABELS: [&str; 8] = [
@@ -43,7 +43,7 @@ const LONGEST_LABEL: usize = 64 << 10;
 pub(super) struct Labels<'l> {
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
-    offer: Offer,
+    offer: ServicesAndPorts,
     pub lists: Lists,
 }
 
@@ -86,7 +86,7 @@ impl<'l> Labels<'l> {
         Ok(Self {
             lines,
             lists,
-            offer: Offer::of_labels(all)?,
+            offer: ServicesAndPorts::of_labels(all)?,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })
     }

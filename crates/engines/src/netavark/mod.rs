@@ -23,9 +23,11 @@ use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use netpipe_resolve::podman_database::Found;
+use netpipe_resolve::podman_database::PodmanContainer;
 use netpipe_spec::access::labels::{IN, OUT, meant};
-use netpipe_spec::{Attachment, IfName, LinkConfig, Lists, NetworkSpec, Offer, Target, shown};
+use netpipe_spec::{
+    Attachment, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target, shown,
+};
 use netpipe_sys::boot::{self, Phase};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -153,12 +155,12 @@ fn take_lists(options: &mut Map) -> Result<Lists> {
 #[derive(Default)]
 struct Labelled {
     lists: Lists,
-    offer: Offer,
+    offer: ServicesAndPorts,
     /// The number of links that the container is known to get.
     links: usize,
 }
 
-fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labelled> {
+fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> Result<Labelled> {
     let Some(found) = found else {
         return Ok(Labelled::default());
     };
@@ -174,7 +176,7 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labe
     let labels = found.link_labels()?;
     Ok(Labelled {
         lists: Lists::of_labels(&labels)?,
-        offer: Offer::of_labels(&labels)?,
+        offer: ServicesAndPorts::of_labels(&labels)?,
         links: found.links(),
     })
 }
@@ -205,7 +207,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             request.network.learn_subnets(ctx)?;
         }
         let network = &request.network;
-        let found = Found::of_caller(&request.container_id);
+        let found = PodmanContainer::of_caller(&request.container_id);
         let labelled = labelled(ctx, &request, found.as_ref())?;
         let record = connect(ctx, &request, (target, labelled), warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;

@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::health::Check;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::labels::{IN, OUT, is_list};
-use netpipe_spec::{Health, Offer, ServiceLabel, shown};
+use netpipe_spec::{Health, ServiceLabel, ServicesAndPorts, shown};
 use netpipe_sys::procfile;
 
 const SQLITE: &str = "db.sql";
@@ -69,7 +69,7 @@ struct Spec {
 
 /// What Podman's database says of one container.
 #[derive(Default)]
-pub struct Found {
+pub struct PodmanContainer {
     own: Option<Config>,
     /// The containers that use its network, such as those of its pod.
     guests: Vec<Config>,
@@ -81,7 +81,7 @@ pub struct Found {
     roots: Vec<PathBuf>,
 }
 
-impl Found {
+impl PodmanContainer {
     /// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
     pub fn of_caller(id: &str) -> Option<Self> {
         let parent = std::os::unix::process::parent_id();
@@ -199,8 +199,9 @@ impl Found {
     fn labels_of(&self, config: &Config) -> Result<Labels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        let is_backend = Offer::is_backend(&labels) || Offer::is_backend(&annotations);
-        let is_meant = |name: &str| is_list(name) || is_backend && Offer::is_label(name);
+        let is_backend =
+            ServicesAndPorts::is_backend(&labels) || ServicesAndPorts::is_backend(&annotations);
+        let is_meant = |name: &str| is_list(name) || is_backend && ServicesAndPorts::is_label(name);
         labels.retain(|name, _| is_meant(name));
         annotations.retain(|name, _| is_meant(name));
         // A container of `--rootfs` has no image.
@@ -217,7 +218,7 @@ impl Found {
             }
         }
         labels.append(&mut annotations);
-        if !Offer::is_backend(&labels) {
+        if !ServicesAndPorts::is_backend(&labels) {
             labels.retain(|name, _| is_list(name));
         }
         Ok(labels)

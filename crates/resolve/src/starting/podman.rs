@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::naming::Naming;
 use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_json};
 use crate::docker::Container;
-use crate::podman_database::Found;
+use crate::podman_database::PodmanContainer;
 use netpipe_base::{Error, Result};
 use netpipe_spec::shown;
 use netpipe_sys::syslog;
@@ -69,7 +69,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         .chain(bundle.root.path.ancestors().nth(3));
     let mut roots = Vec::from_iter(roots.map(Path::to_owned));
     roots.dedup();
-    let found = Found::in_storage(roots, &listed.id);
+    let found = PodmanContainer::in_storage(roots, &listed.id);
     labels.append(&mut found.link_labels()?);
     if !found.is_read {
         let name = shown(name(&listed));

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 
 pub use address::Address;
 pub use dhcp::DhcpWords;
-pub use plug::{Found, HostLink, Meaning, Plug};
+pub use plug::{ExistingLink, HostLink, Meaning, Plug};
 
 use crate::{IfName, Target, shown};
 use netpipe_base::{Error, Result};

@@ -25,7 +25,7 @@ pub enum HostLink {
 
 /// The host's link of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum ExistingLink {
     /// Nothing.
     Missing,
     /// A Linux bridge.
@@ -115,13 +115,13 @@ impl Plug {
     pub fn meaning(
         self,
         name: &IfName,
-        mut found: impl FnMut(&IfName) -> Result<Found>,
+        mut found: impl FnMut(&IfName) -> Result<ExistingLink>,
     ) -> Result<Meaning> {
         let there = found(name)?;
         let kind = self.kind(name, there)?;
         let warnings = self.ignored(name, kind);
         let own_vlan = match self.vlan_link(name).filter(|_| kind == LinkKind::Phys) {
-            Some(link) => Some((found(&link)? == Found::Nic, link)),
+            Some(link) => Some((found(&link)? == ExistingLink::Nic, link)),
             None => None,
         };
         let link = link(kind, name);
@@ -134,7 +134,7 @@ impl Plug {
         request.mac.clone_from(&self.mac);
         self.set_vlan(&mut request, kind, own_vlan)?;
         // Here is nowhere to allow it but by asking for a VLAN.
-        request.vlan_filtering = there == Found::Bridge && request.vlan.is_some();
+        request.vlan_filtering = there == ExistingLink::Bridge && request.vlan.is_some();
         let stays = self.set_address(&mut request);
         Ok(Meaning {
             request: request.validated()?,
@@ -170,18 +170,18 @@ impl Plug {
     }
 
     /// The kind of link it will be: by what is there, or else by the name.
-    fn kind(&self, name: &IfName, there: Found) -> Result<LinkKind> {
+    fn kind(&self, name: &IfName, there: ExistingLink) -> Result<LinkKind> {
         let starts = |word: &str| name.as_str().starts_with(word);
         let kind = match there {
-            Found::Bridge => LinkKind::Bridge,
-            Found::Ovs => LinkKind::Ovs,
-            Found::Infiniband => LinkKind::Ipoib,
-            Found::Nic if self.direct => LinkKind::Phys,
-            Found::Nic => LinkKind::Macvlan,
-            Found::Missing if starts("br") => LinkKind::Bridge,
-            Found::Missing if starts("ovs") => LinkKind::Ovs,
-            Found::Missing if starts("dummy") => LinkKind::Dummy,
-            Found::Missing => {
+            ExistingLink::Bridge => LinkKind::Bridge,
+            ExistingLink::Ovs => LinkKind::Ovs,
+            ExistingLink::Infiniband => LinkKind::Ipoib,
+            ExistingLink::Nic if self.direct => LinkKind::Phys,
+            ExistingLink::Nic => LinkKind::Macvlan,
+            ExistingLink::Missing if starts("br") => LinkKind::Bridge,
+            ExistingLink::Missing if starts("ovs") => LinkKind::Ovs,
+            ExistingLink::Missing if starts("dummy") => LinkKind::Dummy,
+            ExistingLink::Missing => {
                 return Err(Error::not_found(format!(
                     "there is no link `{name}` on this host, and the name does not say which kind \
                      to create"

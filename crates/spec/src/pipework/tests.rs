@@ -1,4 +1,4 @@
-use super::{Found, HostLink, Line, Meaning, Parsed, Plug, parse};
+use super::{ExistingLink, HostLink, Line, Meaning, Parsed, Plug, parse};
 use crate::IfName;
 use netpipe_base::Result;
 
@@ -14,7 +14,7 @@ fn plug(line: &str) -> Plug {
 }
 
 /// The meaning of a line if the first word's link is `there`, and there is no other.
-fn meant(line: &str, there: Found) -> Result<Meaning> {
+fn meant(line: &str, there: ExistingLink) -> Result<Meaning> {
     let plug = plug(line);
     let name: IfName = match &plug.link {
         HostLink::Name(name) => name.clone(),
@@ -24,7 +24,7 @@ fn meant(line: &str, there: Found) -> Result<Meaning> {
         Ok(if *asked == name {
             there
         } else {
-            Found::Missing
+            ExistingLink::Missing
         })
     })
 }
@@ -54,10 +54,10 @@ fn shown(meaning: &Meaning) -> String {
     .join(" ")
 }
 
-use Found::{Bridge, Infiniband, Missing, Nic, Ovs};
+use ExistingLink::{Bridge, Infiniband, Missing, Nic, Ovs};
 
 /// The state of the first word's link, and lines with their meaning then.
-const FORMS: &[(Found, &str)] = &[
+const FORMS: &[(ExistingLink, &str)] = &[
     (
         Missing,
         "br1 web 10.0.0.1/24 => web br1 eth1 - 10.0.0.1/24   - -
@@ -239,11 +239,11 @@ fn what_cannot_be_meant_is_refused() {
         assert!(read(bad).is_err(), "{bad} was accepted");
     }
     for (line, there) in [
-        ("eth9 web 0/0", Found::Missing),
-        ("ib0 web 0/0 02:00:00:00:00:01", Found::Infiniband),
-        ("ib0 web 0/0 @xyz", Found::Infiniband),
-        ("br1 web 0/0 @4095", Found::Bridge),
-        ("br1 web 0/0 @0x10", Found::Bridge),
+        ("eth9 web 0/0", ExistingLink::Missing),
+        ("ib0 web 0/0 02:00:00:00:00:01", ExistingLink::Infiniband),
+        ("ib0 web 0/0 @xyz", ExistingLink::Infiniband),
+        ("br1 web 0/0 @4095", ExistingLink::Bridge),
+        ("br1 web 0/0 @0x10", ExistingLink::Bridge),
     ] {
         assert!(meant(line, there).is_err(), "{line} was accepted");
     }
