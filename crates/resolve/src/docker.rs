@@ -17,7 +17,8 @@ use crate::labels::LinkLabels;
 use crate::starting::Starting;
 use crate::{endpoint, inspect};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Alias, Health, ServicesAndPorts, near_miss, shown};
+use netpipe_spec::labels::ONE_OFF;
+use netpipe_spec::{Alias, Health, near_miss, shown};
 use netpipe_sys::connect::to_listener;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{boot, watch};
@@ -86,8 +87,8 @@ impl Container {
     /// and give it to any container, but not the hash. Containers of `docker compose run` do not answer for
     /// their service.
     pub(super) fn with_labels<'l>(self, label: impl Fn(&str) -> Option<&'l String>) -> Self {
-        let is_own = label(COMPOSE_HASH).is_some()
-            && label(ServicesAndPorts::ONE_OFF).is_none_or(|oneoff| oneoff != "True");
+        let is_own =
+            label(COMPOSE_HASH).is_some() && label(ONE_OFF).is_none_or(|oneoff| oneoff != "True");
         let name = label("com.docker.compose.service").filter(|_| is_own);
         let service = name.and_then(|name| name.parse().ok());
         Self { service, ..self }

@@ -9,16 +9,16 @@ use crate::api::filters;
 use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::Result;
-use netpipe_spec::ServicesAndPorts;
-use netpipe_spec::access::labels::is_list;
+use netpipe_spec::ContainerLabels;
+use netpipe_spec::labels::{ONE_OFF, PUBLISH, is_list, is_offer, names_service};
 use netpipe_sys::signal::Interrupt;
 
 /// A container's labels and annotations that give access lists, services or ports, or were meant to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkLabels {
-    /// Those that may have come from the image.
+    /// Labels, which the engine has merged with those of the image.
     merged: BTreeMap<String, String>,
-    /// Those that are known to be the container's own.
+    /// Annotations, and labels that are known not to come from the image.
     own: BTreeMap<String, String>,
     image: String,
 }
@@ -29,12 +29,9 @@ type Given<'g> = Option<&'g HashMap<String, String>>;
 fn of_links<'a>(
     all: impl Iterator<Item = (&'a String, &'a String)> + Clone,
 ) -> BTreeMap<String, String> {
-    let is_one_off =
-        (all.clone()).any(|(name, value)| name == ServicesAndPorts::ONE_OFF && value == "True");
-    let is_offer = |name: &str, value: &str| {
-        name == ServicesAndPorts::PUBLISH || ServicesAndPorts::names_service(name, value)
-    };
-    let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && is_offer(name, value));
+    let is_one_off = (all.clone()).any(|(name, value)| name == ONE_OFF && value == "True");
+    let offers = |name: &str, value: &str| name == PUBLISH || names_service(name, value);
+    let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && offers(name, value));
     let owned = meant.map(|(name, value)| (name.clone(), value.clone()));
     owned.collect()
 }
@@ -48,7 +45,7 @@ impl LinkLabels {
         }
     }
 
-    /// From labels among which are none of the image's.
+    /// For labels from which the image's have been removed already.
     pub(super) fn of_own(all: &BTreeMap<String, String>) -> Self {
         Self {
             own: of_links(all.iter()),
@@ -74,15 +71,26 @@ impl LinkLabels {
     }
 
     pub fn has_offer(&self) -> bool {
-        self.names().any(|name| ServicesAndPorts::is_label(name))
+        self.names().any(|name| is_offer(name))
     }
 
-    /// The names of all, whoever has set them.
+    /// The names of all labels, including the image's.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.merged.keys().chain(self.own.keys())
     }
 
-    /// Those that count. The builder of an image does not decide who reaches its containers.
+    /// Parses the labels that take effect. The engine is asked only if some may be the image's.
+    pub fn parse(
+        &self,
+        engine: impl FnOnce() -> Result<Engine>,
+        interrupt: &Interrupt,
+    ) -> Result<ContainerLabels> {
+        Ok(ContainerLabels::parse(
+            &self.without_images(engine, interrupt)?,
+        ))
+    }
+
+    /// The labels that take effect. The builder of an image does not decide who reaches its containers.
     pub fn without_images(
         &self,
         engine: impl FnOnce() -> Result<Engine>,
@@ -99,7 +107,7 @@ impl LinkLabels {
     }
 }
 
-/// A container that has such labels.
+/// A container that has [`LinkLabels`].
 #[derive(Debug, Default)]
 pub struct Labelled {
     pub id: String,

@@ -1,23 +1,23 @@
 //! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
 
-use std::collections::BTreeMap;
-
 use crate::access;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::labels::Labelled;
 use netpipe_resolve::{Engine, Place};
-use netpipe_spec::access::labels::{IN, OUT, is_list};
-use netpipe_spec::{Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown};
+use netpipe_spec::labels::{IN, OUT, PUBLISH, is_list};
+use netpipe_spec::{
+    ContainerLabels, Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown,
+};
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
     let engine = || Engine::connect(place.engine.as_deref());
-    Lists::of_labels(&place.labels.without_images(engine, &ctx.interrupt)?)
+    place.labels.parse(engine, &ctx.interrupt)?.lists
 }
 
-/// The lists of a link for which `asked` were given. Such an option takes precedence over a label.
+/// Completes the lists from `--in` and `--out` with those of the labels. An option takes precedence over a label.
 pub fn complete(ctx: &Context, place: &Place, asked: Lists) -> Result<Lists> {
     let labelled = lists_of(ctx, place)?;
     let lists = asked.or(labelled.clone());
@@ -67,10 +67,17 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
         }
         if !own.is_empty() {
             let links = links(ctx, container)?;
-            if own.keys().any(|name| is_list(name)) {
-                found.extend(gaps(container, &own, &links));
+            let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(&own);
+            let explain = |error: Error| format!("{error}; {}", error.hints().join("; "));
+            match lists {
+                Ok(lists) if lists.is_empty() => {}
+                Ok(lists) => found.extend(gaps(container, &lists, &links)),
+                Err(error) => found.push(explain(error)),
             }
-            found.extend(unoffered(ctx, container, &own, &links)?);
+            match offer {
+                Ok(offer) => found.extend(unoffered(ctx, container, &offer, &links)?),
+                Err(error) => found.push(explain(error)),
+            }
         }
         let name = shown(&container.name);
         warnings.extend(found.iter().map(|why| format!("container `{name}`: {why}")));
@@ -95,20 +102,13 @@ fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
     ctx.registry()?.attachments_naming(&words)
 }
 
-fn gaps(
-    container: &Labelled,
-    labels: &BTreeMap<String, String>,
-    links: &[AttachmentRecord],
-) -> Vec<String> {
-    let lists = match Lists::of_labels(labels) {
-        Ok(lists) => lists,
-        Err(error) => return vec![format!("{error}; {}", error.hints().join("; "))],
-    };
+/// The reasons why the lists of a container's labels are not in force on all of its networks.
+fn gaps(container: &Labelled, lists: &Lists, links: &[AttachmentRecord]) -> Vec<String> {
     if container.network_mode == "host" {
         return vec!["its access lists have no effect, because it uses the host's network".into()];
     }
     if container.network_mode.starts_with("container:") {
-        let differ = links.is_empty() || !links.iter().all(|link| has_all(link, &lists));
+        let differ = links.is_empty() || !links.iter().all(|link| has_all(link, lists));
         return Vec::from_iter(differ.then(|| SHARED.to_owned()));
     }
     let mut found = Vec::new();
@@ -144,13 +144,9 @@ fn gaps(
 fn unoffered(
     ctx: &Context,
     container: &Labelled,
-    labels: &BTreeMap<String, String>,
+    offer: &ServicesAndPorts,
     links: &[AttachmentRecord],
 ) -> Result<Option<String>> {
-    let offer = match ServicesAndPorts::of_labels(labels) {
-        Ok(offer) => offer,
-        Err(error) => return Ok(Some(format!("{error}; {}", error.hints().join("; ")))),
-    };
     let is_served = |name: &ServiceName| {
         links
             .iter()
@@ -163,10 +159,9 @@ fn unoffered(
     };
     if offer.services.iter().all(is_served) {
         let mut closed = offer.ports.iter().filter(|port| !is_published(port));
-        let label = ServicesAndPorts::PUBLISH;
         return Ok(closed
             .next()
-            .map(|port| format!("port {port} of its label {label} is not published")));
+            .map(|port| format!("port {port} of its label {PUBLISH} is not published")));
     }
     let mut can_serve = false;
     for name in links.iter().filter_map(|link| link.network.as_ref()) {

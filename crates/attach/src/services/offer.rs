@@ -11,6 +11,7 @@ use netpipe_base::Result;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::labels::add_ports;
 use netpipe_spec::{Attachment, NetworkSpec, Publish, ServiceName, ServicesAndPorts, TenantName};
 
 /// Another link of the same container.
@@ -131,7 +132,7 @@ pub fn add(
         request.services = own.services;
     }
     let bound = request.publish.len();
-    ServicesAndPorts::add_ports(&mut request.config.publish, &own.ports);
+    add_ports(&mut request.config.publish, &own.ports);
     // Podman binds the ports of `-p` to find out whether they are free, but it does not know those of a label.
     let mut labelled = request.publish[bound..].to_vec();
     // The attach checks a port on every host, unless the service has it already.

@@ -20,7 +20,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{
     AddressRange, AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, NetworkSpec,
-    PortVlan,
+    PortVlan, ServicesAndPorts,
 };
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::Lock;
@@ -82,7 +82,8 @@ impl Adding<'_> {
     /// Returns the record, and what came with its addresses.
     fn connect(&mut self) -> Result<(AttachmentRecord, Answer), Refused> {
         let (ctx, target) = (self.ctx, self.call.target()?);
-        let mut args = self.network.args(ctx)?;
+        let labels = labels::read(self.call, self.config)?;
+        let mut args = self.network.args(ctx, labels.lists?)?;
         let mut inside = None;
         let AddressPlan { mut given, pool } = match self.delegate {
             Some(_) => self.ask(
@@ -135,7 +136,7 @@ impl Adding<'_> {
             }));
             request.ranges = pool.ranges;
         }
-        let record = self.attach(request, &network)?;
+        let record = self.attach(request, &network, &labels.offer?)?;
         drop(lock);
         Ok((record, given))
     }
@@ -145,10 +146,11 @@ impl Adding<'_> {
         &mut self,
         mut request: Attachment,
         network: &NetworkSpec,
+        labelled: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
-        let (ctx, labelled) = (self.ctx, labels::offer(self.call, self.config)?);
+        let ctx = self.ctx;
         // No call tells whether the container gets further networks.
-        let others = offer::add(ctx, &labelled, (&mut request, network), true)?;
+        let others = offer::add(ctx, labelled, (&mut request, network), true)?;
         let record = match self.is_connected {
             true => engine_network::complete(ctx, &request)?,
             false => engine_network::connect(ctx, &request)?.record,

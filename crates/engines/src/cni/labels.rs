@@ -8,8 +8,8 @@ use super::call::Call;
 use super::config::{Config, typed};
 use netpipe_base::{Error, Result};
 use netpipe_resolve::podman_database::PodmanContainer;
-use netpipe_spec::access::labels::{IN, OUT};
-use netpipe_spec::{Lists, ServiceLabel, ServicesAndPorts};
+use netpipe_spec::labels::{IN, OUT, PUBLISH};
+use netpipe_spec::{ContainerLabels, Lists, ServiceLabel, ServicesAndPorts};
 
 /// A label as CNI's conventions have it.
 #[derive(Deserialize)]
@@ -30,7 +30,7 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]
             "NETPIPE_IN" => IN,
             "NETPIPE_OUT" => OUT,
             "NETPIPE_SERVICE" => ServiceLabel::NAME,
-            "NETPIPE_PUBLISH" => ServicesAndPorts::PUBLISH,
+            "NETPIPE_PUBLISH" => PUBLISH,
             key => key,
         };
         (key.to_owned(), value.clone())
@@ -45,28 +45,26 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]
     ])
 }
 
-/// For each label, the first source that has it decides. Containers that are no backends have `portMappings`.
-pub(super) fn offer(call: &Call, config: &Config) -> Result<ServicesAndPorts> {
-    let all: BTreeMap<_, _> = sources(call, config)?.into_iter().rev().flatten().collect();
-    match ServicesAndPorts::is_backend(&all) {
-        true => ServicesAndPorts::of_labels(&all),
-        false => Ok(ServicesAndPorts::default()),
+/// For each label, the first source that has it decides. The keys `in` and `out` come after all sources.
+pub(super) fn read(call: &Call, config: &Config) -> Result<ContainerLabels> {
+    let sources = sources(call, config)?;
+    // A mistake in an access list is an error even if another source overrides that list.
+    let lists = sources.iter().try_fold(Lists::default(), |first, source| {
+        Ok(first.or(ContainerLabels::parse(source).lists?))
+    });
+    let mut labels = ContainerLabels::parse(&sources.into_iter().rev().flatten().collect());
+    if !labels.is_backend {
+        // Such a container publishes its ports with `portMappings`.
+        labels.offer = Ok(ServicesAndPorts::default());
     }
-}
-
-/// For each direction, the first source that has a list decides. The keys `in` and `out` come after all of these.
-pub(super) fn lists(call: &Call, config: &Config) -> Result<Lists> {
-    let mut lists = Lists::default();
-    for source in &sources(call, config)? {
-        lists = lists.or(Lists::of_labels(source)?);
-    }
-    Ok(lists)
+    Ok(ContainerLabels { lists, ..labels })
 }
 
 /// Refuses lists where another plugin makes the link.
 pub(super) fn refuse_lists(call: &Call, config: &Config) -> Result<()> {
     let keys = config.keys();
-    if lists(call, config)?.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
+    let lists = read(call, config)?.lists?;
+    if lists.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
         return Ok(());
     }
     let why = "access lists cannot be enforced, because another plugin creates the link";

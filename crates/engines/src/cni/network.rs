@@ -9,7 +9,6 @@ use super::call::{Call, Refused};
 use super::config::{Config, Section, typed};
 use super::ipam::wanted;
 use super::keys::{Keys, Unnamed, interface_of};
-use super::labels;
 use super::ranges::{Ranges, first_host};
 use super::result::{Answer, Ip, Route};
 use crate::options::{NetworkOptions, set_once};
@@ -17,8 +16,8 @@ use netpipe_attach::{attach, engine_host};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LEAST_MTU_OF_IPV6, LinkArg, LinkConfig, NetworkName,
-    NetworkSpec, StaticAddress, Sysctl, shown,
+    AddressSpec, AttachArgs, Attachment, LEAST_MTU_OF_IPV6, LinkArg, LinkConfig, Lists,
+    NetworkName, NetworkSpec, StaticAddress, Sysctl, shown,
 };
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
@@ -33,7 +32,7 @@ pub struct Network<'a> {
     addresses: Vec<String>,
 }
 
-/// netpipe's own addresses for a container, before `auto` has chosen.
+/// A container's addresses before the attach: those that are known, and the pool from which `auto` chooses.
 #[derive(Default)]
 pub struct AddressPlan {
     /// The subnets with their gateways, the routes and the DNS settings.
@@ -137,10 +136,10 @@ impl<'a> Network<'a> {
         self.config.ipam.is_some() && self.config.ipam_kind().is_none()
     }
 
-    /// The arguments for the container, without addresses.
-    pub fn args(&self, ctx: &Context) -> Result<AttachArgs> {
+    /// The arguments for the container, with the access lists of its labels and without addresses.
+    pub fn args(&self, ctx: &Context, labelled: Lists) -> Result<AttachArgs> {
         let mut options = self.options.attach.clone();
-        let lists = labels::lists(self.call, self.config)?.or(options.lists());
+        let lists = labelled.or(options.lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
         // A container may be in one subnet twice, as with the reference plugins.
         options.same_subnet = true;

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use super::offer::JoiningContainer;
 use super::{Driver, records};
 use crate::one_line;
 use netpipe_attach::access;
@@ -29,13 +30,14 @@ fn guarded_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Ne
 }
 
 /// Records the lists and the names of the container in `sandbox`, which joins the network with the id `network`.
-/// Returns the container and the cookie of its namespace, if it has labels for `offer`. An error fails the start.
+/// Returns the container if it has labels for services or ports. An error fails the start.
 pub(super) fn join(
     driver: &Driver,
     ctx: &Context,
     record: &AttachmentRecord,
-    (network, sandbox): (&str, &str),
-) -> Result<Option<(Starting, u64)>> {
+    network: &str,
+    sandbox: &str,
+) -> Result<Option<JoiningContainer>> {
     let netns = Netns::open(sandbox.as_ref()).ok();
     let can_hold = guarded_network(ctx, record)?.is_some();
     let responds = driver.api_responds.load(Ordering::Relaxed);
@@ -52,15 +54,17 @@ pub(super) fn join(
             return close(ctx, record, responds, &Error::not_found(why)).map(|()| None);
         }
     };
-    let lists = Lists::of_labels(&found.labels)?;
+    let labels = &found.container.link_labels;
+    let parsed = labels.parse(|| ctx.engine(), &ctx.interrupt)?;
+    let lists = parsed.lists?;
     // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
-    let has_offer = found.container.link_labels.has_offer();
+    let has_offer = labels.has_offer();
     if lists.is_empty() && !has_offer && !can_hold && responds {
         return Ok(None);
     }
-    // The report of the start replaces these, so a container that is renamed later does not keep them.
+    // Docker's start event replaces these names, so a container that is renamed later does not keep them.
     let dns = ContainerDns {
-        names: names(ctx, &found, (record, network), responds),
+        names: names(ctx, &found, record, network, responds),
         ..ContainerDns::default()
     };
     let has_lists = !lists.is_empty();
@@ -70,7 +74,12 @@ pub(super) fn join(
         Ok(_) => {}
     }
     let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());
-    Ok(cookie.transpose()?.map(|cookie| (found, cookie)))
+    Ok(cookie.transpose()?.map(|cookie| JoiningContainer {
+        starting: found,
+        cookie,
+        offer: parsed.offer,
+        is_backend: parsed.is_backend,
+    }))
 }
 
 /// Closes the link of an unknown container until Docker reports it, unless no container has lists.
@@ -95,7 +104,8 @@ fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) 
 fn names(
     ctx: &Context,
     found: &Starting,
-    (record, network): (&AttachmentRecord, &str),
+    record: &AttachmentRecord,
+    network: &str,
     responds: bool,
 ) -> Vec<Alias> {
     let usual = record.network.as_ref().map(ToString::to_string);
@@ -137,10 +147,8 @@ pub(super) fn follow(
         return Ok(record.clone());
     };
     let name = shown(&found.name);
-    let labels = found
-        .link_labels
-        .without_images(|| ctx.engine(), &ctx.interrupt);
-    let lists = Lists::of_labels(&labels?).unwrap_or_else(|error| {
+    let labels = found.link_labels.parse(|| ctx.engine(), &ctx.interrupt)?;
+    let lists = labels.lists.unwrap_or_else(|error| {
         let why = one_line(&error);
         ctx.warn(format!(
             "all connections to and from container `{name}` are blocked: {why}"

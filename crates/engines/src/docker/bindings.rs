@@ -9,7 +9,8 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::ports::Binding;
-use netpipe_spec::{Protocol, Publish, ServicesAndPorts};
+use netpipe_spec::labels::add_ports;
+use netpipe_spec::{Protocol, Publish};
 
 /// The number of attempts when a chosen port turns out to be taken.
 const TRIES: usize = 16;
@@ -107,7 +108,7 @@ pub(super) fn publish(
         return Ok(record.clone());
     }
     let mut fixed = Publish::joined(ports.iter().filter_map(Port::fixed).collect());
-    ServicesAndPorts::add_ports(&mut fixed, &record.labelled_ports);
+    add_ports(&mut fixed, &record.labelled_ports);
     let open = Vec::from_iter(ports.iter().filter(|port| port.fixed().is_none()));
     if open.is_empty() {
         return publish::set(ctx, record, fixed);

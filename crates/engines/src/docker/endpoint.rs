@@ -230,11 +230,9 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
-    let labelled = access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
-    if let Some((found, cookie)) = &labelled {
-        offer::join(driver, ctx, &record, (found, *cookie), || {
-            delete_ended(driver, ctx)
-        })?;
+    let labelled = access::join(driver, ctx, &record, &call.network, &call.sandbox_key)?;
+    if let Some(joining) = labelled {
+        offer::join(driver, ctx, &record, joining, || delete_ended(driver, ctx))?;
         offer::make_way(driver, ctx, &record, &ifname::place(&call.sandbox_key)?)?;
     }
     let served = records::served_by(ctx, &record)?;

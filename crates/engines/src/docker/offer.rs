@@ -3,7 +3,6 @@
 //! From Docker 28 on they are known at `Join`, so a mistake fails the start, and a service is recorded before Docker
 //! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -20,10 +19,20 @@ use netpipe_plan::{DevRoute, Step, policy_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::connected::Endpoints;
 use netpipe_resolve::{Place, Starting, Wait, created};
+use netpipe_spec::labels::{PUBLISH, add_ports, in_label, is_backend};
 use netpipe_spec::{Health, NetworkSpec, Publish, RouteSpec, ServicesAndPorts, Target, shown};
 use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
+
+/// A container with labels for services or ports, as `Join` has identified it.
+pub(super) struct JoiningContainer {
+    pub starting: Starting,
+    /// The cookie of its network namespace.
+    pub cookie: u64,
+    pub offer: Result<ServicesAndPorts>,
+    pub is_backend: bool,
+}
 
 /// The other links that the container with this id has, or is getting, in the namespace with this cookie.
 fn other_links(
@@ -58,27 +67,26 @@ pub(super) fn awaits_backend(
     if !record.awaits_engine() || record.dns.is_none() || network.why_unrouted().is_none() {
         return Ok(false);
     }
-    let Some(found) =
-        Starting::in_namespace(netns).filter(|it| ServicesAndPorts::is_backend(&it.labels))
-    else {
+    let Some(found) = Starting::in_namespace(netns).filter(|it| is_backend(&it.labels)) else {
         return Ok(false);
     };
     let links = other_links(ctx, record, (&found.container.id, netns.cookie()?))?;
     Ok(gets_more(&found, &links))
 }
 
-/// Gives a link that joins the namespace with this cookie its share of the labels. An error fails the start of a
-/// backend. Other containers start without the label's ports, as they did when the label had no effect here.
+/// Gives a joining link its share of the services and ports. An error fails the start of a backend, or of a container
+/// with a port on every host. Other containers start without the label's ports.
 pub(super) fn join(
     driver: &Driver,
     ctx: &Context,
     record: &AttachmentRecord,
-    (found, cookie): (&Starting, u64),
+    joining: JoiningContainer,
     delete_ended: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let labels = &found.container.link_labels;
-    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
-    let joined = ServicesAndPorts::of_labels(&labels).and_then(|offer| {
+    let (found, cookie) = (&joining.starting, joining.cookie);
+    let is_everywhere = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
+    let is_binding = joining.is_backend || joining.offer.as_ref().is_ok_and(is_everywhere);
+    let joined = joining.offer.and_then(|offer| {
         if offer.is_empty() {
             return Ok(());
         }
@@ -111,17 +119,10 @@ pub(super) fn join(
         Ok(())
     });
     match joined {
-        Err(error) if !is_binding(&labels) => warn(ctx, &found.container.name, &error),
+        Err(error) if !is_binding => warn(ctx, &found.container.name, &error),
         joined => joined?,
     }
     Ok(())
-}
-
-/// Whether an error in these labels fails the container's start.
-fn is_binding(labels: &BTreeMap<String, String>) -> bool {
-    let is_everywhere = |offer: ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
-    ServicesAndPorts::is_backend(labels)
-        || ServicesAndPorts::of_labels(labels).is_ok_and(is_everywhere)
 }
 
 fn warn(ctx: &Context, container: &str, error: &Error) {
@@ -183,9 +184,8 @@ fn set_ports(
     }
     let mut all = record.publish.clone();
     all.retain(|port| !record.labelled_ports.contains(port));
-    ServicesAndPorts::add_ports(&mut all, ports);
-    let doing = format!("label {}", ServicesAndPorts::PUBLISH);
-    publish::set(ctx, record, all).map_err(|error| error.while_doing(&doing))?;
+    add_ports(&mut all, ports);
+    publish::set(ctx, record, all).map_err(|error| in_label(PUBLISH, error))?;
     note(ctx, record, |it| it.labelled_ports = ports.to_vec())
 }
 
@@ -327,10 +327,9 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
     if !found.link_labels.has_offer() {
         return Ok(());
     }
-    let labels = &found.link_labels;
-    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+    let labels = found.link_labels.parse(|| ctx.engine(), &ctx.interrupt)?;
     // The agent reports a mistake with the other labels that have no effect.
-    let offer = ServicesAndPorts::of_labels(&labels).unwrap_or_default();
+    let offer = labels.offer.unwrap_or_default();
     let target = Target::Container(found.name.clone());
     let _lock = ctx.lock_target(&target)?;
     for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {

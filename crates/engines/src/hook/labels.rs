@@ -11,17 +11,16 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::is_own_label;
-use netpipe_spec::access::labels::{IN, OUT};
+use netpipe_spec::labels::{IN, OUT, PUBLISH, in_label};
 use netpipe_spec::options::mistake;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkConfig, Lists, NetworkName, Publish,
-    ServiceLabel, ServicesAndPorts, StaticAddress, Target, near_miss, shown,
+    AddressSpec, AttachArgs, Attachment, ContainerLabels, LinkArg, LinkConfig, Lists, NetworkName,
+    Publish, ServiceLabel, ServicesAndPorts, StaticAddress, Target, near_miss, shown,
 };
 use netpipe_tenants::ipam::network;
 
 const ATTACH: &str = "netpipe.attach";
 const ADDRESS: &str = "netpipe.address";
-const PUBLISH: &str = ServicesAndPorts::PUBLISH;
 pub(super) const OPTIONAL: &str = "netpipe.optional";
 const DNS: &str = netpipe_dns::LABEL;
 const LABELS: [&str; 8] = [
@@ -49,7 +48,8 @@ pub(super) struct Labels<'l> {
 
 impl<'l> Labels<'l> {
     pub fn of(all: &'l BTreeMap<String, String>) -> Result<Self> {
-        let lists = Lists::of_labels(all)?;
+        let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(all);
+        let lists = lists?;
         for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
             if !LABELS.contains(&name.as_str()) {
                 let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
@@ -86,7 +86,7 @@ impl<'l> Labels<'l> {
         Ok(Self {
             lines,
             lists,
-            offer: ServicesAndPorts::of_labels(all)?,
+            offer: offer?,
             addresses: addresses.map_err(|error| in_label(ADDRESS, error))?,
         })
     }
@@ -122,7 +122,7 @@ impl<'l> Labels<'l> {
         let place = ctx.place(&target, None)?;
         let mut others = Other::of_records(ctx, &offer::connected(ctx, place.netns.cookie()?)?)?;
         let mut links = Vec::with_capacity(requests.len());
-        // The last one has the default route.
+        // The last request gets the default route, so it is preferred for the ports.
         for request in requests.iter_mut().rev() {
             let (_, network) = engine_host::network_of(ctx, request)?;
             links.push((request, network));
@@ -151,7 +151,7 @@ impl<'l> Labels<'l> {
         }
         let left = offer::left(&self.offer, &others);
         if let Some((request, _)) = links.first_mut().filter(|_| !left.services.is_empty()) {
-            // The checks of its network refuse this with the cause.
+            // No link can be a backend. The attach then fails with an error that names the reason.
             request.services = left.services;
         } else if !left.ports.is_empty() {
             let error = Error::usage("none of the container's links can publish ports").hint(
@@ -210,10 +210,6 @@ impl<'l> Labels<'l> {
             )),
         }
     }
-}
-
-fn in_label(label: &str, error: Error) -> Error {
-    error.while_doing(&format!("label {label}"))
 }
 
 /// Parses a line, which has the words of `netpipe attach` after the target. Global options, such as

@@ -24,9 +24,10 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
 use netpipe_resolve::podman_database::PodmanContainer;
-use netpipe_spec::access::labels::{IN, OUT, meant};
+use netpipe_spec::labels::{IN, OUT, meant};
 use netpipe_spec::{
-    Attachment, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target, shown,
+    Attachment, ContainerLabels, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target,
+    shown,
 };
 use netpipe_sys::boot::{self, Phase};
 use netpipe_sys::signal::Interrupt;
@@ -148,10 +149,10 @@ fn take_lists(options: &mut Map) -> Result<Lists> {
         }
         labels.insert(label, take(options, &key).unwrap_or_default());
     }
-    Lists::of_labels(&labels)
+    ContainerLabels::parse(&labels).lists
 }
 
-/// The wishes in a container's labels and annotations.
+/// The valid labels and annotations of a container.
 #[derive(Default)]
 struct Labelled {
     lists: Lists,
@@ -173,10 +174,10 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> R
         syslog::warn(&warning);
         ctx.warn(warning);
     }
-    let labels = found.link_labels()?;
+    let labels = ContainerLabels::parse(&found.link_labels()?);
     Ok(Labelled {
-        lists: Lists::of_labels(&labels)?,
-        offer: ServicesAndPorts::of_labels(&labels)?,
+        lists: labels.lists?,
+        offer: labels.offer?,
         links: found.links(),
     })
 }

@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use crate::health::Check;
 use netpipe_base::{Error, Result};
-use netpipe_spec::access::labels::{IN, OUT, is_list};
-use netpipe_spec::{Health, ServiceLabel, ServicesAndPorts, shown};
+use netpipe_spec::labels::{IN, OUT, is_backend, is_list, is_offer};
+use netpipe_spec::{Health, ServiceLabel, shown};
 use netpipe_sys::procfile;
 
 const SQLITE: &str = "db.sql";
@@ -67,7 +67,7 @@ struct Spec {
     annotations: Labels,
 }
 
-/// What Podman's database says of one container.
+/// A container as Podman's database describes it.
 #[derive(Default)]
 pub struct PodmanContainer {
     own: Option<Config>,
@@ -199,9 +199,8 @@ impl PodmanContainer {
     fn labels_of(&self, config: &Config) -> Result<Labels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        let is_backend =
-            ServicesAndPorts::is_backend(&labels) || ServicesAndPorts::is_backend(&annotations);
-        let is_meant = |name: &str| is_list(name) || is_backend && ServicesAndPorts::is_label(name);
+        let has_service = is_backend(&labels) || is_backend(&annotations);
+        let is_meant = |name: &str| is_list(name) || has_service && is_offer(name);
         labels.retain(|name, _| is_meant(name));
         annotations.retain(|name, _| is_meant(name));
         // A container of `--rootfs` has no image.
@@ -218,7 +217,7 @@ impl PodmanContainer {
             }
         }
         labels.append(&mut annotations);
-        if !ServicesAndPorts::is_backend(&labels) {
+        if !is_backend(&labels) {
             labels.retain(|name, _| is_list(name));
         }
         Ok(labels)

@@ -18,7 +18,7 @@ use crate::docker::Container;
 use crate::endpoint;
 use crate::labels::LinkLabels;
 use netpipe_base::{Context, Error, Result};
-use netpipe_spec::access::labels::is_list;
+use netpipe_spec::labels::is_list;
 use netpipe_spec::shown;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::procfile;

@@ -6,7 +6,6 @@ mod correct;
 mod extend;
 mod inbound;
 mod judge;
-pub mod labels;
 mod lists;
 mod names;
 mod outbound;
@@ -33,7 +32,7 @@ pub const MOST_ENTRIES: usize = 64;
 const LONGEST: usize = 4096;
 
 /// The most bytes of a corrected list that a hint repeats.
-const LONGEST_HINT: usize = 1024;
+pub(crate) const LONGEST_HINT: usize = 1024;
 
 /// The entries of a list in either direction.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,0 +1,244 @@
+//! The labels that every engine supports: `netpipe.in`, `netpipe.out`, `netpipe.service` and `netpipe.publish`.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use strsim::osa_distance;
+
+use crate::access::LONGEST_HINT;
+use crate::{Lists, Publish, ServiceLabel, ServiceName, shown};
+use netpipe_base::{Error, Result};
+
+pub const IN: &str = "netpipe.in";
+pub const OUT: &str = "netpipe.out";
+pub const PUBLISH: &str = "netpipe.publish";
+
+/// `docker compose run` sets this label to `True`, beside all labels of the Compose service.
+pub const ONE_OFF: &str = "com.docker.compose.oneoff";
+
+/// A container's parsed labels. The two parts fail separately, because a mistake in the access lists must never leave
+/// the container open, while some mistakes in its services and ports are only warnings.
+#[derive(Debug)]
+pub struct ContainerLabels {
+    pub lists: Result<Lists>,
+    pub offer: Result<ServicesAndPorts>,
+    /// Whether the labels are meant to make the container a backend, even if `offer` is an error.
+    pub is_backend: bool,
+}
+
+impl ContainerLabels {
+    pub fn parse(all: &BTreeMap<String, String>) -> Self {
+        Self {
+            lists: lists(all),
+            offer: offer(all),
+            is_backend: is_backend(all),
+        }
+    }
+}
+
+/// The services that a container is a backend of, and the ports that it publishes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServicesAndPorts {
+    pub services: Vec<ServiceName>,
+    pub ports: Vec<Publish>,
+}
+
+impl ServicesAndPorts {
+    pub fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.ports.is_empty()
+    }
+}
+
+/// The words that people write in place of `in` and `out`. Those of three letters or more also count with
+/// one letter wrong.
+const MISTAKES: [(&str, &str); 2] = [
+    (IN, "in i im ni ingress inbound incoming input allow from"),
+    (OUT, "out o to egress outbound outgoing output"),
+];
+
+/// The label that a name is, or is a mistake for. Other labels may belong to the user's own tools, so they do
+/// not fail a start.
+pub fn meant(name: &str) -> Option<&'static str> {
+    const OWN: &str = "netpipe";
+    let lower: String = name.chars().take(64).collect::<String>().to_lowercase();
+    let lower = lower.replace(OWN, ".netpipe.");
+    let words = lower.split(|c: char| !c.is_alphabetic());
+    let mut words = words.filter(|word| !word.is_empty());
+    // As in `io.netpipe.in` and `netpipe.access.in`, one other word may stand before each part.
+    let mut start = words.by_ref().take(2);
+    start.find(|word| osa_distance(word, OWN) < 2)?;
+    words.take(2).find_map(|word| {
+        let is_near = |known: &str| osa_distance(word, known) <= usize::from(known.len() > 2);
+        let is_doubled = matches!(word, "inn" | "iin" | "ins");
+        let mut all = MISTAKES.into_iter();
+        let found = all.find(|(_, known)| known.split(' ').any(is_near));
+        found.map(|(label, _)| label).or(is_doubled.then_some(IN))
+    })
+}
+
+/// Whether a label gives an access list, or was meant to.
+pub fn is_list(name: &str) -> bool {
+    meant(name).is_some()
+}
+
+/// Whether a label gives services or published ports.
+pub fn is_offer(name: &str) -> bool {
+    name == ServiceLabel::NAME || name == PUBLISH
+}
+
+/// Whether a label is meant to make its container a backend. The form `NAME:PORT` is not.
+pub fn names_service(name: &str, value: &str) -> bool {
+    let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
+    name == ServiceLabel::NAME && value.split(',').any(is_name)
+}
+
+/// Whether one of these labels is meant to make its container a backend.
+pub fn is_backend(all: &BTreeMap<String, String>) -> bool {
+    all.iter().any(|(name, value)| names_service(name, value))
+}
+
+/// Adds a label's ports to those that the engine publishes, which take precedence. A port on every host is
+/// never left out, so a clash with it is refused later.
+pub fn add_ports(all: &mut Vec<Publish>, labelled: &[Publish]) {
+    for port in labelled {
+        let is_free = all.iter().all(|other| other.clash(port).is_none());
+        if is_free || port.fabric && !all.contains(port) {
+            all.push(*port);
+        }
+    }
+}
+
+/// Puts the name of a label before an error about its value.
+pub fn in_label(label: &str, error: Error) -> Error {
+    error.while_doing(&format!("label {label}"))
+}
+
+/// A mistyped label is an error, because it would leave the container open.
+fn lists(all: &BTreeMap<String, String>) -> Result<Lists> {
+    for (name, value) in all {
+        if let Some(label) = meant(name).filter(|label| *label != name) {
+            return Err(mistyped(name, value, label));
+        }
+    }
+    Ok(Lists {
+        inbound: read(all, IN)?,
+        outbound: read(all, OUT)?,
+    })
+}
+
+/// A container of `docker compose run` is no backend, and does not get the ports of its service.
+fn offer(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
+    let ServiceLabel { services, .. } = read(all, ServiceLabel::NAME)?.unwrap_or_default();
+    if !services.is_empty() && all.get(ONE_OFF).is_some_and(|it| it == "True") {
+        return Ok(ServicesAndPorts::default());
+    }
+    let text = all.get(PUBLISH).map_or("", String::as_str);
+    let words = text.split(',').flat_map(str::split_whitespace);
+    let ports: Result<Vec<Publish>> = words.map(str::parse).collect();
+    let ports = ports.and_then(|all| Publish::check_all(&all).map(|()| all));
+    let ports = ports.map_err(|error| in_label(PUBLISH, error))?;
+    Ok(ServicesAndPorts { services, ports })
+}
+
+fn read<T: FromStr<Err = Error>>(all: &BTreeMap<String, String>, label: &str) -> Result<Option<T>> {
+    let value = all.get(label).map(|text| text.parse()).transpose();
+    value.map_err(|error| in_label(label, error))
+}
+
+fn mistyped(name: &str, value: &str, label: &str) -> Error {
+    let corrected = lists(&BTreeMap::from([(label.to_owned(), value.to_owned())]));
+    let Lists { inbound, outbound } = corrected.unwrap_or_default();
+    let list = inbound.map(|list| list.to_string());
+    let list = list.or(outbound.map(|list| list.to_string()));
+    let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
+    let error = error.hint(format!("did you mean `{label}`?"));
+    match list.filter(|list| list.len() <= LONGEST_HINT) {
+        Some(list) => error.hint(format!("write `{label}={list}`")),
+        None => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mistakes_are_told_from_other_labels() {
+        let inbound = "netpipe.in|netpipe.inn|netpipe.In|NETPIPE_IN|netpipe-in|netpipein|netpipe.ingres|\
+                       netpip.in|io.netpipe.in|netpipe.in.1|netpipe.access.in|netpipe.in: 80 from any";
+        let outbound = "netpipe.out|netpipe.otu|netpipe.ou|netpipe.egress|netpipe/out| netpipe.out";
+        let others = "netpipe|netpipe.attach|netpipe.address|netpipe.publish|netpipe.optional|netpipe.dns|\
+                      netpipe.service|netpipe.id|netpipe.test|netpipe-test|in|traefik.ingress|in.netpipe";
+        for (names, label) in [(inbound, Some(IN)), (outbound, Some(OUT)), (others, None)] {
+            for name in names.split('|') {
+                assert_eq!(meant(name), label, "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_error_has_the_corrected_line() {
+        for (name, value, hint) in [
+            ("netpipe.inn", "80 from api", "`netpipe.in=80 from api`"),
+            ("netpipe.egress", "", "`netpipe.out`"),
+            ("netpipe.in", "api:80", "`80 from api`"),
+        ] {
+            let error = lists(&[(name.into(), value.into())].into()).unwrap_err();
+            assert!(error.to_string().contains(name), "{error}");
+            assert!(error.hints().concat().contains(hint), "{:?}", error.hints());
+        }
+    }
+
+    fn labels(text: &str) -> BTreeMap<String, String> {
+        let all = text.split('|').filter_map(|label| label.split_once('='));
+        all.map(|(key, value)| (key.into(), value.into())).collect()
+    }
+
+    #[test]
+    fn only_a_name_without_a_port_makes_a_backend() {
+        for (value, is_backend) in [
+            ("api", true),
+            ("a:80, b", true),
+            ("a:80", false),
+            ("", false),
+        ] {
+            let all = labels(&format!("netpipe.service={value}"));
+            assert_eq!(
+                ContainerLabels::parse(&all).is_backend,
+                is_backend,
+                "{value}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_one_off_container_offers_nothing() {
+        let text = "netpipe.service=api|netpipe.publish=fabric:443:8000, 53:53/udp|com.docker.compose.oneoff=";
+        let offer = ContainerLabels::parse(&labels(&format!("{text}False")))
+            .offer
+            .unwrap();
+        assert_eq!((offer.services.len(), offer.ports.len()), (1, 2));
+        let one_off = ContainerLabels::parse(&labels(&format!("{text}True"))).offer;
+        assert!(one_off.unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_engines_ports_take_precedence_over_plain_ones() {
+        let ports = |text: &str| -> Vec<Publish> {
+            text.split(' ').map(|one| one.parse().unwrap()).collect()
+        };
+        let mut all = ports("80:80 443:443");
+        add_ports(&mut all, &ports("80:81 82:82 fabric:443:8000"));
+        assert_eq!(all, ports("80:80 443:443 82:82 fabric:443:8000"));
+    }
+
+    #[test]
+    fn a_mistake_in_one_part_leaves_the_other() {
+        let parsed = ContainerLabels::parse(&labels("netpipe.in=none|netpipe.service=a b"));
+        assert!(parsed.lists.unwrap().inbound.is_some());
+        assert!(parsed.offer.is_err() && parsed.is_backend);
+        let parsed = ContainerLabels::parse(&labels("netpipe.inn=none|netpipe.publish=80:80"));
+        assert!(parsed.lists.is_err());
+        assert_eq!(parsed.offer.unwrap().ports.len(), 1);
+    }
+}
