@@ -56,7 +56,8 @@ pub fn run(
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let (retries, warnings) = (inbox.clone(), reporter.clone());
     let plugin = server::start(
-        (options, &settings),
+        options,
+        &settings,
         docker_plugin,
         move |cleanup| match cleanup {
             // Docker's list still shows the address while Docker releases it.

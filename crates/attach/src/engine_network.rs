@@ -302,7 +302,8 @@ pub struct Listed {
 /// that is not listed was removed on purpose.
 pub fn verify(
     ctx: &Context,
-    (target, ifname): (&Target, &IfName),
+    target: &Target,
+    ifname: &IfName,
     listed: Option<&Listed>,
 ) -> Result<()> {
     let checked = check::show(ctx, target, Some(ifname))?.into_iter();

@@ -12,8 +12,10 @@ use netpipe_tenants::{Part, Scope, lookup, mesh, services};
 
 /// Whether two attachments may both have a port of the host: they are backends of one service, and publish it alike.
 pub fn may_share(
-    (one, service): (&Publish, Option<&ServiceId>),
-    (other, its_service): (&Publish, Option<&ServiceId>),
+    one: &Publish,
+    service: Option<&ServiceId>,
+    other: &Publish,
+    its_service: Option<&ServiceId>,
 ) -> bool {
     service.is_some()
         && service == its_service
@@ -65,7 +67,7 @@ pub fn refuse_elsewhere(
             each.map(move |one| (*one, other))
         }) {
             let matters =
-                (one.fabric || other.fabric) && !may_share((one, service), (other, its.as_ref()));
+                (one.fabric || other.fabric) && !may_share(one, service, other, its.as_ref());
             if let Some(port) = one.clash(other).filter(|_| matters) {
                 return Err(port_claims::taken((one.protocol, port), record));
             }
@@ -188,7 +190,7 @@ mod tests {
             ("80:80 -", "80:80 -", false),
         ] {
             let (left, right) = (side(one), side(other));
-            let found = may_share((&left.0, left.1.as_ref()), (&right.0, right.1.as_ref()));
+            let found = may_share(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
             assert_eq!(found, shares, "{one} and {other}");
         }
     }

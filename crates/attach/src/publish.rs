@@ -73,7 +73,8 @@ fn keep_families(ctx: &Context, ports: &mut Vec<Publish>, own: &[IpNetwork]) {
 /// first that can gets them.
 pub fn left_for(
     ctx: &Context,
-    (target, ifname): (&Target, &IfName),
+    target: &Target,
+    ifname: &IfName,
     network: &NetworkSpec,
     mut ports: Vec<Publish>,
 ) -> Result<Vec<Publish>> {
@@ -129,7 +130,7 @@ pub(super) fn rival<'r>(
             .iter()
             .filter(may_clash)
             .flat_map(|one| record.publish.iter().map(move |other| (one, other)))
-            .filter(|&(one, other)| !may_share((one, service), (other, its.as_ref())));
+            .filter(|&(one, other)| !may_share(one, service, other, its.as_ref()));
         pairs.find_map(|(one, other)| Some((record, one.clash(other)?, one.protocol)))
     })
 }
@@ -147,13 +148,14 @@ pub fn refuse_taken(
     ports: &[Publish],
     had: &[Publish],
 ) -> Result<()> {
-    refuse_new(ctx, (owner, None), ports, had)
+    refuse_new(ctx, owner, None, ports, had)
 }
 
 /// The same for an attachment that may be a backend.
 fn refuse_new(
     ctx: &Context,
-    (owner, service): (&Owner, Option<&ServiceId>),
+    owner: &Owner,
+    service: Option<&ServiceId>,
     ports: &[Publish],
     had: &[Publish],
 ) -> Result<()> {
@@ -260,7 +262,7 @@ pub(super) fn admit(
     // With another service, it shares its ports with other attachments.
     let known = known.filter(|one| one.sharer() == service);
     let had = known.map_or(&[][..], |one| &one.publish);
-    refuse_new(ctx, (&record.owner, service.as_ref()), &record.publish, had)?;
+    refuse_new(ctx, &record.owner, service.as_ref(), &record.publish, had)?;
     if let Some(name) = &record.network {
         firewall::warn(ctx, |survey| {
             netpipe_tenants::firewall::ports(
@@ -298,7 +300,7 @@ pub fn foresee(ctx: &Context, request: &netpipe_spec::Attachment) -> Result<()> 
     }
     // The interface may have no name yet, and no attachment has this one.
     let nobody = ctx.owner(&target, &netpipe_plan::router::names::loopback());
-    refuse_new(ctx, (&nobody, service.as_ref()), &ports, &[])
+    refuse_new(ctx, &nobody, service.as_ref(), &ports, &[])
 }
 
 /// The service that a request's ports will belong to. A request that names none keeps that of its record.

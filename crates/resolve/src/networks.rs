@@ -228,7 +228,8 @@ impl Engine {
     /// Has Docker create a network that leads to the registered one of the same name.
     pub fn create_network(
         &mut self,
-        (name, spec): (&NetworkName, &NetworkSpec),
+        name: &NetworkName,
+        spec: &NetworkSpec,
         labels: &[(&str, &str)],
         interrupt: &Interrupt,
     ) -> Result<()> {

@@ -86,7 +86,8 @@ impl Nic {
         for (id, protocol) in ids {
             let on = self.parent_name()?;
             let found = below.as_ref().and_then(|below| {
-                let is_meant = |link: &&Link| is_vlan_of(link, below.index, (*id, *protocol));
+                let is_on = |link: &Link| link.peer == Some(below.index) && !link.peer_elsewhere;
+                let is_meant = |link: &&Link| is_on(link) && link.vlan == Some((*id, *protocol));
                 links.iter().find(is_meant).cloned()
             });
             let name = match &found {
@@ -111,10 +112,6 @@ impl Nic {
         }
         Ok(())
     }
-}
-
-fn is_vlan_of(link: &Link, parent: u32, what: (VlanId, VlanProtocol)) -> bool {
-    link.peer == Some(parent) && !link.peer_elsewhere && link.vlan == Some(what)
 }
 
 /// The name of a VLAN of a NIC that netpipe makes: `eth0.10`, cut with a hash if that is

@@ -92,7 +92,8 @@ fn read<T: TryFrom<u64>>(
     text: &str,
     units: &[(&str, u64)],
     bounds: impl RangeBounds<u64>,
-    (what, hint): (&str, &str),
+    what: &str,
+    hint: &str,
 ) -> Result<T> {
     let number = measure(text, units).filter(|number| bounds.contains(number));
     let number = number.and_then(|number| number.try_into().ok());
@@ -148,7 +149,7 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write bytes, as 1600, or 32kb or 1mb; less than 4gb";
-        read(text, &SIZES, 1.., ("a size", hint)).map(Self)
+        read(text, &SIZES, 1.., "a size", hint).map(Self)
     }
 }
 
@@ -164,7 +165,7 @@ impl FromStr for Time {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write 1.5s, 100ms or 200us; up to 3600s";
-        read(text, &TIMES, 1..=3_600_000_000_000, ("a time", hint)).map(Self)
+        read(text, &TIMES, 1..=3_600_000_000_000, "a time", hint).map(Self)
     }
 }
 
@@ -194,7 +195,7 @@ impl FromStr for Percent {
 
     fn from_str(text: &str) -> Result<Self> {
         let hint = "write 1% or 0.1%; from 0.000001% to 100%; leave the option out for 0%";
-        read(text, &[("%", 1_000_000)], 1..=ALL, ("a percentage", hint)).map(Self)
+        read(text, &[("%", 1_000_000)], 1..=ALL, "a percentage", hint).map(Self)
     }
 }
 

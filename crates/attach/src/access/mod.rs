@@ -83,7 +83,7 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Str
     let (mut warnings, none) = (Vec::new(), BTreeSet::new());
     for (subject, tenant, list) in lists {
         let names = names.get(tenant).unwrap_or(&none);
-        let found = unknown(list, (tenant, names), &networks).into_iter();
+        let found = unknown(list, tenant, names, &networks).into_iter();
         warnings.extend(found.map(|what| format!("the list `in` of {subject} names {what}")));
     }
     Ok(warnings)
@@ -91,7 +91,8 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Str
 
 fn unknown(
     list: &InList,
-    (tenant, names): (&TenantName, &BTreeSet<String>),
+    tenant: &TenantName,
+    names: &BTreeSet<String>,
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Vec<String> {
     let networks = networks.iter();

@@ -82,7 +82,7 @@ pub fn wanted_addresses(
     if let Some(name) = network.filter(|_| missing.auto) {
         // The replaced attachment's addresses may be reused.
         let own = record.replaces.as_ref().map(|_| &record.owner);
-        addresses.extend(choose(ctx, site, request, &wanted, (name, own))?);
+        addresses.extend(choose(ctx, site, request, &wanted, name, own)?);
     }
     let replaced = record
         .replaces
@@ -122,7 +122,8 @@ fn choose(
     site: &mut Site<'_>,
     request: &Attachment,
     wanted: &Wanted<'_>,
-    (name, own): (&NetworkName, Option<&Owner>),
+    name: &NetworkName,
+    own: Option<&Owner>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let spec = wanted.networks.iter().find(|(known, _)| known == name);

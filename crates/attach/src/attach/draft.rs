@@ -32,7 +32,8 @@ use netpipe_tenants::{access, services};
 /// A new attachment's interface name: the requested one, or the first free one.
 pub fn ifname(
     request: &Attachment,
-    (place, inside): (&Place, &Inside),
+    place: &Place,
+    inside: &Inside,
     records: &[AttachmentRecord],
     veths: &[(IfName, Owner)],
 ) -> IfName {
@@ -65,7 +66,7 @@ fn owner(
     request: &Attachment,
     records: &[AttachmentRecord],
 ) -> Result<Owner> {
-    let ifname = ifname(request, (site.place, &site.inside), records, &site.veths);
+    let ifname = ifname(request, site.place, &site.inside, records, &site.veths);
     let owner = ctx.owner(&site.place.target, &ifname);
     refuse_far_end(site, &owner)?;
     refuse_taken(site, &ifname)?;
@@ -86,7 +87,7 @@ impl Draft {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
         let owner = owner(ctx, site, request, records)?;
         let on_nic = check_link(request, &attach_point)?;
-        let home = home(ctx, site, request, (&attach_point, &owner))?;
+        let home = home(ctx, site, request, &attach_point, &owner)?;
         let peer = request
             .peer
             .as_ref()
@@ -94,8 +95,10 @@ impl Draft {
         let (cookie, peer) = (site.inside.cookie, peer.transpose()?);
         let record = record(
             request,
-            (owner, cookie),
-            (&attach_point, on_nic),
+            owner,
+            cookie,
+            &attach_point,
+            on_nic,
             peer,
             &common.networks,
         )?;
@@ -126,7 +129,7 @@ impl Draft {
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());
         if record.is_host() {
-            named.map_or(Ok(()), member::check_network)?;
+            named.map_or(Ok(()), |(name, spec)| member::check_network(name, spec))?;
             member::refuse_second(&record, records)?;
         }
         access::admit::admit(ctx, &record.lists(), named)?;
@@ -242,9 +245,15 @@ impl Draft {
         check_parts(&self.record)?;
         policy_step::refuse_clash(&self.record, &site.inside)?;
         let defaults = default_routes::recorded(&self.record);
-        let attach_point = (&self.attach_point, self.rules.as_slice());
         let far = site.far.as_ref().map(Far::end);
-        let steps = steps::steps(&self.record, &defaults, attach_point, &site.inside, far)?;
+        let steps = steps::steps(
+            &self.record,
+            &defaults,
+            &self.attach_point,
+            &self.rules,
+            &site.inside,
+            far,
+        )?;
         self.record.saved = displaced::by_steps(&self.record, &steps);
         if let Some(peer) = &mut self.record.peer {
             peer.saved = displaced::at_far_end(peer, &steps);
@@ -288,8 +297,10 @@ pub struct Planned {
 /// The part of a record that needs no further look at the host, the target or the store.
 pub(super) fn record(
     request: &Attachment,
-    (owner, netns_cookie): (Owner, u64),
-    (attach_point, on_nic): (&AttachPoint, Option<OnNic>),
+    owner: Owner,
+    netns_cookie: u64,
+    attach_point: &AttachPoint,
+    on_nic: Option<OnNic>,
     peer: Option<PeerEnd>,
     networks: &Networks,
 ) -> Result<AttachmentRecord> {
@@ -437,7 +448,8 @@ fn home(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
-    (attach_point, owner): (&AttachPoint, &Owner),
+    attach_point: &AttachPoint,
+    owner: &Owner,
 ) -> Result<Option<Home>> {
     let AttachPoint::Nic(LinkKind::Phys, link) = attach_point else {
         return Ok(None);

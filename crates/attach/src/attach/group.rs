@@ -65,10 +65,10 @@ fn attempt(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>>
     }
     let records = jobs.iter().map(|job| recover::target(ctx, &job.place));
     let records: Vec<_> = records.collect::<Result<_>>().ok()?;
-    let sites = jobs.iter().zip(&records).map(|(job, records)| {
-        let place = (&job.place, None);
-        open(ctx, place, &job.requests, records)
-    });
+    let sites = jobs
+        .iter()
+        .zip(&records)
+        .map(|(job, records)| open(ctx, &job.place, None, &job.requests, records));
     let mut sites: Vec<_> = sites.collect::<Result<_>>().ok()?;
     let new = sites.iter_mut().zip(jobs).zip(&records);
     let new = new.map(|((site, job), records)| New {
@@ -91,8 +91,12 @@ fn attempt(ctx: &Context, jobs: &[Job<'_>]) -> Option<Vec<Result<Vec<Outcome>>>>
     Some(named.collect())
 }
 
-/// The replaced attachment: its state before, and its current record.
-pub type Replaced<'a> = (&'a AttachmentRecord, &'a AttachmentRecord);
+/// The record of a replaced attachment, before and after its link was taken down.
+#[derive(Clone, Copy)]
+pub struct ReplacedRecord<'a> {
+    pub before: &'a AttachmentRecord,
+    pub leaving: &'a AttachmentRecord,
+}
 
 /// The new attachments of an open, locked target.
 pub struct New<'n, 'p> {
@@ -100,7 +104,7 @@ pub struct New<'n, 'p> {
     pub requests: &'n [&'n Attachment],
     /// The existing records of the target.
     pub records: &'n [AttachmentRecord],
-    pub replaced: Option<Replaced<'n>>,
+    pub replaced: Option<ReplacedRecord<'n>>,
 }
 
 /// Creates new attachments. Returns each target's outcome, or [`Taken`] if an address was taken.
@@ -144,7 +148,7 @@ fn run(
     locks: Vec<Lock>,
 ) -> Result<Result<Vec<Result<Vec<Outcome>>>, Taken>> {
     let works = all.into_iter().zip(&plans).map(|(new, plan)| {
-        let leaving = new.replaced.map(|(_, leaving)| leaving);
+        let leaving = new.replaced.map(|replaced| replaced.leaving);
         let reserve = |record| Reservation::new(record, leaving);
         Work {
             site: new.site,
@@ -224,13 +228,14 @@ impl New<'_, '_> {
                 return Err(not_together());
             }
             let mut draft = Draft::new(ctx, site, request, &known, segment, common)?;
-            draft.record.replaces = self.replaced.map(|(before, _)| Box::new(before.clone()));
+            let before = self.replaced.map(|replaced| replaced.before);
+            draft.record.replaces = before.cloned().map(Box::new);
             let (boot_id, cookie) = (&draft.record.boot_id, draft.record.netns_cookie);
-            let earlier = self.replaced.filter(|(it, _)| it.is_of(boot_id, cookie));
-            if let Some(health) = earlier.and_then(|(before, _)| before.health()) {
+            let earlier = before.filter(|it| it.is_of(boot_id, cookie));
+            if let Some(health) = earlier.and_then(AttachmentRecord::health) {
                 draft.record.set_health(health);
             }
-            let was_held = self.replaced.is_some_and(|(before, _)| before.leasing.held);
+            let was_held = before.is_some_and(|before| before.leasing.held);
             // When an engine connects a container, no foreground process could renew the leases.
             let is_held = was_held || ctx.origin.network().is_some();
             draft.record.leasing.held |= is_held && !draft.record.leasing.asks.is_empty();

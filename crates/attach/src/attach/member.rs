@@ -84,7 +84,7 @@ fn unfit(config: &LinkConfig) -> Result<Option<String>> {
 }
 
 /// Refuses a network in which neighbours would reach the host past the router, and so past its list.
-pub(super) fn check_network((name, spec): (&NetworkName, &NetworkSpec)) -> Result<()> {
+pub(super) fn check_network(name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     if !spec.layer2 {
         return Ok(());
     }

@@ -31,7 +31,7 @@ use crate::services::{backend, offer};
 use crate::{access, dhcp};
 use compare::{Difference, conflict, counterpart};
 use extend::extension;
-use group::{New, Replaced};
+use group::{New, ReplacedRecord};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
@@ -161,7 +161,7 @@ fn plug(
             })?;
         }
         if difference.conflicts.is_empty() {
-            return in_place(ctx, &mut site, request, (record, records), difference);
+            return in_place(ctx, &mut site, request, record, records, difference);
         }
         remove::recall_if_away(ctx, &mut site, request)?;
         match request.replace {
@@ -214,7 +214,7 @@ fn in_target(
             let revived = bridge_upkeep::revive(ctx, link)?;
             netpipe_tenants::converge(ctx, Scope::ForRequest(request))?;
             recover::free_ports(ctx, &place.target, request)?;
-            let site = open(ctx, (&place, far), &[request], &records);
+            let site = open(ctx, &place, far, &[request], &records);
             let done = site.and_then(|site| work(site, request, &records));
             done.map_err(|error| mended(error, revived, &format!("the bridge `{link}`")))
         },
@@ -259,7 +259,7 @@ fn fresh(
     site: &mut Site<'_>,
     request: &Attachment,
     records: &[AttachmentRecord],
-    replaced: Option<Replaced<'_>>,
+    replaced: Option<ReplacedRecord<'_>>,
 ) -> Result<Outcome> {
     until_free(ctx, site, request, |site| {
         let new = New {
@@ -320,11 +320,12 @@ fn in_place(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
-    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
     mut difference: Difference,
 ) -> Result<Outcome> {
     if !difference.is_update() {
-        return extend_or_keep(ctx, site, request, (record, records), &difference);
+        return extend_or_keep(ctx, site, request, record, records, &difference);
     }
     let (lists, services) = (difference.lists.take(), difference.services.take());
     let (network, names) = (
@@ -346,7 +347,7 @@ fn in_place(
             false => one.clone(),
         };
         let records = Vec::from_iter(records.iter().map(current));
-        extend_or_keep(ctx, site, request, (&updated, &records), &difference)
+        extend_or_keep(ctx, site, request, &updated, &records, &difference)
     };
     match update() {
         Ok(outcome) if outcome.change == Change::Unchanged => Ok(Outcome {
@@ -376,7 +377,8 @@ fn extend_or_keep(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
-    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
     difference: &Difference,
 ) -> Result<Outcome> {
     let told = told(ctx, site, request, record)?;
@@ -450,8 +452,12 @@ fn replace(
     let replaced = room.and_then(|leaving| {
         let mut others = ctx.registry()?.of_target(&place.target)?;
         others.retain(|other| other.owner != record.owner);
-        let mut again = open(ctx, (place, far), &[request], &others)?;
-        fresh(ctx, &mut again, request, &others, Some((record, &leaving)))
+        let mut again = open(ctx, place, far, &[request], &others)?;
+        let replaced = ReplacedRecord {
+            before: record,
+            leaving: &leaving,
+        };
+        fresh(ctx, &mut again, request, &others, Some(replaced))
     });
     match replaced {
         Ok(outcome) => {

@@ -17,7 +17,8 @@ use netpipe_spec::{Attachment, IfName};
 /// end in it from the store.
 pub fn open<'a>(
     ctx: &Context,
-    (place, far): (&'a Place, Option<Place>),
+    place: &'a Place,
+    far: Option<Place>,
     requests: &[&Attachment],
     records: &[AttachmentRecord],
 ) -> Result<Site<'a>> {
@@ -42,7 +43,7 @@ pub fn open_among<'a>(
     let site = Site::open(ctx, place, |inside| {
         let keys = requests
             .iter()
-            .flat_map(|request| settings(request, (place, inside), records, &veths));
+            .flat_map(|request| settings(request, place, inside, records, &veths));
         // Deduplicate, since each costs a read from the kernel.
         BTreeSet::from_iter(keys).into_iter().collect()
     })?;
@@ -53,7 +54,8 @@ pub fn open_among<'a>(
 /// one.
 fn settings(
     request: &Attachment,
-    (place, inside): (&Place, &Inside),
+    place: &Place,
+    inside: &Inside,
     records: &[AttachmentRecord],
     veths: &[(IfName, Owner)],
 ) -> Vec<String> {
@@ -67,7 +69,7 @@ fn settings(
         addressing::settings(dev, families, &request.sysctls, inside, is_there)
     };
     let Some((record, _)) = counterpart(request, records) else {
-        let dev = ifname(request, (place, inside), records, veths);
+        let dev = ifname(request, place, inside, records, veths);
         return of(&dev, inside.link(&dev).is_some());
     };
     let dev = &record.owner.ifname;

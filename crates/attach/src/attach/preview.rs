@@ -24,12 +24,7 @@ use netpipe_tenants::services;
 
 /// The steps an attach would run, as commands. Nothing is changed or reserved.
 pub fn dry_run(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Result<Vec<String>> {
-    preview(
-        ctx,
-        request,
-        wait,
-        (false, Common::read(ctx, Links::new())?),
-    )
+    preview(ctx, request, wait, false, Common::read(ctx, Links::new())?)
 }
 
 /// Like [`dry_run`], among these networks and links; with `anew`, an existing attachment is recreated.
@@ -37,12 +32,13 @@ pub fn preview(
     ctx: &Context,
     request: &Attachment,
     wait: Option<Duration>,
-    (anew, mut common): (bool, Common),
+    anew: bool,
+    mut common: Common,
 ) -> Result<Vec<String>> {
     let (place, far) = veth::places(ctx, request, wait)?;
     let request = &veth::canonical(request, far.as_ref());
     let records = ctx.registry()?.of_target(&place.target)?;
-    let mut site = open(ctx, (&place, far), &[request], &records)?;
+    let mut site = open(ctx, &place, far, &[request], &records)?;
     let steps = match counterpart(request, &records) {
         Some((record, difference)) if difference.conflicts.is_empty() && !anew => {
             if let Some(lists) = &difference.lists {
@@ -69,7 +65,7 @@ pub fn preview(
                 true => Cow::Borrowed(request),
                 false => Cow::Owned(in_place_of(request, record)),
             };
-            replacement(ctx, &mut site, &mut common, &wanted, (record, &records))?
+            replacement(ctx, &mut site, &mut common, &wanted, record, &records)?
         }
         None => {
             let segment = common.segment(ctx, &mut site.host, request)?;
@@ -108,7 +104,8 @@ fn replacement(
     site: &mut Site<'_>,
     common: &mut Common,
     wanted: &Attachment,
-    (record, records): (&AttachmentRecord, &[AttachmentRecord]),
+    record: &AttachmentRecord,
+    records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
     let mut steps = taking_down(ctx, site, record, wanted)?;
     site.inside.forget(&record.owner.ifname);

@@ -18,31 +18,47 @@ type Network<'n> = Option<(&'n NetworkName, &'n NetworkSpec)>;
 
 /// Whether an attachment is on the link where a served network has its gateway.
 pub fn is_member(record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
-    spec.is_served() && is_there((record.kind, &record.link, record.access_vlan()), spec)
+    spec.is_served() && HostSideLink::of(record).has_gateway_of(spec)
 }
 
-fn is_there((kind, link, vlan): (LinkKind, &IfName, Option<VlanId>), spec: &NetworkSpec) -> bool {
-    match &spec.bridge {
-        None => kind == LinkKind::Routed,
-        Some(bridge) => kind.has_host_end() && link == bridge && vlan == spec.vlan,
+/// The link on the host that an attachment is plugged into.
+struct HostSideLink<'a> {
+    kind: LinkKind,
+    name: &'a IfName,
+    vlan: Option<VlanId>,
+}
+
+impl<'a> HostSideLink<'a> {
+    fn of(record: &'a AttachmentRecord) -> Self {
+        let (kind, name, vlan) = (record.kind, &record.link, record.access_vlan());
+        Self { kind, name, vlan }
+    }
+
+    fn has_gateway_of(&self, spec: &NetworkSpec) -> bool {
+        match &spec.bridge {
+            None => self.kind == LinkKind::Routed,
+            Some(bridge) => {
+                self.kind.has_host_end() && self.name == bridge && self.vlan == spec.vlan
+            }
+        }
     }
 }
 
 /// Refuses a link that does not lead to the network's gateway, and a lease where no server can answer.
 fn check_link(
-    link: (LinkKind, &IfName, Option<VlanId>),
+    link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
     network: Network<'_>,
 ) -> Result<()> {
     let Some((name, spec)) = network.filter(|(_, spec)| spec.is_served()) else {
-        return match link.0 {
+        return match link.kind {
             LinkKind::Routed => {
                 Err(Error::usage("a routed link needs its network").hint("leave --no-register out"))
             }
             _ => Ok(()),
         };
     };
-    if !is_there(link, spec) {
+    if !link.has_gateway_of(spec) {
         return Err(Error::conflict(format!(
             "the addresses would be of network `{name}`, whose gateway is not on this link"
         ))
@@ -61,9 +77,9 @@ fn check_link(
 
 /// Makes a record a member of its network, before it has addresses.
 pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result<()> {
-    let link = (record.kind, &record.link, record.access_vlan());
+    let link = HostSideLink::of(record);
     let network = record.network.as_ref().zip(spec);
-    check_link(link, record.leasing.asks.first().copied(), network)?;
+    check_link(&link, record.leasing.asks.first().copied(), network)?;
     if record.kind == LinkKind::Routed {
         record.router_port = Some(names::host_ifname(&record.owner, record.netns_cookie)?);
     }
@@ -75,7 +91,8 @@ pub fn join(record: &mut AttachmentRecord, spec: Option<&NetworkSpec>) -> Result
 pub fn foresee(request: &Attachment, network: Network<'_>) -> Result<()> {
     let kind = request.link.kind.unwrap_or(LinkKind::Bridge);
     let lease = request.addresses.iter().find_map(LeaseKind::of);
-    check_link((kind, &request.link.name, request.vlan), lease, network)?;
+    let (name, vlan) = (&request.link.name, request.vlan);
+    check_link(&HostSideLink { kind, name, vlan }, lease, network)?;
     // A subnet stands in for the address that `auto` will choose in it.
     let chosen = network.filter(|_| request.wants_auto());
     let chosen = chosen

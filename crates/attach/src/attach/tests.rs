@@ -70,7 +70,7 @@ fn drafted(line: &str) -> Result<AttachmentRecord> {
         serde_json::from_value(end).unwrap()
     });
     let on_nic = check_link(&request, &on)?;
-    let mut record = record(&request, (owner, 1), (&on, on_nic), peer, &[])?;
+    let mut record = record(&request, owner, 1, &on, on_nic, peer, &[])?;
     record.addresses = request.static_addresses().map(|given| given.ip).collect();
     Ok(record)
 }

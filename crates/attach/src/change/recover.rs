@@ -162,12 +162,12 @@ fn roll_back(
     match record.phase() {
         Phase::Restoring => {
             let before = record.activated();
-            take_down(ctx, site, record, (&before, &teardown::leave(record)?))?;
+            take_down(ctx, site, record, &before, &teardown::leave(record)?)?;
             Ok(Recovered::Unmade(before))
         }
         Phase::Extending => {
             let before = without_additions(record);
-            take_down(ctx, site, record, (&before, &teardown::extension(record)?))?;
+            take_down(ctx, site, record, &before, &teardown::extension(record)?)?;
             Ok(Recovered::Shortened(before))
         }
         _ => {
@@ -198,7 +198,8 @@ fn take_down(
     ctx: &Context,
     site: Option<Site<'_>>,
     record: &AttachmentRecord,
-    (before, steps): (&AttachmentRecord, &[Step]),
+    before: &AttachmentRecord,
+    steps: &[Step],
 ) -> Result<()> {
     let restoring = record.phase() == Phase::Restoring;
     let place = site.as_ref().map(|site| site.place);

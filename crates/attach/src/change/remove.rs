@@ -28,7 +28,8 @@ use netpipe_tenants::services;
 fn take_down(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (site, presence): (&mut LinkSite, Presence<'_>),
+    site: &mut LinkSite,
+    presence: Presence<'_>,
     record: &AttachmentRecord,
 ) -> Result<Leftover> {
     let there = match (site, presence) {
@@ -57,7 +58,7 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     let broken = give_back(ctx, presence, record, &record.leasing.asks);
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
-    let mut failed = take_down(ctx, &mut host, (&mut site, presence), record)?;
+    let mut failed = take_down(ctx, &mut host, &mut site, presence, record)?;
     failed = phys::excuse(ctx, &mut host, record, failed)?;
     if let Some((_, error)) = failed.pop_if(|_| is_there(&mut host, &mut site, record)) {
         // Nothing was removed, so there is no detach to finish.
@@ -230,7 +231,7 @@ fn leaving(
     }
     let links = link::list(host).or_failed(cannot)?;
     let addresses = addr::list(host).or_failed(cannot)?;
-    nic_side::leaving(ctx, record, &[&record.owner], (&links, &addresses))
+    nic_side::leaving(ctx, record, &[&record.owner], &links, &addresses)
 }
 
 /// Runs a removal in Open vSwitch. An unreachable one must not block the detach: `gc` later finds

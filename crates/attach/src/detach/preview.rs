@@ -211,8 +211,7 @@ impl<'a> Preview<'a> {
         let gone = owners.get(..self.done).unwrap_or_default();
         if record.nic.is_some() {
             let addresses = links::addresses(&mut ctx.host_netlink()?)?;
-            let host = (self.links.as_slice(), addresses.as_slice());
-            let leaving = nic_side::leaving(ctx, record, gone, host)?;
+            let leaving = nic_side::leaving(ctx, record, gone, &self.links, &addresses)?;
             self.forget(&leaving);
             steps.extend(leaving);
         } else if ctx.registry()?.are_only_users(gone, &record.link)? {

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use super::{drop_leases, release_at, set_held, take};
+use super::{drop_leases, kind_of, release_at, set_held, take};
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::targets::site::Site;
@@ -179,7 +179,7 @@ impl Holding {
             Event::Woken => return self.look(ctx),
             Event::Given4(given) => return self.apply4(ctx, given, tell),
             Event::Given6(given) => {
-                return self.apply(ctx, (LeaseKind::Dhcp6, &Given::V6(given)), tell);
+                return self.apply(ctx, &Given::V6(given), tell);
             }
             Event::Lost4 => patiently(ctx, tell, |ctx| self.lose(ctx, LeaseKind::Dhcp))?,
             Event::Lost6 => patiently(ctx, tell, |ctx| self.lose(ctx, LeaseKind::Dhcp6))?,
@@ -229,7 +229,7 @@ impl Holding {
     /// continues with the final one.
     fn apply4(&mut self, ctx: &Context, given: Given4, tell: &dyn Fn(&str)) -> Result<Option<End>> {
         let address = given.address;
-        match self.apply(ctx, (LeaseKind::Dhcp, &Given::V4(given)), tell) {
+        match self.apply(ctx, &Given::V4(given), tell) {
             // The address may be free by the time the server offers it again.
             Err(error) if error.kind() == Kind::Conflict => {
                 tell(&error.to_string());
@@ -247,12 +247,7 @@ impl Holding {
     }
 
     /// Records new leases, waiting for the store if need be, because no other process renews them.
-    fn apply(
-        &mut self,
-        ctx: &Context,
-        (kind, given): (LeaseKind, &Given),
-        tell: &dyn Fn(&str),
-    ) -> Result<Option<End>> {
+    fn apply(&mut self, ctx: &Context, given: &Given, tell: &dyn Fn(&str)) -> Result<Option<End>> {
         patiently(ctx, tell, |ctx| {
             let _lock = ctx.lock_target(&self.record.owner.target)?;
             if !self.recorded(ctx)? {
@@ -264,7 +259,7 @@ impl Holding {
             let is_same = self.record.leasing.addresses().eq(&before);
             let verb = if is_same { "renewed" } else { "changed" };
             let dev = &self.record.owner.ifname;
-            for lease in self.record.leasing.of(kind) {
+            for lease in self.record.leasing.of(kind_of(given)) {
                 let (ip, seconds) = (lease.address.ip(), lease.seconds);
                 tell(&format!("{verb}: {dev}: {ip} for {seconds} s"));
             }

@@ -145,7 +145,7 @@ pub fn apply_leases(
         let refusal = match taken::on_segment(ctx, executor, record)? {
             Some(refusal) => refusal,
             None => {
-                let (change, ways) = changed(ctx, executor, inside, record, (&given, &kept))?;
+                let (change, ways) = changed(ctx, executor, inside, record, &given, &kept)?;
                 let reserved =
                     ctx.registry()?
                         .reserve(&change.after, Some(record), &change.fresh)?;
@@ -167,7 +167,8 @@ fn changed(
     executor: &mut Executor<'_>,
     inside: &Inside,
     record: &AttachmentRecord,
-    (given, kept): (&[Given], &[Lease]),
+    given: &[Given],
+    kept: &[Lease],
 ) -> Result<(Change, Vec<Step>)> {
     let kinds: Vec<LeaseKind> = given.iter().map(kind_of).collect();
     let mut new = judged(ctx, record, inside, given)?;

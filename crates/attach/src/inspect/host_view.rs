@@ -67,7 +67,7 @@ impl<'a> HostView<'a> {
             Ok(name.and_then(|name| links.get(name)).cloned())
         };
         let netlink = &mut self.netlink;
-        BridgeSide::of(netlink, record, (port, bridge), rules, by_index).map(HostSide::Bridge)
+        BridgeSide::of(netlink, record, port, bridge, rules, by_index).map(HostSide::Bridge)
     }
 
     fn rules_of(&mut self, name: &IfName, bridge: Option<&Link>) -> Result<Vec<BridgeRule>> {

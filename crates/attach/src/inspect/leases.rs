@@ -15,7 +15,8 @@ use netpipe_sys::link::Link;
 fn lost(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    (link, inside): (&Link, &Inside),
+    link: &Link,
+    inside: &Inside,
     lease: &Lease,
 ) -> Option<String> {
     let (at, address) = (now(), lease.address);
@@ -29,7 +30,7 @@ fn lost(
         return Some(format!("address {address} is missing"));
     }
     let default = lease.default_via.filter(IpAddr::is_ipv4);
-    let has_default = |via| has_default(record, others, (link, inside), DefaultRoute::Via(via));
+    let has_default = |via| has_default(record, others, link, inside, DefaultRoute::Via(via));
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
@@ -58,7 +59,7 @@ pub fn drift(
             found.push(Drift::Lease(*kind, "it has no lease".into()));
         }
         for lease in leases {
-            let lost = lost(record, others, (link, inside), lease);
+            let lost = lost(record, others, link, inside, lease);
             found.extend(lost.map(|what| Drift::Lease(*kind, what)));
         }
     }
@@ -69,7 +70,8 @@ pub fn drift(
 pub fn has_default(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    (link, inside): (&Link, &Inside),
+    link: &Link,
+    inside: &Inside,
     default: DefaultRoute,
 ) -> bool {
     let Ok(wanted) = default.route(metric(record)) else {

@@ -302,7 +302,7 @@ fn inside_drift(
         false => default_routes::in_effect(record, others),
     };
     for default in defaults {
-        if !leases::has_default(record, others, (link, inside), default) {
+        if !leases::has_default(record, others, link, inside, default) {
             let wanted = default.route(default_routes::metric(record));
             found.extend(
                 wanted.map(|wanted| Drift::NoRoute(wanted.destination, wanted.to_string())),
@@ -414,15 +414,13 @@ pub struct BridgeSide {
 
 fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<BridgeSide> {
     let (name, _) = record.host_end()?;
-    let found = (
-        links::find(netlink, name)?,
-        links::find(netlink, &record.link)?,
-    );
-    let bridge = found.1.as_ref().filter(|link| link.is_bridge());
+    let port = links::find(netlink, name)?;
+    let found = links::find(netlink, &record.link)?;
+    let bridge = found.as_ref().filter(|link| link.is_bridge());
     let nf_call = bridge.map(|bridge| bridge.nf_call).unwrap_or_default();
     let called = bridge.map_or(record.link.as_str(), |bridge| &bridge.name);
     let rules = missing_rules(record, called, nf_call)?;
-    BridgeSide::of(netlink, record, found, rules, |netlink, index| {
+    BridgeSide::of(netlink, record, port, found, rules, |netlink, index| {
         link::get_by_index(netlink, index)
             .or_failed(|| format!("cannot look up what `{name}` is a port of"))
     })
@@ -434,7 +432,8 @@ impl BridgeSide {
     pub fn of(
         netlink: &mut NetlinkSocket,
         record: &AttachmentRecord,
-        (port, bridge): (Option<Link>, Option<Link>),
+        port: Option<Link>,
+        bridge: Option<Link>,
         missing_rules: Vec<BridgeRule>,
         by_index: impl FnOnce(&mut NetlinkSocket, u32) -> Result<Option<Link>>,
     ) -> Result<Self> {

@@ -34,9 +34,10 @@ pub fn attach_point_of(
         return Ok(AttachPoint::Router(router));
     }
     let (name, vlan) = (&request.link.name, request.port_vlan());
-    let vlans = (vlan.as_ref(), request.svlan);
     host::attach_point(netlink, &request.link, known, &ctx.ovs())
-        .and_then(|attach_point| with_vlans(netlink, attach_point, vlans, name))
+        .and_then(|attach_point| {
+            with_vlans(netlink, attach_point, vlan.as_ref(), request.svlan, name)
+        })
         .map_err(|error| missing::link(ctx, netlink, request, error))
 }
 
@@ -61,14 +62,20 @@ pub fn attach_point_of_record(
     let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
     let access = ovs_side::access(ctx, record);
     let attach_point = host::attach_point(netlink, &spec, None, &access)?;
-    let vlans = (record.vlan.as_ref(), svlan);
-    with_vlans(netlink, attach_point, vlans, &record.link)
+    with_vlans(
+        netlink,
+        attach_point,
+        record.vlan.as_ref(),
+        svlan,
+        &record.link,
+    )
 }
 
 fn with_vlans(
     netlink: &mut NetlinkSocket,
     mut attach_point: AttachPoint,
-    (vlan, svlan): (Option<&PortVlan>, Option<VlanId>),
+    vlan: Option<&PortVlan>,
+    svlan: Option<VlanId>,
     name: &IfName,
 ) -> Result<AttachPoint> {
     let inner = match (&attach_point, vlan) {

@@ -108,7 +108,8 @@ pub fn leaving(
     ctx: &Context,
     record: &AttachmentRecord,
     gone: &[&Owner],
-    (links, addresses): (&[Link], &[Address]),
+    links: &[Link],
+    addresses: &[Address],
 ) -> Result<Vec<Step>> {
     let Some(nic) = &record.nic else {
         return Ok(Vec::new());

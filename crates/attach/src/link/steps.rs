@@ -49,7 +49,8 @@ fn announce_by(name: &IfName, bridge: &Bridge, steps: &mut Vec<Step>) {
 pub fn steps(
     record: &AttachmentRecord,
     defaults: &[DefaultRoute],
-    (attach_point, rules): (&AttachPoint, &[BridgeRule]),
+    attach_point: &AttachPoint,
+    rules: &[BridgeRule],
     inside: &Inside,
     far: Option<kind::veth::FarEnd<'_>>,
 ) -> Result<Vec<Step>> {

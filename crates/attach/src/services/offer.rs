@@ -118,7 +118,8 @@ pub fn connected(ctx: &Context, cookie: u64) -> Result<Vec<AttachmentRecord>> {
 pub fn add(
     ctx: &Context,
     offer: &ServicesAndPorts,
-    (request, network): (&mut Attachment, &NetworkSpec),
+    request: &mut Attachment,
+    network: &NetworkSpec,
     is_last: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     if offer.is_empty() {

@@ -71,7 +71,7 @@ impl Adding<'_> {
         );
         answer.add_gateways(&given);
         if let Some(gateway) = self.network.keys.gateway.filter(|_| !self.is_served) {
-            self.serve((&record, bridge.as_ref()), &answer, gateway)?;
+            self.serve(&record, bridge.as_ref(), &answer, gateway)?;
         }
         let agent = std::iter::once_with(|| netpipe_dns::server_for(ctx, &record)).flatten();
         let agent = agent.map(|server| json!({ "nameservers": [server] }));
@@ -81,8 +81,8 @@ impl Adding<'_> {
 
     /// Returns the record, and what came with its addresses.
     fn connect(&mut self) -> Result<(AttachmentRecord, Answer), Refused> {
-        let (ctx, target) = (self.ctx, self.call.target()?);
-        let labels = labels::read(self.call, self.config)?;
+        let (ctx, config, target) = (self.ctx, self.config, self.call.target()?);
+        let labels = labels::read(self.call, config)?;
         let mut args = self.network.args(ctx, labels.lists?)?;
         let mut inside = None;
         let AddressPlan { mut given, pool } = match self.delegate {
@@ -95,8 +95,8 @@ impl Adding<'_> {
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.network_for(&args, &mut given)?;
         self.is_served = network.is_served();
-        let asked = (self.call, self.config);
-        let _ports = served::add_wishes(ctx, asked, (&name, &network), &mut args.options)?;
+        let _ports =
+            served::add_wishes(ctx, self.call, config, &name, &network, &mut args.options)?;
         // The reference plugin gives no route that its configuration does not name.
         let has_own_routes = self.is_served
             && (self.network.keys.masquerades || engine_nat::is_for_cni(ctx, &name)?);
@@ -150,7 +150,7 @@ impl Adding<'_> {
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
         // No call tells whether the container gets further networks.
-        let others = offer::add(ctx, labelled, (&mut request, network), true)?;
+        let others = offer::add(ctx, labelled, &mut request, network, true)?;
         let record = match self.is_connected {
             true => engine_network::complete(ctx, &request)?,
             false => engine_network::connect(ctx, &request)?.record,
@@ -182,7 +182,7 @@ impl Adding<'_> {
         if masquerades {
             served::check_link(&link, &network, false)?;
             if network.tenant.is_none() {
-                served::masquerade(ctx, keys, (&name, &link.link.name), given)?;
+                served::masquerade(ctx, keys, &name, &link.link.name, given)?;
                 network = self.network.registered(ctx, args)?.2;
             }
         }
@@ -224,7 +224,8 @@ impl Adding<'_> {
     /// Makes the host the gateway of the container's addresses.
     fn serve(
         &self,
-        (record, bridge): (&AttachmentRecord, Option<&Link>),
+        record: &AttachmentRecord,
+        bridge: Option<&Link>,
         answer: &Answer,
         asked: Gateway,
     ) -> Result<(), Refused> {

@@ -161,7 +161,7 @@ impl Plugin<'_> {
         let (target, ifname) = (self.call.target()?, self.call.interface()?);
         let listed = Answer::before(self.config)?.map(|all| all.listed(ifname.as_str()));
         ctx.finish(self.warn, |ctx| {
-            engine_network::verify(ctx, (&target, &ifname), listed.as_ref())
+            engine_network::verify(ctx, &target, &ifname, listed.as_ref())
         })?;
         self.delegate("CHECK")
     }

@@ -210,7 +210,7 @@ impl<'a> Network<'a> {
         if !self.ranges.is_empty() {
             let wanted = wanted(self.call, self.config)?;
             let more = pool.subnets;
-            pool = self.ranges.pool(ctx, (&name, &network), &wanted)?;
+            pool = self.ranges.pool(ctx, &name, &network, &wanted)?;
             pool.subnets.extend(more);
         }
         let is_inline = !pool.subnets.is_empty();

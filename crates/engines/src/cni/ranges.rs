@@ -149,7 +149,8 @@ impl Ranges {
     pub fn pool(
         &self,
         ctx: &Context,
-        (name, network): (&NetworkName, &NetworkSpec),
+        name: &NetworkName,
+        network: &NetworkSpec,
         wanted: &[IpAddr],
     ) -> Result<NetworkSpec> {
         let empty = NetworkSpec {

@@ -65,8 +65,10 @@ fn ports(config: &Config) -> Result<Vec<Publish>> {
 /// which a runtime may connect at the same time, from taking the same ports.
 pub(super) fn add_wishes(
     ctx: &Context,
-    (call, config): (&Call, &Config),
-    (name, network): (&NetworkName, &NetworkSpec),
+    call: &Call,
+    config: &Config,
+    name: &NetworkName,
+    network: &NetworkSpec,
     options: &mut LinkConfig,
 ) -> Result<Option<Lock>, Refused> {
     let mut lock = None;
@@ -79,8 +81,8 @@ pub(super) fn add_wishes(
             &call.container,
             &ctx.interrupt,
         )?);
-        let own = (&call.target()?, &call.interface()?);
-        let ports = publish::left_for(ctx, own, network, ports(config)?)?;
+        let (target, ifname) = (call.target()?, call.interface()?);
+        let ports = publish::left_for(ctx, &target, &ifname, network, ports(config)?)?;
         options.publish.extend(ports);
     } else if network.internal {
         // Not an error, for another network of the container may publish them.
@@ -137,7 +139,8 @@ pub(super) fn check_link(
 pub(super) fn masquerade(
     ctx: &Context,
     keys: &Keys,
-    (name, bridge): (&NetworkName, &IfName),
+    name: &NetworkName,
+    bridge: &IfName,
     given: &Answer,
 ) -> Result<(), Refused> {
     let gateways = given.gateways();

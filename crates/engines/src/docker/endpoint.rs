@@ -89,7 +89,7 @@ pub fn create(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
         ifname::keep(ctx, &call.endpoint, "", name)?;
     }
     let attached = match &joined {
-        Some((name, spec)) => link.attach_to_tenant(driver, ctx, (name, spec), &offered),
+        Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered),
         None => link
             .attach(ctx, &offered, None)
             .map_err(|error| match error.kind() {
@@ -135,7 +135,8 @@ impl NewLink<'_> {
         &self,
         driver: &Driver,
         ctx: &Context,
-        (name, spec): (&NetworkName, &NetworkSpec),
+        name: &NetworkName,
+        spec: &NetworkSpec,
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local = tenant::addresses::local(ctx, spec, offered)?;
@@ -145,7 +146,7 @@ impl NewLink<'_> {
         }
         let mut lost = 0;
         loop {
-            let choose = || tenant::addresses::choose(driver, ctx, (name, spec), offered, lost);
+            let choose = || tenant::addresses::choose(driver, ctx, name, spec, offered, lost);
             let chosen = past_ended(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local) {
                 // Another container has just taken one of them.

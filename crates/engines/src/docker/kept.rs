@@ -128,7 +128,7 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
             let definition = definition(&spec);
             let mut labels = for_compose(name);
             labels.push((LABEL, &definition));
-            let made = engine.create_network((name, &spec), &labels, &ctx.interrupt);
+            let made = engine.create_network(name, &spec, &labels, &ctx.interrupt);
             let cannot =
                 |error: Error| error.while_doing(&format!("Docker gets no network `{name}`"));
             made.map(|()| None).map_err(cannot)

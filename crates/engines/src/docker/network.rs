@@ -259,11 +259,11 @@ impl NewNetwork {
         if let Some(name) = args.options.network.as_ref().or(meant.network.as_ref()) {
             builtin::keep_to(ctx, name, &subnets, "--ipam-driver netpipe ")?;
         }
-        if let Some(served) = records::served_network(ctx, &args.link)? {
+        if let Some((name, spec)) = records::served_network(ctx, &args.link)? {
             // Docker's own allocator makes gateways up.
             given.retain(|_| gives_addresses);
-            check_served(&served, &wanted, &given)?;
-            wanted.internal = served.1.internal;
+            check_served(&name, &spec, &wanted, &given)?;
+            wanted.internal = spec.internal;
         } else if wanted.on_host.is_none() {
             driver.spared.remove_from(&mut given);
         }
@@ -296,7 +296,8 @@ impl NewNetwork {
 
 /// Refuses a new network of Docker's that contradicts the served one. `gateways` are the user's.
 fn check_served(
-    (name, spec): &(NetworkName, NetworkSpec),
+    name: &NetworkName,
+    spec: &NetworkSpec,
     wanted: &NetworkOptions,
     gateways: &[IpNetwork],
 ) -> Result<()> {

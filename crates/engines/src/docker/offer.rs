@@ -38,7 +38,8 @@ pub(super) struct JoiningContainer {
 fn other_links(
     ctx: &Context,
     record: &AttachmentRecord,
-    (id, cookie): (&str, u64),
+    id: &str,
+    cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
     let (short, boot_id) = (id.get(..created::SHORT).unwrap_or(id), ctx.boot_id()?);
     let mut links = ctx.registry()?.attachments_naming(&[short])?;
@@ -70,7 +71,7 @@ pub(super) fn awaits_backend(
     let Some(found) = Starting::in_namespace(netns).filter(|it| is_backend(&it.labels)) else {
         return Ok(false);
     };
-    let links = other_links(ctx, record, (&found.container.id, netns.cookie()?))?;
+    let links = other_links(ctx, record, &found.container.id, netns.cookie()?)?;
     Ok(gets_more(&found, &links))
 }
 
@@ -90,7 +91,7 @@ pub(super) fn join(
         if offer.is_empty() {
             return Ok(());
         }
-        let links = other_links(ctx, record, (&found.container.id, cookie))?;
+        let links = other_links(ctx, record, &found.container.id, cookie)?;
         let choose = match gets_more(found, &links) {
             true => offer::share,
             false => offer::last_share,
@@ -99,7 +100,7 @@ pub(super) fn join(
         let own = choose(&offer, &network, &Other::of_records(ctx, &links)?);
         let claimed = services::admit::missing(ctx, record.network.as_ref(), &own.services)?;
         locked(&driver.new_services).insert(records::endpoint_id(record).into(), claimed);
-        let attempt = || give(ctx, (record, &links), &own, Health::Starting);
+        let attempt = || give(ctx, record, &links, &own, Health::Starting);
         let new = match attempt() {
             // A container that has ended may still have the port.
             Err(error) if error.kind() == Kind::Conflict => {
@@ -144,7 +145,8 @@ pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: boo
 /// Gives a link the services and ports that it lacks of `own`. With new services, it gets this health.
 fn give(
     ctx: &Context,
-    (record, others): (&AttachmentRecord, &[AttachmentRecord]),
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
     own: &ServicesAndPorts,
     health: Health,
 ) -> Result<AttachmentRecord> {
@@ -290,7 +292,7 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     let Some(id) = record.short_id().filter(|_| record.backend.is_none()) else {
         return Ok(());
     };
-    let links = other_links(ctx, record, (id, cookie))?;
+    let links = other_links(ctx, record, id, cookie)?;
     let can_serve = !links.is_empty() && offer::network_of(ctx, record)?.why_unrouted().is_none();
     let is_movable = |link: &&AttachmentRecord| {
         let fits = match link.backend {
@@ -313,7 +315,8 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     set_ports(ctx, former, &[])?;
     let new = give(
         ctx,
-        (record, &links),
+        record,
+        &links,
         &own,
         health.unwrap_or(Health::Starting),
     )?;
@@ -337,12 +340,13 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
         let Some(record) = all.find(|it| records::endpoint_id(it) == endpoint.id) else {
             continue;
         };
-        let links = other_links(ctx, &record, (&found.id, record.netns_cookie))?;
+        let links = other_links(ctx, &record, &found.id, record.netns_cookie)?;
         let network = offer::network_of(ctx, &record)?;
         let own = offer::share(&offer, &network, &Other::of_records(ctx, &links)?);
         match give(
             ctx,
-            (&record, &links),
+            &record,
+            &links,
             &own,
             found.check.unwrap_or(Health::Healthy),
         ) {

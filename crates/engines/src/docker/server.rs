@@ -85,7 +85,8 @@ fn listen_default(settings: &Settings) -> Option<(UnixListener, &'static Path)> 
 
 /// Serves Docker beside the agent's other work, if there is a socket for it.
 pub fn start(
-    (options, settings): (&HostOptions, &Settings),
+    options: &HostOptions,
+    settings: &Settings,
     path: Option<&Path>,
     queue: impl Fn(Cleanup) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,

@@ -210,7 +210,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let network = &request.network;
         let found = PodmanContainer::of_caller(&request.container_id);
         let labelled = labelled(ctx, &request, found.as_ref())?;
-        let record = connect(ctx, &request, (target, labelled), warn);
+        let record = connect(ctx, &request, target, labelled, warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let has_check = found.as_ref().is_some_and(|found| found.check().is_some());
         if has_check && record.backend.is_some() && !health::is_followed(ctx, None) {
@@ -243,7 +243,8 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
 fn connect(
     ctx: &Context,
     call: &Request,
-    (target, labelled): (Target, Labelled),
+    target: Target,
+    labelled: Labelled,
     warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
     let (network, own) = (&call.network, &call.network_options);
@@ -281,7 +282,7 @@ fn connect(
             .count())
     };
     let is_last = labelled.offer.is_empty() || connected()? + 1 >= labelled.links;
-    let others = offer::add(ctx, &labelled.offer, (&mut request, &spec), is_last)?;
+    let others = offer::add(ctx, &labelled.offer, &mut request, &spec, is_last)?;
     let record = engine_network::connect(ctx, &request.validated()?)?.record;
     offer::retire(ctx, &record, &others);
     Ok(record)
@@ -296,8 +297,8 @@ fn lead_outside(
 ) -> Result<()> {
     let ports = ports::published(call.port_mappings.as_deref().unwrap_or_default());
     let ports = ports.map_err(|error| error.while_doing("-p"))?;
-    let own = (&request.target, &call.network_options.interface_name);
-    let ports = publish::left_for(ctx, own, network, ports)?;
+    let ifname = &call.network_options.interface_name;
+    let ports = publish::left_for(ctx, &request.target, ifname, network, ports)?;
     request.publish.extend(ports);
     let behind = multihomed::behind(&engine_network::inside(ctx, &request.target)?);
     if let Some(metric) = behind.filter(|_| !request.own_routes) {

@@ -121,8 +121,8 @@ impl Plug {
         let kind = self.kind(name, there)?;
         let warnings = self.ignored(name, kind);
         let own_vlan = match self.vlan_link(name).filter(|_| kind == LinkKind::Phys) {
-            Some(link) => Some((found(&link)? == ExistingLink::Nic, link)),
-            None => None,
+            Some(link) if found(&link)? == ExistingLink::Nic => Some(link),
+            _ => None,
         };
         let link = link(kind, name);
         let mut request = Attachment::new(self.guest.clone(), link, Vec::new());
@@ -201,13 +201,12 @@ impl Plug {
         Ok(kind)
     }
 
-    /// Sets the VLAN, or what it is for this kind of link. `own_vlan` is that link of a NIC
-    /// which moves, and whether it is there.
+    /// Sets the VLAN, which on InfiniBand is a partition. `own_vlan` is the existing VLAN link of a NIC that moves.
     fn set_vlan(
         &self,
         request: &mut Attachment,
         kind: LinkKind,
-        own_vlan: Option<(bool, IfName)>,
+        own_vlan: Option<IfName>,
     ) -> Result<()> {
         let Some(text) = &self.vlan else {
             return Ok(());
@@ -221,7 +220,7 @@ impl Plug {
                         .hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
             }
-            (LinkKind::Phys, Some((true, vlan))) => request.link = self::link(kind, &vlan),
+            (LinkKind::Phys, Some(vlan)) => request.link = self::link(kind, &vlan),
             (LinkKind::Phys, _) => {
                 // The script makes that link and moves it. A passthru macvlan on it is as
                 // exclusive, has its MAC, and the link goes with it.

@@ -169,7 +169,7 @@ impl<'a> Scene<'a> {
                 if let Some(segment) = foreseen(ctx, coming, &common, &request)? {
                     common.assume(&request, segment);
                 }
-                return attach::preview(ctx, &request, None, (true, common));
+                return attach::preview(ctx, &request, None, true, common);
             }
             Verdict::Repair | Verdict::Update => return Ok(Vec::new()),
             Verdict::Reshape => {

@@ -279,7 +279,7 @@ fn rebuild(
     steps.extend(make_way_at_far_end(site, record)?);
     let defaults = default_routes::in_effect(&pending, all);
     let (inside, far) = (&site.inside, site.far.as_ref().map(Far::end));
-    let anew = steps::steps(&pending, &defaults, (&found, &rules), inside, far)?;
+    let anew = steps::steps(&pending, &defaults, &found, &rules, inside, far)?;
     steps.extend(anew);
     dhcp::silence::allow(ctx, record, &mut steps);
     note_displaced(&mut pending, record, same_netns, &steps);

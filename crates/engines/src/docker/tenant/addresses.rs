@@ -28,7 +28,8 @@ use netpipe_tenants::ipam::stale;
 pub fn choose(
     driver: &Driver,
     ctx: &Context,
-    (name, spec): (&NetworkName, &NetworkSpec),
+    name: &NetworkName,
+    spec: &NetworkSpec,
     offered: &[IpNetwork],
     lost: u32,
 ) -> Result<Vec<IpNetwork>> {

@@ -42,7 +42,7 @@ pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<(
         let declaration = Declaration {
             lists: wanted.lists.clone(),
             exit: wanted.exit.clone(),
-            ..declare(driver, ctx, (tenant, request), others)?
+            ..declare(driver, ctx, tenant, request, others)?
         };
         let network = DockerNetwork {
             declaration: Some(declaration),
@@ -55,11 +55,13 @@ pub(super) fn create(driver: &Driver, request: &network::NewNetwork) -> Result<(
     created
 }
 
-/// The request that the subnets of a new Docker network stand for. Docker is creating so many `others`.
+/// Builds the declaration from the subnets in `CreateNetwork`. `others` counts the other networks that Docker is creating
+/// at the same time.
 fn declare(
     driver: &Driver,
     ctx: &Context,
-    (tenant, request): (TenantName, &network::NewNetwork),
+    tenant: TenantName,
+    request: &network::NewNetwork,
     others: usize,
 ) -> Result<Declaration> {
     let mut declaration = Declaration {

@@ -154,9 +154,8 @@ fn refuse_twice(asked: &Asked<'_>, earlier: &[&Asked<'_>]) -> Result<()> {
     for one in &asked.request.publish {
         for other in earlier {
             let theirs = other.request.publish.iter();
-            let mut unshared = theirs.filter(|it| {
-                !may_share((one, asked.service.as_ref()), (it, other.service.as_ref()))
-            });
+            let mut unshared = theirs
+                .filter(|it| !may_share(one, asked.service.as_ref(), it, other.service.as_ref()));
             if let Some(port) = unshared.find_map(|it| it.clash(one)) {
                 let (protocol, path) = (one.protocol, &other.item.path);
                 return Err(Error::usage(format!(
