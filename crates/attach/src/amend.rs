@@ -5,6 +5,26 @@ use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_sys::lock::Lock;
 
+/// Locks the target, and edits its current record without changing the host. Returns the new record, or none if the
+/// attachment no longer exists.
+pub fn record_only(
+    ctx: &Context,
+    owner: &Owner,
+    change: impl FnOnce(&mut AttachmentRecord),
+) -> Result<Option<AttachmentRecord>> {
+    let _target = ctx.lock_target(&owner.target)?;
+    let registry = ctx.registry()?;
+    let Some(before) = registry.attachment(owner)? else {
+        return Ok(None);
+    };
+    let mut after = before.clone();
+    change(&mut after);
+    if after != before {
+        registry.update(&before, &after)?;
+    }
+    Ok(Some(after))
+}
+
 /// Locks the target, reads the record again, and writes the copy that `change` has edited. Returns that record.
 ///
 /// `change` may return a lock, which is held until the record is written. `follow` brings the host from one record to

@@ -14,6 +14,7 @@ use netpipe_context::{Context, DriverCall, Origin};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
+use netpipe_resolve::created::SHORT;
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 use netpipe_tenants::access;
@@ -173,9 +174,8 @@ fn by_id(record: &AttachmentRecord) -> Result<Option<Target>> {
     id.map(str::parse).transpose()
 }
 
-/// The lengths of a full container id and of its short form.
+/// The length of a full container id.
 const LONG: usize = 64;
-const SHORT: usize = 12;
 
 pub fn another_has(Owner { ifname, target, .. }: &Owner) -> Error {
     Error::conflict(format!("`{ifname}` of `{target}` is another container's"))

@@ -11,7 +11,7 @@
 //! - `link`: names, steps, and the parts that depend on the kind of link
 
 pub mod access;
-mod amend;
+pub mod amend;
 pub mod at_start;
 pub mod attach;
 pub mod change;

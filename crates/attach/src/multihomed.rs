@@ -5,14 +5,14 @@
 //! default routes stand behind that of the ports. A backend always gets such a table, because its clients may be in the
 //! subnet of a link that comes later.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
-use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group};
+use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group, everywhere};
 use netpipe_tenants::served;
 
 /// The routing table for answers from published ports: `np` as a number.
@@ -109,12 +109,8 @@ fn table_of(
     table: u32,
 ) -> Vec<RouteSpec> {
     let defaults = addresses.filter_map(|ip| {
-        let everywhere: IpAddr = match ip {
-            IpNetwork::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpNetwork::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let everywhere = IpNetwork::new(everywhere, 0).ok()?;
-        Some(RouteSpec::new(everywhere, Some(network.gateway_for(ip)?)))
+        let via = network.gateway_for(ip)?;
+        Some(RouteSpec::new(everywhere(ip.ip()), Some(via)))
     });
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {

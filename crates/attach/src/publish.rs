@@ -206,9 +206,10 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
     let is_bound = ctx.origin.call().is_some_and(|call| call.binds_ports);
     let mut host = ctx.host_netlink()?;
     for one in ports {
-        if let Some(ip) = one
+        let named = one
             .address
-            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
+        if let Some(ip) = named
             && !way::get(&mut host, ip, None).is_ok_and(|way| way.is_own)
         {
             return Err(Error::usage(format!(
@@ -216,9 +217,7 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             ))
             .hint("see `ip address`, or leave the address out"));
         }
-        if let Some(ip) = one
-            .address
-            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback())
+        if let Some(ip) = named
             && host_member::compare::records(ctx)?
                 .iter()
                 .any(|it| it.holds(it.network.as_ref(), ip))

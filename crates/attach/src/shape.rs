@@ -7,7 +7,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{commands, while_doing};
 use netpipe_context::targets::site::{Far, Site};
-use netpipe_context::targets::target_state::{self, Locked};
+use netpipe_context::targets::target_state;
 use netpipe_context::undo::commit_or_undo;
 use netpipe_exec::fault;
 use netpipe_exec::shape::foreign;
@@ -90,15 +90,9 @@ pub fn set(
         let seen = find(ctx, target, ifname)?;
         // Keep the same end, even if the record has changed by the time it is locked.
         let locked = target_state::locked(ctx, &seen.record)?;
-        let Some(Locked {
-            record,
-            target_state,
-            locks: _locks,
-        }) = locked
-        else {
-            return Err(Error::not_found("it was detached meanwhile"));
-        };
-        let place = target_state.or_refuse(&record.owner.target)?;
+        let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
+        let (record, _locks) = (locked.record, locked.locks);
+        let place = locked.target_state.or_refuse(&record.owner.target)?;
         let end = End { record, ..seen };
         let end = recovered(ctx, &place, end)?;
         let (mut site, change) = plan(ctx, &place, end, shape)?;

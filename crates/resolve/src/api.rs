@@ -87,6 +87,13 @@ impl From<Error> for Fault {
 
 pub(super) type Answer<T> = Result<T, Fault>;
 
+/// A container in an engine's list.
+pub(super) struct ContainerRow {
+    pub summary: ContainerSummary,
+    /// The engine's own word for the state, which bollard's model may lack.
+    pub state: String,
+}
+
 /// The result of the first request.
 #[derive(Debug, Default, Clone, Copy)]
 struct Dialect {
@@ -146,19 +153,33 @@ impl Api {
         }
     }
 
-    /// The containers that pass the filter, each with the engine's own word for its state.
+    /// The containers that pass the filters, running or not.
     pub(super) async fn containers(
         &mut self,
-        options: ListContainersOptions,
-    ) -> Answer<Vec<(ContainerSummary, String)>> {
+        only: &[(&str, &[&str])],
+    ) -> Answer<Vec<ContainerRow>> {
+        self.list_containers(true, only).await
+    }
+
+    /// The same, but without `all` only the running containers.
+    pub(super) async fn list_containers(
+        &mut self,
+        all: bool,
+        only: &[(&str, &[&str])],
+    ) -> Answer<Vec<ContainerRow>> {
+        let options = ListContainersOptions {
+            all,
+            filters: filters(only),
+            ..Default::default()
+        };
         let client = self.client().await?;
-        let typed = |one: ContainerSummary| {
-            let state = one.state.map(|state| state.to_string());
-            (one, state.unwrap_or_default())
+        let typed = |summary: ContainerSummary| ContainerRow {
+            state: summary.state.map(|it| it.to_string()).unwrap_or_default(),
+            summary,
         };
         let untyped = |one: Value| {
             let state = one["State"].as_str().unwrap_or_default().to_owned();
-            Ok((fitted(one)?, state))
+            fitted(one).map(|summary| ContainerRow { summary, state })
         };
         let request = async {
             match client.list_containers(Some(options)).await {

@@ -15,6 +15,11 @@ const WAITING: &[u8] = b"runc:[2:INIT]";
 /// The length of an id as people know it.
 pub const SHORT: usize = 12;
 
+/// Whether a text is the full id of a container.
+pub(super) fn is_id(text: &str) -> bool {
+    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// The processes that are not runc's. None of them becomes a waiting one, which is born with the name
 /// `runc:[1:CHILD]`. A later process with the same id has another inode in /proc.
 static OTHERS: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());

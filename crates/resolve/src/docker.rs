@@ -6,11 +6,10 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bollard::models::SystemVersion;
-use bollard::query_parameters::ListContainersOptions;
 use tokio::runtime::Runtime;
 
 use crate::abilities::Abilities;
-use crate::api::{Answer, Api, DEADLINE, Fault, filters, within};
+use crate::api::{Answer, Api, DEADLINE, Fault, within};
 use crate::connected::{Endpoints, Listed, Resolver};
 use crate::events::until_running;
 use crate::labels::LinkLabels;
@@ -143,16 +142,11 @@ impl Client {
         time: Duration,
         interrupt: &Interrupt,
     ) -> Option<Vec<Listed>> {
-        let options = ListContainersOptions {
-            all: true,
-            filters: filters(only),
-            ..Default::default()
-        };
         let all = self.answer(interrupt, async |api| {
-            within(time, api.containers(options)).await
+            within(time, api.containers(only)).await
         });
         let all = all.ok()?.into_iter();
-        Some(all.filter_map(|(one, _)| Listed::of(one)).collect())
+        Some(all.filter_map(|row| Listed::of(row.summary)).collect())
     }
 
     /// The containers whose ids start so, as people know them. All are listed, for Docker's own
@@ -352,12 +346,8 @@ impl Engine {
 
     /// Whether a container runs. This is answered also while the engine starts or connects it.
     pub fn runs(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
-        let options = ListContainersOptions {
-            filters: filters(&[("id", &[container])]),
-            ..Default::default()
-        };
         let found = self.ask(container, interrupt, async |api| {
-            api.containers(options).await
+            api.list_containers(false, &[("id", &[container])]).await
         })?;
         Ok(!found.is_empty())
     }

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum as Status};
-use bollard::query_parameters::{EventsOptions, ListContainersOptions};
+use bollard::query_parameters::EventsOptions;
 use futures_util::StreamExt;
 use nix::sys::signal::Signal;
 use serde::Deserialize;
@@ -172,18 +172,14 @@ impl Engine {
     /// Those of these containers that Podman is stopping. `podman stop` sends no event until the container has
     /// ended (`stop` in libpod/container_internal.go).
     pub fn stopping(&mut self, ids: &[&str], interrupt: &Interrupt) -> Result<Vec<String>> {
-        let options = ListContainersOptions {
-            all: true,
-            // The filter `status` does not know this state.
-            filters: filters(&[("id", ids)]),
-            ..Default::default()
-        };
-        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        // The filter `status` does not know this state.
+        let only = [("id", ids)];
+        let all = self.ask("", interrupt, async |api| api.containers(&only).await)?;
         // From Podman 5.6 on, the state of such a container is `running`, and only its status differs.
-        let stopping = all.into_iter().filter(|(one, state)| {
-            state == "stopping" || one.status.as_deref() == Some("Stopping")
+        let stopping = all.into_iter().filter(|row| {
+            row.state == "stopping" || row.summary.status.as_deref() == Some("Stopping")
         });
-        Ok(stopping.filter_map(|(one, _)| one.id).collect())
+        Ok(stopping.filter_map(|row| row.summary.id).collect())
     }
 }
 

@@ -6,7 +6,7 @@ use ipnetwork::IpNetwork;
 
 use crate::Place;
 use netpipe_base::{Context, Error, Result};
-use netpipe_spec::IfName;
+use netpipe_spec::{IfName, Mac, overlap};
 use netpipe_sys::addr::{self, Address};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -134,6 +134,10 @@ impl Inside {
         self.links.iter().find(|link| link.name == name.as_str())
     }
 
+    pub fn link_with(&self, mac: Mac) -> Option<&Link> {
+        self.links.iter().find(|link| link.mac == Some(mac))
+    }
+
     /// Whether the kernel has IPv6: then every interface has, but for those too small for it.
     pub fn has_ipv6(&self) -> bool {
         self.links.iter().any(|link| link.ipv6)
@@ -196,7 +200,7 @@ impl Inside {
                 let near = route.gateway.is_none() && !route.is_default();
                 let same = same_subnet(route.destination, address);
                 // Every link has those of link scope, each its own.
-                !is_link_local(route) && (same || near && overlaps(route.destination, address))
+                !is_link_local(route) && (same || near && overlap(route.destination, address))
             });
         let Some(route) = clash else { return Ok(()) };
         let holder = self.name_of(route.link).unwrap_or("another interface");
@@ -214,8 +218,4 @@ fn is_link_local(route: &Route) -> bool {
 
 fn same_subnet(route: IpNetwork, address: IpNetwork) -> bool {
     route.prefix() == address.prefix() && route.ip() == address.network()
-}
-
-fn overlaps(route: IpNetwork, address: IpNetwork) -> bool {
-    route.contains(address.ip()) || address.contains(route.network())
 }

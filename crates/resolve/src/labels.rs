@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bollard::models::{ContainerInspectResponse, ContainerSummary};
-use bollard::query_parameters::ListContainersOptions;
+use bollard::models::ContainerInspectResponse;
 
-use crate::api::filters;
+use crate::api::ContainerRow;
 use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::Result;
@@ -121,7 +120,8 @@ pub struct Labelled {
 }
 
 impl Labelled {
-    fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
+    fn of(row: ContainerRow) -> Option<Self> {
+        let found = row.summary;
         let options = found.host_config.unwrap_or_default();
         let (labels, annotations) = (found.labels.as_ref(), options.annotations.as_ref());
         let labels = LinkLabels::new(labels, annotations, found.image_id.as_deref());
@@ -132,7 +132,7 @@ impl Labelled {
         Some(Self {
             id: found.id?,
             name: own_name(&found.names?)?,
-            is_running: state == "running",
+            is_running: row.state == "running",
             labels,
             network_mode: options.network_mode.unwrap_or_default(),
             networks: networks.collect(),
@@ -144,12 +144,10 @@ impl Engine {
     /// The containers that have labels for their links; with `id`, at most that one. This is answered also
     /// while the engine starts a container.
     pub fn labelled(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Result<Vec<Labelled>> {
-        let options = ListContainersOptions {
-            all: true,
-            filters: id.and_then(|id| filters(&[("id", &[id])])),
-            ..Default::default()
-        };
-        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        let by_id = id.is_some().then_some(("id", id.as_slice()));
+        let all = self.ask("", interrupt, async |api| {
+            api.containers(by_id.as_slice()).await
+        })?;
         let all = all.into_iter().filter_map(Labelled::of);
         Ok(all.filter(|one| !one.labels.is_empty()).collect())
     }

@@ -3,10 +3,8 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use bollard::models::{
-    ContainerSummary, Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest,
-};
-use bollard::query_parameters::{ListContainersOptions, ListNetworksOptions};
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest};
+use bollard::query_parameters::ListNetworksOptions;
 use ipnetwork::IpNetwork;
 
 use crate::Engine;
@@ -86,15 +84,6 @@ fn verdict<T>(answer: Answer<T>) -> Answer<Result<()>> {
     }
 }
 
-async fn containers(api: &mut Api) -> Answer<Vec<ContainerSummary>> {
-    let options = ListContainersOptions {
-        all: true,
-        ..ListContainersOptions::default()
-    };
-    let all = api.containers(options).await?.into_iter();
-    Ok(all.map(|(container, _)| container).collect())
-}
-
 fn request(
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -165,13 +154,8 @@ impl Engine {
             let Some(id) = id.filter(|_| !all.is_empty()) else {
                 return Ok(!all.is_empty());
             };
-            let options = ListContainersOptions {
-                all: true,
-                filters: filters(&[("id", &[id])]),
-                ..Default::default()
-            };
-            let found = api.containers(options).await?.into_iter();
-            let own = found.filter_map(|(one, _)| one.network_settings?.networks);
+            let found = api.containers(&[("id", &[id])]).await?.into_iter();
+            let own = found.filter_map(|row| row.summary.network_settings?.networks);
             // A network that was named by its id has that id here until it is connected.
             let is_it = |one: &Network, name: &str| {
                 one.name.as_deref() == Some(name)
@@ -193,14 +177,11 @@ impl Engine {
         interrupt: &Interrupt,
     ) -> Option<Vec<IpAddr>> {
         let all = self.ask("", interrupt, async |api| {
-            within(3 * SOON, containers(api)).await
+            within(3 * SOON, api.containers(&[])).await
         });
-        let asked = all.ok()?.into_iter().filter_map(|container| {
-            container
-                .network_settings?
-                .networks?
-                .remove(name.as_str())?
-                .ipam_config
+        let asked = all.ok()?.into_iter().filter_map(|row| {
+            let mut networks = row.summary.network_settings?.networks?;
+            networks.remove(name.as_str())?.ipam_config
         });
         let texts = asked.flat_map(|asked| [asked.ipv4_address, asked.ipv6_address]);
         Some(texts.filter_map(|text| text?.parse().ok()).collect())
@@ -242,11 +223,13 @@ impl Engine {
 
     /// The names of a network's containers, also of the stopped ones.
     pub fn containers_in(&mut self, network: &str, interrupt: &Interrupt) -> Result<Vec<String>> {
-        let all = self.ask("containers", interrupt, async |api| containers(api).await)?;
-        let names = all.into_iter().filter_map(|container| {
-            container.network_settings?.networks?.get(network)?;
+        let all = self.ask("containers", interrupt, async |api| {
+            api.containers(&[]).await
+        })?;
+        let names = all.into_iter().filter_map(|row| {
+            row.summary.network_settings?.networks?.get(network)?;
             // Legacy links add names with a second slash.
-            let mut names = container.names?.into_iter();
+            let mut names = row.summary.names?.into_iter();
             names.find_map(|name| {
                 Some(
                     name.strip_prefix('/')

@@ -210,17 +210,15 @@ impl Place {
         let process = pin(engine, &container, pid, interrupt)?;
         let netns = process.netns()?;
         let place = Self {
-            target: Target::Container(container.name),
             container: Some(container.id),
             engine: Some(engine.address()),
-            sandbox: None,
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,
             labels: container.link_labels,
             check: container.check,
-            netns,
             process: Some(process),
+            ..Self::of_netns(&Target::Container(container.name), netns)
         };
         place.refuse_own()?;
         Ok(place)

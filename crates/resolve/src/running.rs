@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use bollard::models::{ContainerSummary, ImageSummary, PortSummary};
-use bollard::query_parameters::ListContainersOptions;
+use bollard::models::{ImageSummary, PortSummary};
 use serde::{Deserialize, Serialize};
 
+use crate::api::ContainerRow;
 use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::{Kind, Result};
@@ -50,7 +50,8 @@ fn port_text(port: PortSummary) -> String {
 }
 
 impl Shown {
-    fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
+    fn of(row: ContainerRow) -> Option<Self> {
+        let found = row.summary;
         let networks = found.network_settings.and_then(|all| all.networks);
         let mut networks: Vec<_> = networks.unwrap_or_default().into_keys().collect();
         networks.retain(|name| has_link(name));
@@ -62,7 +63,7 @@ impl Shown {
             image_id: found.image_id.unwrap_or_default(),
             command: found.command.unwrap_or_default(),
             created: found.created.unwrap_or_default(),
-            state,
+            state: row.state,
             ports: found.ports.into_iter().flatten().map(port_text).collect(),
             labels: found.labels.into_iter().flatten().collect(),
             networks,
@@ -84,11 +85,7 @@ impl Image {
 impl Engine {
     /// All containers with what people want to see of them.
     pub fn shown(&mut self, interrupt: &Interrupt) -> Result<Vec<Shown>> {
-        let options = ListContainersOptions {
-            all: true,
-            ..Default::default()
-        };
-        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        let all = self.ask("", interrupt, async |api| api.containers(&[]).await)?;
         Ok(all.into_iter().filter_map(Shown::of).collect())
     }
 
@@ -128,8 +125,8 @@ mod tests {
             {"PrivatePort":443,"Type":"tcp"},
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
-        let found = serde_json::from_str(text).unwrap();
-        let shown = Shown::of((found, "running".into())).unwrap();
+        let (summary, state) = (serde_json::from_str(text).unwrap(), "running".into());
+        let shown = Shown::of(super::ContainerRow { summary, state }).unwrap();
         assert_eq!(shown.name, "web");
         let ports = ["443/tcp", "0.0.0.0:8080->80/tcp", "[::]:8080->80/tcp"];
         assert_eq!(shown.ports, ports);

@@ -131,9 +131,10 @@ macro_rules! number {
     };
 }
 
-/// A type for texts that pass a check, with what they are called, and what to write.
+/// A type for validated texts. With only its name, it needs its own `FromStr`; otherwise it takes a check, what such a
+/// text is called, and a hint.
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $is_good:expr, $what:expr, $hint:expr) => {
+    ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(String);
@@ -143,6 +144,17 @@ macro_rules! name {
                 &self.0
             }
         }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+
+        $crate::grammar::serde_as_text!($name);
+    };
+    ($(#[$doc:meta])* $name:ident, $is_good:expr, $what:expr, $hint:expr) => {
+        name! { $(#[$doc])* $name }
 
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
@@ -155,14 +167,6 @@ macro_rules! name {
                 }
             }
         }
-
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-
-        $crate::grammar::serde_as_text!($name);
     };
 }
 

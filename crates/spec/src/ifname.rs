@@ -1,24 +1,20 @@
 //! Names of network interfaces.
 
-use std::fmt;
 use std::str::FromStr;
 
-use crate::{refused, serde_as_text};
+use crate::{name, refused};
 use netpipe_base::{Error, Result};
 
-/// The name of a network interface: 1 to 15 printable ASCII bytes that the kernel
-/// accepts (`dev_valid_name` in net/core/dev.c) and no tool mistakes for an option,
-/// a template (`%`) or a path.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct IfName(String);
+name! {
+    /// The name of a network interface: 1 to 15 printable ASCII bytes that the kernel
+    /// accepts (`dev_valid_name` in net/core/dev.c) and no tool mistakes for an option,
+    /// a template (`%`) or a path.
+    IfName
+}
 
 impl IfName {
     /// IFNAMSIZ less the terminating NUL, in bytes.
     pub const LONGEST: usize = 15;
-
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
 
     /// A name that is written in netpipe's code.
     pub fn known(name: &'static str) -> Self {
@@ -80,11 +76,3 @@ impl FromStr for IfName {
         Ok(Self(text.to_owned()))
     }
 }
-
-impl fmt::Display for IfName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-serde_as_text!(IfName);

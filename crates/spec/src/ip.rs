@@ -1,7 +1,7 @@
 //! Addresses, subnets and prefix lengths by themselves, in the forms that people and programs
 //! write them. Every place that takes one reads it here.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, ip_mask_to_prefix};
 
@@ -52,6 +52,15 @@ pub fn destination(text: &str) -> Result<IpNetwork> {
         Ok(ip) if ip != likely(ip).network() => Ok(ip.into()),
         _ => subnet(text),
     }
+}
+
+/// The destination of a default route in the family of an address.
+pub fn everywhere(family: IpAddr) -> IpNetwork {
+    let any: IpAddr = match family {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    IpNetwork::new(any, 0).unwrap_or_else(|_| any.into())
 }
 
 /// The length of a prefix: its number, or the netmask of IPv4 that stands for it.

@@ -44,7 +44,7 @@ pub use dhcp::{DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout};
 pub use exit::Exit;
 pub use fabric::{Hex32, Transport};
 pub use ifname::IfName;
-pub use ip::{destination, ip, subnet};
+pub use ip::{destination, everywhere, ip, subnet};
 pub use ipoib::{Ipoib, IpoibMode, Pkey};
 pub use labels::{ContainerLabels, ServicesAndPorts};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};

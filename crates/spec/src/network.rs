@@ -82,6 +82,12 @@ impl AddressRange {
     }
 }
 
+impl From<IpAddr> for AddressRange {
+    fn from(first: IpAddr) -> Self {
+        Self { first, last: first }
+    }
+}
+
 impl FromStr for AddressRange {
     type Err = Error;
 

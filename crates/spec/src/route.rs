@@ -1,7 +1,7 @@
 //! Routes the user asks for inside the target.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
@@ -93,12 +93,7 @@ fn default_of_table(to: &str, text: &str) -> Option<IpNetwork> {
     if to != "default" || part("table=").is_none() {
         return None;
     }
-    let via: IpAddr = part("via=")?.parse().ok()?;
-    let everywhere: IpAddr = match via {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    IpNetwork::new(everywhere, 0).ok()
+    part("via=")?.parse().ok().map(crate::everywhere)
 }
 
 fn destination(text: &str, of_table: bool) -> Result<IpNetwork> {

@@ -1,22 +1,18 @@
 //! The names of services, the label that lists them, and the health of their backends.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{HOST_WORD, is_name, listed, refused, repeated, serde_as_text, shown};
+use crate::{HOST_WORD, is_name, listed, name, refused, repeated, shown};
 use netpipe_base::{Error, Result};
 
-/// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ServiceName(String);
+name! {
+    /// The name of a service in its tenant. It is a DNS name, so it is kept in lower case.
+    ServiceName
+}
 
 impl ServiceName {
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
     /// Checks the services of one attachment against each other.
     pub fn check_all(all: &[Self]) -> Result<()> {
         if all.len() > ServiceLabel::MOST {
@@ -59,14 +55,6 @@ impl FromStr for ServiceName {
         }
     }
 }
-
-impl fmt::Display for ServiceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-serde_as_text!(ServiceName);
 
 /// A backend's container, as its engine last reported it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

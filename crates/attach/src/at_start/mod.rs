@@ -151,9 +151,7 @@ fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> 
     request.ifname = Some(before.owner.ifname.clone());
     request.replace = true;
     let own = before.addresses.iter().map(IpNetwork::ip);
-    request.ranges = own
-        .map(|first| AddressRange { first, last: first })
-        .collect();
+    request.ranges = own.map(AddressRange::from).collect();
     attach::anew(ctx, &keep_shape(&request, before), None)
 }
 

@@ -168,10 +168,8 @@ fn run(
 
 fn outcomes(records: Vec<AttachmentRecord>, warnings: Vec<Vec<String>>) -> Vec<Outcome> {
     let outcome = |(record, warnings)| Outcome {
-        change: Change::Attached,
-        record,
-        freed: Vec::new(),
         warnings,
+        ..Outcome::new(Change::Attached, record)
     };
     records.into_iter().zip(warnings).map(outcome).collect()
 }

@@ -130,14 +130,17 @@ fn put_back_displaced(
         }
         Presence::Unknown | Presence::Gone => return Ok(Leftover::new()),
     };
-    let failed = displaced::restore(ctx, place, record)?.into_iter();
-    let (broken, failed): (Leftover, Leftover) =
-        failed.partition(|(_, why)| fault::is_injected(why));
-    for (step, why) in failed {
+    let failed = displaced::restore(ctx, place, record)?;
+    Ok(warn_of(ctx, place, "not restored", failed))
+}
+
+/// Warns of each failed step in a target. Returns the injected faults instead, which stay errors.
+fn warn_of(ctx: &Context, place: &Place, what: &str, mut failed: Leftover) -> Leftover {
+    for (step, why) in failed.extract_if(.., |(_, why)| !fault::is_injected(why)) {
         let command = step.command(&place.enter());
-        ctx.warn(format!("not restored: `{command}`: {why}"));
+        ctx.warn(format!("{what}: `{command}`: {why}"));
     }
-    Ok(broken)
+    failed
 }
 
 /// Removes the host's objects for an attachment whose link is gone, unless others use them; returns
@@ -200,15 +203,7 @@ pub fn give_back(
         Ok::<_, Error>(Executor::new(&mut host, target, &ctx.interrupt).run_all(&steps))
     };
     match work() {
-        Ok(failed) => {
-            let injected = |(_, why): &(Step, Error)| fault::is_injected(why);
-            let (broken, failed): (Leftover, Leftover) = failed.into_iter().partition(injected);
-            for (step, why) in failed {
-                let command = step.command(&place.enter());
-                ctx.warn(format!("not done: `{command}`: {why}"));
-            }
-            broken
-        }
+        Ok(failed) => warn_of(ctx, place, "not done", failed),
         Err(why) => {
             ctx.warn(format!("no lease was released: {why}"));
             Leftover::new()

@@ -17,7 +17,7 @@ use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::{listed, while_doing};
 use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::{self, Locked, TargetState};
+use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::with_leftover;
 use netpipe_exec::Executor;
 use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes};
@@ -385,16 +385,9 @@ fn locked_record(
     owner: &Owner,
 ) -> Result<(Place, AttachmentRecord, Vec<TargetLock>)> {
     let locked = target_state::locked(ctx, &recorded(ctx, owner)?)?;
-    let Some(Locked {
-        record,
-        target_state,
-        locks,
-    }) = locked
-    else {
-        return Err(Error::not_found("it was detached meanwhile"));
-    };
-    let place = linked(ctx, &record, target_state)?;
-    Ok((place, record, locks))
+    let locked = locked.ok_or_else(|| Error::not_found("it was detached meanwhile"))?;
+    let place = linked(ctx, &locked.record, locked.target_state)?;
+    Ok((place, locked.record, locked.locks))
 }
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.

@@ -117,6 +117,15 @@ pub fn is_its(record: &AttachmentRecord, link: &Link) -> bool {
     }
 }
 
+/// Finds an attachment's link in a target, whatever its name is there.
+pub fn find_renamed<'i>(record: &AttachmentRecord, inside: &'i Inside) -> Option<&'i Link> {
+    let mark = Some(record.mark());
+    inside.links.iter().find(|link| match record.shares_mac() {
+        true => link.alias == mark,
+        false => link.mac == Some(record.mac),
+    })
+}
+
 fn parent_drift(
     record: &AttachmentRecord,
     parent: Option<&Link>,

@@ -79,16 +79,6 @@ pub fn record_health(
     owner: &Owner,
     health: Health,
 ) -> Result<Option<AttachmentRecord>> {
-    let _target = ctx.lock_target(&owner.target)?;
-    let registry = ctx.registry()?;
-    let before = registry.attachment(owner)?;
-    let Some(before) = before.filter(|record| record.backend.is_some()) else {
-        return Ok(None);
-    };
-    let mut after = before.clone();
-    after.set_health(health);
-    if after != before {
-        registry.update(&before, &after)?;
-    }
-    Ok(Some(after))
+    let after = amend::record_only(ctx, owner, |record| record.set_health(health))?;
+    Ok(after.filter(|record| record.backend.is_some()))
 }

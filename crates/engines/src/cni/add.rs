@@ -130,10 +130,7 @@ impl Adding<'_> {
         if let Some(pool) = pool {
             let gateways = pool.gateways.into_iter();
             request.exclude = pool.exclude;
-            request.exclude.extend(gateways.map(|ip| AddressRange {
-                first: ip,
-                last: ip,
-            }));
+            request.exclude.extend(gateways.map(AddressRange::from));
             request.ranges = pool.ranges;
         }
         let record = self.attach(request, &network, &labels.offer?)?;

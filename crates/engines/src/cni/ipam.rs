@@ -14,7 +14,7 @@ use netpipe_attach::engine_host;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, HostOptions, Purpose, Warn};
 use netpipe_spec::options::Given;
-use netpipe_spec::{AddressRange, IfName, NetworkName, NetworkSpec, VlanId};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::ipam;
 
@@ -68,7 +68,7 @@ impl Addresses<'_> {
                 ..NetworkSpec::default()
             }
         });
-        let pool = ranges.pool(ctx, (&self.name, &network), wanted)?;
+        let pool = ranges.pool(ctx, &self.name, &network, wanted)?;
         Ok(network.with_pool(&pool))
     }
 
@@ -81,10 +81,7 @@ impl Addresses<'_> {
             for ip in std::mem::take(&mut wanted) {
                 let subnet = ipam::in_subnet(&pool, &self.name, ip)?;
                 pool.ranges.retain(|range| !subnet.contains(range.first));
-                pool.ranges.push(AddressRange {
-                    first: ip,
-                    last: ip,
-                });
+                pool.ranges.push(ip.into());
             }
         }
         let ips = ipam::take(ctx, (&self.name, pool.clone()), &wanted, &self.holder)?;

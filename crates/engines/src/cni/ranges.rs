@@ -137,12 +137,8 @@ impl Ranges {
     /// The addresses of containers that `host-local` served before, which may be running still.
     fn given_earlier(&self) -> Vec<AddressRange> {
         let files = fs::read_dir(&self.earlier).into_iter().flatten().flatten();
-        let ips = files.filter_map(|file| file.file_name().to_str()?.parse().ok());
-        ips.map(|ip| AddressRange {
-            first: ip,
-            last: ip,
-        })
-        .collect()
+        let ips = files.filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok());
+        ips.map(AddressRange::from).collect()
     }
 
     /// One subnet of each set, with its ranges: that of a wanted address, or else the first with room.

@@ -1,6 +1,6 @@
 //! The result of a CNI plugin's ADD.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use super::call::Refused;
 use super::config::Config;
 use netpipe_attach::engine_network::Listed;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Mac, RouteSpec};
+use netpipe_spec::{Mac, RouteSpec, everywhere};
 
 /// The scope of a route without a next hop (linux/rtnetlink.h).
 pub(super) const LINK: u32 = 253;
@@ -50,12 +50,8 @@ pub struct Route {
 
 impl Route {
     pub fn default_via(gateway: IpAddr) -> Self {
-        let everywhere: IpAddr = match gateway {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
         Self {
-            dst: IpNetwork::new(everywhere, 0).unwrap_or_else(|_| everywhere.into()),
+            dst: everywhere(gateway),
             gw: Some(gateway),
             others: Map::new(),
         }

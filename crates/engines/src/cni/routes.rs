@@ -88,7 +88,7 @@ fn taken(given: &Answer, inside: &Inside, options: &LinkConfig) -> Vec<Place> {
         Some((None, subnet, 0))
     });
     let gateways = options.gateways.iter().map(|gateway| {
-        let mut default = RouteSpec::new(Route::default_via(*gateway).dst, None);
+        let mut default = RouteSpec::new(netpipe_spec::everywhere(*gateway), None);
         default.metric = options.metric;
         place(default)
     });

@@ -17,17 +17,14 @@ use netpipe_exec::dns::resolver::{Listed, ResolvConf};
 use netpipe_host::dns::server::{ANSWERS, is_refused, needs_agent, server_for};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_resolve::Starting;
 use netpipe_resolve::connected::{Endpoint, Endpoints};
+use netpipe_resolve::{Starting, created};
 use netpipe_spec::{NetworkSpec, Target};
 use netpipe_sys::netns::Netns;
 
-/// The digits of a container's id that Docker's server knows as a name.
-const SHORT_ID: usize = 12;
-
 /// What the record of a running container's link says about its DNS.
 pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
-    let names = [found.id.get(..SHORT_ID), found.hostname.as_deref()].into_iter();
+    let names = [found.id.get(..created::SHORT), found.hostname.as_deref()].into_iter();
     let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
     names.dedup();
     let service = found.labels.get("com.docker.compose.service");

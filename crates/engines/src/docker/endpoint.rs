@@ -357,8 +357,7 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
 /// stand behind any others by their metric, which Docker cannot set.
 fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let mut links = site.inside.links.iter();
-    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+    let Some(link) = site.inside.link_with(record.mac) else {
         return Ok(());
     };
     let mut steps = Vec::new();

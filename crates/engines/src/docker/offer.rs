@@ -10,7 +10,7 @@ use super::{Driver, ifname, records};
 use crate::one_line;
 use netpipe_attach::services::backend;
 use netpipe_attach::services::offer::{self, Other};
-use netpipe_attach::{multihomed, publish};
+use netpipe_attach::{amend, multihomed, publish};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
@@ -197,23 +197,14 @@ fn note(
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    let _lock = ctx.lock_target(&record.owner.target)?;
-    let registry = ctx.registry()?;
-    let before = registry.attachment(&record.owner)?;
-    let before = before.ok_or_else(|| Error::not_found("the container has left the network"))?;
-    let mut after = before.clone();
-    change(&mut after);
-    if after != before {
-        registry.update(&before, &after)?;
-    }
-    Ok(after)
+    let after = amend::record_only(ctx, &record.owner, change)?;
+    after.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
 /// Adds the routing table for a link's answers and the routes to its services, if Docker has moved the link to this place.
 fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let mut links = site.inside.links.iter();
-    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+    let Some(link) = site.inside.link_with(record.mac) else {
         return Ok(());
     };
     let mut moved = record.clone();

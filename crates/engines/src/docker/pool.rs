@@ -18,9 +18,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::setup;
 use netpipe_registry::docker::UNNAMED;
 use netpipe_registry::record::{KeptOff, NetworkRecord};
-use netpipe_spec::{
-    AddressRange, IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown,
-};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown};
 use netpipe_tenants::ipam::{self, in_subnet, network};
 
 /// The number of attempts against concurrent changes.
@@ -259,10 +257,7 @@ impl Pool {
             } else if is_gateway {
                 spec.gateways.push(ip);
             } else {
-                spec.exclude.push(AddressRange {
-                    first: ip,
-                    last: ip,
-                });
+                spec.exclude.push(ip.into());
             }
             kept_off.push(kept.clone());
         })
@@ -291,7 +286,7 @@ impl Pool {
 }
 
 /// Whether an address is a gateway or in an excluded range.
-fn is_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
+pub(super) fn is_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 

@@ -155,8 +155,7 @@ impl Routes {
     /// None if the endpoint's link is not in this namespace.
     fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
         let (inside, _) = Inside::read(netns, |_| Vec::new()).ok()?;
-        let mut links = inside.links.iter();
-        let link = links.find(|link| link.mac == Some(record.mac))?.index;
+        let link = inside.link_with(record.mac)?.index;
         let defaults = inside.routes.iter().filter(|route| route.is_default());
         let outbound = defaults.filter(|route| route.metric < INTERNAL);
         let (here, others): (Vec<_>, Vec<_>) = outbound.partition(|route| route.link == link);

@@ -19,7 +19,6 @@ use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkNam
 use netpipe_resolve::connected::{Endpoint, Endpoints, Listed};
 use netpipe_resolve::{Place, Wait};
 use netpipe_spec::Target;
-use netpipe_sys::link::Link;
 use netpipe_sys::lock::locked;
 
 /// The time in which Docker takes a link or address that it asked for, unless it was killed.
@@ -227,15 +226,8 @@ fn moved(
     site: &Site<'_>,
     endpoint: &Endpoint,
 ) -> Result<Option<AttachmentRecord>> {
-    let (inside, mark) = (&site.inside, record.mark());
-    let is_recorded = |link: &&Link| {
-        if record.shares_mac() {
-            link.alias.as_ref() == Some(&mark)
-        } else {
-            link.mac == Some(record.mac)
-        }
-    };
-    let Some(link) = inside.links.iter().find(is_recorded) else {
+    let inside = &site.inside;
+    let Some(link) = inspect::find_renamed(record, inside) else {
         return Ok(None);
     };
     let mut after = record.clone();

@@ -217,8 +217,7 @@ impl Network {
     /// The gateways, which no container gets by chance.
     pub fn excluded(&self) -> Vec<AddressRange> {
         let all = self.subnets().filter_map(|one| self.gateway(one));
-        all.map(|first| AddressRange { first, last: first })
-            .collect()
+        all.map(AddressRange::from).collect()
     }
 
     /// The request for a container with these addresses, and with free ones of the other families.

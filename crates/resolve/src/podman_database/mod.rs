@@ -16,6 +16,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use crate::created::is_id;
 use crate::health::Check;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{IN, OUT, is_backend, is_list, is_offer};
@@ -104,6 +105,8 @@ impl PodmanContainer {
             roots,
             ..Self::default()
         };
+        // A step of `podman build` has an id of another form, and is in no database.
+        let is_of_build = !is_id(id);
         // Another Podman may be writing to the file.
         for pause in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(pause));
@@ -114,12 +117,12 @@ impl PodmanContainer {
                     found.read(&file, id);
                 }
             }
-            if found.own.is_some() || !found.has_labels || is_of_build(id) {
+            if found.own.is_some() || !found.has_labels || is_of_build {
                 break;
             }
         }
-        found.has_labels &= !is_of_build(id);
-        found.is_read &= found.own.is_some() || is_of_build(id);
+        found.has_labels &= !is_of_build;
+        found.is_read &= found.own.is_some() || is_of_build;
         found
     }
 
@@ -240,11 +243,6 @@ impl PodmanContainer {
         let read = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
         Ok(entries(&found).into_iter().filter_map(read).collect())
     }
-}
-
-/// Whether an id is that of a step of `podman build`, which no database has.
-fn is_of_build(id: &str) -> bool {
-    id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The documents in a text that are of the container with this id, or of one that uses its network.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use crate::created::is_id;
 use crate::docker::Container;
 use crate::endpoint;
 use crate::labels::LinkLabels;
@@ -314,10 +315,6 @@ fn device(hook: &Hook) -> Option<String> {
     };
     let is_own = program == "netpipe" && word == "hook" && !network.starts_with('-');
     is_own.then(|| network.clone())
-}
-
-fn is_id(text: &str) -> bool {
-    text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Reads a file that an engine wrote. One that is longer than any is refused.

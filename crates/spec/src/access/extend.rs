@@ -131,7 +131,7 @@ fn fitted<W: Ord + Clone, E: Entry + Clone>(
             let ports = (!own.is_empty()).then(|| joined(&own, as_ranges));
             (word.clone(), ports)
         });
-        if let Ok(longer) = super::parse(&with(write(needs.collect())).to_string()) {
+        if let Ok(longer) = with(write(needs.collect())).to_string().parse() {
             let is_exact = width == 0 && !as_ranges;
             return (longer, if is_exact { Fit::Exact } else { Fit::Widened });
         }

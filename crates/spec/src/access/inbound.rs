@@ -1,13 +1,12 @@
 //! The list `in`: entries of the form `[PORT… from] WHO…`.
 
 use std::fmt;
-use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
 use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
 use crate::{Alias, NetworkName, refused, serde_as_text};
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 
 const CLIENTS: &str =
     "write a container's name, net:NETWORK, an address, a subnet, host, lan, internet or any";
@@ -98,14 +97,6 @@ impl Entry for InEntry {
 
     fn guess(list: &str) -> String {
         correct::inbound(&Self::split(list))
-    }
-}
-
-impl FromStr for InList {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        super::parse(text)
     }
 }
 

@@ -19,6 +19,7 @@ pub use outbound::{Domain, OutEntry, OutList, Where};
 pub use ports::Ports;
 
 use std::fmt::{self, Display};
+use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
@@ -77,18 +78,22 @@ trait Entry: Display + PartialEq + Sized {
     fn guess(list: &str) -> String;
 }
 
-/// Reads a list. The error has the corrected list, if the mistake is a common one.
-fn parse<E: Entry>(text: &str) -> Result<List<E>> {
-    if text.len() > LONGEST {
-        return Err(too_long());
-    }
-    read(text).map_err(|error| {
-        let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
-        match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
-            Some(list) => error.hint(format!("did you mean `{list}`?")),
-            None => error,
+impl<E: Entry> FromStr for List<E> {
+    type Err = Error;
+
+    /// The error has the corrected list, if the mistake is a common one.
+    fn from_str(text: &str) -> Result<Self> {
+        if text.len() > LONGEST {
+            return Err(too_long());
         }
-    })
+        read(text).map_err(|error| {
+            let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
+            match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
+                Some(list) => error.hint(format!("did you mean `{list}`?")),
+                None => error,
+            }
+        })
+    }
 }
 
 fn read<E: Entry>(text: &str) -> Result<List<E>> {

@@ -1,13 +1,12 @@
 //! The list `out`: entries of the form `WHERE[:PORT]`.
 
 use std::fmt;
-use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
 use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
 use crate::{Alias, refused, serde_as_text};
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 
 const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
                             with :PORT for one port";
@@ -126,14 +125,6 @@ impl Entry for OutEntry {
 
     fn guess(list: &str) -> String {
         correct::outbound(&Self::split(list))
-    }
-}
-
-impl FromStr for OutList {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        super::parse(text)
     }
 }
 

@@ -7,7 +7,7 @@ use super::transaction::{self, Reservation};
 use crate::access::labels;
 use crate::dhcp;
 use crate::inspect::drift::{Drift, needs_rebuild};
-use crate::inspect::{drift, host_side, missing_rules};
+use crate::inspect::{drift, find_renamed, host_side, missing_rules};
 use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::services::{backend, health};
 use in_place::{mending, mending_far};
@@ -27,7 +27,6 @@ use netpipe_resolve::Inside;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::BridgeRule;
-use netpipe_sys::link::Link;
 use netpipe_tenants::Scope;
 
 /// If a missing firewall rule is to be restored, warns about other rules that drop the same
@@ -196,12 +195,7 @@ fn lease_again(
 /// end.
 fn forget_link(inside: &mut Inside, record: &AttachmentRecord) {
     inside.forget(&record.owner.ifname);
-    let mark = record.mark();
-    let renamed = |link: &&Link| match record.shares_mac() {
-        true => link.alias.as_deref() == Some(&mark),
-        false => link.mac == Some(record.mac),
-    };
-    if let Some(index) = inside.links.iter().find(renamed).map(|link| link.index) {
+    if let Some(index) = find_renamed(record, inside).map(|link| link.index) {
         inside.forget_index(index);
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use ipnetwork::IpNetwork;
 
-use super::super::{Driver, ifname};
+use super::super::{Driver, ifname, pool};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
@@ -42,8 +42,7 @@ pub fn choose(
         else {
             continue;
         };
-        let is_kept_off =
-            spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip));
+        let is_kept_off = pool::is_excluded(spec, ip);
         let is_stale = avoided.contains(&ip) && !is_fixed(driver, ctx, name, ip);
         if around.is_some() && !is_kept_off && !is_stale && !registry.is_taken(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
@@ -104,8 +103,7 @@ pub fn local(
 pub fn replace(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Result<()> {
     let place = ifname::place(&sandbox.to_string_lossy())?;
     let mut site = Site::open(ctx, &place, |_| Vec::new())?;
-    let mut links = site.inside.links.iter();
-    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+    let Some(link) = site.inside.link_with(record.mac) else {
         return Ok(());
     };
     let held = site.inside.addresses.iter();

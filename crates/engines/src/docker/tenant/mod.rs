@@ -92,12 +92,10 @@ fn declare(
         let Some(pool) = pool else { continue };
         declaration.subnets.push(pool);
         declaration.gateways.extend(gateway);
-        let single = |ip| AddressRange {
-            first: ip,
-            last: ip,
-        };
         let auxiliary = subnet.auxiliary()?.into_iter();
-        declaration.exclude.extend(auxiliary.map(single));
+        declaration
+            .exclude
+            .extend(auxiliary.map(AddressRange::from));
     }
     declaration.request(false).validated()?;
     refuse_hosts_subnet(ctx, &declaration.subnets)?;
