@@ -2,23 +2,22 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bollard::models::{ContainerInspectResponse, ContainerSummary};
-use bollard::query_parameters::ListContainersOptions;
+use bollard::models::ContainerInspectResponse;
 
-use crate::api::filters;
+use crate::api::ContainerRow;
 use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::Result;
-use netpipe_spec::Offer;
-use netpipe_spec::access::labels::is_list;
+use netpipe_spec::ContainerLabels;
+use netpipe_spec::labels::{ONE_OFF, PUBLISH, is_list, is_offer, names_service};
 use netpipe_sys::signal::Interrupt;
 
 /// A container's labels and annotations that give access lists, services or ports, or were meant to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkLabels {
-    /// Those that may have come from the image.
+    /// Labels, which the engine has merged with those of the image.
     merged: BTreeMap<String, String>,
-    /// Those that are known to be the container's own.
+    /// Annotations, and labels that are known not to come from the image.
     own: BTreeMap<String, String>,
     image: String,
 }
@@ -29,10 +28,9 @@ type Given<'g> = Option<&'g HashMap<String, String>>;
 fn of_links<'a>(
     all: impl Iterator<Item = (&'a String, &'a String)> + Clone,
 ) -> BTreeMap<String, String> {
-    let is_one_off = (all.clone()).any(|(name, value)| name == Offer::ONE_OFF && value == "True");
-    let is_offer =
-        |name: &str, value: &str| name == Offer::PUBLISH || Offer::names_service(name, value);
-    let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && is_offer(name, value));
+    let is_one_off = (all.clone()).any(|(name, value)| name == ONE_OFF && value == "True");
+    let offers = |name: &str, value: &str| name == PUBLISH || names_service(name, value);
+    let meant = all.filter(|(name, value)| is_list(name) || !is_one_off && offers(name, value));
     let owned = meant.map(|(name, value)| (name.clone(), value.clone()));
     owned.collect()
 }
@@ -46,7 +44,7 @@ impl LinkLabels {
         }
     }
 
-    /// From labels among which are none of the image's.
+    /// For labels from which the image's have been removed already.
     pub(super) fn of_own(all: &BTreeMap<String, String>) -> Self {
         Self {
             own: of_links(all.iter()),
@@ -72,15 +70,26 @@ impl LinkLabels {
     }
 
     pub fn has_offer(&self) -> bool {
-        self.names().any(|name| Offer::is_label(name))
+        self.names().any(|name| is_offer(name))
     }
 
-    /// The names of all, whoever has set them.
+    /// The names of all labels, including the image's.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.merged.keys().chain(self.own.keys())
     }
 
-    /// Those that count. The builder of an image does not decide who reaches its containers.
+    /// Parses the labels that take effect. The engine is asked only if some may be the image's.
+    pub fn parse(
+        &self,
+        engine: impl FnOnce() -> Result<Engine>,
+        interrupt: &Interrupt,
+    ) -> Result<ContainerLabels> {
+        Ok(ContainerLabels::parse(
+            &self.without_images(engine, interrupt)?,
+        ))
+    }
+
+    /// The labels that take effect. The builder of an image does not decide who reaches its containers.
     pub fn without_images(
         &self,
         engine: impl FnOnce() -> Result<Engine>,
@@ -97,7 +106,7 @@ impl LinkLabels {
     }
 }
 
-/// A container that has such labels.
+/// A container that has [`LinkLabels`].
 #[derive(Debug, Default)]
 pub struct Labelled {
     pub id: String,
@@ -111,7 +120,8 @@ pub struct Labelled {
 }
 
 impl Labelled {
-    fn of((found, state): (ContainerSummary, String)) -> Option<Self> {
+    fn of(row: ContainerRow) -> Option<Self> {
+        let found = row.summary;
         let options = found.host_config.unwrap_or_default();
         let (labels, annotations) = (found.labels.as_ref(), options.annotations.as_ref());
         let labels = LinkLabels::new(labels, annotations, found.image_id.as_deref());
@@ -122,7 +132,7 @@ impl Labelled {
         Some(Self {
             id: found.id?,
             name: own_name(&found.names?)?,
-            is_running: state == "running",
+            is_running: row.state == "running",
             labels,
             network_mode: options.network_mode.unwrap_or_default(),
             networks: networks.collect(),
@@ -134,12 +144,10 @@ impl Engine {
     /// The containers that have labels for their links; with `id`, at most that one. This is answered also
     /// while the engine starts a container.
     pub fn labelled(&mut self, id: Option<&str>, interrupt: &Interrupt) -> Result<Vec<Labelled>> {
-        let options = ListContainersOptions {
-            all: true,
-            filters: id.and_then(|id| filters(&[("id", &[id])])),
-            ..Default::default()
-        };
-        let all = self.ask("", interrupt, async |api| api.containers(options).await)?;
+        let by_id = id.is_some().then_some(("id", id.as_slice()));
+        let all = self.ask("", interrupt, async |api| {
+            api.containers(by_id.as_slice()).await
+        })?;
         let all = all.into_iter().filter_map(Labelled::of);
         Ok(all.filter(|one| !one.labels.is_empty()).collect())
     }

@@ -12,7 +12,7 @@ use netpipe_spec::Target;
 use netpipe_tenants::{Scope, converge};
 
 /// A record that belonged to another container until this start.
-pub(super) struct Moved {
+pub(super) struct InheritedRecord {
     before: AttachmentRecord,
     now: AttachmentRecord,
 }
@@ -24,7 +24,7 @@ pub(super) fn records(
     ctx: &Context,
     place: &Place,
     asks: bool,
-    moved: &mut Vec<Moved>,
+    moved: &mut Vec<InheritedRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     follow_rename(ctx, place)?;
     let registry = ctx.registry()?;
@@ -50,7 +50,7 @@ pub(super) fn records(
         };
         registry.update(&record, &now)?;
         own.push(now.clone());
-        moved.push(Moved {
+        moved.push(InheritedRecord {
             before: record,
             now,
         });
@@ -132,9 +132,9 @@ fn under(record: &AttachmentRecord, target: &Target) -> Result<AttachmentRecord>
 
 /// Returns the records that a container took over if it fails to start. Their previous owner may
 /// still run under another name.
-pub(super) fn give_back(ctx: &Context, moved: &[Moved]) -> Result<()> {
+pub(super) fn give_back(ctx: &Context, moved: &[InheritedRecord]) -> Result<()> {
     let registry = ctx.registry()?;
-    for Moved { before, now } in moved {
+    for InheritedRecord { before, now } in moved {
         let current = registry.attachment(&before.owner)?;
         let back = AttachmentRecord {
             container: before.container.clone(),

@@ -28,7 +28,8 @@ use netpipe_tenants::{Scope, converge};
 fn take_down(
     ctx: &Context,
     host: &mut NetlinkSocket,
-    (site, presence): (&mut LinkSite, Presence<'_>),
+    site: &mut LinkSite,
+    presence: Presence<'_>,
     record: &AttachmentRecord,
 ) -> Result<Leftover> {
     let there = match (site, presence) {
@@ -57,7 +58,7 @@ pub fn unplug(ctx: &Context, presence: Presence<'_>, record: &AttachmentRecord) 
     let broken = give_back(ctx, presence, record, &record.leasing.asks);
     // Remove the port from Open vSwitch first, which would otherwise look for a missing link.
     let mut switch = plug_out(ctx, &mut host, plan::plug_out(record));
-    let mut failed = take_down(ctx, &mut host, (&mut site, presence), record)?;
+    let mut failed = take_down(ctx, &mut host, &mut site, presence, record)?;
     failed = phys::excuse(ctx, &mut host, record, failed)?;
     if let Some((_, error)) = failed.pop_if(|_| is_there(&mut host, &mut site, record)) {
         // Nothing was removed, so there is no detach to finish.
@@ -129,14 +130,17 @@ fn put_back_displaced(
         }
         Presence::Unknown | Presence::Gone => return Ok(Leftover::new()),
     };
-    let failed = displaced::restore(ctx, place, record)?.into_iter();
-    let (broken, failed): (Leftover, Leftover) =
-        failed.partition(|(_, why)| fault::is_injected(why));
-    for (step, why) in failed {
+    let failed = displaced::restore(ctx, place, record)?;
+    Ok(warn_of(ctx, place, "not restored", failed))
+}
+
+/// Warns of each failed step in a target. Returns the injected faults instead, which stay errors.
+fn warn_of(ctx: &Context, place: &Place, what: &str, mut failed: Leftover) -> Leftover {
+    for (step, why) in failed.extract_if(.., |(_, why)| !fault::is_injected(why)) {
         let command = step.command(&place.enter());
-        ctx.warn(format!("not restored: `{command}`: {why}"));
+        ctx.warn(format!("{what}: `{command}`: {why}"));
     }
-    Ok(broken)
+    failed
 }
 
 /// Removes the host's objects for an attachment whose link is gone, unless others use them; returns
@@ -199,15 +203,7 @@ pub fn give_back(
         Ok::<_, Error>(Executor::new(&mut host, target, &ctx.interrupt).run_all(&steps))
     };
     match work() {
-        Ok(failed) => {
-            let injected = |(_, why): &(Step, Error)| fault::is_injected(why);
-            let (broken, failed): (Leftover, Leftover) = failed.into_iter().partition(injected);
-            for (step, why) in failed {
-                let command = step.command(&place.enter());
-                ctx.warn(format!("not done: `{command}`: {why}"));
-            }
-            broken
-        }
+        Ok(failed) => warn_of(ctx, place, "not done", failed),
         Err(why) => {
             ctx.warn(format!("no lease was released: {why}"));
             Leftover::new()
@@ -230,7 +226,7 @@ fn leaving(
     }
     let links = link::list(host).or_failed(cannot)?;
     let addresses = addr::list(host).or_failed(cannot)?;
-    nic_side::leaving(ctx, record, &[&record.owner], (&links, &addresses))
+    nic_side::leaving(ctx, record, &[&record.owner], &links, &addresses)
 }
 
 /// Runs a removal in Open vSwitch. An unreachable one must not block the detach: `gc` later finds

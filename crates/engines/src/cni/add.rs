@@ -6,7 +6,7 @@ use super::call::{Call, Refused};
 use super::config::Config;
 use super::delegate::Delegate;
 use super::keys::Gateway;
-use super::network::{Network, Offer, bare, fixed};
+use super::network::{AddressPlan, Network, bare, fixed};
 use super::ranges::first_host;
 use super::result::Answer;
 use super::{labels, routes, served};
@@ -20,7 +20,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{
     AddressRange, AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, NetworkSpec,
-    PortVlan,
+    PortVlan, ServicesAndPorts,
 };
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::Lock;
@@ -71,7 +71,7 @@ impl Adding<'_> {
         );
         answer.add_gateways(&given);
         if let Some(gateway) = self.network.keys.gateway.filter(|_| !self.is_served) {
-            self.serve((&record, bridge.as_ref()), &answer, gateway)?;
+            self.serve(&record, bridge.as_ref(), &answer, gateway)?;
         }
         let agent = std::iter::once_with(|| netpipe_dns::server_for(ctx, &record)).flatten();
         let agent = agent.map(|server| json!({ "nameservers": [server] }));
@@ -81,10 +81,11 @@ impl Adding<'_> {
 
     /// Returns the record, and what came with its addresses.
     fn connect(&mut self) -> Result<(AttachmentRecord, Answer), Refused> {
-        let (ctx, target) = (self.ctx, self.call.target()?);
-        let mut args = self.network.args(ctx)?;
+        let (ctx, config, target) = (self.ctx, self.config, self.call.target()?);
+        let labels = labels::read(self.call, config)?;
+        let mut args = self.network.args(ctx, labels.lists?)?;
         let mut inside = None;
-        let Offer { mut given, pool } = match self.delegate {
+        let AddressPlan { mut given, pool } = match self.delegate {
             Some(_) => self.ask(
                 inside.insert(engine_network::inside(ctx, &target)?),
                 &mut args,
@@ -94,8 +95,8 @@ impl Adding<'_> {
         let gateway = self.network.keys.gateway;
         let (name, network, lock) = self.network_for(&args, &mut given)?;
         self.is_served = network.is_served();
-        let asked = (self.call, self.config);
-        let _ports = served::add_wishes(ctx, asked, (&name, &network), &mut args.options)?;
+        let _ports =
+            served::add_wishes(ctx, self.call, config, &name, &network, &mut args.options)?;
         // The reference plugin gives no route that its configuration does not name.
         let has_own_routes = self.is_served
             && (self.network.keys.masquerades || engine_nat::is_for_cni(ctx, &name)?);
@@ -129,13 +130,10 @@ impl Adding<'_> {
         if let Some(pool) = pool {
             let gateways = pool.gateways.into_iter();
             request.exclude = pool.exclude;
-            request.exclude.extend(gateways.map(|ip| AddressRange {
-                first: ip,
-                last: ip,
-            }));
+            request.exclude.extend(gateways.map(AddressRange::from));
             request.ranges = pool.ranges;
         }
-        let record = self.attach(request, &network)?;
+        let record = self.attach(request, &network, &labels.offer?)?;
         drop(lock);
         Ok((record, given))
     }
@@ -145,10 +143,11 @@ impl Adding<'_> {
         &mut self,
         mut request: Attachment,
         network: &NetworkSpec,
+        labelled: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
-        let (ctx, labelled) = (self.ctx, labels::offer(self.call, self.config)?);
+        let ctx = self.ctx;
         // No call tells whether the container gets further networks.
-        let others = offer::add(ctx, &labelled, (&mut request, network), true)?;
+        let others = offer::add(ctx, labelled, &mut request, network, true)?;
         let record = match self.is_connected {
             true => engine_network::complete(ctx, &request)?,
             false => engine_network::connect(ctx, &request)?.record,
@@ -180,7 +179,7 @@ impl Adding<'_> {
         if masquerades {
             served::check_link(&link, &network, false)?;
             if network.tenant.is_none() {
-                served::masquerade(ctx, keys, (&name, &link.link.name), given)?;
+                served::masquerade(ctx, keys, &name, &link.link.name, given)?;
                 network = self.network.registered(ctx, args)?.2;
             }
         }
@@ -188,9 +187,9 @@ impl Adding<'_> {
     }
 
     /// Gets the addresses from another plugin.
-    fn ask(&mut self, inside: &Inside, args: &mut AttachArgs) -> Result<Offer, Refused> {
+    fn ask(&mut self, inside: &Inside, args: &mut AttachArgs) -> Result<AddressPlan, Refused> {
         let Some(delegate) = &self.delegate else {
-            return Ok(Offer::default());
+            return Ok(AddressPlan::default());
         };
         let masquerades = self.network.keys.masquerades;
         let (link, _, network) = self.network.registered(self.ctx, args)?;
@@ -216,13 +215,14 @@ impl Adding<'_> {
         let given = delegate.add()?;
         let addresses = given.ips.iter().map(|ip| fixed(ip.address));
         args.addresses = addresses.collect::<Result<_>>()?;
-        Ok(Offer { given, pool: None })
+        Ok(AddressPlan { given, pool: None })
     }
 
     /// Makes the host the gateway of the container's addresses.
     fn serve(
         &self,
-        (record, bridge): (&AttachmentRecord, Option<&Link>),
+        record: &AttachmentRecord,
+        bridge: Option<&Link>,
         answer: &Answer,
         asked: Gateway,
     ) -> Result<(), Refused> {

@@ -161,7 +161,7 @@ impl Plugin<'_> {
         let (target, ifname) = (self.call.target()?, self.call.interface()?);
         let listed = Answer::before(self.config)?.map(|all| all.listed(ifname.as_str()));
         ctx.finish(self.warn, |ctx| {
-            engine_network::verify(ctx, (&target, &ifname), listed.as_ref())
+            engine_network::verify(ctx, &target, &ifname, listed.as_ref())
         })?;
         self.delegate("CHECK")
     }
@@ -185,7 +185,7 @@ impl Plugin<'_> {
         finish(self.context(Purpose::Report, None)?, self.warn, |ctx| {
             ctx.records.kv()?;
             ctx.records.outage().map_or(Ok(()), Err)?;
-            let mut args = network.args(ctx)?;
+            let mut args = network.args(ctx, labels::read(self.call, self.config)?.lists?)?;
             let (bare, _, spec) = network.registered(ctx, &args)?;
             engine_host::find_link(ctx, &bare)?;
             if let Some(delegate) = Delegate::of(self.config) {

@@ -89,7 +89,7 @@ pub fn create(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
         ifname::keep(ctx, &call.endpoint, "", name)?;
     }
     let attached = match &joined {
-        Some((name, spec)) => link.attach_to_tenant(driver, ctx, (name, spec), &offered),
+        Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered),
         None => link
             .attach(ctx, &offered, None)
             .map_err(|error| match error.kind() {
@@ -135,7 +135,8 @@ impl NewLink<'_> {
         &self,
         driver: &Driver,
         ctx: &Context,
-        (name, spec): (&NetworkName, &NetworkSpec),
+        name: &NetworkName,
+        spec: &NetworkSpec,
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local = tenant::addresses::local(ctx, spec, offered)?;
@@ -145,7 +146,7 @@ impl NewLink<'_> {
         }
         let mut lost = 0;
         loop {
-            let choose = || tenant::addresses::choose(driver, ctx, (name, spec), offered, lost);
+            let choose = || tenant::addresses::choose(driver, ctx, name, spec, offered, lost);
             let chosen = past_ended(driver, ctx, choose)?;
             match self.attach(ctx, &chosen, local) {
                 // Another container has just taken one of them.
@@ -230,11 +231,9 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
-    let labelled = access::join(driver, ctx, &record, (&call.network, &call.sandbox_key))?;
-    if let Some((found, cookie)) = &labelled {
-        offer::join(driver, ctx, &record, (found, *cookie), || {
-            delete_ended(driver, ctx)
-        })?;
+    let labelled = access::join(driver, ctx, &record, &call.network, &call.sandbox_key)?;
+    if let Some(joining) = labelled {
+        offer::join(driver, ctx, &record, joining, || delete_ended(driver, ctx))?;
         offer::make_way(driver, ctx, &record, &ifname::place(&call.sandbox_key)?)?;
     }
     let served = records::served_by(ctx, &record)?;
@@ -358,8 +357,7 @@ fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool
 /// stand behind any others by their metric, which Docker cannot set.
 fn route_inside(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let mut links = site.inside.links.iter();
-    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+    let Some(link) = site.inside.link_with(record.mac) else {
         return Ok(());
     };
     let mut steps = Vec::new();

@@ -3,7 +3,6 @@
 //! From Docker 28 on they are known at `Join`, so a mistake fails the start, and a service is recorded before Docker
 //! passes the ports that its backends share. With an older Docker, they take effect when it reports the start.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -11,7 +10,7 @@ use super::{Driver, ifname, records};
 use crate::one_line;
 use netpipe_attach::services::backend;
 use netpipe_attach::services::offer::{self, Other};
-use netpipe_attach::{multihomed, publish};
+use netpipe_attach::{amend, multihomed, publish};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
@@ -21,16 +20,27 @@ use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::connected::Endpoints;
 use netpipe_resolve::{Place, Starting, Wait, created};
-use netpipe_spec::{Health, NetworkSpec, Offer, Publish, RouteSpec, Target, shown};
+use netpipe_spec::labels::{PUBLISH, add_ports, in_label, is_backend};
+use netpipe_spec::{Health, NetworkSpec, Publish, RouteSpec, ServicesAndPorts, Target, shown};
 use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
+
+/// A container with labels for services or ports, as `Join` has identified it.
+pub(super) struct JoiningContainer {
+    pub starting: Starting,
+    /// The cookie of its network namespace.
+    pub cookie: u64,
+    pub offer: Result<ServicesAndPorts>,
+    pub is_backend: bool,
+}
 
 /// The other links that the container with this id has, or is getting, in the namespace with this cookie.
 fn other_links(
     ctx: &Context,
     record: &AttachmentRecord,
-    (id, cookie): (&str, u64),
+    id: &str,
+    cookie: u64,
 ) -> Result<Vec<AttachmentRecord>> {
     let (short, boot_id) = (id.get(..created::SHORT).unwrap_or(id), ctx.boot_id()?);
     let mut links = ctx.registry()?.select(&[Having::ShortId(short)])?;
@@ -57,30 +67,30 @@ pub(super) fn awaits_backend(
     if !record.awaits_engine() || record.dns.is_none() || network.why_unrouted().is_none() {
         return Ok(false);
     }
-    let Some(found) = Starting::in_namespace(netns).filter(|it| Offer::is_backend(&it.labels))
-    else {
+    let Some(found) = Starting::in_namespace(netns).filter(|it| is_backend(&it.labels)) else {
         return Ok(false);
     };
-    let links = other_links(ctx, record, (&found.container.id, netns.cookie()?))?;
+    let links = other_links(ctx, record, &found.container.id, netns.cookie()?)?;
     Ok(gets_more(&found, &links))
 }
 
-/// Gives a link that joins the namespace with this cookie its share of the labels. An error fails the start of a
-/// backend. Other containers start without the label's ports, as they did when the label had no effect here.
+/// Gives a joining link its share of the services and ports. An error fails the start of a backend, or of a container
+/// with a port on every host. Other containers start without the label's ports.
 pub(super) fn join(
     driver: &Driver,
     ctx: &Context,
     record: &AttachmentRecord,
-    (found, cookie): (&Starting, u64),
+    joining: JoiningContainer,
     delete_ended: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let labels = &found.container.link_labels;
-    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
-    let joined = Offer::of_labels(&labels).and_then(|offer| {
+    let (found, cookie) = (&joining.starting, joining.cookie);
+    let is_everywhere = |offer: &ServicesAndPorts| offer.ports.iter().any(|port| port.fabric);
+    let is_binding = joining.is_backend || joining.offer.as_ref().is_ok_and(is_everywhere);
+    let joined = joining.offer.and_then(|offer| {
         if offer.is_empty() {
             return Ok(());
         }
-        let links = other_links(ctx, record, (&found.container.id, cookie))?;
+        let links = other_links(ctx, record, &found.container.id, cookie)?;
         let choose = match gets_more(found, &links) {
             true => offer::share,
             false => offer::last_share,
@@ -89,7 +99,7 @@ pub(super) fn join(
         let own = choose(&offer, &network, &Other::of_records(ctx, &links)?);
         let claimed = services::admit::missing(ctx, record.network.as_ref(), &own.services)?;
         locked(&driver.new_services).insert(records::endpoint_id(record).into(), claimed);
-        let attempt = || give(ctx, (record, &links), &own, Health::Starting);
+        let attempt = || give(ctx, record, &links, &own, Health::Starting);
         let new = match attempt() {
             // A container that has ended may still have the port.
             Err(error) if error.kind() == Kind::Conflict => {
@@ -109,16 +119,10 @@ pub(super) fn join(
         Ok(())
     });
     match joined {
-        Err(error) if !is_binding(&labels) => warn(ctx, &found.container.name, &error),
+        Err(error) if !is_binding => warn(ctx, &found.container.name, &error),
         joined => joined?,
     }
     Ok(())
-}
-
-/// Whether an error in these labels fails the container's start.
-fn is_binding(labels: &BTreeMap<String, String>) -> bool {
-    let is_everywhere = |offer: Offer| offer.ports.iter().any(|port| port.fabric);
-    Offer::is_backend(labels) || Offer::of_labels(labels).is_ok_and(is_everywhere)
 }
 
 fn warn(ctx: &Context, container: &str, error: &Error) {
@@ -140,8 +144,9 @@ pub(super) fn leave(driver: &Driver, ctx: &Context, endpoint: &str, has_run: boo
 /// Gives a link the services and ports that it lacks of `own`. With new services, it gets this health.
 fn give(
     ctx: &Context,
-    (record, others): (&AttachmentRecord, &[AttachmentRecord]),
-    own: &Offer,
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    own: &ServicesAndPorts,
     health: Health,
 ) -> Result<AttachmentRecord> {
     if own.is_empty() {
@@ -180,9 +185,8 @@ fn set_ports(
     }
     let mut all = record.publish.clone();
     all.retain(|port| !record.labelled_ports.contains(port));
-    Offer::add_ports(&mut all, ports);
-    let doing = format!("label {}", Offer::PUBLISH);
-    publish::set(ctx, record, all).map_err(|error| error.while_doing(&doing))?;
+    add_ports(&mut all, ports);
+    publish::set(ctx, record, all).map_err(|error| in_label(PUBLISH, error))?;
     note(ctx, record, |it| it.labelled_ports = ports.to_vec())
 }
 
@@ -192,23 +196,14 @@ fn note(
     record: &AttachmentRecord,
     change: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
-    let _lock = ctx.lock_target(&record.owner.target)?;
-    let registry = ctx.registry()?;
-    let before = registry.attachment(&record.owner)?;
-    let before = before.ok_or_else(|| Error::not_found("the container has left the network"))?;
-    let mut after = before.clone();
-    change(&mut after);
-    if after != before {
-        registry.update(&before, &after)?;
-    }
-    Ok(after)
+    let after = amend::record_only(ctx, &record.owner, change)?;
+    after.ok_or_else(|| Error::not_found("the container has left the network"))
 }
 
 /// Adds the routing table for a link's answers and the routes to its services, if Docker has moved the link to this place.
 fn route_answers(ctx: &Context, record: &AttachmentRecord, place: &Place) -> Result<()> {
     let mut site = Site::open(ctx, place, |_| Vec::new())?;
-    let mut links = site.inside.links.iter();
-    let Some(link) = links.find(|link| link.mac == Some(record.mac)) else {
+    let Some(link) = site.inside.link_with(record.mac) else {
         return Ok(());
     };
     let mut moved = record.clone();
@@ -287,7 +282,7 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     let Some(id) = record.short_id().filter(|_| record.backend.is_none()) else {
         return Ok(());
     };
-    let links = other_links(ctx, record, (id, cookie))?;
+    let links = other_links(ctx, record, id, cookie)?;
     let can_serve = !links.is_empty() && offer::network_of(ctx, record)?.why_unrouted().is_none();
     let is_movable = |link: &&AttachmentRecord| {
         let fits = match link.backend {
@@ -300,7 +295,7 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     let Some(former) = links.iter().find(is_movable) else {
         return Ok(());
     };
-    let own = Offer {
+    let own = ServicesAndPorts {
         services: former.service_names(),
         ports: former.labelled_ports.clone(),
     };
@@ -310,7 +305,8 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
     set_ports(ctx, former, &[])?;
     let new = give(
         ctx,
-        (record, &links),
+        record,
+        &links,
         &own,
         health.unwrap_or(Health::Starting),
     )?;
@@ -324,10 +320,9 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
     if !found.link_labels.has_offer() {
         return Ok(());
     }
-    let labels = &found.link_labels;
-    let labels = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
+    let labels = found.link_labels.parse(|| ctx.engine(), &ctx.interrupt)?;
     // The agent reports a mistake with the other labels that have no effect.
-    let offer = Offer::of_labels(&labels).unwrap_or_default();
+    let offer = labels.offer.unwrap_or_default();
     let target = Target::Container(found.name.clone());
     let _lock = ctx.lock_target(&target)?;
     for endpoint in found.endpoints.iter().filter(|_| !offer.is_empty()) {
@@ -335,12 +330,13 @@ pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
         let Some(record) = all.find(|it| records::endpoint_id(it) == endpoint.id) else {
             continue;
         };
-        let links = other_links(ctx, &record, (&found.id, record.netns_cookie))?;
+        let links = other_links(ctx, &record, &found.id, record.netns_cookie)?;
         let network = offer::network_of(ctx, &record)?;
         let own = offer::share(&offer, &network, &Other::of_records(ctx, &links)?);
         match give(
             ctx,
-            (&record, &links),
+            &record,
+            &links,
             &own,
             found.check.unwrap_or(Health::Healthy),
         ) {

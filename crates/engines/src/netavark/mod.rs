@@ -23,9 +23,12 @@ use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use netpipe_resolve::podman_database::Found;
-use netpipe_spec::access::labels::{IN, OUT, meant};
-use netpipe_spec::{Attachment, IfName, LinkConfig, Lists, NetworkSpec, Offer, Target, shown};
+use netpipe_resolve::podman_database::PodmanContainer;
+use netpipe_spec::labels::{IN, OUT, meant};
+use netpipe_spec::{
+    Attachment, ContainerLabels, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target,
+    shown,
+};
 use netpipe_sys::boot::{self, Phase};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -146,19 +149,19 @@ fn take_lists(options: &mut Map) -> Result<Lists> {
         }
         labels.insert(label, take(options, &key).unwrap_or_default());
     }
-    Lists::of_labels(&labels)
+    ContainerLabels::parse(&labels).lists
 }
 
-/// The wishes in a container's labels and annotations.
+/// The valid labels and annotations of a container.
 #[derive(Default)]
 struct Labelled {
     lists: Lists,
-    offer: Offer,
+    offer: ServicesAndPorts,
     /// The number of links that the container is known to get.
     links: usize,
 }
 
-fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labelled> {
+fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> Result<Labelled> {
     let Some(found) = found else {
         return Ok(Labelled::default());
     };
@@ -171,10 +174,10 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&Found>) -> Result<Labe
         syslog::warn(&warning);
         ctx.warn(warning);
     }
-    let labels = found.link_labels()?;
+    let labels = ContainerLabels::parse(&found.link_labels()?);
     Ok(Labelled {
-        lists: Lists::of_labels(&labels)?,
-        offer: Offer::of_labels(&labels)?,
+        lists: labels.lists?,
+        offer: labels.offer?,
         links: found.links(),
     })
 }
@@ -205,9 +208,9 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             request.network.learn_subnets(ctx)?;
         }
         let network = &request.network;
-        let found = Found::of_caller(&request.container_id);
+        let found = PodmanContainer::of_caller(&request.container_id);
         let labelled = labelled(ctx, &request, found.as_ref())?;
-        let record = connect(ctx, &request, (target, labelled), warn);
+        let record = connect(ctx, &request, target, labelled, warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         let has_check = found.as_ref().is_some_and(|found| found.check().is_some());
         if has_check && record.backend.is_some() && !health::is_followed(ctx, None) {
@@ -240,7 +243,8 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
 fn connect(
     ctx: &Context,
     call: &Request,
-    (target, labelled): (Target, Labelled),
+    target: Target,
+    labelled: Labelled,
     warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
     let (network, own) = (&call.network, &call.network_options);
@@ -278,7 +282,7 @@ fn connect(
             .count())
     };
     let is_last = labelled.offer.is_empty() || connected()? + 1 >= labelled.links;
-    let others = offer::add(ctx, &labelled.offer, (&mut request, &spec), is_last)?;
+    let others = offer::add(ctx, &labelled.offer, &mut request, &spec, is_last)?;
     let record = engine_network::connect(ctx, &request.validated()?)?.record;
     offer::retire(ctx, &record, &others);
     Ok(record)
@@ -293,8 +297,8 @@ fn lead_outside(
 ) -> Result<()> {
     let ports = ports::published(call.port_mappings.as_deref().unwrap_or_default());
     let ports = ports.map_err(|error| error.while_doing("-p"))?;
-    let own = (&request.target, &call.network_options.interface_name);
-    let ports = publish::left_for(ctx, own, network, ports)?;
+    let ifname = &call.network_options.interface_name;
+    let ports = publish::left_for(ctx, &request.target, ifname, network, ports)?;
     request.publish.extend(ports);
     let behind = multihomed::behind(&engine_network::inside(ctx, &request.target)?);
     if let Some(metric) = behind.filter(|_| !request.own_routes) {

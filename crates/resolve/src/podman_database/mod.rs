@@ -16,10 +16,11 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use crate::created::is_id;
 use crate::health::Check;
 use netpipe_base::{Error, Result};
-use netpipe_spec::access::labels::{IN, OUT, is_list};
-use netpipe_spec::{Health, Offer, ServiceLabel, shown};
+use netpipe_spec::labels::{IN, OUT, is_backend, is_list, is_offer};
+use netpipe_spec::{Health, ServiceLabel, shown};
 use netpipe_sys::procfile;
 
 const SQLITE: &str = "db.sql";
@@ -67,9 +68,9 @@ struct Spec {
     annotations: Labels,
 }
 
-/// What Podman's database says of one container.
+/// A container as Podman's database describes it.
 #[derive(Default)]
-pub struct Found {
+pub struct PodmanContainer {
     own: Option<Config>,
     /// The containers that use its network, such as those of its pod.
     guests: Vec<Config>,
@@ -81,7 +82,7 @@ pub struct Found {
     roots: Vec<PathBuf>,
 }
 
-impl Found {
+impl PodmanContainer {
     /// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
     pub fn of_caller(id: &str) -> Option<Self> {
         let parent = std::os::unix::process::parent_id();
@@ -104,6 +105,8 @@ impl Found {
             roots,
             ..Self::default()
         };
+        // A step of `podman build` has an id of another form, and is in no database.
+        let is_of_build = !is_id(id);
         // Another Podman may be writing to the file.
         for pause in [0, 20, 200] {
             std::thread::sleep(Duration::from_millis(pause));
@@ -114,12 +117,12 @@ impl Found {
                     found.read(&file, id);
                 }
             }
-            if found.own.is_some() || !found.has_labels || is_of_build(id) {
+            if found.own.is_some() || !found.has_labels || is_of_build {
                 break;
             }
         }
-        found.has_labels &= !is_of_build(id);
-        found.is_read &= found.own.is_some() || is_of_build(id);
+        found.has_labels &= !is_of_build;
+        found.is_read &= found.own.is_some() || is_of_build;
         found
     }
 
@@ -199,8 +202,8 @@ impl Found {
     fn labels_of(&self, config: &Config) -> Result<Labels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        let is_backend = Offer::is_backend(&labels) || Offer::is_backend(&annotations);
-        let is_meant = |name: &str| is_list(name) || is_backend && Offer::is_label(name);
+        let has_service = is_backend(&labels) || is_backend(&annotations);
+        let is_meant = |name: &str| is_list(name) || has_service && is_offer(name);
         labels.retain(|name, _| is_meant(name));
         annotations.retain(|name, _| is_meant(name));
         // A container of `--rootfs` has no image.
@@ -217,7 +220,7 @@ impl Found {
             }
         }
         labels.append(&mut annotations);
-        if !Offer::is_backend(&labels) {
+        if !is_backend(&labels) {
             labels.retain(|name, _| is_list(name));
         }
         Ok(labels)
@@ -240,11 +243,6 @@ impl Found {
         let read = |file: PathBuf| serde_json::from_slice(&fs::read(file).ok()?).ok();
         Ok(entries(&found).into_iter().filter_map(read).collect())
     }
-}
-
-/// Whether an id is that of a step of `podman build`, which no database has.
-fn is_of_build(id: &str) -> bool {
-    id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// The documents in a text that are of the container with this id, or of one that uses its network.

@@ -6,7 +6,6 @@ mod correct;
 mod extend;
 mod inbound;
 mod judge;
-pub mod labels;
 mod lists;
 mod names;
 mod outbound;
@@ -20,6 +19,7 @@ pub use outbound::{Domain, OutEntry, OutList, Where};
 pub use ports::Ports;
 
 use std::fmt::{self, Display};
+use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
@@ -33,7 +33,7 @@ pub const MOST_ENTRIES: usize = 64;
 const LONGEST: usize = 4096;
 
 /// The most bytes of a corrected list that a hint repeats.
-const LONGEST_HINT: usize = 1024;
+pub(crate) const LONGEST_HINT: usize = 1024;
 
 /// The entries of a list in either direction.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,18 +78,22 @@ trait Entry: Display + PartialEq + Sized {
     fn guess(list: &str) -> String;
 }
 
-/// Reads a list. The error has the corrected list, if the mistake is a common one.
-fn parse<E: Entry>(text: &str) -> Result<List<E>> {
-    if text.len() > LONGEST {
-        return Err(too_long());
-    }
-    read(text).map_err(|error| {
-        let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
-        match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
-            Some(list) => error.hint(format!("did you mean `{list}`?")),
-            None => error,
+impl<E: Entry> FromStr for List<E> {
+    type Err = Error;
+
+    /// The error has the corrected list, if the mistake is a common one.
+    fn from_str(text: &str) -> Result<Self> {
+        if text.len() > LONGEST {
+            return Err(too_long());
         }
-    })
+        read(text).map_err(|error| {
+            let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
+            match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
+                Some(list) => error.hint(format!("did you mean `{list}`?")),
+                None => error,
+            }
+        })
+    }
 }
 
 fn read<E: Entry>(text: &str) -> Result<List<E>> {
