@@ -156,3 +156,66 @@ fn new_commands_beside_the_old_agent_cut_nobody_off() {
     far.reaches(&near);
     far.reaches(&late);
 }
+
+/// The routing rules and the tables of a host, its hub and its routers. With `--handle`, a table or rule that was
+/// written again has another number. The tables that end with the agent, whose names end with a space, are left out.
+fn rules(scene: &Scene, number: usize, options: &str) -> String {
+    let list = format!(
+        "ip rule; ip -6 rule; nft list tables | grep -v ' $' | sort | while read -r it; do nft --stateless {options} list $it; done"
+    );
+    scene.host(number).sh(&format!(
+        "{list}; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name sh -c \"{}\"; done",
+        list.replace('$', "\\$")
+    ))
+}
+
+#[test]
+fn no_table_is_rewritten_and_a_repair_writes_the_same() {
+    let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
+    let scene = Scene::new(2);
+    let old = old.as_deref().unwrap_or(checkout::program());
+    [1, 2].into_iter().for_each(|it| scene.install(it, old));
+    let token = scene.init("");
+    scene.start_agent(1);
+    scene.join(2, &token);
+    scene.tenant(1, "acme", "--out internet");
+    scene.tenant(1, "emca", "--layer2");
+    let _guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 7)]
+        .map(|(number, tenant, last)| scene.guest(number, tenant, last));
+    scene.host(1).sh("ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up; ip address add 198.51.100.1/24 dev vpn0");
+    let backend = "--service api --publish fabric:7000:80 --publish 7001:81";
+    for line in [
+        "attach netns:acme-5 net:acme --in acme-6,lan --out 192.0.2.0/24:53",
+        &format!("attach netns:acme-5 net:acme {backend}"),
+        "attach host net:acme",
+        "tenant set emca --exit vpn0",
+    ] {
+        scene.does(1, line);
+    }
+    for number in [1, 2] {
+        until_within(FAILOVER, "drift", || {
+            scene.netpipe(number, "check").succeeded()
+        });
+    }
+    let read = |options| [1, 2].map(|number| rules(&scene, number, options));
+    let (before, with_handles) = (read(""), read("--handle"));
+    for table in [
+        "nat", "router", "fabric", "access", "services", "ingress", "exit",
+    ] {
+        assert!(
+            before[0].contains(&format!("netpipe-{table} {{")),
+            "{table}: {}",
+            before[0]
+        );
+    }
+
+    for number in [1, 2] {
+        upgrade(&scene, number);
+        scene.does(number, "check --repair");
+    }
+    assert_eq!(read("--handle"), with_handles);
+
+    scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
+    scene.does(1, "check --repair");
+    until_within(FAILOVER, "the tables differ", || read("") == before);
+}
