@@ -1,6 +1,6 @@
 //! Checks the table of tracked connections, and the tenants' limits.
 
-use super::{Check, Status};
+use super::Check;
 use crate::connections::{Counts, enlarge, full, raise_limit};
 use netpipe_context::Context;
 use netpipe_sys::conntrack::{self, Usage};
@@ -21,14 +21,14 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
         };
         if let Some(usage) = counts.usage.filter(|usage| usage.is_full()) {
             let detail = format!("in the router of tenant `{tenant}`, {}", full(usage));
-            all.push(Check::new(NAME, Status::Warn, detail).fix(enlarge(usage)));
+            all.push(Check::warn(NAME, detail).fix(enlarge(usage)));
         }
         if counts.refused > 0 {
             let (most, refused) = (served.max_connections(tenant), counts.refused);
             let detail = format!(
                 "tenant `{tenant}` has reached its limit of {most} connections, or opens them too fast: {refused} were dropped"
             );
-            all.push(Check::new(NAME, Status::Warn, detail).fix(raise_limit(tenant.as_str())));
+            all.push(Check::warn(NAME, detail).fix(raise_limit(tenant.as_str())));
         }
     }
     all
@@ -36,7 +36,7 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
 
 fn host(usage: Usage, served: &Networks) -> Option<Check> {
     if usage.is_full() {
-        return Some(Check::new(NAME, Status::Warn, full(usage)).fix(enlarge(usage)));
+        return Some(Check::warn(NAME, full(usage)).fix(enlarge(usage)));
     }
     let limits = served.tenants.keys();
     let (most, tenant) = limits.map(|it| (served.max_connections(it), it)).max()?;
@@ -44,11 +44,10 @@ fn host(usage: Usage, served: &Networks) -> Option<Check> {
     let table = format!("the conntrack table has {entries} of {size} entries");
     Some(if size > 0 && most > size / 2 {
         let detail = format!("{table}, and tenant `{tenant}` alone may take {most}");
-        Check::new(NAME, Status::Warn, detail).fix(enlarge(usage))
+        Check::warn(NAME, detail).fix(enlarge(usage))
     } else {
-        Check::new(
+        Check::ok(
             NAME,
-            Status::Ok,
             format!("{table}; no tenant may take more than {most}"),
         )
     })
@@ -57,6 +56,7 @@ fn host(usage: Usage, served: &Networks) -> Option<Check> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::doctor::Status;
 
     #[test]
     fn a_full_table_and_a_limit_that_could_fill_it_are_warnings() {

@@ -21,7 +21,7 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
                 report.tenant,
                 report.ways.join(", and ")
             );
-            all.push(Check::new(NAME, Status::Ok, detail).essential());
+            all.push(Check::ok(NAME, detail).essential());
         }
         all.extend(report.faults.into_iter().map(|it| check(Status::Warn, it)));
         // The containers may have their own servers.

@@ -17,7 +17,7 @@ pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Conte
     };
     if !has_store {
         let detail = "the other hosts are not checked without the store";
-        return vec![Check::new(NAME, Status::Warn, detail).fix(STATUS)];
+        return vec![Check::warn(NAME, detail).fix(STATUS)];
     }
     let mut checks = match fabric::settled_status(ctx, own, reopen) {
         Ok(status) => of_status(status),
@@ -28,7 +28,7 @@ pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Conte
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
             shown(&host)
         );
-        checks.push(Check::new(NAME, Status::Warn, detail).fix("upgrade netpipe on that host"));
+        checks.push(Check::warn(NAME, detail).fix("upgrade netpipe on that host"));
     }
     checks
 }
@@ -42,11 +42,11 @@ fn of_status(status: fabric::Status) -> Vec<Check> {
                 status.transport
             ),
         };
-        return vec![Check::new(NAME, Status::Ok, detail).essential()];
+        return vec![Check::ok(NAME, detail).essential()];
     }
     let check = |Fault { host, what, hint }| {
         let detail = format!("host `{}`: {what}", shown(&host));
-        Check::new(NAME, Status::Warn, detail).fix(hint)
+        Check::warn(NAME, detail).fix(hint)
     };
     status.faults.into_iter().map(check).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 
-use super::{Check, Status};
+use super::Check;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::firewall::Survey;
@@ -41,12 +41,12 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
     }
     let found = survey.found.into_iter().enumerate();
     let checks = found.map(|(nth, one)| {
-        let check = Check::new("firewall", Status::Warn, one.detail).fix(one.fix);
+        let check = Check::warn("firewall", one.detail).fix(one.fix);
         check.if_used(real.is_none_or(|real| nth < real))
     });
     let conflicts = answers.then(|| every_host::conflicts(ctx).unwrap_or_default());
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
-        Check::new("ports", Status::Warn, conflict.to_string())
+        Check::warn("ports", conflict.to_string())
             .fix("move the holder of the port, or publish the service at another one")
     });
     checks.chain(conflicts).collect()

@@ -27,7 +27,7 @@ pub fn capabilities() -> Vec<Check> {
     let check = |capability: Capability| {
         let name = capability.name();
         if held.contains(&capability) {
-            return Check::new(name, Status::Ok, "in effect");
+            return Check::ok(name, "in effect");
         }
         let (status, lack) = need(capability);
         Check::new(name, status, format!("missing: {lack}")).fix("run as root")
@@ -44,7 +44,7 @@ pub fn namespaces() -> Vec<Check> {
             "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
         )
         .fix("use Linux 5.14 or later"),
-        _ => Check::new("namespace identity", Status::Ok, "SO_NETNS_COOKIE works"),
+        _ => Check::ok("namespace identity", "SO_NETNS_COOKIE works"),
     };
     vec![cookie, named()]
 }
@@ -54,22 +54,19 @@ fn named() -> Check {
     let point = Path::new(NETNS_DIR);
     let to_come = || {
         let detail = format!("{NETNS_DIR} is made a shared mount by the first `netpipe netns add`");
-        Check::new(name, Status::Info, detail)
+        Check::info(name, detail)
     };
     let found = mounts::list().and_then(|all| Ok(mounts::at(&all, point)?.cloned()));
     match found {
-        Ok(Some(Mount { shared: true, .. })) => {
-            Check::new(name, Status::Ok, format!("{NETNS_DIR} is shared"))
-        }
-        Ok(Some(_)) => Check::new(
+        Ok(Some(Mount { shared: true, .. })) => Check::ok(name, format!("{NETNS_DIR} is shared")),
+        Ok(Some(_)) => Check::warn(
             name,
-            Status::Warn,
             format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
         )
         .fix(format!("mount --make-shared {NETNS_DIR}")),
         Ok(None) => to_come(),
         Err(error) if error.kind() == ErrorKind::NotFound => to_come(),
-        Err(error) => Check::new(name, Status::Warn, format!("{NETNS_DIR}: {error}")),
+        Err(error) => Check::warn(name, format!("{NETNS_DIR}: {error}")),
     }
 }
 
@@ -82,7 +79,7 @@ pub fn firewall() -> Vec<Check> {
     let warnings = state.families.iter().filter_map(|one| one.unread.clone());
     let warnings = warnings.map(|warning| Check {
         fix: warning.fix,
-        ..Check::new("firewall", Status::Warn, warning.detail)
+        ..Check::warn("firewall", warning.detail)
     });
     state.families.iter().map(family).chain(warnings).collect()
 }
@@ -121,20 +118,18 @@ fn policy(filter: &Filter) -> Option<String> {
 pub fn settings() -> Vec<Check> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {
-        Check::new(
+        Check::warn(
             "rp_filter",
-            Status::Warn,
             "strict on all links: packets that come in by another link than they would leave \
              by are dropped",
         )
         .fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
     } else {
-        Check::new("rp_filter", Status::Ok, "not strict on all links")
+        Check::ok("rp_filter", "not strict on all links")
     };
     let value = |key: &str| sysctl::get(key).unwrap_or_else(|| "none".into());
-    let forward = Check::new(
+    let forward = Check::info(
         "ip_forward",
-        Status::Info,
         format!(
             "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
             value("net/ipv4/ip_forward"),
@@ -163,7 +158,7 @@ fn neighbour_table(family: &str, statistics: &str) -> Option<Check> {
     let full = Some(counts.sum::<u64>()).filter(|full| *full > 0)?;
     let detail = format!("the table of {family} has been full {full} times since the boot");
     let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
-    Some(Check::new("neighbours", Status::Warn, detail).fix(fix))
+    Some(Check::warn("neighbours", detail).fix(fix))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub fn examine(used: &Used) -> Vec<Check> {
             let links = Feature::ALL.map(label).into_iter();
             let untried = links
                 .chain(Discipline::ALL.map(shaping))
-                .map(|label| Check::new(label, Status::Info, "not tried"));
+                .map(|label| Check::info(label, "not tried"));
             std::iter::once(failed).chain(untried).collect()
         }
     }
@@ -43,7 +43,7 @@ fn check_shaping(discipline: Discipline, scratch: &mut Scratch) -> Check {
         return not_tried(shaping(discipline), module, false);
     }
     match scratch.attempt_discipline(discipline) {
-        Ok(()) => Check::new(shaping(discipline), Status::Ok, "the kernel has it"),
+        Ok(()) => Check::ok(shaping(discipline), "the kernel has it"),
         Err(error) => no_shaping(discipline, &error),
     }
 }
@@ -52,7 +52,7 @@ fn no_shaping(discipline: Discipline, error: &KernelError) -> Check {
     let label = shaping(discipline);
     if error.errno != libc::ENOENT {
         let detail = format!("the kernel refuses to use one: {error}");
-        return Check::new(label, Status::Warn, detail);
+        return Check::warn(label, detail);
     }
     let (module, option) = discipline.module();
     let without = match discipline {
@@ -63,7 +63,7 @@ fn no_shaping(discipline: Discipline, error: &KernelError) -> Check {
         "kernel has no {} support: `netpipe shape` without {without}",
         discipline.kind()
     );
-    Check::new(label, Status::Warn, detail).fix(format!(
+    Check::warn(label, detail).fix(format!(
         "modprobe {module}, or use a kernel built with {option}"
     ))
 }
@@ -79,7 +79,7 @@ fn check(feature: Feature, scratch: &mut Scratch) -> Check {
         return check;
     }
     match scratch.attempt(feature) {
-        Ok(()) => Check::new(label(feature), Status::Ok, "the kernel has it"),
+        Ok(()) => Check::ok(label(feature), "the kernel has it"),
         Err(error) => refused(feature, &error),
     }
 }
@@ -88,7 +88,7 @@ fn check(feature: Feature, scratch: &mut Scratch) -> Check {
 fn not_tried(label: String, module: &str, by_alias: bool) -> Check {
     blocked(&label, module, by_alias).unwrap_or_else(|| {
         let detail = format!("not tried: the kernel loads module {module} when it is needed");
-        Check::new(label, Status::Info, detail)
+        Check::info(label, detail)
     })
 }
 
@@ -96,7 +96,7 @@ fn blocked(label: &str, module: &str, by_alias: bool) -> Option<Check> {
     let cause = module_block::cause(module, by_alias)?;
     let detail = format!("module {module} is blocked by {cause}");
     let fix = format!("lift that block, or load module {module} at boot before it applies");
-    Some(Check::new(label, Status::Warn, detail).fix(fix))
+    Some(Check::warn(label, detail).fix(fix))
 }
 
 /// How bad it is to lack a kind.
@@ -143,11 +143,10 @@ pub fn tenants() -> Check {
     let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     match scratch.and_then(|scratch| scratch.run(first_refused)) {
         // The check of the scratch namespace says why.
-        Err(_) => Check::new(TENANTS, Status::Info, "not tried"),
+        Err(_) => Check::info(TENANTS, "not tried"),
         Ok(Some((part, error))) => refused_part(part, &error),
-        Ok(None) if later.is_empty() => Check::new(
+        Ok(None) if later.is_empty() => Check::ok(
             TENANTS,
-            Status::Ok,
             "the kernel has nftables with connection tracking and NAT",
         ),
         Ok(None) => {
@@ -156,7 +155,7 @@ pub fn tenants() -> Check {
                 "the kernel loads these modules when they are needed: {}",
                 modules.join(", ")
             );
-            Check::new(TENANTS, Status::Info, detail)
+            Check::info(TENANTS, detail)
         }
     }
 }
@@ -173,7 +172,7 @@ pub fn guards() -> Vec<Check> {
             libc::EPERM => "run netpipe outside a user namespace".to_owned(),
             _ => format!("use a kernel built with {}", part.module().1),
         };
-        Some(Check::new("guards", Status::Warn, detail).fix(fix))
+        Some(Check::warn("guards", detail).fix(fix))
     };
     let all = || {
         let has_tables = !is_loadable(Part::Tables) && Part::Tables.attempt().is_ok();
@@ -188,7 +187,7 @@ fn refused_part(part: Part, error: &KernelError) -> Check {
     let (module, option) = part.module();
     let detail =
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
-    let check = Check::new(TENANTS, Status::Warn, detail);
+    let check = Check::warn(TENANTS, detail);
     match error.errno {
         libc::EPERM => check,
         _ => check.fix(format!(

@@ -1,6 +1,6 @@
 //! Checks that the host's network managers leave netpipe's links alone.
 
-use super::{Check, Status};
+use super::Check;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::port;
@@ -14,7 +14,7 @@ const NAME: &str = "network manager";
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let check = |advice: Advice| Check {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
-        ..Check::new(NAME, Status::Warn, advice.problem)
+        ..Check::warn(NAME, advice.problem)
     };
     let all = advice(ctx).unwrap_or_default();
     all.into_iter().map(check).collect()

@@ -59,6 +59,18 @@ impl Check {
         }
     }
 
+    fn ok(check: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::new(check, Status::Ok, detail)
+    }
+
+    fn info(check: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::new(check, Status::Info, detail)
+    }
+
+    fn warn(check: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self::new(check, Status::Warn, detail)
+    }
+
     /// Shows the check even if it has found nothing wrong.
     fn essential(mut self) -> Self {
         self.matters = true;
@@ -129,7 +141,7 @@ fn engine(ctx: &Context) -> Check {
         .engine()
         .and_then(|mut engine| engine.version(&ctx.interrupt));
     match found {
-        Ok(version) => Check::new("engine", Status::Ok, version),
+        Ok(version) => Check::ok("engine", version),
         // Only a warning: targets such as netns:NAME and pid:N need no engine.
         Err(error) => Check::of_error("engine", Status::Warn, &error),
     }
@@ -138,7 +150,7 @@ fn engine(ctx: &Context) -> Check {
 /// Finds the running containers whose labels do not guard them.
 fn labels(ctx: &Context) -> Vec<Check> {
     let found = unguarded(ctx, None).unwrap_or_default().into_iter();
-    let check = |detail: String| Check::new("access labels", Status::Warn, detail);
+    let check = |detail: String| Check::warn("access labels", detail);
     found.map(check).collect()
 }
 
@@ -148,14 +160,14 @@ const NAME: &str = "Open vSwitch";
 fn switch(ctx: &Context) -> Check {
     if !ctx.has_switch() {
         let detail = format!("none at `{}`", ctx.ovs_db());
-        return Check::new(NAME, Status::Info, detail);
+        return Check::info(NAME, detail);
     }
     match datapaths(ctx) {
         Ok(types) if types.is_empty() => {
             let detail = "its database answers, but ovs-vswitchd has never run with it";
-            Check::new(NAME, Status::Warn, detail).fix("start ovs-vswitchd")
+            Check::warn(NAME, detail).fix("start ovs-vswitchd")
         }
-        Ok(types) => Check::new(NAME, Status::Ok, format!("datapaths: {}", types.join(", "))),
+        Ok(types) => Check::ok(NAME, format!("datapaths: {}", types.join(", "))),
         Err(error) => Check::of_error(NAME, Status::Warn, &error),
     }
 }

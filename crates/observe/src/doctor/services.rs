@@ -1,6 +1,6 @@
 //! Finds the services that refuse connections, and the hosts that are drained.
 
-use super::{Check, Status};
+use super::Check;
 use crate::service::{Service, Services, lack};
 use netpipe_context::Context;
 use netpipe_spec::shown;
@@ -14,13 +14,13 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
     let mut all = Vec::from_iter(services.all.iter().filter_map(refusing));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
-        all.push(Check::new(NAME, Status::Ok, detail).essential());
+        all.push(Check::ok(NAME, detail).essential());
     }
     for host in &services.drained {
         let host = shown(host);
         let detail = format!("host `{host}` is drained: its backends get no new connections");
         let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
-        all.push(Check::new(NAME, Status::Warn, detail).fix(fix));
+        all.push(Check::warn(NAME, detail).fix(fix));
     }
     all
 }
@@ -35,5 +35,5 @@ fn refusing(service: &Service) -> Option<Check> {
         false => service.show_command(),
     };
     let detail = format!("service `{name}` of tenant `{tenant}` has {lack}");
-    Some(Check::new(NAME, Status::Warn, detail).fix(fix))
+    Some(Check::warn(NAME, detail).fix(fix))
 }

@@ -3,7 +3,7 @@
 use clap::{Args as _, Command};
 use serde_json::Value;
 
-use super::{Check, Status};
+use super::Check;
 use netpipe_context::settings_file::SettingsFile;
 use netpipe_context::{Context, EMBEDDED, HostOptions};
 use netpipe_host::setup::{Places, exposure, runtime};
@@ -16,12 +16,12 @@ pub fn examine(
 ) -> Vec<Check> {
     let (name, path) = ("settings", file.path.display());
     let mut all = vec![match (&file.text, file.path.exists()) {
-        (Some(_), _) => Check::new(name, Status::Ok, path.to_string()),
+        (Some(_), _) => Check::ok(name, path.to_string()),
         (None, true) => {
             let detail = format!("{path} is for another state directory");
-            Check::new(name, Status::Info, detail)
+            Check::info(name, detail)
         }
-        (None, false) => Check::new(name, Status::Info, format!("there is no {path}"))
+        (None, false) => Check::info(name, format!("there is no {path}"))
             .fix("netpipe setup")
             .essential(),
     }];
@@ -36,11 +36,11 @@ pub fn examine(
             continue;
         };
         let detail = format!("{value} ({source})");
-        all.push(Check::new(format!("setting {key}"), Status::Info, detail));
+        all.push(Check::info(format!("setting {key}"), detail));
     }
     let program = runtime::program().unwrap_or_default();
     let exposed = exposure::of_host(file, places, &program).into_iter();
-    all.extend(exposed.map(|it| Check::new("permissions", Status::Warn, it.what).fix(it.fix)));
+    all.extend(exposed.map(|it| Check::warn("permissions", it.what).fix(it.fix)));
     all
 }
 

@@ -48,19 +48,19 @@ pub fn examine(
 fn file(name: &str, path: &Path) -> Check {
     let shown = path.display();
     match setup::program_in(path) {
-        Ok(None) => Check::new(name, Status::Info, format!("there is no {shown}")).fix(SETUP),
+        Ok(None) => Check::info(name, format!("there is no {shown}")).fix(SETUP),
         Ok(Some(_)) if !files::is_closed(path) => {
-            Check::new(name, Status::Warn, format!("other users can write {shown}")).fix(SETUP)
+            Check::warn(name, format!("other users can write {shown}")).fix(SETUP)
         }
         Ok(Some(_)) if has_options(path) => {
             let detail = format!("{shown} has options of its own, which override the settings");
-            Check::new(name, Status::Warn, detail).fix(SETUP)
+            Check::warn(name, detail).fix(SETUP)
         }
-        Ok(Some(program)) if program.exists() => Check::new(name, Status::Ok, format!("{shown}")),
+        Ok(Some(program)) if program.exists() => Check::ok(name, format!("{shown}")),
         Ok(Some(program)) => {
             let program = program.display();
             let detail = format!("{shown} names {program}, which is not there");
-            Check::new(name, Status::Warn, detail).fix(SETUP)
+            Check::warn(name, detail).fix(SETUP)
         }
         Err(error) => Check::of_error(name, Status::Warn, &error).fix(SETUP),
     }
@@ -115,9 +115,9 @@ fn judged(unit: &Unit) -> Check {
         _ if unit.is_outdated && name == SOCKET => (", but its file was deleted", SETUP.into()),
         _ if unit.is_outdated => (", with a program that was replaced", SETUP.into()),
         _ if unit.needs_reload => (", and its file has changed", SETUP.into()),
-        _ => return Check::new(name, Status::Ok, state),
+        _ => return Check::ok(name, state),
     };
-    Check::new(name, Status::Warn, format!("{state}{more}")).fix(fix)
+    Check::warn(name, format!("{state}{more}")).fix(fix)
 }
 
 fn agent(settings: &Settings, is_wanted: bool) -> Check {
@@ -129,14 +129,9 @@ fn agent(settings: &Settings, is_wanted: bool) -> Check {
     };
     let (process, store) = (format!("process {}", status.pid), status.store);
     if store.is_empty() || store == settings.store() {
-        return Check::new(name, Status::Ok, process);
+        return Check::ok(name, process);
     }
-    Check::new(
-        name,
-        Status::Warn,
-        format!("{process} uses another store: {store}"),
-    )
-    .fix(
+    Check::warn(name, format!("{process} uses another store: {store}")).fix(
         "options and variables override the settings: see this shell's, and the agent's in \
          `systemctl cat netpipe-agent`",
     )
@@ -146,16 +141,16 @@ fn agent(settings: &Settings, is_wanted: bool) -> Check {
 fn devices(engine: &Abilities, places: &Places) -> Check {
     let (offer, more) = setup::offered(engine);
     if let Some(more) = more {
-        return Check::new(DEVICES, Status::Info, offer).fix(more);
+        return Check::info(DEVICES, offer).fix(more);
     }
     let file = places.devices();
     let own = file.parent().and_then(|path| path.canonicalize().ok());
     let Devices::In(read) = engine.devices() else {
-        return Check::new(DEVICES, Status::Ok, offer);
+        return Check::ok(DEVICES, offer);
     };
     let is_read = |path: &Path| path.canonicalize().ok() == own;
     if own.is_none() || read.iter().any(|path| is_read(path)) {
-        return Check::new(DEVICES, Status::Ok, offer);
+        return Check::ok(DEVICES, offer);
     }
     let read: Vec<_> = read.iter().map(|path| path.display().to_string()).collect();
     let detail = format!(
@@ -163,7 +158,7 @@ fn devices(engine: &Abilities, places: &Places) -> Check {
         engine.name(),
         read.join(", ")
     );
-    Check::new(DEVICES, Status::Warn, detail).fix(format!(
+    Check::warn(DEVICES, detail).fix(format!(
         "add the directory of {} to `cdi-spec-dirs` in /etc/docker/daemon.json",
         file.display()
     ))
@@ -178,20 +173,20 @@ fn runtime(engine: &Abilities) -> Option<Check> {
     let Some(program) = engine.runtime(setup::RUNTIME) else {
         let detail = "not in Docker's settings: needed only where Docker takes no devices";
         let fix = "netpipe setup --docker-runtime && systemctl reload docker";
-        return Some(Check::new(name, Status::Info, detail).fix(fix));
+        return Some(Check::info(name, detail).fix(fix));
     };
     let shown = program.display();
     let mut version = Command::new(program);
     version.arg("--version").stdin(Stdio::null());
     Some(match version.output() {
-        Ok(ended) if ended.status.success() => Check::new(name, Status::Ok, format!("{shown}")),
+        Ok(ended) if ended.status.success() => Check::ok(name, format!("{shown}")),
         Ok(ended) => {
             let said = String::from_utf8_lossy(&ended.stderr);
             let said = said.lines().next().unwrap_or("it fails").to_owned();
-            Check::new(name, Status::Warn, format!("{shown}: {said}"))
+            Check::warn(name, format!("{shown}: {said}"))
                 .fix("install runc, or name the runtime in NETPIPE_RUNTIME")
         }
-        Err(error) => Check::new(name, Status::Warn, format!("cannot run {shown}: {error}"))
+        Err(error) => Check::warn(name, format!("cannot run {shown}: {error}"))
             .fix("netpipe setup --docker-runtime && systemctl reload docker"),
     })
 }
@@ -204,6 +199,6 @@ fn if_current(ctx: &Context, path: &Path, check: Check) -> Check {
         return check;
     }
     let detail = format!("{} does not have the current networks", path.display());
-    Check::new(check.check, Status::Warn, detail)
+    Check::warn(check.check, detail)
         .fix("run `netpipe check --host --repair`; a running agent keeps it current")
 }

@@ -23,23 +23,16 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
     if let Err(error) = ctx.records.refuse_second_registry() {
         return vec![Check::of_error("store", Status::Bad, &error)];
     }
-    match shared(ctx) {
-        Some(check) => {
-            let votes = ctx.membership.as_ref().is_some_and(|own| own.votes);
-            let backups = if check.status == Status::Ok {
-                backups(ctx)
-            } else {
-                Vec::new()
-            };
-            [
-                vec![check.essential(), writable(state_dir, nearest(state_dir))],
-                Vec::from_iter(votes.then(|| room(state_dir))),
-                backups,
-            ]
-            .concat()
-        }
-        None => local(state_dir),
-    }
+    let Some(check) = shared(ctx) else {
+        return local(state_dir);
+    };
+    let answers = check.status == Status::Ok;
+    let backups = if answers { backups(ctx) } else { Vec::new() };
+    let votes = ctx.membership.as_ref().is_some_and(|own| own.votes);
+    let mut all = vec![check.essential(), writable(state_dir, nearest(state_dir))];
+    all.extend(votes.then(|| room(state_dir)));
+    all.extend(backups);
+    all
 }
 
 /// Checks that a fabric could be restored.
@@ -48,7 +41,7 @@ fn backups(ctx: &Context) -> Vec<Check> {
         .membership
         .iter()
         .filter_map(|own| fabric::backup_warnings(ctx, own).ok());
-    let check = |warning: Fault| Check::new("backup", Status::Warn, warning.what).fix(warning.hint);
+    let check = |warning: Fault| Check::warn("backup", warning.what).fix(warning.hint);
     warnings.flatten().map(check).collect()
 }
 
@@ -70,9 +63,8 @@ fn shared(ctx: &Context) -> Option<Check> {
         .connect(remote)
         .and_then(|kv| kv.range(&all).map_err(Into::into));
     Some(match answer {
-        Ok(found) => Check::new(
+        Ok(found) => Check::ok(
             "store",
-            Status::Ok,
             format!("{urls}, revision {}, {} keys", found.revision, found.count),
         ),
         Err(error) => Check::of_error("store", Status::Bad, &error),
@@ -99,13 +91,12 @@ fn contents(state_dir: &Path) -> Check {
     let shown = path.display();
     if !path.exists() {
         let detail = format!("{shown} is created by the first command that needs it");
-        return Check::new("store", Status::Info, detail);
+        return Check::info("store", detail);
     }
     let all = RangeRequest::prefix("/").limit(1);
     match LocalKv::open_read_only(state_dir).range(&all) {
-        Ok(found) => Check::new(
+        Ok(found) => Check::ok(
             "store",
-            Status::Ok,
             format!(
                 "{shown}, format {FORMAT}, revision {}, {} records",
                 found.revision, found.count
@@ -124,7 +115,7 @@ fn writable(state_dir: &Path, existing: &Path) -> Check {
         false => Ok(()),
     };
     match directory.and(file) {
-        Ok(()) => Check::new(name, Status::Ok, format!("{}", state_dir.display())),
+        Ok(()) => Check::ok(name, format!("{}", state_dir.display())),
         Err(errno) => Check::new(
             name,
             Status::Bad,
@@ -140,7 +131,7 @@ fn room(existing: &Path) -> Check {
     let free = match statvfs(existing) {
         #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
         Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
-        Err(errno) => return Check::new(name, Status::Warn, format!("{place}: {}", errno.desc())),
+        Err(errno) => return Check::warn(name, format!("{place}: {}", errno.desc())),
     };
     let status = match free {
         ..NONE => Status::Bad,

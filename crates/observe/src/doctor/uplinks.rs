@@ -58,14 +58,14 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
                 "choose another range, which closes the tenants' connections to external networks: \
                  {again}"
             );
-            Check::new(NAME, Status::Warn, detail).fix(fix)
+            Check::warn(NAME, detail).fix(fix)
         }
-        None if range.is_private() => Check::new(NAME, Status::Ok, seen),
+        None if range.is_private() => Check::ok(NAME, seen),
         None => {
             let detail = format!("{seen}, which rules for private ranges miss");
             let fix =
                 format!("match only the links `npr*` in your rules for tenants, then: {again}");
-            Check::new(NAME, Status::Info, detail).fix(fix)
+            Check::info(NAME, detail).fix(fix)
         }
     });
     Ok(all)
@@ -103,7 +103,7 @@ fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec
                     .table
                     .map_or("prohibit".into(), |it| format!("table {it}"));
                 let fix = format!("{ip} rule add iif {uplink} {action}");
-                all.push(Check::new(NAME, Status::Warn, detail).fix(fix));
+                all.push(Check::warn(NAME, detail).fix(fix));
             }
         }
     }
