@@ -2,7 +2,7 @@
 
 use procfs::DiskStat;
 
-use super::{Count, Group};
+use super::{Count, Group, kind_of};
 use crate::stats::{Disk, Host};
 use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_sys::usage::Device;
@@ -28,88 +28,63 @@ type Work = (
     &'static str,
     &'static str,
     Option<fn(&DiskStat) -> f64>,
-    Option<fn(&Device) -> u64>,
+    fn(&Device) -> u64,
 );
 
-const WORK: [Work; 13] = [
-    (
-        "reads_bytes_total",
-        "Bytes read.",
-        None,
-        Some(|one| one.read),
-    ),
-    (
-        "writes_bytes_total",
-        "Bytes written.",
-        None,
-        Some(|one| one.written),
-    ),
+const WORK: [Work; 4] = [
+    ("reads_bytes_total", "Bytes read.", None, |one| one.read),
+    ("writes_bytes_total", "Bytes written.", None, |one| {
+        one.written
+    }),
     (
         "reads_total",
         "Reads completed.",
         Some(|one| one.reads as f64),
-        Some(|one| one.reads),
+        |one| one.reads,
     ),
     (
         "writes_total",
         "Writes completed.",
         Some(|one| one.writes as f64),
-        Some(|one| one.writes),
+        |one| one.writes,
     ),
-    (
-        "reads_merged_total",
-        "Reads merged.",
-        Some(|one| one.merged as f64),
-        None,
-    ),
-    (
-        "writes_merged_total",
-        "Writes merged.",
-        Some(|one| one.writes_merged as f64),
-        None,
-    ),
-    (
-        "sector_reads_total",
-        "Sectors read.",
-        Some(|one| one.sectors_read as f64),
-        None,
-    ),
-    (
-        "sector_writes_total",
-        "Sectors written.",
-        Some(|one| one.sectors_written as f64),
-        None,
-    ),
-    (
-        "read_seconds_total",
-        "Time spent reading.",
-        Some(|one| time(one.time_reading)),
-        None,
-    ),
-    (
-        "write_seconds_total",
-        "Time spent writing.",
-        Some(|one| time(one.time_writing)),
-        None,
-    ),
+];
+
+/// The same for a metric that only whole disks have.
+type DiskWork = (&'static str, &'static str, fn(&DiskStat) -> f64);
+
+const DISK_WORK: [DiskWork; 9] = [
+    ("reads_merged_total", "Reads merged.", |one| {
+        one.merged as f64
+    }),
+    ("writes_merged_total", "Writes merged.", |one| {
+        one.writes_merged as f64
+    }),
+    ("sector_reads_total", "Sectors read.", |one| {
+        one.sectors_read as f64
+    }),
+    ("sector_writes_total", "Sectors written.", |one| {
+        one.sectors_written as f64
+    }),
+    ("read_seconds_total", "Time spent reading.", |one| {
+        time(one.time_reading)
+    }),
+    ("write_seconds_total", "Time spent writing.", |one| {
+        time(one.time_writing)
+    }),
     (
         "io_time_seconds_total",
         "Time with I/O in progress.",
-        Some(|one| time(one.time_in_progress)),
-        None,
+        |one| time(one.time_in_progress),
     ),
     (
         "io_time_weighted_seconds_total",
         "The same, weighted.",
-        Some(|one| time(one.weighted_time_in_progress)),
-        None,
+        |one| time(one.weighted_time_in_progress),
     ),
-    (
-        "io_current",
-        "I/Os in progress.",
-        Some(|one| one.in_progress as f64),
-        None,
-    ),
+    ("io_current", "I/Os in progress.", |one| {
+        one.in_progress as f64
+    }),
 ];
 
 /// cAdvisor treats the kernel's milliseconds as nanoseconds, and its dashboards expect that.
@@ -140,14 +115,9 @@ fn work(mounted: &[(Labels, &Disk)], all: &[(Labels, Group<'_>)], text: &mut Tex
     let is_mounted = |number| mounted.iter().any(|(_, disk)| disk.number == number);
     for (part, help, of_disk, of_group) in WORK {
         let name = format!("container_fs_{part}");
-        let kind = match part.ends_with("_total") {
-            true => Kind::Counter,
-            false => Kind::Gauge,
-        };
-        text.each(kind, &name, help, mounted, |disk| {
+        text.each(kind_of(&name), &name, help, mounted, |disk| {
             Some(find(disk.number).map_or(0.0, of_disk?))
         });
-        let Some(value) = of_group else { continue };
         for (labels, group) in all {
             let is_told =
                 |one: &Device| group.is_host && of_disk.is_some() && is_mounted(one.number);
@@ -156,8 +126,14 @@ fn work(mounted: &[(Labels, &Disk)], all: &[(Labels, Group<'_>)], text: &mut Tex
                     Some(disk) => format!("/dev/{}", disk.name),
                     None => format!("{}:{}", one.number.0, one.number.1),
                 };
-                text.sample(&name, &labels.with("device", &device), value(one));
+                text.sample(&name, &labels.with("device", &device), of_group(one));
             }
         }
+    }
+    for (part, help, value) in DISK_WORK {
+        let name = format!("container_fs_{part}");
+        text.each(kind_of(&name), &name, help, mounted, |disk| {
+            Some(find(disk.number).map_or(0.0, value))
+        });
     }
 }

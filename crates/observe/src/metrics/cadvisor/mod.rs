@@ -86,151 +86,127 @@ fn plain(name: &str) -> String {
 type Count<T> = (&'static str, &'static str, fn(&T) -> u64);
 type Way = (&'static str, &'static str, fn(&Interface) -> &Traffic);
 
-type Value = (
-    Kind,
-    &'static str,
-    &'static str,
-    fn(&Group<'_>) -> Option<f64>,
-);
+type Value = (&'static str, &'static str, fn(&Group<'_>) -> Option<f64>);
+
+/// The type of a metric. The names of counters end in `_total`, with one exception.
+fn kind_of(name: &str) -> Kind {
+    match name.ends_with("_total") || name == "container_memory_failcnt" {
+        true => Kind::Counter,
+        false => Kind::Gauge,
+    }
+}
 
 /// The metrics with one value for each group.
-const VALUES: [Value; 22] = {
-    use Kind::{Counter, Gauge};
-    [
-        (
-            Counter,
-            "container_cpu_cfs_periods_total",
-            "Number of elapsed enforcement period intervals.",
-            |one| Some(one.detail.throttling?.periods as f64),
-        ),
-        (
-            Counter,
-            "container_cpu_cfs_throttled_periods_total",
-            "Number of throttled period intervals.",
-            |one| Some(one.detail.throttling?.throttled as f64),
-        ),
-        (
-            Counter,
-            "container_cpu_cfs_throttled_seconds_total",
-            "Total time duration the container has been throttled.",
-            |one| Some(one.detail.throttling?.seconds),
-        ),
-        (
-            Counter,
-            "container_cpu_system_seconds_total",
-            "Cumulative system cpu time consumed in seconds.",
-            |one| Some(one.detail.cpu_system),
-        ),
-        (
-            Counter,
-            "container_cpu_user_seconds_total",
-            "Cumulative user cpu time consumed in seconds.",
-            |one| Some(one.detail.cpu_user),
-        ),
-        (
-            Gauge,
-            "container_last_seen",
-            "Last time a container was seen by the exporter",
-            |_| Some(now() as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_cache",
-            "Number of bytes of page cache memory.",
-            |one| Some(one.used.memory.cache as f64),
-        ),
-        (
-            Counter,
-            "container_memory_failcnt",
-            "Number of memory usage hits limits",
-            |one| Some(one.detail.limit_hits as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_mapped_file",
-            "Size of memory mapped files in bytes.",
-            |one| Some(one.used.memory.mapped as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_max_usage_bytes",
-            "Maximum memory usage recorded in bytes",
-            |one| Some(one.detail.most_memory as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_rss",
-            "Size of RSS in bytes.",
-            |one| Some(one.used.memory.anonymous as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_swap",
-            "Container swap usage in bytes.",
-            |one| Some(one.used.memory.swap as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_usage_bytes",
-            "Current memory usage in bytes, including all memory regardless of when it was accessed",
-            |one| Some(one.used.memory.usage as f64),
-        ),
-        (
-            Gauge,
-            "container_memory_working_set_bytes",
-            "Current working set in bytes.",
-            |one| Some(one.used.memory.working_set() as f64),
-        ),
-        (
-            Gauge,
-            "container_spec_cpu_period",
-            "CPU period of the container.",
-            |one| one.detail.cpu_period,
-        ),
-        (
-            Gauge,
-            "container_spec_cpu_quota",
-            "CPU quota of the container.",
-            |one| one.detail.cpu_quota,
-        ),
-        (
-            Gauge,
-            "container_spec_cpu_shares",
-            "CPU share of the container.",
-            |one| one.detail.cpu_shares,
-        ),
-        (
-            Gauge,
-            "container_spec_memory_limit_bytes",
-            "Memory limit for the container.",
-            |one| Some(one.used.memory.limit.unwrap_or(0) as f64),
-        ),
-        (
-            Gauge,
-            "container_spec_memory_reservation_limit_bytes",
-            "Memory reservation limit for the container.",
-            |one| Some(one.detail.reservation as f64),
-        ),
-        (
-            Gauge,
-            "container_spec_memory_swap_limit_bytes",
-            "Memory swap limit for the container.",
-            |one| Some(one.detail.swap_limit as f64),
-        ),
-        (
-            Gauge,
-            "container_start_time_seconds",
-            "Start time of the container since unix epoch in seconds.",
-            |one| Some(procfs::boot_time_secs().ok()? as f64 + one.started?),
-        ),
-        (
-            Gauge,
-            "container_processes",
-            "Number of processes running inside the container.",
-            |one| Some(one.detail.processes as f64),
-        ),
-    ]
-};
+const VALUES: [Value; 22] = [
+    (
+        "container_cpu_cfs_periods_total",
+        "Number of elapsed enforcement period intervals.",
+        |one| Some(one.detail.throttling?.periods as f64),
+    ),
+    (
+        "container_cpu_cfs_throttled_periods_total",
+        "Number of throttled period intervals.",
+        |one| Some(one.detail.throttling?.throttled as f64),
+    ),
+    (
+        "container_cpu_cfs_throttled_seconds_total",
+        "Total time duration the container has been throttled.",
+        |one| Some(one.detail.throttling?.seconds),
+    ),
+    (
+        "container_cpu_system_seconds_total",
+        "Cumulative system cpu time consumed in seconds.",
+        |one| Some(one.detail.cpu_system),
+    ),
+    (
+        "container_cpu_user_seconds_total",
+        "Cumulative user cpu time consumed in seconds.",
+        |one| Some(one.detail.cpu_user),
+    ),
+    (
+        "container_last_seen",
+        "Last time a container was seen by the exporter",
+        |_| Some(now() as f64),
+    ),
+    (
+        "container_memory_cache",
+        "Number of bytes of page cache memory.",
+        |one| Some(one.used.memory.cache as f64),
+    ),
+    (
+        "container_memory_failcnt",
+        "Number of memory usage hits limits",
+        |one| Some(one.detail.limit_hits as f64),
+    ),
+    (
+        "container_memory_mapped_file",
+        "Size of memory mapped files in bytes.",
+        |one| Some(one.used.memory.mapped as f64),
+    ),
+    (
+        "container_memory_max_usage_bytes",
+        "Maximum memory usage recorded in bytes",
+        |one| Some(one.detail.most_memory as f64),
+    ),
+    ("container_memory_rss", "Size of RSS in bytes.", |one| {
+        Some(one.used.memory.anonymous as f64)
+    }),
+    (
+        "container_memory_swap",
+        "Container swap usage in bytes.",
+        |one| Some(one.used.memory.swap as f64),
+    ),
+    (
+        "container_memory_usage_bytes",
+        "Current memory usage in bytes, including all memory regardless of when it was accessed",
+        |one| Some(one.used.memory.usage as f64),
+    ),
+    (
+        "container_memory_working_set_bytes",
+        "Current working set in bytes.",
+        |one| Some(one.used.memory.working_set() as f64),
+    ),
+    (
+        "container_spec_cpu_period",
+        "CPU period of the container.",
+        |one| one.detail.cpu_period,
+    ),
+    (
+        "container_spec_cpu_quota",
+        "CPU quota of the container.",
+        |one| one.detail.cpu_quota,
+    ),
+    (
+        "container_spec_cpu_shares",
+        "CPU share of the container.",
+        |one| one.detail.cpu_shares,
+    ),
+    (
+        "container_spec_memory_limit_bytes",
+        "Memory limit for the container.",
+        |one| Some(one.used.memory.limit.unwrap_or(0) as f64),
+    ),
+    (
+        "container_spec_memory_reservation_limit_bytes",
+        "Memory reservation limit for the container.",
+        |one| Some(one.detail.reservation as f64),
+    ),
+    (
+        "container_spec_memory_swap_limit_bytes",
+        "Memory swap limit for the container.",
+        |one| Some(one.detail.swap_limit as f64),
+    ),
+    (
+        "container_start_time_seconds",
+        "Start time of the container since unix epoch in seconds.",
+        |one| Some(procfs::boot_time_secs().ok()? as f64 + one.started?),
+    ),
+    (
+        "container_processes",
+        "Number of processes running inside the container.",
+        |one| Some(one.detail.processes as f64),
+    ),
+];
 
 pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()> {
     let controllers = Controllers::find().or_failed(|| "cannot read what is mounted".into())?;
@@ -241,8 +217,8 @@ pub(super) fn write(stats: &Stats, files: &Files, text: &mut Text) -> Result<()>
     let others = stats.containers.iter();
     let all = host.chain(others.filter_map(|one| Group::of(one, &controllers, files)));
     let all: Vec<(Labels, Group<'_>)> = all.map(|one| (one.labels.clone(), one)).collect();
-    for (kind, name, help, value) in VALUES {
-        text.each(kind, name, help, &all, value);
+    for (name, help, value) in VALUES {
+        text.each(kind_of(name), name, help, &all, value);
     }
     processors(&all, text);
     faults(&all, text);
@@ -265,19 +241,13 @@ fn processors(all: &[(Labels, Group<'_>)], text: &mut Text) {
     text.metric(Kind::Counter, name, help);
     for (labels, one) in all {
         if one.detail.by_processor.is_empty() {
-            text.sample(
-                name,
-                &labels.with("cpu", "total"),
-                one.used.cpu.as_secs_f64(),
-            );
+            let labels = labels.with("cpu", "total");
+            text.sample(name, &labels, one.used.cpu.as_secs_f64());
         }
         for (nth, used) in one.detail.by_processor.iter().enumerate() {
             if !used.is_zero() {
-                text.sample(
-                    name,
-                    &labels.with("cpu", &format!("cpu{nth:02}")),
-                    used.as_secs_f64(),
-                );
+                let labels = labels.with("cpu", &format!("cpu{nth:02}"));
+                text.sample(name, &labels, used.as_secs_f64());
             }
         }
     }
@@ -321,11 +291,8 @@ fn traffic(all: &[(Labels, Group<'_>)], text: &mut Text) {
     for (way, past, flow) in ways {
         for (unit, what, value) in values {
             let name = format!("container_network_{way}_{unit}_total");
-            text.metric(
-                Kind::Counter,
-                &name,
-                &format!("Cumulative count of {what} {past}"),
-            );
+            let help = format!("Cumulative count of {what} {past}");
+            text.metric(Kind::Counter, &name, &help);
             for (labels, group) in all {
                 for one in &group.interfaces {
                     if !IGNORED.iter().any(|start| one.ifname.starts_with(start)) {
