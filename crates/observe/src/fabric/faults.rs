@@ -38,13 +38,7 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
     if ctx.records.is_offline() {
         return Ok(all);
     }
-    let (kv, mut add) = (ctx.records.kv()?, |host: &str, what: &str, hint: String| {
-        all.push(Fault {
-            host: host.into(),
-            what: what.into(),
-            hint,
-        });
-    });
+    let kv = ctx.records.kv()?;
     if own.etcd.is_none() && own.fabric.managers.len() == 1 {
         let last = fabric::one::<BackupRecord>(kv, &keys::backup())?;
         let ca = CaRecord::read(kv, &own.fabric)?.digest;
@@ -56,11 +50,8 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
             let hint = format!(
                 "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
             );
-            add(
-                manager,
-                "the store has one copy, and no usable backup of the last 7 days",
-                hint,
-            );
+            let what = "the store has one copy, and no usable backup of the last 7 days";
+            all.push(Fault::new(manager, what, &hint));
         }
     }
     let age = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok()?.elapsed().ok();
@@ -70,11 +61,8 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
     if File::CaKey.path(&ctx.state_dir).exists()
         && latest.is_some_and(|age| age.as_secs() > 2 * DAY)
     {
-        add(
-            &own.name,
-            "its last daily backup is older than two days",
-            SEE_WHY.into(),
-        );
+        let what = "its last daily backup is older than two days";
+        all.push(Fault::new(&own.name, what, SEE_WHY));
     }
     Ok(all)
 }
@@ -104,44 +92,38 @@ fn ways_back(state_dir: &Path, own: &Membership) -> String {
 
 pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fault>> {
     let mut faults = Vec::new();
-    let mut add = |what: String, hint: String| {
-        faults.push(Fault {
-            host: own.name.clone(),
-            what,
-            hint,
-        });
-    };
+    let mut add = |what: &str, hint: &str| faults.push(Fault::new(&own.name, what, hint));
     let held = links::addresses(&mut ctx.host_netlink()?)?;
     if held.iter().all(|held| held.ip.ip() != own.local) {
         add(
-            format!("this host waits for its address {}", own.local),
+            &format!("this host waits for its address {}", own.local),
             "restore that address, or specify another: netpipe fabric init --advertise \
-             ADDRESS"
-                .into(),
+             ADDRESS",
         );
     }
     if ctx.records.is_removed() {
-        add(REMOVED.into(), REJOIN.into());
+        add(REMOVED, REJOIN);
     } else if ctx.records.is_offline() {
         add(
             "the store does not answer; existing traffic continues, but no new addresses can be \
-             assigned"
-                .into(),
-            ways_back(&ctx.state_dir, own),
+             assigned",
+            &ways_back(&ctx.state_dir, own),
         );
     } else if !hosts.iter().any(|host| host.this_host) {
-        add(REMOVED.into(), REJOIN.into());
+        add(REMOVED, REJOIN);
     } else if hosts.iter().all(|host| host.role == Role::Host) {
         add(
-            "the fabric has no manager".into(),
-            "start the agents of its last managers".into(),
+            "the fabric has no manager",
+            "start the agents of its last managers",
         );
     } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
         let older = Hosts::read(ctx.records.kv()?)?.of_earlier_release();
         add(
-            "the fabric's CA is to be replaced, and is still in use".into(),
-            match older.is_empty() {
-                true => "start the managers' agents, or remove the managers that are lost".into(),
+            "the fabric's CA is to be replaced, and is still in use",
+            &match older.is_empty() {
+                true => {
+                    "start the managers' agents, or remove the managers that are lost".to_owned()
+                }
                 false => format!(
                     "upgrade netpipe and restart its agent on: {}",
                     listed(&older)
@@ -151,8 +133,8 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
     }
     if agent::process(&ctx.state_dir).is_none() {
         add(
-            "no agent runs here, so this host does not apply changes from other hosts".into(),
-            START.into(),
+            "no agent runs here, so this host does not apply changes from other hosts",
+            START,
         );
     }
     if let Some(line) = netpipe_tenants::plan(ctx, &Part::Hub)?
@@ -161,8 +143,8 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
         .filter(|_| agent::process(&ctx.state_dir).is_none())
     {
         add(
-            format!("the hub is not as it should be: {line}"),
-            "netpipe check --repair".into(),
+            &format!("the hub is not as it should be: {line}"),
+            "netpipe check --repair",
         );
     }
     Ok(faults)

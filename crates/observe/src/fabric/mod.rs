@@ -118,6 +118,16 @@ pub struct Fault {
     pub hint: String,
 }
 
+impl Fault {
+    fn new(host: &str, what: &str, hint: &str) -> Self {
+        Self {
+            host: host.to_owned(),
+            what: what.to_owned(),
+            hint: hint.to_owned(),
+        }
+    }
+}
+
 /// Probes one host from the hub, which the calling thread is in.
 fn probe(number: u16, mtu: u32, measures: bool) -> Probe {
     let to = names::next_hop(number, false);

@@ -17,17 +17,17 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
         Err(_) => State::Recorded,
     };
     let here = draft.thing(NodeKind::Tunnel, &ctx.host, "fabric", own);
+    let here = here.id.clone();
     for host in fabric::probed(ctx, false, |_| own == State::Up)? {
         let state = match host.probe {
             Some(probe) if probe.is_whole() => State::Up,
             Some(_) => State::Down,
             None => State::Recorded,
         };
-        let id = draft.thing(NodeKind::Tunnel, &host.name, "fabric", state);
-        if let Some(node) = draft.node(NodeKind::Tunnel, &id) {
-            let (transport, role) = (overlay.transport, host.role.word());
-            node.about = Some(format!("{transport} at {}, {role}", host.address));
-        }
+        let node = draft.thing(NodeKind::Tunnel, &host.name, "fabric", state);
+        let (transport, role) = (overlay.transport, host.role.word());
+        node.about = Some(format!("{transport} at {}, {role}", host.address));
+        let id = node.id.clone();
         let is_silent = host.agent == Some(false) && host.probe.is_some_and(|it| !it.small);
         let own = draft.node(NodeKind::Host, &format!("host:{}", host.name));
         if let Some(node) = own.filter(|_| is_silent) {
@@ -42,9 +42,7 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) -> Result<()> {
             .edges
             .extend(own.map(|it| Edge::plain(EdgeKind::Port, &id, &it.id, it.state)));
         if !host.this_host {
-            draft
-                .edges
-                .push(Edge::plain(EdgeKind::Tunnel, &here, &id, state));
+            draft.join(EdgeKind::Tunnel, &here, &id, state);
         }
     }
     Ok(())

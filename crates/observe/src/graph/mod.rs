@@ -121,13 +121,12 @@ impl<'a> Draft<'a> {
         })
     }
 
-    fn put(&mut self, node: Node) -> String {
-        let id = node.id.clone();
-        self.nodes.entry((node.kind, id.clone())).or_insert(node);
-        id
+    fn put(&mut self, node: Node) -> &mut Node {
+        let key = (node.kind, node.id.clone());
+        self.nodes.entry(key).or_insert(node)
     }
 
-    fn thing(&mut self, kind: NodeKind, host: &str, name: &str, state: State) -> String {
+    fn thing(&mut self, kind: NodeKind, host: &str, name: &str, state: State) -> &mut Node {
         self.host(host);
         let id = format!("{}:{host}/{name}", kind.word());
         self.put(Node::plain(kind, id, name, Some(host), state))
@@ -151,13 +150,11 @@ impl<'a> Draft<'a> {
             LinkKind::Ovs => State::Up,
             _ => self.link(name),
         };
-        let id = self.thing(NodeKind::Bridge, host, name, state);
-        if kind == LinkKind::Ovs
-            && let Some(node) = self.node(NodeKind::Bridge, &id)
-        {
+        let node = self.thing(NodeKind::Bridge, host, name, state);
+        if kind == LinkKind::Ovs {
             node.about = Some("Open vSwitch".into());
         }
-        id
+        node.id.clone()
     }
 
     fn link(&self, name: &str) -> State {
@@ -169,7 +166,7 @@ impl<'a> Draft<'a> {
             true => self.link(name),
             false => State::Recorded,
         };
-        self.thing(NodeKind::Nic, host, name, state)
+        self.thing(NodeKind::Nic, host, name, state).id.clone()
     }
 
     fn port(&mut self, record: &PortRecord) {
@@ -177,16 +174,17 @@ impl<'a> Draft<'a> {
         let nic = self.nic(host, record.nic.as_str());
         let bridge = self.bridge(host, record.bridge.as_str(), LinkKind::Bridge);
         let state = self.nodes[&(NodeKind::Nic, nic.clone())].state;
-        let edge = Edge::plain(EdgeKind::Port, &nic, &bridge, state);
-        self.edges.push(edge);
+        self.join(EdgeKind::Port, &nic, &bridge, state);
+    }
+
+    fn join(&mut self, kind: EdgeKind, from: &str, to: &str, state: State) {
+        self.edges.push(Edge::plain(kind, from, to, state));
     }
 
     fn moved_nic(&mut self, host: &str, name: &str, state: State) -> String {
-        let id = self.thing(NodeKind::Nic, host, name, state);
-        if let Some(node) = self.node(NodeKind::Nic, &id) {
-            node.about = Some("moved in".to_owned());
-        }
-        id
+        let node = self.thing(NodeKind::Nic, host, name, state);
+        node.about = Some("moved in".to_owned());
+        node.id.clone()
     }
 
     fn container(&mut self, record: &AttachmentRecord) -> String {
@@ -196,29 +194,22 @@ impl<'a> Draft<'a> {
             true => State::Up,
             false => State::Recorded,
         };
-        self.thing(NodeKind::Container, host, &target, state)
+        let node = self.thing(NodeKind::Container, host, &target, state);
+        node.id.clone()
     }
 
     fn vlan(&mut self, parent: &str, host: &str, vlan: &str, network: Option<&str>) -> String {
-        let name = parent.rsplit('/').next().unwrap_or_default().to_owned();
-        let id = self.thing(
-            NodeKind::Vlan,
-            host,
-            &format!("{name}/{vlan}"),
-            State::Recorded,
-        );
-        let mut nodes = self.nodes.values();
-        let parent_node = nodes.find(|node| node.id == parent);
-        let state = parent_node.map(|node| node.state);
-        if let Some(node) = self.node(NodeKind::Vlan, &id) {
-            node.name = vlan.to_owned();
-            node.parent = Some(parent.to_owned());
-            node.state = state.unwrap_or_default();
-            if node.network.is_none() {
-                node.network = network.map(str::to_owned);
-            }
+        let name = format!("{}/{vlan}", parent.rsplit('/').next().unwrap_or_default());
+        let parent_node = self.nodes.values().find(|node| node.id == parent);
+        let state = parent_node.map(|node| node.state).unwrap_or_default();
+        let node = self.thing(NodeKind::Vlan, host, &name, state);
+        node.name = vlan.to_owned();
+        node.parent = Some(parent.to_owned());
+        node.state = state;
+        if node.network.is_none() {
+            node.network = network.map(str::to_owned);
         }
-        id
+        node.id.clone()
     }
 
     fn attachment(&mut self, record: &AttachmentRecord, state: State) {
@@ -306,21 +297,13 @@ impl<'a> Draft<'a> {
 
     /// Marks a container as missing if all its edges are missing.
     fn lost(&mut self) {
-        let of = |id: &str| {
+        let containers = self.nodes.values_mut();
+        for node in containers.filter(|node| node.kind == NodeKind::Container) {
             let mut edges = self.edges.iter().filter(|edge| {
-                let far = edge.kind == EdgeKind::Wire && edge.to.as_deref() == Some(id);
-                edge.from == id || far
+                let far = edge.kind == EdgeKind::Wire && edge.to.as_ref() == Some(&node.id);
+                edge.from == node.id || far
             });
-            edges.all(|edge| edge.state == State::Missing)
-        };
-        let containers = self.nodes.values();
-        let containers = containers.filter(|node| node.kind == NodeKind::Container);
-        let lost: Vec<String> = containers
-            .map(|node| node.id.clone())
-            .filter(|id| of(id))
-            .collect();
-        for id in lost {
-            if let Some(node) = self.node(NodeKind::Container, &id) {
+            if edges.all(|edge| edge.state == State::Missing) {
                 node.state = State::Missing;
             }
         }

@@ -126,10 +126,11 @@ impl Node {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EdgeKind {
     /// From a container's interface to a bridge, a VLAN, a NIC, a network, or nothing.
+    #[default]
     Attachment,
     Wire,
     Port,
@@ -138,7 +139,7 @@ pub enum EdgeKind {
     Leg,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Edge {
     pub kind: EdgeKind,
     /// The source node: the container, for an attachment or a veth pair.
@@ -175,17 +176,7 @@ impl Edge {
             from: from.to_owned(),
             to: Some(to.to_owned()),
             state,
-            link: None,
-            ifname: None,
-            peer_ifname: None,
-            addresses: Vec::new(),
-            peer_addresses: Vec::new(),
-            vlan: None,
-            network: None,
-            shape: None,
-            publish: Vec::new(),
-            services: Vec::new(),
-            backend: None,
+            ..Self::default()
         }
     }
 

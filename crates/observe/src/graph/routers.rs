@@ -26,6 +26,7 @@ pub(super) fn draw(ctx: &Context, draft: &mut Draft<'_>) {
         }
         if let Some(uplink) = served.uplink(tenant) {
             let router = draft.thing(NodeKind::Router, here, tenant.as_str(), state);
+            let router = router.id.clone();
             let state = draft.link(uplink.as_str());
             draft.way_out(uplink.as_str(), &router, state, None);
         }
@@ -49,24 +50,19 @@ impl Draft<'_> {
         state: State,
     ) -> Option<String> {
         let (name, spec) = (network.name.as_str(), &network.spec);
-        let router = self.thing(
-            NodeKind::Router,
-            host,
-            spec.tenant.as_ref()?.as_str(),
-            state,
-        );
-        let node = self.node(NodeKind::Router, &router)?;
-        (node.state, node.about) = (state, Some("router".into()));
-        let id = self.thing(NodeKind::Network, host, name, state);
+        let tenant = spec.tenant.as_ref()?;
+        let router = self.thing(NodeKind::Router, host, tenant.as_str(), state);
+        (router.state, router.about) = (state, Some("router".into()));
+        let router = router.id.clone();
         let internal = spec.internal.then(|| "internal".to_owned());
         let subnets = spec.subnets.iter().map(ToString::to_string);
         let about: Vec<_> = internal.into_iter().chain(subnets).collect();
-        let node = self.node(NodeKind::Network, &id)?;
+        let node = self.thing(NodeKind::Network, host, name, state);
         node.state = state;
         node.parent = Some(router);
         node.about = Some(about.join(", "));
         node.network = Some(name.to_owned());
-        Some(id)
+        Some(node.id.clone())
     }
 
     /// The bridge of a network, whose record does not tell of which kind that is.
@@ -104,11 +100,10 @@ impl Draft<'_> {
     }
 
     fn way_out(&mut self, name: &str, of: &str, state: State, network: Option<&str>) {
-        let id = self.thing(NodeKind::Uplink, self.here, name, state);
-        if let Some(node) = self.node(NodeKind::Uplink, &id) {
-            node.about = Some(NAT.into());
-            node.network = network.map(str::to_owned);
-        }
-        self.edges.push(Edge::plain(EdgeKind::Port, &id, of, state));
+        let node = self.thing(NodeKind::Uplink, self.here, name, state);
+        node.about = Some(NAT.into());
+        node.network = network.map(str::to_owned);
+        let id = node.id.clone();
+        self.join(EdgeKind::Port, &id, of, state);
     }
 }

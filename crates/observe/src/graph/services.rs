@@ -23,17 +23,12 @@ impl Draft<'_> {
             };
             self.host(host);
             let id = format!("service:{host}/{}/{}", service.tenant, service.name);
-            let id = self.put(Node {
+            let name = service.name.as_str();
+            self.put(Node {
                 about: Some(service.health()),
                 network: service.network.as_ref().map(ToString::to_string),
                 addresses: service.addresses.iter().map(ToString::to_string).collect(),
-                ..Node::plain(
-                    NodeKind::Service,
-                    id,
-                    service.name.as_str(),
-                    Some(host),
-                    state,
-                )
+                ..Node::plain(NodeKind::Service, id.clone(), name, Some(host), state)
             });
             let Some(network) = network else {
                 continue;

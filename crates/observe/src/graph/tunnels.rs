@@ -113,17 +113,15 @@ pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End
 
 /// Adds a tunnel end, and the edge to its bridge or VLAN.
 fn plug_in(draft: &mut Draft<'_>, end: &End) {
-    let id = draft.thing(NodeKind::Tunnel, &end.host, &end.name, end.state);
-    if let Some(node) = draft.node(NodeKind::Tunnel, &id) {
-        node.about = Some(end.about());
-    }
+    let node = draft.thing(NodeKind::Tunnel, &end.host, &end.name, end.state);
+    node.about = Some(end.about());
     if let Some((name, kind)) = &end.bridge {
         let bridge = draft.bridge(&end.host, name, *kind);
         let to = match &end.vlan {
             Some(vlan) => draft.vlan(&bridge, &end.host, vlan, None),
             None => bridge,
         };
-        let mut edge = Edge::plain(EdgeKind::Port, &id, &to, end.state);
+        let mut edge = Edge::plain(EdgeKind::Port, &end.id(), &to, end.state);
         edge.vlan.clone_from(&end.vlan);
         draft.edges.push(edge);
     }
@@ -143,20 +141,16 @@ pub(super) fn draw(draft: &mut Draft<'_>, ends: &[End]) {
             };
             for other in reached.iter().copied().filter(first) {
                 let state = worse(end.state, other.state);
-                draft
-                    .edges
-                    .push(Edge::plain(EdgeKind::Tunnel, &end.id(), &other.id(), state));
+                draft.join(EdgeKind::Tunnel, &end.id(), &other.id(), state);
             }
             if reached.is_empty() {
                 let (kind, name) = (NodeKind::Peer, remote.to_string());
                 let id = format!("{}:{name}", kind.word());
-                let peer = draft.put(Node {
+                draft.put(Node {
                     about: remote.is_multicast().then(|| "multicast group".to_owned()),
-                    ..Node::plain(kind, id, &name, None, State::Recorded)
+                    ..Node::plain(kind, id.clone(), &name, None, State::Recorded)
                 });
-                draft
-                    .edges
-                    .push(Edge::plain(EdgeKind::Tunnel, &end.id(), &peer, end.state));
+                draft.join(EdgeKind::Tunnel, &end.id(), &id, end.state);
             }
         }
     }
@@ -186,11 +180,7 @@ fn worse(one: State, other: State) -> State {
         State::Recorded => 1,
         State::Up => 0,
     };
-    if rank(&one) >= rank(&other) {
-        one
-    } else {
-        other
-    }
+    std::cmp::max_by_key(one, other, rank)
 }
 
 /// Gives each tunnel the network of the bridge or VLAN that it is a port of.

@@ -85,16 +85,12 @@ pub(super) fn read(ctx: &Context) -> Option<Look> {
             disk: Disk { read, written },
             ..Usage::default()
         });
-        let counters = read_back(saved.interfaces);
-        let is_close = true;
-        (
-            key,
-            Used {
-                usage,
-                counters,
-                is_close,
-            },
-        )
+        let used = Used {
+            usage,
+            counters: read_back(saved.interfaces),
+            is_close: true,
+        };
+        (key, used)
     });
     Some(Look {
         at: Instant::now().checked_sub(ago)?,

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
+use crate::list::link_of;
 use engines::EngineReport;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
@@ -471,14 +472,17 @@ impl Measured<'_> {
         let now = self.now.map_or(&[][..], |now| &now.counters);
         let all = now.iter().map(|one| {
             let before = before.iter().find(|before| before.name == one.name);
-            let attached = wiring.of(target, &one.name);
+            let counted = Interface::new(one, before, self.seconds);
+            let Some(record) = wiring.of(target, &one.name) else {
+                return counted;
+            };
             Interface {
-                link: attached.map(|attached| attached.link.clone()),
-                vlan: attached.and_then(|attached| attached.vlan.clone()),
-                network: attached.and_then(|attached| attached.network.clone()),
-                tenant: attached.and_then(|attached| attached.tenant.clone()),
-                addresses: attached.map_or_else(Vec::new, |it| it.addresses.clone()),
-                ..Interface::new(one, before, self.seconds)
+                link: Some(link_of(record)),
+                vlan: record.vlan.as_ref().map(ToString::to_string),
+                network: record.network.as_ref().map(ToString::to_string),
+                tenant: record.tenant.as_ref().map(ToString::to_string),
+                addresses: record.own_addresses().iter().map(|it| it.ip()).collect(),
+                ..counted
             }
         });
         all.collect()

@@ -11,7 +11,6 @@ use nix::unistd::Pid;
 
 use super::host::HostLook;
 use super::{Purpose, SHORTEST};
-use crate::list::link_of;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -22,23 +21,10 @@ use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::procfile::Files;
 use netpipe_sys::usage::{Controllers, Usage};
 
-/// The link and network to which netpipe attached an interface.
-#[derive(Debug)]
-pub(super) struct AttachedTo {
-    pub link: String,
-    pub vlan: Option<String>,
-    pub network: Option<String>,
-    pub tenant: Option<String>,
-    pub addresses: Vec<std::net::IpAddr>,
-    pub publish: Vec<Publish>,
-    /// The engine's name for the network.
-    pub engine_network: Option<String>,
-}
-
 /// The interfaces that netpipe created, by target and name.
 #[derive(Debug, Default)]
 pub(super) struct Wiring {
-    all: HashMap<String, HashMap<String, AttachedTo>>,
+    all: HashMap<String, HashMap<String, AttachmentRecord>>,
     targets: Vec<Target>,
     /// The recorded containers by their ids.
     containers: HashMap<String, Target>,
@@ -56,25 +42,14 @@ impl Wiring {
             }
         };
         let mut wiring = Self::default();
-        for record in &records {
+        for record in records {
             wiring.add(record);
         }
         wiring
     }
 
-    fn add(&mut self, record: &AttachmentRecord) {
+    fn add(&mut self, record: AttachmentRecord) {
         let target = record.owner.target.to_string();
-        let engines = record.engine_network.as_ref();
-        let engines = engines.and_then(|own| own.engine_and_name());
-        let attached = AttachedTo {
-            engine_network: engines.map(|(_, name)| name.to_owned()),
-            link: link_of(record),
-            tenant: record.tenant.as_ref().map(ToString::to_string),
-            addresses: record.own_addresses().iter().map(|it| it.ip()).collect(),
-            publish: record.publish.clone(),
-            vlan: record.vlan.as_ref().map(ToString::to_string),
-            network: record.network.as_ref().map(ToString::to_string),
-        };
         if !self.all.contains_key(&target) {
             self.targets.push(record.owner.target.clone());
         }
@@ -83,13 +58,14 @@ impl Wiring {
                 .insert(id.clone(), record.owner.target.clone());
         }
         let of_target = self.all.entry(target).or_default();
-        of_target.insert(record.owner.ifname.to_string(), attached);
+        of_target.insert(record.owner.ifname.to_string(), record);
     }
 
     /// Whether netpipe attached a target to this network of its engine.
     pub fn serves(&self, target: &str, network: &str) -> bool {
-        let mut all = self.all.get(target).into_iter().flatten();
-        all.any(|(_, attached)| attached.engine_network.as_deref() == Some(network))
+        let all = self.all.get(target).into_iter().flatten();
+        let mut named = all.filter_map(|(_, one)| one.engine_network.as_ref()?.engine_and_name());
+        named.any(|(_, name)| name == network)
     }
 
     /// The ports that an engine lists for a target, and behind them the others that netpipe publishes.
@@ -109,7 +85,7 @@ impl Wiring {
         listed
     }
 
-    pub fn of(&self, target: &str, ifname: &str) -> Option<&AttachedTo> {
+    pub fn of(&self, target: &str, ifname: &str) -> Option<&AttachmentRecord> {
         self.all.get(target)?.get(ifname)
     }
 }

@@ -131,9 +131,6 @@ impl Walk<'_> {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
         };
-        if let Some(stop) = to.link_stop(inner) {
-            return Some(stop);
-        }
         let far = match self.wiring.port(inner).filter(|_| !to.is_host)? {
             Ok(far) => far,
             Err(stop) => return Some(stop),

@@ -76,26 +76,23 @@ impl End {
 
     /// Its addresses, without loopback and link-scope ones.
     pub fn addresses(&self) -> impl Iterator<Item = &Address> {
-        let is_loopback = |index| {
-            self.inside
-                .links
-                .iter()
-                .any(|link| link.index == index && link.is_loopback())
-        };
+        let is_loopback = |index| self.link_at(index).is_some_and(Link::is_loopback);
         let all = self.inside.addresses.iter();
         all.filter(move |held| !held.link_scope && !is_loopback(held.link))
     }
 
+    /// The one of [`Self::addresses`] that is `ip`.
+    pub fn address(&self, ip: IpAddr) -> Option<&Address> {
+        self.addresses().find(|held| held.ip.ip() == ip)
+    }
+
+    pub fn link_at(&self, index: u32) -> Option<&Link> {
+        self.inside.links.iter().find(|link| link.index == index)
+    }
+
     pub fn link_with(&self, ip: IpAddr) -> Option<&Link> {
-        let held = self
-            .inside
-            .addresses
-            .iter()
-            .find(|held| held.ip.ip() == ip)?;
-        self.inside
-            .links
-            .iter()
-            .find(|link| link.index == held.link)
+        let mut all = self.inside.addresses.iter();
+        self.link_at(all.find(|held| held.ip.ip() == ip)?.link)
     }
 
     pub fn link_named(&self, name: &str) -> Option<&Link> {
@@ -118,16 +115,14 @@ impl End {
         Stop::new(&self.name, format!("`{}` is down", link.name), hint)
     }
 
-    /// The interface that has the address; a stop if the address is gone.
+    /// The interface that has the address; a stop if the address is gone, or the interface cannot send or receive.
     pub fn interface(&self, ip: IpAddr) -> Result<&Link, Stop> {
-        self.link_with(ip).ok_or_else(|| {
+        let link = self.link_with(ip).ok_or_else(|| {
+            let why = format!("it does not have the address {ip}");
             let hint = format!("netpipe check {} --repair", self.name);
-            Stop::new(
-                &self.name,
-                format!("it does not have the address {ip}"),
-                hint,
-            )
-        })
+            Stop::new(&self.name, why, hint)
+        })?;
+        self.link_stop(link).map_or(Ok(link), Err)
     }
 
     /// The reason why an interface cannot send or receive, if any.
@@ -143,11 +138,8 @@ impl End {
         let mut held = self.inside.addresses_of(link.index);
         held.any(|held| held.duplicate).then(|| {
             let why = format!("the address of `{}` is another machine's too", link.name);
-            Stop::new(
-                &self.name,
-                why,
-                format!("give {} another address", self.name),
-            )
+            let hint = format!("give {} another address", self.name);
+            Stop::new(&self.name, why, hint)
         })
     }
 }

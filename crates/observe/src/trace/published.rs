@@ -135,15 +135,10 @@ impl<'a> Walk<'a> {
         }
         let to = to.ok_or_else(|| {
             let why = format!("port {outer} leads to `{name}`, which does not run");
-            Stop::new(
-                here,
-                why,
-                format!("start it, or free the port: netpipe detach {name}"),
-            )
-            .apart()
+            let hint = format!("start it, or free the port: netpipe detach {name}");
+            Stop::new(here, why, hint).apart()
         })?;
         let link = to.interface(inner.ip())?;
-        to.link_stop(link).map_or(Ok(()), Err)?;
         self.passes(&name, &link.name, inner.to_string());
         Ok(())
     }

@@ -84,7 +84,7 @@ impl Walk<'_> {
     fn in_other_subnet(&self) -> Option<Stop> {
         let bridge = |link: &Link| Some(self.wiring.segment(link)?.link);
         let to = self.to?;
-        let theirs = to.addresses().find(|held| held.ip.ip() == self.address)?;
+        let theirs = to.address(self.address)?;
         let there = bridge(to.link_with(self.address)?)?;
         let mut own = self.from.inside.links.iter();
         let own = own.find(|link| bridge(link).as_ref() == Some(&there))?;
@@ -140,9 +140,6 @@ impl Walk<'_> {
             Ok(inner) => inner,
             Err(stop) => return Some(stop),
         };
-        if let Some(stop) = to.link_stop(inner) {
-            return Some(stop);
-        }
         let exit = &leaving.link;
         if leaving.gateway.is_none()
             && wiring
@@ -171,9 +168,7 @@ impl Walk<'_> {
         });
         Some(Stop::new(&self.ctx.host, why, hint))
     }
-}
 
-impl Walk<'_> {
     /// `leaving` is the container's way, and `exit` the host's.
     pub(super) fn onward(&self, leaving: &Leaving, exit: &Leaving) -> Result<Option<Stop>> {
         let (own, to, link) = (&self.ctx.host, self.address, &exit.link);
@@ -209,11 +204,7 @@ impl Walk<'_> {
             // netpipe has its own rules for these, which the caller compares with the records.
             return None;
         }
-        let held = self
-            .from
-            .addresses()
-            .find(|held| held.ip.ip() == source)?
-            .ip;
+        let held = self.from.address(source)?.ip;
         let subnet = format!("{}/{}", held.network(), held.prefix());
         let why = format!(
             "{to} answers this host, but not {source}: nothing masquerades {subnet} on `{link}`, and \

@@ -23,8 +23,7 @@ impl End {
         let ask = || way::get(&mut NetlinkSocket::open()?, to, None);
         let way = self.netns.run(ask).ok().and_then(Result::ok);
         let way = way.ok_or_else(|| self.no_route(to, other, wiring))?;
-        let mut links = self.inside.links.iter();
-        let link = links.find(|link| link.index == way.link);
+        let link = self.link_at(way.link);
         let link = link.ok_or_else(|| self.no_route(to, other, wiring))?;
         let own = self.inside.addresses_of(link.index);
         let mut own = own.filter(|held| held.ip.is_ipv4() == to.is_ipv4() && !held.link_scope);
@@ -37,7 +36,7 @@ impl End {
 
     /// The hint for a host that is not in the subnet of this container's address.
     pub fn host_joins(&self, ip: IpAddr, wiring: &Wiring<'_>) -> Option<String> {
-        let held = self.addresses().find(|held| held.ip.ip() == ip)?;
+        let held = self.address(ip)?;
         let port = wiring.port(self.link_with(ip)?)?.ok()?;
         let mut own = wiring.host.inside.addresses_of(port.bridge.index);
         let (bridge, free) = (&port.bridge.name, free_one(&held.ip));
@@ -62,9 +61,7 @@ impl End {
         let mut own = self.addresses();
         let Some(held) = own.find(|held| held.ip.is_ipv4() == to.is_ipv4()) else {
             let why = format!("`{}` has no address of the family of {to}", link.name);
-            let mut records = wiring.records_of(self);
-            let record = records.find(|record| record.owner.ifname.as_str() == link.name);
-            let hint = match record {
+            let hint = match wiring.record_on(self, link) {
                 Some(record) => format!(
                     "netpipe attach {name} {} ADDRESS --ifname {}",
                     record.plug(),
@@ -74,13 +71,11 @@ impl End {
             };
             return Stop::new(name, why, hint);
         };
-        let meets = other.and_then(|other| other.addresses().find(|held| held.ip.ip() == to));
+        let meets = other.and_then(|other| other.address(to));
         if let Some(near) = self.addresses().find(|held| held.ip.contains(to)) {
             let subnet = format!("{}/{}", near.ip.network(), near.ip.prefix());
             let why = format!("its route to its own subnet {subnet} is missing");
-            let links = &self.inside.links;
-            let dev = links.iter().find(|link| link.index == near.link);
-            let dev = dev.map_or("INTERFACE", |link| &link.name);
+            let dev = self.inside.name_of(near.link).unwrap_or("INTERFACE");
             let hint = self.within(&format!("ip route add {subnet} dev {dev}"));
             return Stop::new(name, why, hint).apart();
         }
@@ -94,8 +89,7 @@ impl End {
     /// The interface in that subnet, if it is down: the kernel has then removed its routes.
     fn down_towards(&self, to: IpAddr) -> Option<&Link> {
         let held = self.addresses().find(|held| held.ip.contains(to))?;
-        let mut links = self.inside.links.iter();
-        links.find(|link| link.index == held.link && !link.up)
+        self.link_at(held.link).filter(|link| !link.up)
     }
 
     pub fn other_subnet(&self, ours: &Address, theirs: &Address, wiring: &Wiring<'_>) -> Stop {

@@ -194,7 +194,6 @@ impl<'a> Walk<'a> {
             return Err(Stop::new(own.router(), why, hint).apart());
         };
         let inner = to.interface(ip)?;
-        to.link_stop(inner).map_or(Ok(()), Err)?;
         let door = self.door(holder)?;
         self.routes(ip, self.bridge_or(network, door.clone()).as_str())?;
         self.passes(&own.router(), door.as_str(), detail);

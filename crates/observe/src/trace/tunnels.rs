@@ -74,10 +74,7 @@ impl Walk<'_> {
         let all = self.ctx.registry().and_then(|registry| registry.tunnels());
         let mut all = all.unwrap_or_default();
         all.retain_mut(|one| {
-            let link = self
-                .wiring
-                .links()
-                .find(|link| link.name == one.name.as_str());
+            let link = self.wiring.host.link_named(one.name.as_str());
             if let Some(link) = link.filter(|_| one.encap.kind == TunnelKind::Vxlan)
                 && let Ok(mut netlink) = self.ctx.host_netlink()
             {
