@@ -333,7 +333,8 @@ fn ovs_port<'a>(port: &'a ovsdb::Port, (owner, gone): &(PortOwner, bool)) -> Ovs
 
 fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     let found = ovs_bridge::find(ctx, name)?.ok_or_else(|| missing(name))?;
-    out.json(&View::from(&found));
+    let view = View::from(&found);
+    out.json(&view);
     let details = OvsDetails::from(&found);
     let link = found.link.as_ref();
     let state = match link {
@@ -341,16 +342,14 @@ fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
         Some(link) if link.up => "up",
         Some(_) => "down",
     };
-    let addresses: Vec<_> = found.addresses.iter().map(|address| address.ip).collect();
-    out.line(&found.bridge.name);
+    out.line(view.name);
     let kind = format!("Open vSwitch, datapath {}", details.datapath);
     out.field("kind", kind);
     out.field("state", state);
-    out.field("mac", listed(link.and_then(|link| link.mac)));
+    out.field("mac", listed(view.mac));
     out.field("mtu", listed(link.map(|link| link.mtu)));
-    let ours = is_ours(&found.bridge);
-    out.field("owner", if ours { "netpipe" } else { "-" });
-    out.field("addresses", listed(&addresses));
+    out.field("owner", if view.owned { "netpipe" } else { "-" });
+    out.field("addresses", listed(&view.addresses));
     let ports = details.port_details.iter();
     ports.for_each(|port| out.field("port", ovs_port_line(port)));
     Ok(())

@@ -1,6 +1,7 @@
 //! `netpipe gc`
 
 use clap::Args;
+use serde_json::json;
 
 use super::Run;
 use netpipe_attach::detach;
@@ -42,20 +43,16 @@ impl Run for Gc {
         })?;
         bar.finish_and_clear();
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
-        let (done, would) = match self.dry_run {
-            true => (Vec::new(), outcome.done),
-            false => (outcome.done, Vec::new()),
-        };
-        let mut report = serde_json::json!({ "done": done, "errors": errors });
-        if self.dry_run {
-            report["would"] = serde_json::json!(would);
+        let done = &outcome.done;
+        out.json(&match self.dry_run {
+            true => json!({ "done": [], "errors": errors, "would": done }),
+            false => json!({ "done": done, "errors": errors }),
+        });
+        let prefix = if self.dry_run { "would be done: " } else { "" };
+        for one in done {
+            out.line(&format!("{prefix}{one}"));
         }
-        out.json(&report);
-        done.iter().for_each(|done| out.line(done));
-        would
-            .iter()
-            .for_each(|one| out.line(&format!("would be done: {one}")));
-        if done.is_empty() && would.is_empty() && outcome.errors.is_empty() {
+        if done.is_empty() && outcome.errors.is_empty() {
             out.line("nothing to collect");
         }
         match outcome.errors.is_empty() {

@@ -37,10 +37,8 @@ mod network;
 mod overview;
 mod pipework;
 mod plan;
-mod plugin;
 mod port;
 mod quick;
-mod runtime;
 #[cfg(feature = "etcd")]
 mod service;
 mod setup;
@@ -69,6 +67,7 @@ use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_console::{Global, finish, telemetry};
 use netpipe_context::{Context, Purpose};
+use netpipe_host::setup::runtime;
 use netpipe_spec::shown;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, patience};
@@ -327,17 +326,36 @@ fn arguments() -> impl Iterator<Item = OsString> {
         .chain(words)
 }
 
+/// Under this name the program is an OCI runtime for engines that know no CDI devices. It adds
+/// netpipe's hook to a container that is created, and becomes runc.
+const RUNTIME: &str = "netpipe-runc";
+
 pub fn main() -> ExitCode {
     nss::use_built_in();
     let words: Vec<OsString> = arguments().collect();
     if completions::answer(&words) {
         return ExitCode::SUCCESS;
     }
-    if runtime::is_called(&words) {
-        return runtime::run(&words);
+    if words.first().and_then(|it| Path::new(it).file_name()) == Some(RUNTIME.as_ref()) {
+        // It returns only if it fails.
+        let error = runtime::become_runc(&words[1..]);
+        Output::new(false).error(&error);
+        return ExitCode::FAILURE;
     }
-    plugin::answer(&words)
-        .unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
+    plugin(&words).unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
+}
+
+/// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.
+fn plugin(words: &[OsString]) -> Option<ExitCode> {
+    let reply = netpipe_engines::answer(words, &|text| Output::new(false).warn(text))?;
+    let out = Output::new(false);
+    if let Some(text) = reply.text {
+        out.raw(format!("{text}\n").as_bytes());
+    }
+    Some(match out.finish().is_ok() && !reply.is_error {
+        true => ExitCode::SUCCESS,
+        false => ExitCode::FAILURE,
+    })
 }
 
 /// The same for the program that members run in, which is built without the networking code.

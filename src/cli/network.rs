@@ -163,9 +163,7 @@ impl Run for Network {
                 if was_served {
                     kept::follow(ctx, std::slice::from_ref(&name));
                 }
-                let word = if removed { "removed" } else { "not there" };
-                let shown = json!({ "name": name, "removed": removed });
-                out.both(&shown, &format!("{word}: network {name}"));
+                out.done_named("removed", removed, "network", name.as_str());
             }
             Self::List => {
                 let all = network::list(ctx)?;

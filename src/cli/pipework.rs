@@ -87,11 +87,7 @@ impl Pipework {
                 &run,
             ),
             Line::Plug(plug) => {
-                let purpose = if self.dry_run {
-                    Purpose::Read
-                } else {
-                    Purpose::Claim
-                };
+                let purpose = Purpose::read_if(self.dry_run);
                 let ctx = global.context(purpose, Interrupt::install()?)?;
                 finish(ctx, out, |ctx| plug_in(ctx, out, *plug, self.dry_run))
             }

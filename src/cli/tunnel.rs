@@ -60,7 +60,7 @@ impl Run for Tunnel {
             Self::List | Self::Show(_) => true,
             Self::Add(add) => add.dry_run,
             Self::Del { dry_run, .. } => *dry_run,
-            Self::Peer(peer) => peer.only_reads(),
+            Self::Peer(peer) => matches!(peer, Peer::List(_)),
         })
     }
 
@@ -218,10 +218,6 @@ pub struct Host {
 }
 
 impl Peer {
-    fn only_reads(&self) -> bool {
-        matches!(self, Self::List(_))
-    }
-
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(Host { name, host }) => {

@@ -121,10 +121,6 @@ fn titles(place: Rect, indent: i32, most: i32, name: &str, about: &str) -> Vec<L
 }
 
 impl<'g> Draft<'g> {
-    fn colour(&self, network: Option<&str>) -> String {
-        self.palette.of(network)
-    }
-
     /// Containers beside what they are on; gives where it ends below.
     fn body(
         &mut self,
@@ -211,17 +207,20 @@ impl<'g> Draft<'g> {
                 }
                 _ => ((card.right(), from.1), beside(plug, from.1), (30, -30)),
             };
-            let colour = self.colour(edge.network.as_deref());
-            self.picture.lines.push(Line {
-                from,
-                to,
-                swing,
-                thick: false,
-                colour,
-                state: edge.state,
-                title: told(edge, false),
-            });
+            self.line(edge, from, to, swing);
         }
+    }
+
+    fn line(&mut self, edge: &Edge, from: (i32, i32), to: (i32, i32), swing: (i32, i32)) {
+        self.picture.lines.push(Line {
+            from,
+            to,
+            swing,
+            thick: false,
+            colour: self.palette.of(edge.network.as_deref()),
+            state: edge.state,
+            title: told(edge, false),
+        });
     }
 
     /// Arcs from the networks of routers to their VLANs, on the side without containers.
@@ -232,16 +231,7 @@ impl<'g> Draft<'g> {
             else {
                 continue;
             };
-            let colour = self.colour(edge.network.as_deref());
-            self.picture.lines.push(Line {
-                from,
-                to,
-                swing: (28, 28),
-                thick: false,
-                colour,
-                state: edge.state,
-                title: told(edge, false),
-            });
+            self.line(edge, from, to, (28, 28));
         }
     }
 
@@ -259,7 +249,7 @@ impl<'g> Draft<'g> {
         let block = Block {
             look: Look::Host,
             place: Rect::new(0, 0, width, height),
-            colour: self.colour(None),
+            colour: self.palette.of(None),
             state,
             title: format!("host {name}"),
             labels: vec![
@@ -291,7 +281,7 @@ impl<'g> Draft<'g> {
         self.picture.blocks.push(Block {
             look: Look::Segment,
             place,
-            colour: self.colour(part.network.as_deref()),
+            colour: self.palette.of(part.network.as_deref()),
             state: part.state,
             title,
             labels,
@@ -304,7 +294,7 @@ impl<'g> Draft<'g> {
         Block {
             look: Look::Parent,
             place,
-            colour: self.colour(None),
+            colour: self.palette.of(None),
             state: node.state,
             title: format!(
                 "{} {}\n{}{}",
@@ -372,7 +362,7 @@ impl<'g> Draft<'g> {
     }
 
     fn port(&mut self, node: &'g Node, place: Rect) {
-        let colour = self.colour(node.network.as_deref());
+        let colour = self.palette.of(node.network.as_deref());
         for edge in edges(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
             let Some(&plug) = edge.to.as_deref().and_then(|to| self.plugs.get(to)) else {
                 continue;
@@ -410,12 +400,8 @@ impl<'g> Draft<'g> {
         let mut networks = Vec::new();
         for (row, edge, far) in &card.starts {
             let y = place.y + 29 + ROW * i32::try_from(*row).unwrap_or(0);
-            let name = if *far {
-                &edge.peer_ifname
-            } else {
-                &edge.ifname
-            };
-            let socket = (card.node.id.as_str(), name.clone().unwrap_or_default());
+            let (name, _) = end_of(edge, *far);
+            let socket = (card.node.id.as_str(), name.unwrap_or_default().to_owned());
             self.sockets.insert(socket, (place.x, y));
             title.push(told(edge, *far));
             networks.push(edge.network.as_deref());
@@ -429,7 +415,7 @@ impl<'g> Draft<'g> {
         self.picture.blocks.push(Block {
             look: Look::Container,
             place,
-            colour: self.colour(network),
+            colour: self.palette.of(network),
             state: card.node.state,
             title: title.join("\n"),
             labels: labels(card, place),
@@ -510,7 +496,7 @@ fn about(node: &Node) -> String {
 }
 
 fn brief(node: &Node) -> String {
-    let about = node.about.as_deref().unwrap_or_else(|| node.kind.label());
+    let about = kind_of(node);
     if let Some(first) = node.addresses.first() {
         return format!("{first}, {about}");
     }
@@ -557,12 +543,11 @@ fn cards<'g>(graph: &'g Graph, host: &'g str) -> Vec<Card<'g>> {
             continue;
         }
         if let Some(at) = at.get(edge.from.as_str()) {
-            cards[*at].interface(edge, edge.ifname.as_deref(), &edge.addresses, false);
+            cards[*at].interface(edge, false);
         }
         let far = edge.to.as_deref().filter(|_| edge.kind == EdgeKind::Wire);
         if let Some(at) = far.and_then(|far| at.get(far)) {
-            let ifname = edge.peer_ifname.as_deref();
-            cards[*at].interface(edge, ifname, &edge.peer_addresses, true);
+            cards[*at].interface(edge, true);
         }
     }
     cards.sort_by(|one, other| natural(&one.node.name, &other.node.name));
@@ -570,7 +555,8 @@ fn cards<'g>(graph: &'g Graph, host: &'g str) -> Vec<Card<'g>> {
 }
 
 impl<'g> Card<'g> {
-    fn interface(&mut self, edge: &'g Edge, ifname: Option<&str>, addresses: &[String], far: bool) {
+    fn interface(&mut self, edge: &'g Edge, far: bool) {
+        let (ifname, addresses) = end_of(edge, far);
         self.starts.push((self.rows.len(), edge, far));
         if edge.kind == EdgeKind::Attachment && self.on.is_none() {
             self.on = edge.to.as_deref();
@@ -643,12 +629,17 @@ fn labels(card: &Card<'_>, place: Rect) -> Vec<Label> {
     labels
 }
 
+/// The interface and the addresses at one end of an edge.
+fn end_of(edge: &Edge, far: bool) -> (Option<&str>, &[String]) {
+    match far {
+        true => (edge.peer_ifname.as_deref(), &edge.peer_addresses),
+        false => (edge.ifname.as_deref(), &edge.addresses),
+    }
+}
+
 fn told(edge: &Edge, far: bool) -> String {
-    let (name, addresses) = match far {
-        true => (&edge.peer_ifname, &edge.peer_addresses),
-        false => (&edge.ifname, &edge.addresses),
-    };
-    let mut words = vec![name.clone().unwrap_or_default()];
+    let (name, addresses) = end_of(edge, far);
+    let mut words = vec![name.unwrap_or_default().to_owned()];
     words.extend(addresses.iter().cloned());
     words.extend(edge.vlan.as_ref().map(|vlan| format!("VLAN {vlan}")));
     let network = edge.network.as_ref();

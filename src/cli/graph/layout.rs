@@ -237,14 +237,11 @@ fn head(graph: &Graph, palette: &Palette<'_>, width: i32) -> Picture {
 
 fn keys(graph: &Graph, palette: &Palette<'_>, width: i32) -> Vec<(String, String, State)> {
     let mut keys: Vec<(String, String, State)> = Vec::new();
-    keys.extend(palette.networks().iter().map(|name| {
+    for name in palette.networks() {
         let name = Face::Plain.cut(name, width - 2 * EDGE - 30);
-        (
-            name.clone(),
-            palette.of(Some(name.as_str())),
-            State::Recorded,
-        )
-    }));
+        let colour = palette.of(Some(name.as_str()));
+        keys.push((name, colour, State::Recorded));
+    }
     for (state, text) in [
         (State::Missing, "recorded, and missing"),
         (State::Down, "down"),

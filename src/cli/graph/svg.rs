@@ -55,9 +55,8 @@ fn block(out: &mut String, block: &Block) {
     let (look, place, colour) = (block.look, block.place, &block.colour);
     let (radius, fill, opacity, width) = match look {
         Look::Host => (10, "#f6f8fa", "1", "1"),
-        Look::Parent => (6, "#ffffff", "1", "1.5"),
+        Look::Parent | Look::Port => (6, "#ffffff", "1", "1.5"),
         Look::Segment | Look::Key => (4, colour.as_str(), "0.16", "1"),
-        Look::Port => (6, "#ffffff", "1", "1.5"),
         Look::Container => (6, "#ffffff", "1", "1.25"),
         Look::Peer => (19, "#ffffff", "1", "1.5"),
     };

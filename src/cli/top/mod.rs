@@ -123,13 +123,13 @@ impl Top {
                 let Event::Key(key) = event::read().or_failed(cannot)? else {
                     continue;
                 };
-                match Some(key)
-                    .filter(|key| key.kind != KeyEventKind::Release)
-                    .map(|key| screen.press(key))
-                {
-                    Some(Act::Leave) => return Ok(()),
-                    Some(Act::Trace(target)) => screen.show(path(ctx, &screen, &target)),
-                    Some(Act::Nothing) | None => {}
+                if key.kind == KeyEventKind::Release {
+                    continue;
+                }
+                match screen.press(key) {
+                    Act::Leave => return Ok(()),
+                    Act::Trace(target) => screen.note = Some(path(ctx, &screen, &target)),
+                    Act::Nothing => {}
                 }
             }
         }

@@ -10,8 +10,9 @@ use netpipe_observe::stats::{Container, Stats};
 /// How many looks back the graph of a container goes.
 pub(super) const HISTORY: usize = 60;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Sort {
+    #[default]
     Processor,
     Memory,
     Traffic,
@@ -30,6 +31,7 @@ pub(super) enum Act {
     Trace(String),
 }
 
+#[derive(Default)]
 pub(super) struct Screen {
     pub colours: bool,
     pub stats: Option<Stats>,
@@ -72,18 +74,7 @@ impl Screen {
     pub fn new(colours: bool) -> Self {
         Self {
             colours,
-            stats: None,
-            hosts: BTreeMap::new(),
-            services: Vec::new(),
-            backends: HashMap::new(),
-            sort: Sort::Processor,
-            grouped: false,
-            filter: String::new(),
-            types: false,
-            chosen: 0,
-            warning: None,
-            note: None,
-            history: HashMap::new(),
+            ..Self::default()
         }
     }
 
@@ -128,10 +119,6 @@ impl Screen {
         let its = shown.filter(|(_, nth)| target(*nth) == chosen.as_ref());
         let now = its.min_by_key(|(at, _)| at.abs_diff(self.chosen));
         self.chosen = now.map_or(self.chosen, |(at, _)| at);
-    }
-
-    pub fn show(&mut self, note: Vec<String>) {
-        self.note = Some(note);
     }
 
     pub fn history(&self, target: &str) -> impl Iterator<Item = f64> {
