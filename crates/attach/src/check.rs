@@ -10,7 +10,7 @@ use netpipe_context::Context;
 use netpipe_context::hints::spelling;
 use netpipe_context::targets::renamed;
 use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::{self, Locked, TargetState};
+use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::guard::Guard;
 use netpipe_host::dns::guard;
 use netpipe_registry::found::AttachmentList;
@@ -256,12 +256,8 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
     let Some(locked) = target_state::locked(ctx, seen)? else {
         return Err(Error::failed("it was detached meanwhile"));
     };
-    let Locked {
-        record,
-        target_state,
-        ..
-    } = &locked;
-    let place = match target_state {
+    let record = &locked.record;
+    let place = match &locked.target_state {
         TargetState::Here(place) | TargetState::Renewed(place) | TargetState::Recreated(place) => {
             place
         }

@@ -17,11 +17,8 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
 
 /// Whether a network was registered for `ipMasq`.
 pub fn is_for_cni(ctx: &Context, name: &NetworkName) -> Result<bool> {
-    Ok(ctx
-        .registry()?
-        .network_record(name)?
-        .as_ref()
-        .is_some_and(NetworkRecord::is_for_cni))
+    let record = ctx.registry()?.network_record(name)?;
+    Ok(record.as_ref().is_some_and(NetworkRecord::is_for_cni))
 }
 
 /// Sees to it that a network translates the subnets of these gateways. The caller has the [`lock()`].

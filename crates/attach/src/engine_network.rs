@@ -82,12 +82,10 @@ fn by_engine_id(ctx: &Context, id: &str, ifname: &IfName) -> Result<Option<Attac
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
 pub fn connect(ctx: &Context, request: &Attachment) -> Result<Outcome> {
-    if let Some(ifname) = &request.ifname {
-        refuse_connected(ctx, &request.target, ifname)?;
-    }
     let Some(ifname) = &request.ifname else {
         return attach::attach(ctx, request, None);
     };
+    refuse_connected(ctx, &request.target, ifname)?;
     let owner = ctx.owner(&request.target, ifname);
     let before = match ctx.registry()?.attachment(&owner)? {
         Some(named) if is_called(ctx, &named) => Some(named),

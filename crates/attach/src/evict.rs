@@ -4,7 +4,7 @@
 use crate::change::remove;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::targets::target_state::{self, Locked, Presence, TargetState};
+use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::LinkKind;
@@ -49,20 +49,15 @@ fn judged(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
 pub fn run(ctx: &Context, owner: &Owner) -> Result<()> {
     let seen = ctx.registry()?.attachment(owner)?;
     let locked = seen.map(|seen| target_state::locked(ctx, &seen));
-    let Some(Locked {
-        record,
-        target_state,
-        locks: _locks,
-    }) = &locked.transpose()?.flatten()
-    else {
+    let Some(locked) = locked.transpose()?.flatten() else {
         return Ok(());
     };
-    if judged(ctx, record)?.is_none() {
+    if judged(ctx, &locked.record)?.is_none() {
         return Ok(());
     }
-    let presence = match target_state {
+    let presence = match &locked.target_state {
         TargetState::Here(place) => Presence::Here(place),
         _ => Presence::Gone,
     };
-    remove::record(ctx, presence, record)
+    remove::record(ctx, presence, &locked.record)
 }

@@ -140,18 +140,12 @@ fn taken(port: u16, protocol: Protocol, holder: &str) -> Error {
         .hint("publish another port of the host")
 }
 
-/// Refuses ports that another attachment, a socket of the host or a service on every host has. The attachment may
-/// keep those that it `had`.
-pub fn refuse_taken(
-    ctx: &Context,
-    owner: &Owner,
-    ports: &[Publish],
-    had: &[Publish],
-) -> Result<()> {
-    refuse_new(ctx, owner, None, ports, had)
+/// Refuses ports that another attachment, a socket of the host or a service on every host has.
+pub fn refuse_taken(ctx: &Context, owner: &Owner, ports: &[Publish]) -> Result<()> {
+    refuse_new(ctx, owner, None, ports, &[])
 }
 
-/// The same for an attachment that may be a backend.
+/// The same for an attachment that may be a backend. The attachment may keep the ports that it `had`.
 fn refuse_new(
     ctx: &Context,
     owner: &Owner,

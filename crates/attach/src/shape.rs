@@ -35,13 +35,13 @@ impl End {
         view.ok_or_else(|| Error::failed("its record names no other end"))
     }
 
-    fn shaped(&self, shape: Option<Shape>) -> AttachmentRecord {
-        let mut record = self.record.clone();
-        match &mut record.peer {
+    fn shaped(&self, shape: Option<Shape>) -> Self {
+        let mut end = self.clone();
+        match &mut end.record.peer {
             Some(peer) if self.far => peer.shape = shape,
-            _ => record.shape = shape,
+            _ => end.record.shape = shape,
         }
-        record
+        end
     }
 }
 
@@ -75,7 +75,7 @@ pub struct Outcome {
 /// A planned change: the new record, and the steps.
 struct Change {
     end: End,
-    after: AttachmentRecord,
+    after: End,
     steps: Vec<Step>,
 }
 
@@ -111,15 +111,13 @@ pub fn dry_run(
     ifname: &IfName,
     shape: Option<Shape>,
 ) -> Result<Vec<String>> {
-    let work = || {
+    while_doing(&doing(target, ifname), || {
         let end = find(ctx, target, ifname)?;
         let target_state = target_state::of(ctx, &end.record)?;
         let place = target_state.or_refuse(&end.record.owner.target)?;
         let (_, change) = plan(ctx, &place, end, shape)?;
-        let enter = place.enter();
-        Ok(commands(&change.steps, &enter))
-    };
-    work().map_err(|error: Error| error.while_doing(&doing(target, ifname)))
+        Ok(commands(&change.steps, &place.enter()))
+    })
 }
 
 /// Recovers the record first if a crash left it unfinished.
@@ -149,11 +147,7 @@ fn plan<'p>(
     let mut site = Site::recorded(ctx, place, &end.record)?;
     site.far = Far::recorded(ctx, &end.record)?;
     let after = end.shaped(shape);
-    let view = End {
-        record: after.clone(),
-        far: end.far,
-    }
-    .view()?;
+    let view = after.view()?;
     let wanted = wanted(&view)?;
     let far = site.far.as_ref().filter(|_| end.far);
     let inside = far.map_or(&site.inside, |far| &far.inside);
@@ -182,23 +176,19 @@ fn plan<'p>(
 fn run(ctx: &Context, site: &mut Site<'_>, change: Change) -> Result<Outcome> {
     let Change { end, after, steps } = change;
     let registry = ctx.registry()?;
-    let recorded = after != end.record;
+    let recorded = after.record != end.record;
     if recorded {
         ctx.interrupt.check()?;
-        registry.update(&end.record, &after)?;
+        registry.update(&end.record, &after.record)?;
     }
     let mut executor = site.executor(ctx);
     let outcome = fault::point("the record").and_then(|()| executor.run(&steps));
     commit_or_undo(executor, outcome, || match recorded {
-        true => registry.update(&after, &end.record),
+        true => registry.update(&after.record, &end.record),
         false => Ok(()),
     })?;
     let changed = recorded || !steps.is_empty();
-    let record = End {
-        record: after,
-        far: end.far,
-    }
-    .view()?;
+    let record = after.view()?;
     Ok(Outcome { record, changed })
 }
 

@@ -48,28 +48,17 @@ pub fn check_parts(record: &AttachmentRecord) -> Result<()> {
     Ok(())
 }
 
-/// Where an attachment's addresses come from.
-pub struct Source<'a> {
-    /// The attachment, without the new addresses.
-    pub record: &'a AttachmentRecord,
-    pub on: &'a AttachPoint,
-    pub networks: &'a Networks,
-}
-
 /// The requested addresses that are still missing, admitted and checked against the target's. `auto`
-/// ones come from the network's pool.
+/// ones come from the network's pool. `record` is the attachment without the new addresses.
 pub fn wanted_addresses(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
     missing: &Difference,
-    source: &Source<'_>,
+    record: &AttachmentRecord,
+    on: &AttachPoint,
+    networks: &Networks,
 ) -> Result<Vec<IpNetwork>> {
-    let Source {
-        record,
-        on,
-        networks,
-    } = *source;
     let network = record.network.as_ref();
     let spaces = address::spaces(ctx, networks, Segment::of(record).as_ref(), network)?;
     let reserved = request.may_be_reserved();
@@ -105,7 +94,7 @@ pub fn wanted_addresses(
     };
     address::admit(ctx, &mut site.host, &wanted)?;
     // A new member has a stricter check of its own, whose hint fits the host.
-    if source.record.is_host() && source.record.addresses.is_empty() {
+    if record.is_host() && record.addresses.is_empty() {
         return Ok(addresses);
     }
     let new = || IfName::eth(u32::MAX);
@@ -223,13 +212,10 @@ pub fn outside(
         return Vec::new();
     };
     let is_in = |ip: &IpNetwork| spec.subnets.iter().any(|subnet| subnet.contains(ip.ip()));
-    let subnets: Vec<_> = spec.subnets.iter().map(ToString::to_string).collect();
+    let subnets = netpipe_spec::listed(&spec.subnets);
     let outside = addresses.iter().filter(|ip| !is_in(ip));
-    let warnings = outside.map(|ip| {
-        let subnets = subnets.join(", ");
-        format!("{ip} is in no subnet of network `{name}`, which has {subnets}")
-    });
-    warnings.collect()
+    let warn = |ip| format!("{ip} is in no subnet of network `{name}`, which has {subnets}");
+    outside.map(warn).collect()
 }
 
 /// The addresses that are in use although no address space records them.

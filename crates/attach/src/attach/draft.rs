@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 pub use super::segment::{Common, Segment};
 
-use super::addresses::{Source, check_parts, outside, wanted_addresses};
+use super::addresses::{check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::{gateway, member, served};
 use crate::access::labels;
@@ -212,18 +212,14 @@ impl Draft {
         site: &mut Site<'_>,
         request: &Attachment,
     ) -> Result<()> {
-        let source = Source {
-            record: &self.record,
-            on: &self.attach_point,
-            networks: &self.networks,
-        };
+        let (record, on, networks) = (&self.record, &self.attach_point, &self.networks);
         let given = request.static_addresses().map(|address| address.ip);
         let all = Difference {
             addresses: given.collect(),
             auto: request.wants_auto(),
             ..Difference::default()
         };
-        self.record.addresses = wanted_addresses(ctx, site, request, &all, &source)?;
+        self.record.addresses = wanted_addresses(ctx, site, request, &all, record, on, networks)?;
         served::route(&mut self.record, self.network.as_ref(), request.own_routes)?;
         if let Some(network) = self
             .network
@@ -455,11 +451,7 @@ fn home(
     let AttachPoint::Nic(LinkKind::Phys, link) = attach_point else {
         return Ok(None);
     };
-    let asked = phys::Request {
-        take_default_route: request.take_default_route,
-        own: Some(owner),
-    };
-    phys::home(ctx, &mut site.host, link, &asked).map(Some)
+    phys::home(ctx, &mut site.host, link, owner, request.take_default_route).map(Some)
 }
 
 /// The MAC if none is requested: a moved NIC's own, or else one derived from the owner.

@@ -2,7 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::addresses::{Source, check_parts, outside, wanted_addresses};
+use super::addresses::{check_parts, outside, wanted_addresses};
 use super::compare::Difference;
 use super::served;
 use crate::link::{displaced, nic, nic_side, steps};
@@ -64,14 +64,9 @@ pub fn extension(
         true => nic::attach_point_of(ctx, &mut site.host, request, None)?,
         false => AttachPoint::Nothing,
     };
-    let source = Source {
-        record,
-        on: &on,
-        networks: &networks,
-    };
     let mut named = request.clone();
     named.ifname = Some(record.owner.ifname.clone());
-    let added = wanted_addresses(ctx, site, &named, difference, &source)?;
+    let added = wanted_addresses(ctx, site, &named, difference, record, &on, &networks)?;
     let mut pending = extended(record, request, difference, &added);
     check_parts(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());

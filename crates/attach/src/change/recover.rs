@@ -8,6 +8,7 @@ use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
+use netpipe_context::undo::done;
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, teardown};
 use netpipe_registry::Taken;
@@ -220,9 +221,7 @@ fn take_down(
     failed = phys::excuse(ctx, &mut ctx.host_netlink()?, record, failed)?;
     // An unreachable Open vSwitch does not block this: `gc` finds the port by its mark.
     failed.retain(|(step, why)| !(matches!(step, Step::Ovs(_)) && why.kind() == Kind::Unreachable));
-    if let Some((_, error)) = failed.into_iter().next() {
-        return Err(error);
-    }
+    done(failed)?;
     ctx.registry()?.update(record, before)?;
     publish::withdraw(ctx, &[record])?;
     let mut gone = record.adding.clone();

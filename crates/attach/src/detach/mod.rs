@@ -45,14 +45,14 @@ pub enum Which {
 pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     let outcome = while_doing(&format!("cannot detach `{target}`"), || {
         let (own, veths) = far_ends(ctx, target, which)?;
-        let mut outcome = match own {
-            true => inner(ctx, target, which)?,
-            false => Outcome::default(),
-        };
+        let mut outcome = Outcome::default();
+        if own {
+            outcome.removed = inner(ctx, target, which)?;
+        }
         // A veth pair is detached by its near end, under the locks of both targets.
         for owner in veths {
             let near = inner(ctx, &owner.target, &Which::Named(owner.ifname))?;
-            outcome.removed.extend(near.removed);
+            outcome.removed.extend(near);
         }
         if outcome.removed.is_empty() {
             refuse_mistaken(ctx, target, which)?;
@@ -157,7 +157,7 @@ fn locks(ctx: &Context, name: &Target, which: &Which) -> Result<Vec<TargetLock>>
     ctx.lock_targets(&targets)
 }
 
-fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
+fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Vec<AttachmentRecord>> {
     let mut found = ctx.place(target, None);
     let mut name = canonical(ctx, target, &found)?;
     let mut lock = locks(ctx, &name, which)?;
@@ -172,7 +172,7 @@ fn inner(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> {
     let (found, records) = judged(ctx, found, &name, which)?;
     match presence(&found, &records) {
         Some(presence) => records_of(ctx, presence, records),
-        None => found.map(|_| Outcome::default()),
+        None => found.map(|_| Vec::new()),
     }
 }
 
@@ -273,7 +273,7 @@ fn records_of(
     ctx: &Context,
     presence: Presence<'_>,
     records: Vec<AttachmentRecord>,
-) -> Result<Outcome> {
+) -> Result<Vec<AttachmentRecord>> {
     let mut errors: Vec<Error> = Vec::new();
     // The last check for a signal: once the records are marked, the detach runs to its end.
     ctx.interrupt.check()?;
@@ -296,10 +296,7 @@ fn records_of(
         }
     }
     match errors.is_empty() {
-        true => Ok(Outcome {
-            removed,
-            others: Vec::new(),
-        }),
+        true => Ok(removed),
         false => Err(collected(errors)),
     }
 }

@@ -116,13 +116,10 @@ pub fn resume(ctx: &Context, owner: &Owner, is_new: bool) -> Result<()> {
         true => await_nobody(ctx, owner)?,
         false => holder(ctx, owner).is_none(),
     };
-    match nobody {
-        // Two commands may both start one; either will do.
-        true => match start(ctx, owner) {
-            Err(error) if holder(ctx, owner).is_none() => Err(error),
-            _ => Ok(()),
-        },
-        false => Ok(()),
+    // Two commands may both start one; either will do.
+    match nobody.then(|| start(ctx, owner)) {
+        Some(Err(error)) if holder(ctx, owner).is_none() => Err(error),
+        _ => Ok(()),
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use super::{drop_leases, kind_of, release_at, set_held, take};
+use super::{change, drop_leases, kind_of, release_at, set_held};
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::targets::site::Site;
@@ -160,20 +160,12 @@ impl Holding {
 
     /// Waits for the next event and handles it.
     fn next(&mut self, ctx: &Context, tell: &dyn Fn(&str)) -> Result<Option<End>> {
-        let Self {
-            holder,
-            place,
-            keeper,
-            target,
-            links,
-            ..
-        } = self;
-        let mut watched: Vec<BorrowedFd<'_>> = vec![target.as_fd(), links.as_fd()];
-        if let Holder::Agent(stop) = &*holder {
+        let mut watched: Vec<BorrowedFd<'_>> = vec![self.target.as_fd(), self.links.as_fd()];
+        if let Holder::Agent(stop) = &self.holder {
             watched.push(stop.as_fd());
         }
-        let interrupt = &ctx.interrupt;
-        let event = place.netns.run(|| keeper.next(&watched, interrupt))??;
+        let (netns, keeper, interrupt) = (&self.place.netns, &mut self.keeper, &ctx.interrupt);
+        let event = netns.run(|| keeper.next(&watched, interrupt))??;
         let dev = self.record.owner.ifname.clone();
         match event {
             Event::Woken => return self.look(ctx),
@@ -255,7 +247,7 @@ impl Holding {
             }
             let mut site = Site::open(ctx, &self.place, |_| Vec::new())?;
             let before: Vec<_> = self.record.leasing.addresses().copied().collect();
-            self.record = take(ctx, &mut site, &self.record, given.clone())?;
+            self.record = change(ctx, &mut site, &self.record, &[], Some(given.clone()))?;
             let is_same = self.record.leasing.addresses().eq(&before);
             let verb = if is_same { "renewed" } else { "changed" };
             let dev = &self.record.owner.ifname;

@@ -1,7 +1,7 @@
 //! Validates leases, since servers may be wrong or hostile. An invalid host address is an error;
 //! other unusable values are ignored with a warning.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
@@ -259,10 +259,9 @@ impl Bench<'_> {
 
 /// The valid name servers.
 fn name_servers(all: impl Iterator<Item = IpAddr>, note: &mut dyn FnMut(String)) -> Vec<IpAddr> {
-    let reserved = Ipv6Addr::UNSPECIFIED;
     let (mut good, bad): (Vec<_>, Vec<_>) = all.partition(|ip| {
         let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0);
-        !ip.is_multicast() && !ip.is_unspecified() && !broadcast && *ip != IpAddr::V6(reserved)
+        !ip.is_multicast() && !ip.is_unspecified() && !broadcast
     });
     let surplus = good.len().saturating_sub(MOST_NAMES) + bad.len();
     if surplus > 0 {

@@ -202,25 +202,28 @@ fn kind_of(given: &Given) -> LeaseKind {
     }
 }
 
-/// Changes the leases of an attachment whose link exists, atomically.
-fn change(
+/// Changes the leases of an attachment whose link exists, atomically. The new leases are the answers
+/// to `questions`, or the lease that the holder was `given`. Returns the updated record.
+///
+/// # Errors
+/// The failed step; everything is as before.
+pub fn change(
     ctx: &Context,
     site: &mut Site<'_>,
     record: &AttachmentRecord,
-    first: &[Step],
-    apply: impl FnOnce(
-        &mut Executor<'_>,
-        &Inside,
-        &mut Vec<IpAddr>,
-    ) -> Result<(AttachmentRecord, Vec<IpNetwork>)>,
+    questions: &[Step],
+    given: Option<Given>,
 ) -> Result<AttachmentRecord> {
     let registry = ctx.registry()?;
     let target = Some((&site.place.netns, &mut site.target));
     let mut executor = Executor::new(&mut site.host, target, &ctx.interrupt);
     let mut fresh = Vec::new();
-    let done = executor
-        .run(first)
-        .and_then(|()| apply(&mut executor, &site.inside, &mut fresh));
+    let done = executor.run(questions).and_then(|()| {
+        if let Some(given) = given {
+            executor.take(given);
+        }
+        apply_leases(ctx, &mut executor, &site.inside, record, &mut fresh)
+    });
     match done {
         Ok((after, gone)) => {
             executor.commit();
@@ -240,37 +243,6 @@ fn change(
             Err(with_leftover(error, leftover, forgotten))
         }
     }
-}
-
-/// Runs the questions for an attachment whose link exists. Returns the updated record.
-///
-/// # Errors
-/// The failed step; everything is as before.
-pub fn again(
-    ctx: &Context,
-    site: &mut Site<'_>,
-    record: &AttachmentRecord,
-    questions: &[Step],
-) -> Result<AttachmentRecord> {
-    change(ctx, site, record, questions, |executor, inside, fresh| {
-        apply_leases(ctx, executor, inside, record, fresh)
-    })
-}
-
-/// Applies a lease that the holder received, renewed or changed.
-///
-/// # Errors
-/// The failed step; everything is as before.
-fn take(
-    ctx: &Context,
-    site: &mut Site<'_>,
-    record: &AttachmentRecord,
-    given: Given,
-) -> Result<AttachmentRecord> {
-    change(ctx, site, record, &[], |executor, inside, fresh| {
-        executor.take(given);
-        apply_leases(ctx, executor, inside, record, fresh)
-    })
 }
 
 /// Removes leases from the link and the record. With `tell`, also releases them at the servers.
@@ -398,15 +370,13 @@ fn locked_record(
 
 /// Renews all of an attachment's leases, keeping the addresses if the servers agree.
 pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
-    while_doing(
-        &format!("cannot renew the leases of `{}`", owner.target),
-        || {
-            let (place, record, _locks) = locked_record(ctx, owner)?;
-            let mut site = Site::open(ctx, &place, |_| Vec::new())?;
-            let questions = plan::questions(&record, &record.leasing.asks, &site.inside);
-            again(ctx, &mut site, &record, &questions)
-        },
-    )
+    let doing = format!("cannot renew the leases of `{}`", owner.target);
+    while_doing(&doing, || {
+        let (place, record, _locks) = locked_record(ctx, owner)?;
+        let mut site = Site::open(ctx, &place, |_| Vec::new())?;
+        let questions = plan::questions(&record, &record.leasing.asks, &site.inside);
+        change(ctx, &mut site, &record, &questions, None)
+    })
 }
 
 /// Releases an attachment's leases. The attachment stays, without those addresses.
@@ -415,17 +385,15 @@ pub fn renew(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
 /// Not found; a conflict if a holder is running, which would request them again; or a failure of
 /// the store or the kernel.
 pub fn release_all(ctx: &Context, owner: &Owner) -> Result<AttachmentRecord> {
-    while_doing(
-        &format!("cannot release the leases of `{}`", owner.target),
-        || {
-            if let Some(pid) = hold::holder(ctx, owner) {
-                return Err(Error::conflict(format!("process {pid} renews them"))
-                    .hint(format!("`kill {pid}` stops it, and it then releases them")));
-            }
-            let (place, record, _locks) = locked_record(ctx, owner)?;
-            release_at(ctx, &place, &set_held(ctx, &record, false)?)
-        },
-    )
+    let doing = format!("cannot release the leases of `{}`", owner.target);
+    while_doing(&doing, || {
+        if let Some(pid) = hold::holder(ctx, owner) {
+            return Err(Error::conflict(format!("process {pid} renews them"))
+                .hint(format!("`kill {pid}` stops it, and it then releases them")));
+        }
+        let (place, record, _locks) = locked_record(ctx, owner)?;
+        release_at(ctx, &place, &set_held(ctx, &record, false)?)
+    })
 }
 
 /// Releases the leases in an open namespace. The caller holds the target's lock.

@@ -34,15 +34,15 @@ fn lost(
     if default.is_some_and(|via| !has_default(via)) {
         return Some("its default route is missing".into());
     }
-    let has = |route: &&RouteSpec| {
-        inside.routes.iter().any(|other| {
-            other.link == link.index
-                && other.destination == route.destination
-                && other.gateway == route.via
-        })
-    };
-    let route = lease.routes.iter().find(|route| !has(route))?;
+    let mut routes = lease.routes.iter();
+    let route = routes.find(|route| !has_route(link, inside, route))?;
     Some(format!("route `{}` is missing", route.destination))
+}
+
+/// Whether the link has the route, with any metric.
+pub fn has_route(link: &Link, inside: &Inside, wanted: &RouteSpec) -> bool {
+    let mut own = inside.routes.iter().filter(|it| it.link == link.index);
+    own.any(|it| it.destination == wanted.destination && it.gateway == wanted.via)
 }
 
 /// The drift of the leases. The clock decides whether a lease has expired, not the kernel's state.

@@ -14,7 +14,7 @@ use netpipe_base::{Context as _, Result};
 use netpipe_context::targets::target_state;
 use netpipe_context::{Context, links};
 use netpipe_plan::nic_step::Manner;
-use netpipe_plan::{Side, Step, default_routes, policy_step, shape};
+use netpipe_plan::{Side, default_routes, policy_step, shape};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_resolve::router::OpenRouter;
@@ -323,12 +323,7 @@ fn inside_drift(
     let policy = policy_step::missing(record, inside).into_iter();
     found.extend(policy.map(|step| Drift::NoPolicy(step.command(""))));
     for wanted in record.routes.iter().filter(|route| route.table.is_none()) {
-        let present = inside.routes.iter().any(|route| {
-            route.link == link.index
-                && route.destination == wanted.destination
-                && route.gateway == wanted.via
-        });
-        if !present {
+        if !leases::has_route(link, inside, wanted) {
             found.push(Drift::NoRoute(
                 wanted.destination,
                 wanted.destination.to_string(),
@@ -389,24 +384,6 @@ pub enum HostSide {
     Nothing,
     /// A veth pair between targets has no host side; this is the drift of its far end.
     Far(Vec<Drift>),
-}
-
-impl HostSide {
-    /// The steps that restore the host's shim and routes to a link on a NIC.
-    pub fn ways_to(&self, record: &AttachmentRecord) -> Vec<Step> {
-        match self {
-            Self::OnNic(side) => side.ways_to(record),
-            _ => Vec::new(),
-        }
-    }
-
-    /// The host end's bridge, if it is not the recorded one.
-    pub fn elsewhere(&self) -> Option<&IfName> {
-        match self {
-            Self::Bridge(side) => side.elsewhere.as_ref(),
-            _ => None,
-        }
-    }
 }
 
 /// The host's part of an attachment to a bridge.

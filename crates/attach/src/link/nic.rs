@@ -283,12 +283,6 @@ struct Other {
     hint: String,
 }
 
-impl Other {
-    fn what(&self) -> String {
-        format!("{} (`{}`)", describe(self.kind, self.mode), self.who)
-    }
-}
-
 fn describe(kind: LinkKind, mode: NicMode) -> String {
     match (kind, mode == NicMode::Passthru) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
@@ -310,7 +304,7 @@ fn check_others(
     };
     let name = &parent.name;
     for other in others(ctx, netlink, parent, record)? {
-        let what = other.what();
+        let what = format!("{} (`{}`)", describe(other.kind, other.mode), other.who);
         let why = if other.kind != record.kind {
             format!(
                 "`{name}` has {what}, and a network interface can have either macvlans or ipvlans"

@@ -27,22 +27,24 @@ const HOMECOMING: Duration = Duration::from_secs(5);
 /// advertisements (RTPROT_* in linux/rtnetlink.h).
 const LEARNT: [u8; 2] = [1, 9];
 
-/// Checks that a NIC may leave the host, and returns its state there.
+/// Checks that a NIC may leave the host for the attachment `own`, and returns its state there.
+/// A NIC that carries the host's default route may leave only with `take_default_route`.
 pub fn home(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     nic: &Link,
-    request: &Request<'_>,
+    own: &Owner,
+    take_default_route: bool,
 ) -> Result<Home> {
     let name: IfName = nic.name.parse()?;
     let Some(mac) = nic.mac else {
         return Err(Error::usage(format!("`{name}` has no Ethernet address"))
             .hint("only Ethernet and similar interfaces can be moved"));
     };
-    refuse_ties(ctx, netlink, nic, request.own)?;
+    refuse_ties(ctx, netlink, nic, own)?;
     let cannot = || format!("cannot read what `{name}` has");
     let all = verbatim::routes(netlink).or_failed(cannot)?;
-    if !request.take_default_route {
+    if !take_default_route {
         refuse_default_route(nic, &all)?;
     }
     let held = verbatim::addresses(netlink).or_failed(cannot)?.into_iter();
@@ -128,21 +130,8 @@ fn routes(
     own.into_iter().partition(alone)
 }
 
-/// The request's options for the NIC.
-#[derive(Debug, Clone, Copy)]
-pub struct Request<'a> {
-    /// Whether it may move although it carries the host's default route.
-    pub take_default_route: bool,
-    pub own: Option<&'a Owner>,
-}
-
 /// Refuses a NIC that other links or attachments depend on.
-fn refuse_ties(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    nic: &Link,
-    own: Option<&Owner>,
-) -> Result<()> {
+fn refuse_ties(ctx: &Context, netlink: &mut NetlinkSocket, nic: &Link, own: &Owner) -> Result<()> {
     let name = &nic.name;
     if nic.is_bridge() {
         return Err(
@@ -177,11 +166,11 @@ fn refuse_ties(
 }
 
 /// Refuses a NIC that other attachments use.
-fn refuse_users(ctx: &Context, name: &str, own: Option<&Owner>) -> Result<()> {
+fn refuse_users(ctx: &Context, name: &str, own: &Owner) -> Result<()> {
     let name: IfName = name.parse()?;
     let registry = ctx.registry()?;
     let mut users = registry.owners_using(&name)?;
-    users.retain(|user| Some(user) != own);
+    users.retain(|user| user != own);
     match users.first() {
         None => Ok(()),
         Some(Owner { target, ifname, .. }) => Err(Error::conflict(format!(
@@ -401,12 +390,8 @@ pub fn call_back(
             record.owner.target
         )));
     };
-    let request = Request {
-        // The original attach already allowed this.
-        take_default_route: true,
-        own: Some(&record.owner),
-    };
-    let home = home(ctx, &mut site.host, &nic, &request)?;
+    // The original attach already allowed it to take the default route.
+    let home = home(ctx, &mut site.host, &nic, &record.owner, true)?;
     if let Some(before) = &record.home {
         if before.mac == record.mac {
             pending.mac = home.mac;

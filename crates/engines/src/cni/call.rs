@@ -113,7 +113,7 @@ pub(crate) struct Call {
     pub container: String,
     pub netns: String,
     pub ifname: String,
-    args: BTreeMap<String, String>,
+    pub args: BTreeMap<String, String>,
 }
 
 impl Call {
@@ -139,10 +139,6 @@ impl Call {
     pub fn interface(&self) -> Result<IfName, Refused> {
         let ifname = self.ifname.parse();
         ifname.map_err(|_| Refused::environment("CNI_IFNAME is no interface name"))
-    }
-
-    pub fn args(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.args.iter()
     }
 
     pub fn arg(&self, name: &str) -> Option<&str> {

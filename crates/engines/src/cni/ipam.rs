@@ -92,10 +92,6 @@ impl Addresses<'_> {
         Ok(answer.into_json(self.config.version()?))
     }
 
-    fn status(&self, ctx: &Context, ranges: &Ranges) -> Result<()> {
-        engine_host::find_room(ctx, &self.name, &self.pool(ctx, ranges, &[])?)
-    }
-
     fn collect(&self, ctx: &Context) -> Result<()> {
         let begin = format!("{}/", self.config.name);
         ipam::collect(ctx, &self.name, &begin, |rest| {
@@ -150,7 +146,7 @@ pub fn answer(call: &Call, config: &Config, warn: Warn<'_>) -> Result<Option<Val
             "CHECK" if ipam::has(ctx, &own.name, &own.holder)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
             "GC" => own.collect(ctx)?,
-            _ => own.status(ctx, &ranges?)?,
+            _ => engine_host::find_room(ctx, &own.name, &own.pool(ctx, &ranges?, &[])?)?,
         }
         Ok(None)
     })

@@ -25,7 +25,7 @@ fn sources(call: &Call, config: &Config) -> Result<[BTreeMap<String, String>; 5]
     let annotations = annotations.map(|all| typed("pod-annotations", all));
     let labels = config.labels().map(|all| typed("args.cni.labels", all));
     let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
-    let args = call.args().map(|(key, value)| {
+    let args = call.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
             "NETPIPE_IN" => IN,
             "NETPIPE_OUT" => OUT,

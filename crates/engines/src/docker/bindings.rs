@@ -147,7 +147,7 @@ fn in_range(ctx: &Context, owner: &Owner, port: &Port, own: &[Publish]) -> Resul
     let mut cause = Error::conflict(format!("the host has no port left for port {}", first.port));
     let all = (first.host..=last).map(|host| Publish { host, ..first });
     for mapping in all.filter(|mapping| is_new(mapping, own)) {
-        match publish::refuse_taken(ctx, owner, &[mapping], &[]) {
+        match publish::refuse_taken(ctx, owner, &[mapping]) {
             Err(error) if error.kind() == Kind::Conflict => cause = error,
             done => return done.map(|()| mapping),
         }

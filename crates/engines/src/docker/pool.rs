@@ -98,17 +98,19 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
     }
     let (own, range) = (subnet(&wanted.pool)?, subnet(&wanted.sub_pool)?);
     let token = format!("{:08x}", RandomState::new().hash_one(()) as u32);
+    let answer = |network: NetworkName, subnet: IpNetwork| {
+        let pool = Pool {
+            network,
+            subnet,
+            range,
+            token: token.clone(),
+        };
+        json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} })
+    };
     if for_tenant && named.is_none() {
         let any = subnet(if wanted.v6 { "::/0" } else { "0.0.0.0/0" })?;
         if let Some(subnet) = own.filter(|own| !own.ip().is_unspecified()).or(any) {
-            let network = UNNAMED.parse()?;
-            return Ok(Pool {
-                network,
-                subnet,
-                range,
-                token,
-            }
-            .answer());
+            return Ok(answer(UNNAMED.parse()?, subnet));
         }
     }
     if let Some(any) = own.filter(|own| own.ip().is_unspecified()) {
@@ -141,13 +143,7 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
         })?;
         // Another host may just have removed the network with its last pool.
         if ctx.registry()?.network(&network)?.is_some() {
-            let pool = Pool {
-                network,
-                subnet,
-                range,
-                token,
-            };
-            return Ok(pool.answer());
+            return Ok(answer(network, subnet));
         }
     }
     Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
@@ -202,10 +198,6 @@ impl Pool {
     /// Whether it is for a Docker network with the option `tenant`, whose name Docker had not told yet.
     pub fn is_unnamed(&self) -> bool {
         self.network.as_str() == UNNAMED
-    }
-
-    fn answer(&self) -> Value {
-        json!({ "PoolID": self.to_string(), "Pool": self.subnet, "Data": {} })
     }
 
     /// A network's gateway. Every host requests it and gets the same one.

@@ -60,7 +60,8 @@ pub fn run(
     if has_lists && error.kind() == Kind::Usage {
         return Err(error);
     }
-    if !asks || label(&starting, OPTIONAL) == "true" {
+    let optional = starting.labels.get(OPTIONAL);
+    if !asks || optional.is_some_and(|text| text.trim() == "true") {
         warn(&error.to_string());
         return Ok(Vec::new());
     }
@@ -89,10 +90,6 @@ pub fn is_excused(error: &str) -> bool {
     let container = std::env::var(UNASKED);
     let log = |id: String| syslog::warn(&format!("container {}: {error}", shown(&id)));
     container.map(log).is_ok()
-}
-
-fn label<'a>(starting: &'a Starting, name: &str) -> &'a str {
-    starting.labels.get(name).map_or("", |text| text.trim())
 }
 
 fn connect(

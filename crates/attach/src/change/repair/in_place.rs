@@ -7,11 +7,10 @@ use netpipe_base::Result;
 use netpipe_context::targets::site::Site;
 use netpipe_host::bridge::host_bridge::accept_ra;
 use netpipe_plan::kind::bridge;
-use netpipe_plan::nic_step::{Manner, NicStep};
+use netpipe_plan::nic_step::NicStep;
 use netpipe_plan::{Side, Step, VlanStep, default_routes, shape, veth_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
-use netpipe_spec::IfName;
 use netpipe_sys::route::DevRoute;
 
 /// The step that puts the host end back into its bridge. Its undo restores the previous master.
@@ -19,7 +18,10 @@ fn plug_in(record: &AttachmentRecord, host: &HostSide) -> Option<Step> {
     record.host_ifname.clone().map(|name| Step::SetMaster {
         name,
         master: Some(record.link.clone()),
-        before: host.elsewhere().cloned(),
+        before: match host {
+            HostSide::Bridge(side) => side.elsewhere.clone(),
+            _ => None,
+        },
     })
 }
 
@@ -42,11 +44,30 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             Step::del_address(Side::Target, dev, *ip),
             Step::add_address(Side::Target, dev, *ip),
         ],
-        Drift::Mac(name) => vec![mac_step(record, inside, name)],
-        Drift::Manner(name, is, wanted) => vec![manner(name, is, wanted)],
-        Drift::NoFiltering(_) | Drift::Vlans(..) => {
-            Vec::from_iter(vlan_step(drift).map(Step::Vlan))
+        Drift::Mac(name) => {
+            let before = inside.link(name).and_then(|link| link.mac);
+            vec![Step::SetMac {
+                name: name.clone(),
+                mac: record.mac,
+                before: before.unwrap_or(record.mac),
+            }]
         }
+        Drift::Manner(name, is, wanted) => vec![Step::Nic(NicStep::SetManner {
+            name: name.clone(),
+            wanted: wanted.clone(),
+            before: is.clone(),
+        })],
+        Drift::NoFiltering(name) => vec![Step::Vlan(VlanStep::SetFiltering {
+            bridge: name.clone(),
+            on: true,
+            before: false,
+        })],
+        Drift::Vlans(port, is, should) => vec![Step::Vlan(VlanStep::SetPortVlans {
+            port: port.clone(),
+            own: false,
+            wanted: (**should).clone(),
+            before: (**is).clone(),
+        })],
         Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
@@ -100,43 +121,10 @@ pub(crate) fn mending(
         steps.extend(ovs_side::mending(record, side)?);
     }
     steps.extend(configuring(record, all, found, inside)?);
-    steps.extend(host.ways_to(record));
+    if let HostSide::OnNic(side) = host {
+        steps.extend(side.ways_to(record));
+    }
     Ok(steps)
-}
-
-fn mac_step(record: &AttachmentRecord, inside: &Inside, name: &IfName) -> Step {
-    let before = inside.link(name).and_then(|link| link.mac);
-    Step::SetMac {
-        name: name.clone(),
-        mac: record.mac,
-        before: before.unwrap_or(record.mac),
-    }
-}
-
-fn manner(name: &IfName, is: &Manner, wanted: &Manner) -> Step {
-    Step::Nic(NicStep::SetManner {
-        name: name.clone(),
-        wanted: wanted.clone(),
-        before: is.clone(),
-    })
-}
-
-/// The step that corrects a port's VLANs, or turns the bridge's VLAN filtering on.
-fn vlan_step(found: &Drift) -> Option<VlanStep> {
-    match found {
-        Drift::NoFiltering(bridge) => Some(VlanStep::SetFiltering {
-            bridge: bridge.clone(),
-            on: true,
-            before: false,
-        }),
-        Drift::Vlans(port, is, should) => Some(VlanStep::SetPortVlans {
-            port: port.clone(),
-            own: false,
-            wanted: (**should).clone(),
-            before: (**is).clone(),
-        }),
-        _ => None,
-    }
 }
 
 /// The steps that repair the existing far end of a veth pair.
@@ -184,15 +172,7 @@ fn configuring(
     let defaults = default_routes::in_effect(&left, all);
     let configure = steps::addressing_steps(&left, &defaults, &addresses, inside)?;
     let wanted = configure.into_iter().filter(|step| match step {
-        Step::AddRoute(wanted) => {
-            routes
-                && !inside.routes.iter().any(|route| {
-                    Some(route.link) == index
-                        && route.destination == wanted.route.destination
-                        && route.gateway == wanted.route.gateway
-                        && route.metric == wanted.route.metric
-                })
-        }
+        Step::AddRoute(wanted) => routes && !inside.has_route(dev, &wanted.route),
         Step::DelRoute(rival) => routes && rival.dev != *dev,
         // A later plugin may have set it. No IPv6 address can be added while IPv6 is off.
         Step::SetSysctl { setting, .. } if chain::is_chained(record) => {

@@ -188,7 +188,7 @@ fn lease_again(
     }
     let mut questions = lease::questions(&record, &kinds, &site.inside);
     dhcp::silence::allow(ctx, &record, &mut questions);
-    dhcp::again(ctx, site, &record, &questions)
+    dhcp::change(ctx, site, &record, &questions, None)
 }
 
 /// Removes a record's link from the snapshot. Even if it was renamed, it is deleted with the host

@@ -131,17 +131,8 @@ pub fn replace(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Resu
 
 /// The steps that make `own` the first address of its family on a link. With `stays`, Docker's follows it.
 fn exchange(dev: &IfName, dockers: IpNetwork, own: IpNetwork, stays: bool) -> Vec<Step> {
-    let side = Side::Target;
-    let add = |ip| Step::AddAddress {
-        side,
-        dev: dev.clone(),
-        ip,
-    };
-    let del = |ip| Step::DelAddress {
-        side,
-        dev: dev.clone(),
-        ip,
-    };
+    let add = |ip| Step::add_address(Side::Target, dev, ip);
+    let del = |ip| Step::del_address(Side::Target, dev, ip);
     if own.is_ipv6() {
         return vec![add(own), del(dockers)];
     }

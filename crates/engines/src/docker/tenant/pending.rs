@@ -113,11 +113,8 @@ fn owner(ctx: &Context, pool: &Pool) -> Result<Option<DockerNetwork>> {
         let declaration = network.declaration.as_ref();
         declaration.is_some_and(|it| it.tokens.contains(&pool.token))
     };
-    Ok(ctx
-        .registry()?
-        .docker_networks()?
-        .into_iter()
-        .find(has_pool))
+    let all = ctx.registry()?.docker_networks()?;
+    Ok(all.into_iter().find(has_pool))
 }
 
 /// The same pool in the tenant's network. With `joins`, a missing network is created.
