@@ -11,7 +11,7 @@ use netpipe_attach::dhcp::hold;
 use netpipe_attach::inspect::drift::{Drift, needs_rebuild};
 use netpipe_attach::link::{phys, veth};
 use netpipe_base::Result;
-use netpipe_context::targets::target_state::{self, Locked, Presence, TargetState};
+use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, host_bridge};
@@ -111,15 +111,11 @@ impl Object for Attachment {
     }
 
     fn prune(self: Box<Self>, ctx: &Context) -> Result<Option<Removal>> {
-        let Some(Locked {
-            record,
-            target_state,
-            locks: _locks,
-        }) = &target_state::locked(ctx, &self.0)?
-        else {
+        let Some(locked) = target_state::locked(ctx, &self.0)? else {
             return Ok(None);
         };
-        let place = match target_state {
+        let record = &locked.record;
+        let place = match &locked.target_state {
             TargetState::Here(place) => Some(&**place),
             // A repair attaches the container that has its name now, with the same addresses.
             TargetState::Recreated(_) | TargetState::Stopped => None,

@@ -2,16 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::object::{Diff, Object, Objects, Remedy, Removal, objects};
+use crate::object::{Diff, Object, Remedy, Removal};
 use netpipe_attach::check::Checker;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::compose::ComposeRecord;
 use netpipe_tenants::compose;
-
-pub(super) fn all(ctx: &Context) -> Result<Objects> {
-    Ok(objects(ctx.registry()?.each_compose()?))
-}
 
 impl Object for ComposeRecord {
     fn label(&self) -> String {

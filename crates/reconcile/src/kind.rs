@@ -1,7 +1,7 @@
 //! The kinds of recorded things, in their order.
 
 use crate::object::{Object, Objects, Pruned, objects};
-use crate::{attachment, claim, devices, host, orphans, ovs_orphans, records, router};
+use crate::{attachment, devices, host, orphans, ovs_orphans, records, router};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -108,7 +108,7 @@ impl Kind {
         let registry = ctx.registry()?;
         let prefix = self.prefix(&ctx.host).unwrap_or_default();
         Ok(match self {
-            Self::Claim => claim::all(ctx)?,
+            Self::Claim => objects(registry.each_compose()?),
             Self::Devices => devices::all(ctx),
             Self::Bridge => host::bridges(ctx)?,
             Self::Tunnel => host::tunnels(ctx)?,

@@ -103,7 +103,7 @@ pub(super) fn by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem
 /// The work for a request; none if it is unchanged. A request that cannot be compared is refused.
 fn item_of(
     survey: &Survey<'_>,
-    request: Attachment,
+    mut request: Attachment,
     record: Option<&AttachmentRecord>,
     judged: Result<(Verdict, Vec<String>)>,
 ) -> Option<Item> {
@@ -112,32 +112,25 @@ fn item_of(
         Ok(judged) => judged,
         Err(error) => (Verdict::Refused(error), Vec::new()),
     };
-    let mut request = match (&verdict, record) {
-        (Verdict::Anew, Some(record)) if survey.options.prune == Prune::No => {
-            compare::keep_shape(&request, record)
-        }
-        _ => request,
-    };
-    let lists = match (&verdict, record) {
+    let (mut lists, mut services) = (None, None);
+    match (&verdict, record) {
         (Verdict::Anew, Some(record)) => {
+            if survey.options.prune == Prune::No {
+                request = compare::keep_shape(&request, record);
+            }
             let Lists { inbound, outbound } = wanted_lists(survey, &request, record);
             (request.config.inbound, request.config.outbound) = (inbound, outbound);
-            None
-        }
-        (Verdict::Refused(_), _) | (_, None) => None,
-        // The attach recovers an unfinished record, and then sets the file's lists.
-        (_, Some(record)) => Some(wanted_lists(survey, &request, record))
-            .filter(|lists| *lists != record.lists() && !record.is_unfinished()),
-    };
-    let services = match (&verdict, record) {
-        (Verdict::Anew, Some(record)) => {
             request.config.services = wanted_services(survey, &request, record);
-            None
         }
-        (Verdict::Refused(_), _) | (_, None) => None,
-        (_, Some(record)) => Some(wanted_services(survey, &request, record))
-            .filter(|names| *names != record.service_names() && !record.is_unfinished()),
-    };
+        (Verdict::Refused(_), _) | (_, None) => {}
+        // The attach recovers an unfinished record, and then sets the file's lists.
+        (_, Some(record)) if record.is_unfinished() => {}
+        (_, Some(record)) => {
+            lists = Some(wanted_lists(survey, &request, record)).filter(|it| *it != record.lists());
+            services = Some(wanted_services(survey, &request, record))
+                .filter(|names| *names != record.service_names());
+        }
+    }
     let change = change(&request, record, &verdict, reasons);
     Some(Item {
         request,

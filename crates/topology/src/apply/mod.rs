@@ -205,7 +205,7 @@ pub fn apply(
         leaving.early(ctx, &mut report);
         survey = Survey::read(ctx, topology, options)?;
     }
-    survey.leaving.clone_from(leaving.networks());
+    survey.leaving.clone_from(&leaving.networks);
     let later = host::make(&survey, &mut report);
     if !report.changes.is_empty() {
         survey.networks = ctx.registry()?.network_records()?;

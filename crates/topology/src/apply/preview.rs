@@ -25,7 +25,7 @@ use netpipe_sys::link::Link;
 pub(super) fn plan(ctx: &Context, topology: &Topology, options: &Options) -> Result<Plan> {
     let mut survey = Survey::read(ctx, topology, options)?;
     let leaving = prune::leaving(&survey)?;
-    survey.leaving.clone_from(leaving.networks());
+    survey.leaving.clone_from(&leaving.networks);
     let (early, late) = leaving.commands(ctx);
     let mut plan = Plan {
         changes: early,
@@ -110,17 +110,13 @@ fn of_target(
     };
     let asked: Vec<_> = plan.items.iter().map(|item| &item.request).collect();
     let mut scene = Scene::new(survey, &place, &asked);
-    let changes = plan.items.into_iter().map(|mut item| {
-        let commands = match (
-            &mut scene,
-            std::mem::replace(&mut item.verdict, Verdict::Same),
-        ) {
-            (_, Verdict::Refused(error)) => Err(error),
-            (Ok(scene), verdict) => {
-                item.verdict = verdict;
-                scene.commands(survey, coming, &item)
-            }
-            (Err(error), _) => Err(Error::failed(error.to_string())),
+    let changes = plan.items.into_iter().map(|item| {
+        if let Verdict::Refused(error) = item.verdict {
+            return (item.change, Err(error));
+        }
+        let commands = match &mut scene {
+            Ok(scene) => scene.commands(survey, coming, &item),
+            Err(error) => Err(Error::failed(error.to_string())),
         };
         (item.change, commands)
     });
@@ -162,7 +158,6 @@ impl<'a> Scene<'a> {
         }
         match item.verdict {
             Verdict::New if !request.reaches_out() => {}
-            Verdict::New => return attach::dry_run(ctx, &request, None),
             Verdict::Anew => {
                 request.replace = true;
                 let mut common = Common::of(survey.future_networks());

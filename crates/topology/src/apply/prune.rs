@@ -20,7 +20,7 @@ pub(super) struct Leaving {
     attachments: Vec<(Target, Which, Vec<AttachmentRecord>)>,
     tunnels: Vec<IfName>,
     bridges: Vec<IfName>,
-    networks: Vec<NetworkName>,
+    pub networks: Vec<NetworkName>,
     /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
     /// and have links in their bridges.
     served: Vec<(NetworkName, bool)>,
@@ -152,20 +152,17 @@ fn attachments(
     leaving
 }
 
-fn change(sort: Sort, name: &dyn ToString, what: String) -> Change {
-    Change::new(Action::Remove, sort, name, what)
+fn removal(sort: Sort, name: &dyn ToString) -> Change {
+    Change::new(Action::Remove, sort, name, String::new())
 }
 
 fn attachment_change(record: &AttachmentRecord) -> Change {
     let name = format!("{} {}", record.owner.target, record.owner.ifname);
-    change(Sort::Attachment, &name, format!("from {}", record.plug()))
+    let what = format!("from {}", record.plug());
+    Change::new(Action::Remove, Sort::Attachment, &name, what)
 }
 
 impl Leaving {
-    pub fn networks(&self) -> &Vec<NetworkName> {
-        &self.networks
-    }
-
     fn records(&self) -> impl Iterator<Item = &AttachmentRecord> {
         self.attachments.iter().flat_map(|(.., records)| records)
     }
@@ -211,7 +208,7 @@ impl Leaving {
         }
         for name in &self.tunnels {
             let done = ctx.unless_stopped(|| tunnels::del(ctx, name));
-            report.note(change(Sort::Tunnel, name, String::new()), done.map(drop));
+            report.note(removal(Sort::Tunnel, name), done.map(drop));
         }
         remove_networks(ctx, self.served(true), report);
     }
@@ -224,7 +221,7 @@ impl Leaving {
         remove_networks(ctx, self.served(false), report);
         for name in &self.bridges {
             let done = ctx.unless_stopped(|| remove_bridge(ctx, name));
-            report.note(change(Sort::Bridge, name, String::new()), done);
+            report.note(removal(Sort::Bridge, name), done);
         }
         remove_networks(ctx, self.plain(), report);
     }
@@ -239,16 +236,13 @@ impl Leaving {
                 (attachment_change(record), own)
             }));
         }
-        early.extend(self.tunnels.iter().map(|name| {
-            let change = change(Sort::Tunnel, name, String::new());
-            (change, tunnels::dry_run_del(ctx, name))
-        }));
-        let bridges = self.bridges.iter().map(|name| {
-            let change = change(Sort::Bridge, name, String::new());
-            (change, bridge_commands(ctx, name))
-        });
+        for name in &self.tunnels {
+            early.push((removal(Sort::Tunnel, name), tunnels::dry_run_del(ctx, name)));
+        }
+        let bridges = self.bridges.iter();
+        let bridges = bridges.map(|name| (removal(Sort::Bridge, name), bridge_commands(ctx, name)));
         let network = |name: &NetworkName| {
-            let change = change(Sort::Network, name, String::new());
+            let change = removal(Sort::Network, name);
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
         early.extend(self.served(true).map(network));
@@ -267,7 +261,7 @@ fn remove_networks<'n>(
             stray::refuse_in(ctx, |other, _| other == name)?;
             network::del(ctx, name)
         });
-        report.note(change(Sort::Network, name, String::new()), done.map(drop));
+        report.note(removal(Sort::Network, name), done.map(drop));
     }
 }
 

@@ -34,14 +34,13 @@ pub(super) fn attachments(
 ) {
     let total = plans.iter().map(|plan| plan.items.len()).sum();
     let mut done = 0;
-    let (mut together, mut alone): (VecDeque<_>, VecDeque<_>) =
-        plans.into_iter().partition(is_simple);
+    let (mut together, alone): (VecDeque<_>, VecDeque<_>) = plans.into_iter().partition(is_simple);
     while let Some(group) = next_group(&mut together) {
         if stopped(ctx, report) {
             together.extend(group);
             break;
         }
-        done += attach_group(ctx, group, &mut together, &mut alone, report);
+        done += attach_group(ctx, group, &mut together, report);
         progress(done, total);
     }
     // Plans that were deferred keep their relative order from the file.
@@ -106,13 +105,11 @@ fn attach_group(
     ctx: &Context,
     group: Vec<TargetPlan>,
     together: &mut VecDeque<TargetPlan>,
-    alone: &mut VecDeque<TargetPlan>,
     report: &mut Report,
 ) -> usize {
-    let (there, gone): (Vec<_>, Vec<_>) = group.into_iter().partition(|plan| plan.place.is_ok());
-    alone.extend(gone);
+    // A group has only simple plans, and each of those has a place.
     let (mut places, mut items, mut waits) = (Vec::new(), Vec::new(), Vec::new());
-    for plan in there {
+    for plan in group {
         places.extend(plan.place);
         items.push(plan.items);
         waits.push(plan.wait);

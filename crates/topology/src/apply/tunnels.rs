@@ -37,14 +37,11 @@ fn described(spec: &TunnelSpec) -> String {
 /// The change that a tunnel needs, if any.
 pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
     let mut spec = item.spec.clone();
-    let what = described(&spec);
-    let failed = |error| {
-        let change = Change::new(Action::Add, Sort::Tunnel, &item.spec.name, what.clone());
-        Some((change, Err(error)))
-    };
+    let name = &item.spec.name;
+    let mut change = Change::new(Action::Add, Sort::Tunnel, name, described(&spec));
     let switched = match is_switched(survey, &spec) {
         Ok(switched) => switched,
-        Err(error) => return failed(error),
+        Err(error) => return Some((change, Err(error))),
     };
     if switched && spec.kind == TunnelKind::Gre {
         // Open vSwitch's gre carries Ethernet frames.
@@ -58,11 +55,10 @@ pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, 
         leaving: Vec::new(),
         repairs: None,
     };
-    let name = &item.spec.name;
     if switched {
         match ovs_tunnel::dry_run(survey.ctx, &wanted.spec) {
             Ok(commands) if commands.is_empty() => {
-                let mut change = Change::new(Action::Change, Sort::Tunnel, name, what);
+                change.action = Action::Change;
                 return match switch_repairs(survey.ctx, &wanted.spec) {
                     Ok(repairs) if repairs.is_empty() => None,
                     Ok(repairs) => {
@@ -73,17 +69,16 @@ pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, 
                     Err(error) => Some((change, Err(error))),
                 };
             }
-            Err(error) if !is_coming(survey, &wanted.spec) => return failed(error),
+            Err(error) if !is_coming(survey, &wanted.spec) => return Some((change, Err(error))),
             _ => {}
         }
     }
     let mut known = survey.tunnels.iter();
     let known = known.find(|record| record.name == *name);
     let Some(record) = known.filter(|_| !switched) else {
-        let change = Change::new(Action::Add, Sort::Tunnel, name, what);
         return Some((change, Ok(wanted)));
     };
-    let change = Change::new(Action::Change, Sort::Tunnel, name, what);
+    change.action = Action::Change;
     compare_tunnel(survey, item, record, wanted, change)
 }
 
@@ -127,10 +122,7 @@ fn compare_tunnel(
             .push(format!("it is {}", record.state_word())),
         false => wanted.repairs = Some(repairs),
     }
-    match change.reasons.is_empty() {
-        true => None,
-        false => Some((change, Ok(wanted))),
-    }
+    (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
 }
 
 /// Open vSwitch's complaints about a tunnel that its database has.
