@@ -67,20 +67,19 @@ impl Change {
     }
 
     pub(crate) fn writes_table(&self) -> bool {
-        self.steps.iter().flatten().any(|step| match step {
-            Step::Router(_, step) => matches!(**step, RouterStep::WriteTable { .. }),
-            _ => false,
-        })
+        self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
     }
 
     /// Whether it creates the table of the access lists.
     pub(crate) fn creates_lists(&self) -> bool {
-        self.steps.iter().flatten().any(|step| match step {
-            Step::Router(_, step) => {
-                matches!(&**step, RouterStep::PatchTable(it, Stale::Holders(_)) if it.is_anew)
-            }
-            _ => false,
-        })
+        self.has_step(
+            |step| matches!(step, RouterStep::PatchTable(it, Stale::Holders(_)) if it.is_anew),
+        )
+    }
+
+    fn has_step(&self, is_meant: fn(&RouterStep) -> bool) -> bool {
+        let mut steps = self.steps.iter().flatten();
+        steps.any(|step| matches!(step, Step::Router(_, step) if is_meant(step)))
     }
 
     pub(crate) fn silent(self) -> Self {
@@ -188,10 +187,8 @@ fn is_for_lost_port(steps: &[Step]) -> bool {
     let (RouterStep::Add(item) | RouterStep::Del(item)) = &**step else {
         return false;
     };
-    let Some(port) = item
-        .link()
-        .filter(|link| !names::is_routers_own(link.as_str()))
-    else {
+    let link = item.link();
+    let Some(port) = link.filter(|link| !names::is_routers_own(link.as_str())) else {
         return false;
     };
     let Ok(Some(mut router)) = OpenRouter::open(router) else {

@@ -345,12 +345,8 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
             && let Some(netns) = lookup::open_router(ctx, tenant)?
         {
             router::compare::suit_agent(ctx, &mut router);
-            changes.extend(router::compare::table(
-                tenant,
-                router,
-                Some(&netns),
-                &forwards,
-            )?);
+            let table = router::compare::table(tenant, router, Some(&netns), &forwards)?;
+            changes.extend(table);
         }
     }
     // A router's new rules may depend on those of the host.
@@ -383,12 +379,8 @@ fn gateways(
         Ok((has_moved || nat_differs(ctx, &served)?) && run_nat(ctx, &served, Some(new))?)
     };
     let router = |name| {
-        run_tenant(
-            ctx,
-            name,
-            router::compare::plan(ctx, &served, name, gone, leeway)?,
-            focus,
-        )
+        let changes = router::compare::plan(ctx, &served, name, gone, leeway)?;
+        run_tenant(ctx, name, changes, focus)
     };
     let changed = match tenant {
         None => nat()?,

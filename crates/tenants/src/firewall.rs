@@ -49,16 +49,13 @@ fn outbound_flows(
     let Some(spec) = served.networks.get(name).filter(|spec| spec.has_way_out()) else {
         return Ok(Vec::new());
     };
-    let number = spec
-        .tenant
-        .as_ref()
-        .and_then(|name| served.tenants.get(name));
+    let number = served.number_of(spec);
     let mut flows = Vec::new();
     for &own in &spec.subnets {
         let ipv6 = own.is_ipv6();
         // One rule serves all tenants.
         let (who, (link, sample), (links, subnet)) = match (number, &spec.bridge) {
-            (Some(&number), _) => (
+            (Some(number), _) => (
                 "tenants".to_owned(),
                 (names::uplink(number), served.uplinks.address(number, ipv6)),
                 (names::UPLINKS, served.uplinks.subnet(ipv6)),
@@ -70,12 +67,11 @@ fn outbound_flows(
             ),
             (None, None) => continue,
         };
-        if survey.exits[usize::from(ipv6)].is_none() {
-            survey.exits[usize::from(ipv6)] = Some(survey.way(anybody(ipv6))?.0);
+        let family = usize::from(ipv6);
+        if survey.exits[family].is_none() {
+            survey.exits[family] = Some(survey.way(anybody(ipv6))?.0);
         }
-        let exit = survey.exits[usize::from(ipv6)]
-            .as_deref()
-            .unwrap_or_default();
+        let exit = survey.exits[family].as_deref().unwrap_or_default();
         flows.push(Flow {
             what: format!("{} from {who} to an external network", Family::of(sample)),
             scope: Scope {
@@ -123,9 +119,9 @@ pub fn fabric_ports(
     open: &BTreeSet<Forward>,
 ) -> Result<()> {
     for (name, spec) in &served.networks {
-        let number = spec.tenant.as_ref().and_then(|it| served.tenants.get(it));
+        let number = served.number_of(spec);
         let is_its = |port: &Forward| {
-            number.is_some_and(|it| served.uplinks.address(*it, port.to.is_ipv6()) == port.to.ip())
+            number.is_some_and(|it| served.uplinks.address(it, port.to.is_ipv6()) == port.to.ip())
         };
         let own = Forwards {
             host: open.iter().copied().filter(is_its).collect(),
@@ -145,12 +141,8 @@ fn forwards(
     all: Forwards,
 ) -> Result<()> {
     let outbound = outbound_flows(survey, served, name)?;
-    let Forwards {
-        host,
-        routers,
-        shared,
-    } = all;
-    let open = host
+    let open = all
+        .host
         .into_iter()
         .filter(|port| !port.address.is_some_and(|own| own.is_loopback()));
     for forward in open.take(PORTS) {
@@ -174,8 +166,8 @@ fn forwards(
             (next.transport, next.port, next.to.is_ipv6())
                 == (forward.transport, port, to.is_ipv6())
         };
-        let shared = shared.values().flatten().map(|(_, forward)| forward);
-        let next = routers.values().flatten().chain(shared).find(is_next);
+        let shared = all.shared.values().flatten().map(|(_, forward)| forward);
+        let next = all.routers.values().flatten().chain(shared).find(is_next);
         if let Some(next) = next.filter(|_| found.is_empty()) {
             let chain = exposure::missed_rule(&mut survey.probe, &flow, next)?;
             found.extend(chain.map(|chain| Obstacle::missed(&flow, &chain, forward.port)));

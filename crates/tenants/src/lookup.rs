@@ -103,11 +103,8 @@ pub(crate) fn refuse_former(
         return Ok(());
     };
     let is_its = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
-    if ctx
-        .registry()?
-        .users_where(&names::uplink(former), is_its)?
-        .is_empty()
-    {
+    let uplink = names::uplink(former);
+    if ctx.registry()?.users_where(&uplink, is_its)?.is_empty() {
         return Ok(());
     }
     Err(

@@ -84,10 +84,8 @@ impl PatchedTable {
     }
 
     fn change(&self, store: StoreId, tenant: &TenantName, line: String, patch: Patch) -> Change {
-        let (within, stale) = (
-            Within::Router(names::netns(tenant, store)),
-            (self.stale)(&patch),
-        );
+        let within = Within::Router(names::netns(tenant, store));
+        let stale = (self.stale)(&patch);
         Change::step(line, &within, RouterStep::PatchTable(patch, stale))
     }
 }

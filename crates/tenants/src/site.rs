@@ -50,13 +50,8 @@ pub(crate) fn routed(
     has_router: bool,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    match tenant
-        .served
-        .tenants
-        .get(tenant.name)
-        .copied()
-        .map(names::uplink)
-    {
+    let number = tenant.served.tenants.get(tenant.name);
+    match number.copied().map(names::uplink) {
         Some(uplink) if has_router || registry.link_is_used(&uplink)? => {
             registry.users_where(&uplink, |_| true)
         }

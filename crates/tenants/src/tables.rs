@@ -70,20 +70,15 @@ pub(crate) fn change(
 /// Deletes a table of the host that `nobody` needs.
 pub(crate) fn removal(name: &'static str, found: SeenTable, nobody: &str) -> Change {
     let line = format!("{nobody} needs the nftables table `{name}`");
-    Change::step(
-        line,
-        &Within::Host,
-        RouterStep::DelTable(name, found.elements),
-    )
+    let step = RouterStep::DelTable(name, found.elements);
+    Change::step(line, &Within::Host, step)
 }
 
 /// The error for a table of the host that belongs to another store.
 pub(crate) fn taken(name: &str, how: &str) -> Error {
     let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
-    Error::conflict(format!(
-        "another state directory {how} the nftables table `{name}`"
-    ))
-    .hint(hint)
+    let why = format!("another state directory {how} the nftables table `{name}`");
+    Error::conflict(why).hint(hint)
 }
 
 fn describe(table: &str, edit: &Edit) -> Option<String> {

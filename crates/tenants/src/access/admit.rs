@@ -15,12 +15,7 @@ pub fn admit(
         return Ok(());
     }
     lists.check_network(network)?;
-    if agent::is_outdated(&ctx.state_dir) {
-        return Err(Error::conflict(
-            "the agent of this host is of an earlier release, which does not support access lists",
-        )
-        .hint("restart it: systemctl restart netpipe-agent"));
-    }
+    refuse_outdated_agent(ctx, "access lists")?;
     // This host enforces the lists whatever the others run, so a failed read does not stop a container.
     for host in older_hosts(ctx).unwrap_or_default() {
         ctx.warn_once(format!(
@@ -53,4 +48,15 @@ pub fn older_hosts(ctx: &Context) -> Result<Vec<String>> {
     let mut older = Hosts::read(ctx.records.kv()?)?.of_earlier_release();
     older.retain(|host| *host != ctx.host);
     Ok(older)
+}
+
+/// Fails if this host's agent is of an earlier release, which does not know `feature`.
+pub(crate) fn refuse_outdated_agent(ctx: &Context, feature: &str) -> Result<()> {
+    if !agent::is_outdated(&ctx.state_dir) {
+        return Ok(());
+    }
+    let why = format!(
+        "the agent of this host is of an earlier release, which does not support {feature}"
+    );
+    Err(Error::conflict(why).hint("restart it: systemctl restart netpipe-agent"))
 }

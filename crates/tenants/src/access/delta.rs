@@ -117,12 +117,9 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
     let mut addresses = BTreeMap::new();
     let former = given.iter().map(|record| (*record, None));
     for (record, holder) in former.chain(now.iter().map(|record| (record, Some(record)))) {
-        addresses.extend(
-            record
-                .routed_addresses()
-                .iter()
-                .map(|own| (own.ip(), holder)),
-        );
+        for own in record.routed_addresses() {
+            addresses.insert(own.ip(), holder);
+        }
     }
     let (mut seen, mut wanted) = (SeenTable::default(), Pieces::default());
     for (ip, record) in addresses {
@@ -202,21 +199,16 @@ fn is_lost_to(ctx: &Context, record: &AttachmentRecord, ip: IpAddr, other: Holde
 fn is_unneeded(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let served = lookup::networks(ctx)?;
     let routed = site::routed(ctx, served.tenant(tenant), true)?;
-    Ok(!access::wanted::has_lists(
-        &served,
-        tenant,
-        routed.iter().filter(|it| !it.detaching),
-    ))
+    let staying = routed.iter().filter(|it| !it.detaching);
+    Ok(!access::wanted::has_lists(&served, tenant, staying))
 }
 
 /// Applies the changes of other hosts' names to a tenant's router, in their order. It fails if an attachment of this
 /// host has one of the addresses: only a whole comparison can tell which of the two is right.
 pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
-    if !all
-        .iter()
-        .any(|it| matches!(it, MeshChange::Named(..) | MeshChange::Unnamed(..)))
-        || !has_table(ctx, tenant)?
-    {
+    let is_about_name =
+        |it: &MeshChange| matches!(it, MeshChange::Named(..) | MeshChange::Unnamed(..));
+    if !all.iter().any(is_about_name) || !has_table(ctx, tenant)? {
         return Ok(false);
     }
     // A whole comparison that has read the store before these changes ends first.

@@ -68,9 +68,6 @@ pub fn noted(ctx: &Context, tenant: &TenantName) -> Result<Vec<Noted>> {
 /// The totals of those packets. None if the tenant has no lists on this host.
 pub fn denied(ctx: &Context, tenant: &TenantName) -> Result<Option<Denied>> {
     let read = |mut table: OpenTable| Denied::read(|chain| table.get_packets(chain));
-    LISTS
-        .of_tenant(ctx, tenant)?
-        .map(read)
-        .transpose()
-        .or_failed(LISTS.cannot_read())
+    let denied = LISTS.of_tenant(ctx, tenant)?.map(read);
+    denied.transpose().or_failed(LISTS.cannot_read())
 }

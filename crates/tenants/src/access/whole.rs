@@ -39,10 +39,8 @@ pub(super) fn has_frame(
     served: &Networks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let (wanted, mut seen) = (
-        access::wanted::frame(served, tenant, &lan()?, &[]),
-        SeenTable::default(),
-    );
+    let wanted = access::wanted::frame(served, tenant, &lan()?, &[]);
+    let mut seen = SeenTable::default();
     for chain in wanted.chains.keys() {
         let found = table.read_chain(chain).or_failed(LISTS.cannot_read())?;
         seen.chains
@@ -57,12 +55,7 @@ pub(super) fn has_frame(
 }
 
 fn facts<'f>(ctx: &Context, site: &RouterSite<'f>) -> Result<Facts<'f>> {
-    let RouterSite {
-        served,
-        tenant,
-        there,
-        ..
-    } = *site;
+    let (served, tenant, there) = (site.served, site.tenant, site.there);
     let records = ctx.registry()?.select(&[Having::Tenant(tenant)])?;
     let (mut far, mut is_current) = (BTreeMap::new(), true);
     if served.overlay.is_some() {

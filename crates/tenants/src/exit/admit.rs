@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::faults;
-use crate::access::admit::older_hosts;
+use crate::access::admit::{older_hosts, refuse_outdated_agent};
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, agent, links};
+use netpipe_context::{Context, links};
 use netpipe_plan::router::names;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::record::NetworkRecord;
@@ -51,10 +51,7 @@ pub(crate) fn admit(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Re
         return Ok(());
     }
     Hosts::refuse_defaults(&older_hosts(ctx)?, name)?;
-    if agent::is_outdated(&ctx.state_dir) {
-        let why = "the agent of this host is of an earlier release, which does not support exits";
-        return Err(Error::conflict(why).hint("restart it: systemctl restart netpipe-agent"));
-    }
+    refuse_outdated_agent(ctx, "exits")?;
     refuse_unknown(ctx, exit)
 }
 
@@ -88,10 +85,8 @@ pub fn refuse_unknown(ctx: &Context, exit: &Exit) -> Result<()> {
             (format!("this host has no link `{name}`"), "links", all)
         }
         Exit::Addresses(all) => {
-            let Some(ip) = all
-                .iter()
-                .find(|ip| held.iter().all(|it| it.ip.ip() != **ip))
-            else {
+            let is_missing = |ip: &&std::net::IpAddr| held.iter().all(|it| it.ip.ip() != **ip);
+            let Some(ip) = all.iter().find(is_missing) else {
                 return Ok(());
             };
             let alike = held.iter().filter(|it| it.ip.is_ipv6() == ip.is_ipv6());

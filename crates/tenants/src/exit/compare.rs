@@ -78,18 +78,15 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, nat: &Nat, is_whole: bool) 
     let all = served.outbound(&state);
     let before = found
         .as_ref()
-        .map(|it| it.elements.clone())
-        .unwrap_or_default();
+        .map_or_else(BTreeSet::new, |it| it.elements.clone());
     let (change, after) = if all.is_empty() {
         let removal = found.map(|found| tables::removal(TABLE, found, "no exit"));
         (removal, BTreeSet::new())
     } else {
         let table = exit::wanted::table(&all, nat, ctx.store_id()?);
         let after = table.elements.clone();
-        (
-            tables::change(&Within::Host, found, table, Vec::new()),
-            after,
-        )
+        let change = tables::change(&Within::Host, found, table, Vec::new());
+        (change, after)
     };
     let stale = forget(served, &all, &(&before ^ &after));
     // Without it, `rp_filter` looks up the way back of the exit's packets in the main table.
@@ -98,14 +95,12 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, nat: &Nat, is_whole: bool) 
         .iter()
         .filter(|it| it.address.is_ipv4())
         .filter_map(Outbound::bound);
+    let mut routing = route_changes(&all, &routes);
+    routing.extend(rule_changes(ctx, &all)?);
     Ok(Share {
         guards: change.into_iter().chain(stale).collect(),
         switches: bound.map(|it| switch(&it.link)).collect(),
-        routing: Vec::from_iter(
-            route_changes(&all, &routes)
-                .into_iter()
-                .chain(rule_changes(ctx, &all)?),
-        ),
+        routing,
     })
 }
 
@@ -122,10 +117,8 @@ fn forget(served: &Networks, all: &[Outbound], changed: &BTreeSet<Element>) -> O
     for number in numbers.filter(|it| changed.contains(names::uplink(*it).as_str())) {
         for address in [false, true].map(|ipv6| served.uplinks.address(number, ipv6)) {
             let own = all.iter().find(|it| it.address == address);
-            sources.insert(
-                address,
-                own.and_then(|it| Some(it.way.as_ref().ok()?.source)),
-            );
+            let source = own.and_then(|it| Some(it.way.as_ref().ok()?.source));
+            sources.insert(address, source);
             sources.extend(uplinks::link_local_of(address).map(|earlier| (earlier, None)));
         }
     }
@@ -133,13 +126,8 @@ fn forget(served: &Networks, all: &[Outbound], changed: &BTreeSet<Element>) -> O
 }
 
 fn route_changes(all: &[Outbound], there: &[TableRoute]) -> Vec<Change> {
-    let key = |it: &TableRoute| {
-        (
-            it.table,
-            it.route.destination,
-            it.route.gateway,
-            it.route.link,
-        )
+    let key = |TableRoute { table, route }: &TableRoute| {
+        (*table, route.destination, route.gateway, route.link)
     };
     let wanted = BTreeSet::from_iter(all.iter().flat_map(Outbound::routes).map(|it| key(&it)));
     let mut changes = Vec::new();
@@ -157,10 +145,8 @@ fn route_changes(all: &[Outbound], there: &[TableRoute]) -> Vec<Change> {
                 "the exit of tenant `{}` does not have route `{}`",
                 tenant.tenant, missing.route
             );
-            changes.push(change(
-                line,
-                ExitStep::AddRoute(missing, bound.link.to_string()),
-            ));
+            let step = ExitStep::AddRoute(missing, bound.link.to_string());
+            changes.push(change(line, step));
         }
     }
     changes
@@ -186,12 +172,9 @@ fn rule_changes(ctx: &Context, all: &[Outbound]) -> Result<Vec<Change>> {
             }
         }
     }
-    let delete = |rule| {
-        change(
-            format!("no exit needs the routing rule `{rule}`"),
-            ExitStep::DelRule(rule),
-        )
-    };
-    changes.extend(surplus.into_iter().map(delete));
+    for rule in surplus {
+        let line = format!("no exit needs the routing rule `{rule}`");
+        changes.push(change(line, ExitStep::DelRule(rule)));
+    }
     Ok(changes)
 }

@@ -52,19 +52,12 @@ pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
     if is_current {
         changes.extend(surplus(&name, &there, &hub.tunnels));
     }
-    let mut comparison = Comparison::new(
-        &name,
-        hub.items.clone(),
-        open.as_ref().map(|it| &it.netns),
-        &there,
-    )?;
+    let netns = open.as_ref().map(|open| &open.netns);
+    let mut comparison = Comparison::new(&name, hub.items.clone(), netns, &there)?;
     let mut rest = comparison.settings();
     rest.extend(comparison.tunnels(&hub.tunnels, &there));
     if overlay.transport == Transport::Wireguard {
-        let kept = open
-            .as_ref()
-            .filter(|_| !comparison.new.contains(&names::wireguard()));
-        let kept = kept.map(|open| &open.netns);
+        let kept = netns.filter(|_| !comparison.new.contains(&names::wireguard()));
         rest.extend(peers::plan(ctx, &overlay, &hub, kept, &known)?);
     }
     rest.extend(comparison.rest(is_current));

@@ -175,10 +175,8 @@ pub(crate) fn publish_key(ctx: &Context) -> Result<()> {
     }
     vtep.wireguard = public_key;
     let same = Txn::when([Compare::mod_revision(key.clone(), pair.mod_revision)]);
-    if kv
-        .txn(&same.then([Op::put(key, encode(&vtep)?)]))?
-        .succeeded
-    {
+    let put = Op::put(key, encode(&vtep)?);
+    if kv.txn(&same.then([put]))?.succeeded {
         Ok(())
     } else {
         Err(Error::failed("this host's record has just changed").hint("try again"))

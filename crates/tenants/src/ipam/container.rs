@@ -116,14 +116,11 @@ impl<'a> Request<'a> {
         match &self.near {
             Some(link) if neighbours::is_open(self.ctx, host, link)? => {
                 let asked_by = std::slice::from_ref(link);
-                address::admit_now(
-                    self.ctx,
-                    host,
-                    &Wanted {
-                        asked_by,
-                        ..*wanted
-                    },
-                )
+                let wanted = Wanted {
+                    asked_by,
+                    ..*wanted
+                };
+                address::admit_now(self.ctx, host, &wanted)
             }
             _ => Ok(()),
         }

@@ -128,11 +128,10 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
 
 /// Refuses to change who is on a network while containers are: they would be in another place than it.
 fn refuse_members(ctx: &Context, name: &NetworkName, moves: bool) -> Result<()> {
-    let taken = if moves {
-        ctx.registry()?.taken(Some(name))?
-    } else {
-        Vec::new()
-    };
+    if !moves {
+        return Ok(());
+    }
+    let taken = ctx.registry()?.taken(Some(name))?;
     let Some((_, ip, _)) = taken.iter().find(|(.., held)| held.owner.is_some()) else {
         return Ok(());
     };
@@ -153,20 +152,14 @@ pub fn admit_change(
 ) -> Result<()> {
     access::admit::admit_defaults(ctx, name, Some(old), spec)?;
     exit::admit::admit(ctx, name, spec)?;
-    let place = |one: &NetworkSpec| {
-        (
-            one.tenant.clone(),
-            one.bridge.clone(),
-            one.vlan,
-            one.internal,
-            one.layer2,
-        )
-    };
+    let has_same_place = (&old.tenant, &old.bridge, old.vlan)
+        == (&spec.tenant, &spec.bridge, spec.vlan)
+        && (old.internal, old.layer2) == (spec.internal, spec.layer2);
     let is_kept = |subnet: &IpNetwork| {
         spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
     };
-    let stays = place(old) == place(spec)
-        && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
+    let stays =
+        has_same_place && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
     refuse_members(ctx, name, (old.is_served() || spec.is_served()) && !stays)
 }
 
@@ -381,14 +374,11 @@ pub fn of_request(
         [only] => Ok(only.clone()),
         several => {
             // A static address selects its network. Only `auto` is ambiguous.
-            let mut typed = request
-                .addresses
-                .iter()
-                .filter_map(|address| match address {
-                    AddressSpec::Static(address) => Some(address.ip.ip()),
-                    _ => None,
-                });
-            if let Some(ip) = typed.next() {
+            let typed = request.addresses.iter().find_map(|address| match address {
+                AddressSpec::Static(address) => Some(address.ip.ip()),
+                _ => None,
+            });
+            if let Some(ip) = typed {
                 let has = |spec: &NetworkSpec| spec.subnets.iter().any(|one| one.contains(ip));
                 let mut all = all.iter().filter(|(name, _)| several.contains(name));
                 return Ok(all

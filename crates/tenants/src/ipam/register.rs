@@ -74,14 +74,11 @@ pub(super) fn put(
             ..record.clone()
         };
         ctx.interrupt.check()?;
-        let follower = |(name, one): &Named| {
-            (
-                name.clone(),
-                exit::admit::with(one, record.spec.exit.as_ref()),
-            )
-        };
         let mut written = vec![(name.clone(), record.clone())];
-        written.extend(siblings.iter().map(follower));
+        for (name, sibling) in &siblings {
+            let sibling = exit::admit::with(sibling, record.spec.exit.as_ref());
+            written.push((name.clone(), sibling));
+        }
         if !registry.put_networks(&written, numbers.flatten().as_ref(), revision)? {
             continue;
         }
@@ -154,10 +151,8 @@ pub(super) fn delete_unchanged(ctx: &Context, network: Named) -> Result<()> {
 /// Makes a network outlast its Docker networks, because `network add` has asked for it too.
 pub(super) fn keep(ctx: &Context, name: &NetworkName) -> Result<()> {
     let registry = ctx.registry()?;
-    let Some(before) = registry
-        .network_record(name)?
-        .filter(NetworkRecord::is_declared)
-    else {
+    let record = registry.network_record(name)?;
+    let Some(before) = record.filter(NetworkRecord::is_declared) else {
         return Ok(());
     };
     let after = NetworkRecord {

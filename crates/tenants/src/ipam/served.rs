@@ -90,10 +90,9 @@ pub fn complete(
             let is_new = |one: &&IpNetwork| {
                 !known.is_some_and(|known| known.nat && known.subnets.contains(one))
             };
-            spec.subnets
-                .iter()
-                .filter(is_new)
-                .try_for_each(|one| used.refuse(&mut host, *one))?;
+            for subnet in spec.subnets.iter().filter(is_new) {
+                used.refuse(&mut host, *subnet)?;
+            }
             refuse_vlan(ctx, &mut host, name, &spec)?;
         }
     } else if known != Some(&spec) {
@@ -117,11 +116,10 @@ fn refuse_narrow_fabric(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
 
 /// The subnets that the other hosts of a fabric are in.
 fn of_other_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
-    let hosts = ctx
-        .overlay()
-        .map(|_| Hosts::read(ctx.records.kv()?))
-        .transpose()?;
-    let all = hosts.unwrap_or_default().0.into_values();
+    if ctx.overlay().is_none() {
+        return Ok(Vec::new());
+    }
+    let all = Hosts::read(ctx.records.kv()?)?.0.into_values();
     Ok(all.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
@@ -253,13 +251,9 @@ fn memberships(
         .filter(|one| one.name == bridge.as_str())
         .flat_map(|one| one.ports);
     let vlans = |port: ovsdb::Port| {
+        let trunks = port.trunks.iter().copied();
         let vlans = PortVlans {
-            tagged: port
-                .trunks
-                .iter()
-                .copied()
-                .filter_map(VlanId::new)
-                .collect(),
+            tagged: trunks.filter_map(VlanId::new).collect(),
             untagged: port.tag.and_then(VlanId::new).into_iter().collect(),
             pvid: None,
         };
@@ -282,12 +276,8 @@ fn free_vlan(
         if is_own { &mut used } else { &mut tagged }.insert_all(&vlans.tagged);
     }
     // A stopped container has no port.
-    for id in ctx
-        .registry()?
-        .users_of(bridge)?
-        .iter()
-        .filter_map(AttachmentRecord::access_vlan)
-    {
+    let users = ctx.registry()?.users_of(bridge)?;
+    for id in users.iter().filter_map(AttachmentRecord::access_vlan) {
         used.insert(id);
     }
     let mut free = (2..4095)

@@ -37,10 +37,8 @@ pub fn list(ctx: &Context) -> Result<Vec<Tenant>> {
     let served = lookup::networks(ctx)?;
     let mut attachments: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for record in ctx.registry()?.select(&[Having::AnyTenant])? {
-        attachments
-            .entry(record.tenant.clone())
-            .or_default()
-            .push(record);
+        let tenant = record.tenant.clone();
+        attachments.entry(tenant).or_default().push(record);
     }
     let tenant = |(name, number): (&TenantName, &u16)| {
         let networks = served

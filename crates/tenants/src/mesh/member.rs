@@ -20,13 +20,10 @@ pub struct MeshMember {
 
 impl MeshMember {
     pub fn of(record: &AttachmentRecord) -> Self {
+        let port = record.router_port.as_ref().or(record.host_ifname.as_ref());
         Self {
             owner: record.owner.clone(),
-            port: record
-                .router_port
-                .as_ref()
-                .or(record.host_ifname.as_ref())
-                .cloned(),
+            port: port.cloned(),
             names: record.names(),
         }
     }

@@ -25,22 +25,14 @@ pub struct MeshBackend {
 impl MeshBackend {
     /// None for an attachment that is no backend. Its health does not count.
     pub fn of(record: &AttachmentRecord) -> Option<Self> {
-        let services = &record.backend.as_ref()?.services;
+        let services = record.backend.as_ref()?.services.iter();
+        let ports = record.publish.iter().filter(|it| it.fabric);
         Some(Self {
             tenant: record.tenant.clone()?,
             owner: record.owner.clone(),
             addresses: record.addresses.iter().map(IpNetwork::ip).collect(),
-            services: services
-                .iter()
-                .flat_map(|it| &it.addresses)
-                .copied()
-                .collect(),
-            ports: record
-                .publish
-                .iter()
-                .filter(|it| it.fabric)
-                .copied()
-                .collect(),
+            services: services.flat_map(|it| &it.addresses).copied().collect(),
+            ports: ports.copied().collect(),
         })
     }
 

@@ -132,9 +132,8 @@ pub(crate) fn switches(
 pub(crate) fn uplink_switches(served: &Networks) -> Vec<Change> {
     let mut keys = BTreeSet::new();
     for spec in served.networks.values().filter(|spec| spec.has_way_out()) {
-        let tenant = spec.tenant.as_ref();
-        if let Some(number) = tenant.and_then(|name| served.tenants.get(name)) {
-            let uplink = names::uplink(*number);
+        if let Some(number) = served.number_of(spec) {
+            let uplink = names::uplink(number);
             let families = spec.subnets.iter().map(IpNetwork::is_ipv6);
             keys.extend(families.map(|ipv6| link_key(ipv6, uplink.as_str())));
         }
@@ -156,11 +155,8 @@ pub(crate) fn opened(ctx: &Context, nat: &Nat, lent: &Lent) -> Result<Opened> {
     }
     if is_ipv6_lent(lent) {
         let link = |key: &String| {
-            key.strip_prefix("net/ipv6/conf/")?
-                .split('/')
-                .next()?
-                .parse()
-                .ok()
+            let rest = key.strip_prefix("net/ipv6/conf/")?;
+            rest.split('/').next()?.parse().ok()
         };
         opened.all_ipv6_but = Some(of_routes.keys().filter_map(link).collect());
     }
@@ -212,8 +208,6 @@ pub(crate) fn global_ipv6(
     }
     let saved = std::mem::take(&mut lent.ipv6);
     let steps = forwarding.turn_off(ForwardedRoute::new(DEFAULT, &saved), &[]);
-    Ok(
-        (!steps.is_empty())
-            .then(|| Change::new("the host forwards IPv6 for nothing".into(), steps)),
-    )
+    let line = "the host forwards IPv6 for nothing".into();
+    Ok((!steps.is_empty()).then(|| Change::new(line, steps)))
 }

@@ -184,14 +184,8 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, tenant: &TenantName) -> Res
     }
     let known = mesh::read(ctx, &[])?;
     let hosts = is_wanted.then_some(&known.mesh.hosts);
-    let Some(table) = table(
-        ctx,
-        served.tenant(tenant),
-        Some(&netns),
-        hosts,
-        known.is_current,
-    )?
-    else {
+    let own = served.tenant(tenant);
+    let Some(table) = table(ctx, own, Some(&netns), hosts, known.is_current)? else {
         return Ok(Vec::new());
     };
     let within = Within::Router(names::netns(tenant, ctx.store_id()?));

@@ -169,10 +169,8 @@ fn ports(served: &Networks, routed: &[AttachmentRecord], there: &Contents) -> BT
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
             && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
         {
-            let (addresses, bridge) = (
-                &record.routed_addresses(),
-                spec.layer2.then(|| names::bridge(name)),
-            );
+            let addresses = &record.routed_addresses();
+            let bridge = spec.layer2.then(|| names::bridge(name));
             items.extend(port_items(port, addresses, &spec.gateways, bridge.as_ref()));
         }
     }
@@ -236,13 +234,9 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
         changes.extend(tables::guard(&within, netns, guard)?);
     }
     if served.overlay.is_some() || there.named(&names::overlay()).is_some() {
-        changes.extend(every_host::table(
-            ctx,
-            served.tenant(tenant),
-            netns,
-            hosts.as_ref(),
-            is_current,
-        )?);
+        let own = served.tenant(tenant);
+        let table = every_host::table(ctx, own, netns, hosts.as_ref(), is_current)?;
+        changes.extend(table);
     }
     changes.extend(table(tenant, router, netns, &forwards)?);
     Ok(changes)

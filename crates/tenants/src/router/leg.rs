@@ -83,11 +83,9 @@ pub(crate) fn plan(
         };
         steps.extend(before.into_iter().chain(end.steps).chain(after));
         // Last, so that no frame passes in another VLAN.
-        steps.extend(
-            end.link
-                .is_none_or(|link| !link.up)
-                .then(|| Step::up(Side::Host, &leg.pair.outside)),
-        );
+        if end.link.is_none_or(|link| !link.up) {
+            steps.push(Step::up(Side::Host, &leg.pair.outside));
+        }
         Ok(steps)
     };
     let steps: Result<Vec<Step>> = work();
@@ -145,15 +143,12 @@ fn in_bridge(
                 before.push(down(false));
                 after.push(down(end.up));
             }
-            let master = Some(name.clone());
-            after.insert(
-                0,
-                Step::SetMaster {
-                    name: port.clone(),
-                    master,
-                    before: None,
-                },
-            );
+            let plug = Step::SetMaster {
+                name: port.clone(),
+                master: Some(name.clone()),
+                before: None,
+            };
+            after.insert(0, plug);
             PortVlans::default_of(link.map_or(VlanId::new(1), |link| link.default_pvid))
         }
     };

@@ -188,11 +188,8 @@ impl Networks {
         } else if route.is_some() {
             // The host ignores ARP from a link-local address that a VPN's rules route elsewhere.
             let [host, _] = names::uplink_ends(number, false);
-            inside.insert(Item::Neighbour(
-                pair.inside.clone(),
-                host.ip(),
-                pair.outside_mac,
-            ));
+            let neighbour = Item::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
+            inside.insert(neighbour);
         }
         outside.extend(route);
     }
@@ -214,11 +211,8 @@ impl Networks {
             return Vec::new();
         };
         let mut subnets = self.networks_of(tenant).flat_map(|(_, spec)| &spec.subnets);
-        let mut items = overlay.next_hops(
-            &names::overlay(),
-            &mesh.hosts,
-            subnets.any(IpNetwork::is_ipv6),
-        );
+        let has_ipv6 = subnets.any(IpNetwork::is_ipv6);
+        let mut items = overlay.next_hops(&names::overlay(), &mesh.hosts, has_ipv6);
         for (network, _) in self.networks_of(tenant) {
             // Routed also to layer 2, so that both directions of a connection pass both routers.
             items.extend(mesh.routes(overlay, network).map(Item::Route));
@@ -254,12 +248,10 @@ fn on_link(link: &IfName, ip: IpNetwork) -> [Item; 2] {
 
 /// A new namespace copies IPv4's settings from the host, so each that matters is set.
 fn settings(has_ipv6: bool) -> Vec<Item> {
+    let disable_ipv6 = if has_ipv6 { "0" } else { "1" };
     let mut all = vec![
         Item::global("ipv4/ip_forward", "1"),
-        Item::global(
-            "ipv6/conf/all/disable_ipv6",
-            if has_ipv6 { "0" } else { "1" },
-        ),
+        Item::global("ipv6/conf/all/disable_ipv6", disable_ipv6),
         Item::global("ipv6/conf/all/forwarding", "1"),
         // While no agent runs, a container asks its next DNS server as soon as it is told so.
         Item::global("ipv4/icmp_ratelimit", "0"),
@@ -290,6 +282,7 @@ fn outbound_access(
 ) {
     let has = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
     let on_host = |directory, name, value| Item::of_link(directory, &pair.outside, name, value);
+    let disable_ipv6 = if has(true) { "0" } else { "1" };
     inside.insert(Item::Up(pair.inside.clone()));
     outside.extend([
         Item::Up(pair.outside.clone()),
@@ -297,19 +290,13 @@ fn outbound_access(
         // For ports at 127.0.0.1. A router forwards nothing to such addresses.
         on_host("ipv4/conf", "route_localnet", "1"),
         on_host("ipv6/conf", "accept_ra", "0"),
-        on_host(
-            "ipv6/conf",
-            "disable_ipv6",
-            if has(true) { "0" } else { "1" },
-        ),
+        on_host("ipv6/conf", "disable_ipv6", disable_ipv6),
     ]);
     if has(true) {
         // The host asks for neighbours from a link-local address, and this one is usable at once.
         let local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-        outside.insert(Item::Address(
-            pair.outside.clone(),
-            names::prefixed(local.into(), 64),
-        ));
+        let local = names::prefixed(local.into(), 64);
+        outside.insert(Item::Address(pair.outside.clone(), local));
         outside.insert(on_host("ipv6/conf", "force_forwarding", "1"));
     }
     let everywhere: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -317,10 +304,7 @@ fn outbound_access(
         let [host, router] = names::uplink_ends(number, all.is_ipv6());
         outside.insert(Item::Address(pair.outside.clone(), host));
         inside.extend(on_link(&pair.inside, router));
-        inside.insert(route(
-            names::prefixed(all, 0),
-            Some(&pair.inside),
-            Some(host.ip()),
-        ));
+        let default = names::prefixed(all, 0);
+        inside.insert(route(default, Some(&pair.inside), Some(host.ip())));
     }
 }

@@ -50,6 +50,11 @@ impl Networks {
         ServedTenant { served: self, name }
     }
 
+    /// The number of the network's tenant.
+    pub(crate) fn number_of(&self, spec: &NetworkSpec) -> Option<u16> {
+        self.tenants.get(spec.tenant.as_ref()?).copied()
+    }
+
     /// Leaves out a tenant's network without a valid number, which something else has written.
     pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut served = Self::default();
@@ -57,12 +62,9 @@ impl Networks {
             if record.is_for_cni() {
                 served.open.insert(name.clone());
             }
-            let segment = record
-                .segment
-                .filter(|number| (1..=names::MOST_SEGMENTS).contains(number));
-            served
-                .segments
-                .extend(segment.map(|number| (name.clone(), number)));
+            if let Some(number @ 1..=names::MOST_SEGMENTS) = record.segment {
+                served.segments.insert(name.clone(), number);
+            }
             let limit = record.max_connections.filter(|most| *most > 0);
             served.limits.extend(record.spec.tenant.clone().zip(limit));
             let NetworkRecord { spec, router, .. } = record;

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::access::admit::older_hosts;
+use crate::access::admit::{older_hosts, refuse_outdated_agent};
 use crate::converge::{Scope, converge};
 use netpipe_base::{Error, Kind, Result};
-use netpipe_context::{Context, agent};
+use netpipe_context::Context;
 use netpipe_registry::TRIES;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::pool::Pool;
@@ -88,13 +88,7 @@ pub fn admit(ctx: &Context, names: &[ServiceName], network: Option<Network<'_>>)
                  netpipe network add NAME --tenant TENANT",
         ));
     }
-    if agent::is_outdated(&ctx.state_dir) {
-        return Err(Error::conflict(
-            "the agent of this host is of an earlier release, which does not support services",
-        )
-        .hint("restart it: systemctl restart netpipe-agent"));
-    }
-    Ok(())
+    refuse_outdated_agent(ctx, "services")
 }
 
 /// [`admit`] for a network that is known by its name.

@@ -49,10 +49,8 @@ impl Delta {
         let Some(router) = OpenRouter::open(&name)? else {
             return Ok(DeltaPlan::Changes(Vec::new()));
         };
-        let Some(table) = SERVICES
-            .open(Some(&router.netns))?
-            .filter(|it| !it.is_dormant)
-        else {
+        let table = SERVICES.open(Some(&router.netns))?;
+        let Some(table) = table.filter(|it| !it.is_dormant) else {
             return Ok(DeltaPlan::NeedsWhole);
         };
         let seen = SeenTable::default();
@@ -173,14 +171,11 @@ fn has_own_ports(record: &AttachmentRecord) -> bool {
 
 fn is_drained(ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
-    match ctx.records.is_offline() {
-        true => Ok(mesh::read_services(ctx)?
-            .mesh
-            .services
-            .drained
-            .contains(&ctx.host)),
-        false => Ok(kv.get(&keys::drain(&ctx.host))?.is_some()),
+    if ctx.records.is_offline() {
+        let services = mesh::read_services(ctx)?.mesh.services;
+        return Ok(services.drained.contains(&ctx.host));
     }
+    Ok(kv.get(&keys::drain(&ctx.host))?.is_some())
 }
 
 /// The fronts of these attachments of this host, as their records are now. A given record that is detaching counts
@@ -213,20 +208,14 @@ fn of_attachments(
             .any(|it| it.detaching && it.owner == record.owner);
         record.tenant.as_ref() == Some(tenant) && !is_gone
     };
-    local::add(
-        &mut fronts,
-        &delta.judge(now.iter().filter(counts), is_drained)?,
-    );
+    let judged = delta.judge(now.iter().filter(counts), is_drained)?;
+    local::add(&mut fronts, &judged);
     if with_ports {
         let published = registry.published()?;
         let judged = delta.judge(published.iter().filter(counts), is_drained)?;
         fronts.close_shared();
-        local::add_shared(
-            &mut fronts,
-            lookup::networks(ctx)?.tenant(tenant),
-            &published,
-            &judged,
-        );
+        let served = lookup::networks(ctx)?;
+        local::add_shared(&mut fronts, served.tenant(tenant), &published, &judged);
     }
     Ok(fronts)
 }
@@ -279,10 +268,8 @@ fn is_in_force(ctx: &Context, tenant: &TenantName, record: &AttachmentRecord) ->
         return Ok(false);
     };
     let (set, key) = hairpin(own.ip());
-    Ok(table
-        .get_element(&set, &key)
-        .or_failed(SERVICES.cannot_read())?
-        .is_some())
+    let element = table.get_element(&set, &key);
+    Ok(element.or_failed(SERVICES.cannot_read())?.is_some())
 }
 
 /// Applies the changes of services and of other hosts' backends to a tenant's router, in their order.

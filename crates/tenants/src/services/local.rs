@@ -56,10 +56,8 @@ pub(super) fn add_shared(
 
 /// The host's attachments with published ports, if one of these is a backend with such a port.
 pub(super) fn published(ctx: &Context, all: &[AttachmentRecord]) -> Result<Vec<AttachmentRecord>> {
-    match all
-        .iter()
-        .any(|it| it.backend.is_some() && !it.publish.is_empty())
-    {
+    let shares = |it: &AttachmentRecord| it.backend.is_some() && !it.publish.is_empty();
+    match all.iter().any(shares) {
         true => ctx.registry()?.published(),
         false => Ok(Vec::new()),
     }

@@ -85,12 +85,8 @@ fn wanted_fronts(
     let judged = Vec::from_iter(own.map(|it| (it, is_in(it))));
     local::add(&mut fronts, &judged);
     let published = local::published(ctx, site.routed)?;
-    local::add_shared(
-        &mut fronts,
-        site.served.tenant(site.tenant),
-        &published,
-        &judged,
-    );
+    let tenant = site.served.tenant(site.tenant);
+    local::add_shared(&mut fronts, tenant, &published, &judged);
     Ok(fronts)
 }
 
@@ -121,12 +117,8 @@ fn compare(
         }))
     })?;
     let router = names::netns(site.tenant, store);
-    Ok(table::with_routes(
-        change,
-        router,
-        &table::routes(site.there),
-        &routes,
-    ))
+    let before = table::routes(site.there);
+    Ok(table::with_routes(change, router, &before, &routes))
 }
 
 /// Converges the whole table of a router, if that exists. The caller holds the lock of the services.

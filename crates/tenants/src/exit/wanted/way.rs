@@ -100,15 +100,11 @@ impl HostState {
                 .min_by_key(|it| (it.left.1 == 0, is_private(it.ip.ip()))),
             false => own.next(),
         };
+        let source = source.ok_or_else(|| Lack::NoAddressOn(name.clone()))?;
+        let bound = self.bound(link, ipv6);
         Ok(Way {
-            source: source
-                .ok_or_else(|| Lack::NoAddressOn(name.clone()))?
-                .ip
-                .ip(),
-            bound: Some(
-                self.bound(link, ipv6)
-                    .ok_or_else(|| Lack::NoLink(name.clone()))?,
-            ),
+            source: source.ip.ip(),
+            bound: Some(bound.ok_or_else(|| Lack::NoLink(name.clone()))?),
         })
     }
 

@@ -83,10 +83,8 @@ impl Fronts {
             pieces.elements.insert(element);
         }
         for (front, backends) in &self.0 {
-            let mut all = vec![(
-                front.count_key(),
-                vec![Value::Number(backends.len() as u32)],
-            )];
+            let count = Value::Number(backends.len() as u32);
+            let mut all = vec![(front.count_key(), vec![count])];
             for (position, (target, holder)) in (0..).zip(backends) {
                 let mut value = vec![Value::Address(target.ip())];
                 value.extend(front.is_port().then_some(Value::Port(target.port())));

@@ -19,19 +19,13 @@ impl MeshBackend {
             let own = all.find(|own| own.is_ipv6() == service.is_ipv6())?;
             Some((Front::Address(*service), SocketAddr::new(*own, 0)))
         };
-        let ports = direct(&self.ports, &self.addresses).into_iter();
-        let ports = ports.map(|forward| {
+        let mut all = Vec::from_iter(self.services.iter().filter_map(target));
+        for forward in direct(&self.ports, &self.addresses) {
             let family = Family::of(forward.to.ip());
-            (
-                Front::FabricPort(family, forward.transport, forward.port),
-                forward.to,
-            )
-        });
-        self.services
-            .iter()
-            .filter_map(target)
-            .chain(ports)
-            .collect()
+            let front = Front::FabricPort(family, forward.transport, forward.port);
+            all.push((front, forward.to));
+        }
+        all
     }
 
     /// The fronts of its services and ports, also those in a family in which it has no address.
