@@ -47,13 +47,9 @@ macro_rules! call {
 
 /// Ignores etcd's errors for creating what exists and deleting what does not.
 fn idempotent<T>(done: Result<T>) -> Result<()> {
-    let is_harmless = |error: &Error| {
-        ["already exists", "name not found"]
-            .iter()
-            .any(|text| error.to_string().contains(text))
-    };
+    let harmless = ["already exists", "name not found"];
     match done {
-        Err(error) if !is_harmless(&error) => Err(error),
+        Err(error) if !harmless.iter().any(|it| error.to_string().contains(it)) => Err(error),
         _ => Ok(()),
     }
 }
@@ -83,10 +79,8 @@ impl Admin {
             return Err(removed::error().as_failed());
         }
         if !File::ManagerCertificate.path(&ctx.state_dir).exists() {
-            let managers: Vec<_> = Hosts::read(ctx.records.kv()?)?
-                .managers()
-                .map(String::from)
-                .collect();
+            let hosts = Hosts::read(ctx.records.kv()?)?;
+            let managers = Vec::from_iter(hosts.managers());
             return Err(Error::failed(format!(
                 "only a manager may {what}, and this host is not a manager"
             ))
@@ -121,28 +115,22 @@ impl Admin {
 
     /// Adds a role with these permissions, each for a single key or a prefix.
     fn add_role(&self, name: &str, permissions: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
-        idempotent(call!(
-            self,
-            auth.role_add(pb::AuthRoleAddRequest { name: name.into() })
-        ))?;
+        let role = pb::AuthRoleAddRequest { name: name.into() };
+        idempotent(call!(self, auth.role_add(role)))?;
         for (kind, key, is_prefix) in permissions {
             let range_end = if is_prefix {
                 prefix_end(&key)
             } else {
                 Vec::new()
             };
-            let (name, perm) = (
-                name.into(),
-                Some(Permission {
-                    perm_type: kind.into(),
-                    key,
-                    range_end,
-                }),
-            );
-            call!(
-                self,
-                auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm })
-            )?;
+            let permission = Permission {
+                perm_type: kind.into(),
+                key,
+                range_end,
+            };
+            let (name, perm) = (name.into(), Some(permission));
+            let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
+            call!(self, auth.role_grant_permission(grant))?;
         }
         Ok(())
     }
@@ -156,10 +144,8 @@ impl Admin {
         idempotent(call!(self, auth.user_add(user)))?;
         for role in roles {
             let (user, role) = (name.into(), (*role).into());
-            call!(
-                self,
-                auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role })
-            )?;
+            let grant = pb::AuthUserGrantRoleRequest { user, role };
+            call!(self, auth.user_grant_role(grant))?;
         }
         Ok(())
     }
@@ -171,14 +157,9 @@ impl Admin {
             keys::networks(),
             announced::ADDRESSES.into(),
         ];
-        let shared = shared.map(|prefix| (Type::Readwrite, prefix, true));
-        self.add_role(
-            HOSTS,
-            [(Type::Read, keys::all(), true)]
-                .into_iter()
-                .chain(shared)
-                .collect(),
-        )?;
+        let mut permissions = vec![(Type::Read, keys::all(), true)];
+        permissions.extend(shared.map(|prefix| (Type::Readwrite, prefix, true)));
+        self.add_role(HOSTS, permissions)?;
         self.add_role(ROOT, Vec::new())?;
         self.add_user(ROOT, &[ROOT])?;
         call!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
@@ -207,15 +188,11 @@ impl Admin {
         if !self.has_members {
             return Ok(());
         }
-        let (name, role) = (pki::user(key), pki::user(key));
-        idempotent(call!(
-            self,
-            auth.user_delete(pb::AuthUserDeleteRequest { name })
-        ))?;
-        idempotent(call!(
-            self,
-            auth.role_delete(pb::AuthRoleDeleteRequest { role })
-        ))
+        let name = pki::user(key);
+        let role = pb::AuthRoleDeleteRequest { role: name.clone() };
+        let user = pb::AuthUserDeleteRequest { name };
+        idempotent(call!(self, auth.user_delete(user)))?;
+        idempotent(call!(self, auth.role_delete(role)))
     }
 
     /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.
@@ -224,51 +201,39 @@ impl Admin {
             self.kv.delete(&keys::agent(host))?;
             registry.retire(host, &registry.estate(host)?)
         };
-        let mut outcomes = std::iter::repeat_with(retire).take(TRIES);
-        let is_final = |done: &Result<()>| {
-            !done
-                .as_ref()
-                .is_err_and(|error| error.kind() == Kind::Conflict)
-        };
-        outcomes.find(is_final).unwrap_or_else(retire)
+        for _ in 0..TRIES {
+            match retire() {
+                Err(error) if error.kind() == Kind::Conflict => {}
+                done => return done,
+            }
+        }
+        retire()
     }
 
     pub(super) fn members(&self) -> Result<Vec<pb::Member>> {
-        let all = call!(
-            self,
-            cluster.member_list(pb::MemberListRequest { linearizable: true })
-        )?;
-        Ok(all.members)
+        let request = pb::MemberListRequest { linearizable: true };
+        Ok(call!(self, cluster.member_list(request))?.members)
     }
 
     /// Adds a learner, and returns its id.
     pub(super) fn add_member(&self, url: String) -> Result<Option<u64>> {
-        let (peer_ur_ls, is_learner) = (vec![url], true);
-        let added = call!(
-            self,
-            cluster.member_add(pb::MemberAddRequest {
-                peer_ur_ls,
-                is_learner
-            })
-        )?;
+        let request = pb::MemberAddRequest {
+            peer_ur_ls: vec![url],
+            is_learner: true,
+        };
+        let added = call!(self, cluster.member_add(request))?;
         Ok(added.member.map(|member| member.id))
     }
 
     pub(super) fn promote_member(&self, id: u64) -> Result<()> {
-        call!(
-            self,
-            cluster.member_promote(pb::MemberPromoteRequest { id })
-        )
-        .map(drop)
+        let request = pb::MemberPromoteRequest { id };
+        call!(self, cluster.member_promote(request)).map(drop)
     }
 
     pub(super) fn move_member(&self, id: u64, url: String) -> Result<()> {
         let peer_ur_ls = vec![url];
-        call!(
-            self,
-            cluster.member_update(pb::MemberUpdateRequest { id, peer_ur_ls })
-        )
-        .map(drop)
+        let request = pb::MemberUpdateRequest { id, peer_ur_ls };
+        call!(self, cluster.member_update(request)).map(drop)
     }
 
     pub(super) fn remove_member(&self, id: u64) -> Result<()> {

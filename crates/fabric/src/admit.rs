@@ -152,18 +152,16 @@ impl Admin {
         let done = self
             .grant(applicant.name, applicant.key)
             .and_then(|()| self.import_records(applicant.name, &own, &mut admitted));
-        match done {
-            Ok(()) => Ok(admitted),
-            Err(error) => {
-                if let Err(why) = self.roll_back(applicant, &admitted) {
-                    return Err(error.hint(format!(
-                        "not all was taken back ({why}); on a manager: netpipe host del {}",
-                        applicant.name
-                    )));
-                }
-                Err(error)
-            }
-        }
+        let Err(error) = done else {
+            return Ok(admitted);
+        };
+        Err(match self.roll_back(applicant, &admitted) {
+            Ok(()) => error,
+            Err(why) => error.hint(format!(
+                "not all was taken back ({why}); on a manager: netpipe host del {}",
+                applicant.name
+            )),
+        })
     }
 
     /// Refuses a join after which the fabric would have both services and a host that does not know them.
@@ -219,10 +217,9 @@ impl Admin {
                 };
                 txn.success
                     .push(Op::put(keys::node(applicant.name), encode(&node)?));
-                applicant
-                    .token
-                    .iter()
-                    .try_for_each(|key| self.use_token(key, &mut txn))?;
+                if let Some(key) = &applicant.token {
+                    self.use_token(key, &mut txn)?;
+                }
             }
             if self.kv.txn(&txn)?.succeeded {
                 let (is_new, before) = (known.is_none(), Vec::new());
@@ -237,18 +234,16 @@ impl Admin {
     }
 
     fn use_token(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
-        let pair = self.kv.get(key)?;
-        let token = pair
-            .as_ref()
-            .map(|pair| decode::<TokenRecord>(key, &pair.value))
-            .transpose()?;
-        check_token(token.as_ref(), u64::MAX, netpipe_registry::lease::now())?;
-        if let Some((pair, mut token)) = pair.zip(token) {
-            token.uses = token.uses.map(|left| left - 1);
-            txn.compares
-                .push(Compare::mod_revision(key, pair.mod_revision));
-            txn.success.push(Op::put(key, encode(&token)?));
-        }
+        let now = netpipe_registry::lease::now;
+        let Some(pair) = self.kv.get(key)? else {
+            return check_token(None, u64::MAX, now());
+        };
+        let mut token: TokenRecord = decode(key, &pair.value)?;
+        check_token(Some(&token), u64::MAX, now())?;
+        token.uses = token.uses.map(|left| left - 1);
+        txn.compares
+            .push(Compare::mod_revision(key, pair.mod_revision));
+        txn.success.push(Op::put(key, encode(&token)?));
         Ok(())
     }
 
@@ -257,11 +252,8 @@ impl Admin {
         let networks = self.kv.range(&RangeRequest::prefix(keys::networks()))?;
         let own = own::get_all(&self.kv, &Vec::from_iter(own.keys().cloned()))?;
         let all = own.into_iter().chain(networks.kvs);
-        Ok((
-            networks.revision,
-            all.map(|pair| (pair.key, (pair.mod_revision, pair.value)))
-                .collect(),
-        ))
+        let all = all.map(|pair| (pair.key, (pair.mod_revision, pair.value)));
+        Ok((networks.revision, all.collect()))
     }
 
     /// Writes the host's records in batches, networks first. A batch succeeds only if the inputs of the merge have
@@ -281,20 +273,16 @@ impl Admin {
                     Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
                 });
                 let txn = Txn::when(as_read.chain([unchanged_since(keys::networks(), revision)]));
-                let done = self.kv.txn(
-                    &txn.then(
-                        part.iter()
-                            .map(|(key, value)| Op::put(key.clone(), value.clone())),
-                    ),
-                )?;
+                let puts = part.iter().cloned().map(|(key, value)| Op::put(key, value));
+                let done = self.kv.txn(&txn.then(puts))?;
                 if !done.succeeded {
                     continue 'again;
                 }
                 revision = done.revision;
-                let before = part
-                    .iter()
-                    .map(|(key, _)| (key.clone(), stored.get(key).map(|entry| entry.1.clone())));
-                admitted.before.extend(before);
+                for (key, _) in part {
+                    let before = stored.get(key).map(|entry| entry.1.clone());
+                    admitted.before.push((key.clone(), before));
+                }
             }
             return Ok(());
         }

@@ -127,10 +127,8 @@ impl Ca {
     /// Makes the next CA, for the managers with these keys.
     pub(super) fn successor(&self, managers: BTreeSet<Hex32>) -> Result<Self> {
         let no_key = || Error::failed("this host does not have the CA's key");
-        let (own, next) = (
-            self.authority()?.ok_or_else(no_key)?,
-            Authority::generate()?,
-        );
+        let own = self.authority()?.ok_or_else(no_key)?;
+        let next = Authority::generate()?;
         let last = Earlier {
             certificate: self.certificate.clone(),
             successor: own.for_successor(&next)?,

@@ -101,6 +101,11 @@ impl<'o> Host<'o> {
         &self.alone.state_dir
     }
 
+    /// A new context that, unlike `alone`, uses the fabric's store if the host is a member.
+    pub fn context(&self, purpose: Purpose) -> Result<Context> {
+        self.options.context(purpose, self.alone.interrupt.clone())
+    }
+
     /// The records in the host's local store; none if the host has moved to a shared store.
     pub fn records(&self) -> Result<Vec<(String, String)>> {
         self.alone.records.refuse_second_registry()?;
@@ -167,9 +172,7 @@ impl<'o> Host<'o> {
             own.write(state_dir)?;
         }
         fault::point("the membership")?;
-        let ctx = self
-            .options
-            .context(Purpose::Claim, self.alone.interrupt.clone())?;
+        let ctx = self.context(Purpose::Claim)?;
         let has_units = setup.as_ref().is_some_and(|it| it.places.is_host) && systemd::runs();
         if agent::process(state_dir).is_none() || !has_units {
             process::start(state_dir)?;
@@ -179,10 +182,9 @@ impl<'o> Host<'o> {
         if let Some(plan) = setup {
             let was_running = agent::process(state_dir).is_some();
             plan.run(has_units)?;
-            plan.ctx
-                .warnings()
-                .into_iter()
-                .for_each(|text| ctx.warn(text));
+            for text in plan.ctx.warnings() {
+                ctx.warn(text);
+            }
             if has_units && !was_running {
                 // The agent restarts the controller in its own unit, where a logout does not kill it.
                 process::stop(state_dir)?;
@@ -242,14 +244,13 @@ impl<'o> Host<'o> {
 pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Option<Hex32>)> {
     ctx.require_kernel()?;
     let control_port = own.fabric.control_port;
-    let ports = control_port..=if own.etcd.is_none() {
-        own.fabric.peer_port()
-    } else {
-        control_port
+    let last_port = match own.etcd {
+        None => own.fabric.peer_port(),
+        Some(_) => control_port,
     };
-    ports
-        .into_iter()
-        .try_for_each(|port| listener::bind(own.local, port).map(drop))?;
+    for port in control_port..=last_port {
+        listener::bind(own.local, port)?;
+    }
     let private = peers::new_key()?;
     let mut vtep = VtepRecord {
         version: VERSION,
@@ -267,20 +268,16 @@ pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Optio
         local: underlay::translated(own),
         hears: BTreeSet::new(),
     };
-    let (version, number, key, manager, member) = (VERSION, own.number + 1, private, false, None);
-    let dummy_peer = (
-        NodeRecord {
-            version,
-            number,
-            key,
-            manager,
-            member,
-        },
-        vtep.clone(),
-    );
+    let dummy_peer = NodeRecord {
+        version: VERSION,
+        number: own.number + 1,
+        key: private,
+        manager: false,
+        member: None,
+    };
     let hub = netpipe_tenants::hub::wanted::hub(
         &own.overlay(),
-        &Hosts([(String::new(), dummy_peer)].into()),
+        &Hosts([(String::new(), (dummy_peer, vtep.clone()))].into()),
         netpipe_spec::StoreId::random(),
     );
     for tunnel in &hub.tunnels {
@@ -303,12 +300,10 @@ pub(super) fn await_store(like: &Context) -> Result<Context> {
     loop {
         let ctx = like.reopen(like.interrupt.clone());
         // A starting member refuses connections at once, so a short timeout is enough.
-        let asked = ctx
-            .records
-            .config()
-            .remote
-            .iter()
-            .try_for_each(|remote| remote.open(&ctx.host, Some(START_TIMEOUT / 10)).map(drop));
+        let asked = match &ctx.records.config().remote {
+            Some(remote) => remote.open(&ctx.host, Some(START_TIMEOUT / 10)).map(drop),
+            None => Ok(()),
+        };
         match asked.and_then(|()| Hosts::read(ctx.records.kv()?)) {
             Ok(_) => return Ok(ctx),
             Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {

@@ -201,11 +201,8 @@ fn create_records(
 ) -> Result<()> {
     let (admin, _member) = open_new_store(host, host.state_dir(), own)?;
     let first = Txn::when([Compare::missing(keys::fabric())]);
-    if !admin
-        .kv
-        .txn(&first.then([Op::put(keys::fabric(), encode(&own.fabric)?)]))?
-        .succeeded
-    {
+    let put = Op::put(keys::fabric(), encode(&own.fabric)?);
+    if !admin.kv.txn(&first.then([put]))?.succeeded {
         return Err(Error::conflict("this store has a fabric already")
             .hint("join it with a token from one of its managers, or pass another --kv-prefix")
             .hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));

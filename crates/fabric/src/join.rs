@@ -92,14 +92,8 @@ pub fn join(
         Err(error) if !is_admitted && error.kind() == netpipe_base::Kind::Unreachable => {
             Err(error.hint("run the same command again"))
         }
-        Err(error) => {
-            let undone = if is_admitted {
-                channel.ask(&Verdict::Undo)
-            } else {
-                Ok(())
-            };
-            Err(host.undone(error, undone))
-        }
+        Err(error) if is_admitted => Err(host.undone(error, channel.ask(&Verdict::Undo))),
+        Err(error) => Err(host.undone(error, Ok(()))),
     }
 }
 
@@ -151,16 +145,11 @@ fn membership(
     if behind_nat {
         address = offer.seen;
     }
-    let shared = host
-        .alone
-        .records
-        .remote()
-        .map(|remote| fabric::record(&*remote.open(&host.alone.host, None)?));
-    if shared
-        .transpose()?
-        .is_some_and(|stored| stored.is_none_or(|fabric| fabric.id != offer.fabric.id))
-    {
-        return Err(other_store());
+    if let Some(remote) = host.alone.records.remote() {
+        let stored = fabric::record(&*remote.open(&host.alone.host, None)?)?;
+        if stored.is_none_or(|fabric| fabric.id != offer.fabric.id) {
+            return Err(other_store());
+        }
     }
     let mtu = asked
         .mtu
@@ -182,15 +171,9 @@ fn other_store() -> Error {
 /// The host's settings override the fabric's files, so both must name the same store.
 pub(super) fn refuse_other_store(host: &Host<'_>, own: &Membership) -> Result<()> {
     let fabric_store = own.remote(host.state_dir(), File::Certificate)?;
-    if host
-        .alone
-        .records
-        .remote()
-        .is_none_or(|given| given.is_same(&fabric_store))
-    {
-        Ok(())
-    } else {
-        Err(other_store())
+    match host.alone.records.remote() {
+        Some(given) if !given.is_same(&fabric_store) => Err(other_store()),
+        _ => Ok(()),
     }
 }
 
@@ -207,15 +190,9 @@ fn refuse_conflicts(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) -
         return Ok(());
     };
     // A host may need the new address to reach the store, so the hosts that it last knew will do.
-    let ctx = host
-        .options
-        .context(Purpose::Report, host.alone.interrupt.clone())?;
-    let hosts = mesh::hosts(&ctx).or_else(|error| {
-        mesh::saved(host.state_dir())
-            .map(|it| it.hosts)
-            .ok_or(error)
-    });
-    let hosts = hosts.unwrap_or_default();
+    let ctx = host.context(Purpose::Report)?;
+    let saved = |_| mesh::saved(host.state_dir()).unwrap_or_default().hosts;
+    let hosts = mesh::hosts(&ctx).unwrap_or_else(saved);
     let Some((_, vtep)) = hosts.0.get(&own.name) else {
         return Ok(());
     };
@@ -233,9 +210,7 @@ pub(super) fn resume(host: &Host<'_>, own: &Membership, asked: UnderlayOptions) 
     refuse_conflicts(host, own, asked)?;
     let mut port = own.fixed.port;
     if asked.port.is_some() && asked.port != underlay::wireguard_port(own) {
-        let ctx = host
-            .options
-            .context(Purpose::Report, host.alone.interrupt.clone())?;
+        let ctx = host.context(Purpose::Report)?;
         port = underlay::own_port(&ctx, &own.fabric, asked.port)?;
     }
     asked.apply(host.state_dir(), own)?;

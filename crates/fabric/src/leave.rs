@@ -261,13 +261,8 @@ fn remove(host: &Host<'_>, Leaving { own, is_last, .. }: &Leaving) -> Result<()>
 }
 
 fn set_leaving(ctx: &Context, is: bool) -> Result<()> {
-    change_in(
-        ctx.records.kv()?,
-        &keys::vtep(&ctx.host),
-        |vtep: &mut VtepRecord| {
-            vtep.leaving = is;
-        },
-    )
+    let change = |vtep: &mut VtepRecord| vtep.leaving = is;
+    change_in(ctx.records.kv()?, &keys::vtep(&ctx.host), change)
 }
 
 /// Waits until this host is no manager and has no member. Returns its context and membership after that.
@@ -307,11 +302,8 @@ fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result
         return Ok(());
     }
     let (kv, name) = (LocalKv::open(host.state_dir())?, &host.alone.host);
-    let before: BTreeSet<_> = kv
-        .prefix(&keys::all())?
-        .into_iter()
-        .map(|pair| pair.key)
-        .collect();
+    let before = kv.prefix(&keys::all())?;
+    let before = BTreeSet::from_iter(before.into_iter().map(|pair| pair.key));
     let holder = |key: &[u8], value: &[u8]| {
         decode::<AddressRecord>(key, value)
             .ok()
@@ -337,18 +329,9 @@ fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result
             _ => is_imported(name, key),
         },
     );
-    let gone = before
-        .iter()
-        .filter(|key| !pairs.contains_key(*key))
-        .cloned()
-        .map(Op::delete);
-    let ops: Vec<_> = gone
-        .chain(
-            pairs
-                .iter()
-                .map(|(key, value)| Op::put(key.clone(), value.clone())),
-        )
-        .collect();
+    let gone = before.iter().filter(|key| !pairs.contains_key(*key));
+    let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
+    ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));
     for part in ops.chunks(MAX_TXN_OPS) {
         kv.txn(&Txn::all(part.to_vec()))?;
     }

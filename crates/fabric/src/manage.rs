@@ -147,10 +147,8 @@ impl Timers {
             let Some((_, vtep)) = hosts.0.get(name).filter(|(_, vtep)| !vtep.behind_nat) else {
                 continue;
             };
-            let (to, state_dir) = (
-                SocketAddr::new(vtep.address, fabric.control_port),
-                state_dir.to_owned(),
-            );
+            let to = SocketAddr::new(vtep.address, fabric.control_port);
+            let state_dir = state_dir.to_owned();
             let request = Request::Managers(fabric.clone());
             // The addresses are not secret, so the receiver is not authenticated.
             let notify =

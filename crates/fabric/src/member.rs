@@ -61,10 +61,8 @@ pub fn set_aside(state_dir: &Path) -> Result<Option<PathBuf>> {
 
 /// Puts the data that `fabric restore` has prepared in the member's place, if there is any.
 pub fn take_restored(state_dir: &Path) -> Result<()> {
-    let (from, to) = (
-        File::RestoredMember.path(state_dir),
-        File::Member.path(state_dir),
-    );
+    let from = File::RestoredMember.path(state_dir);
+    let to = File::Member.path(state_dir);
     if !from.exists() {
         return Ok(());
     }
@@ -91,14 +89,10 @@ impl MemberProcess {
             .enumerate()
             .map(|(nth, url)| format!("@{nth}={url}"));
         let cluster: Vec<_> = others.chain([format!("{}={own_url}", own.name)]).collect();
-        let mut flags = vec![
-            ("state-dir".to_owned(), state_dir.display().to_string()),
-            (
-                "initial-cluster-state".into(),
-                if cluster.len() > 1 { "existing" } else { "new" }.into(),
-            ),
-        ];
-        let more = [
+        let state = if cluster.len() > 1 { "existing" } else { "new" };
+        let flags = [
+            ("state-dir", state_dir.display().to_string()),
+            ("initial-cluster-state", state.into()),
             ("name", own.name.clone()),
             ("data-dir", path(File::Member)),
             ("listen-client", url(any, fabric.client_port())),
@@ -117,26 +111,19 @@ impl MemberProcess {
             ),
             ("auto-compaction-retention", "1h".into()),
         ];
-        flags.extend(more.map(|(name, value)| (name.to_owned(), value)));
+        let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
         for side in ["", "peer-"] {
             flags.extend([
-                (format!("{side}cert-file"), path(File::ManagerCertificate)),
-                (format!("{side}key-file"), path(File::Key)),
-                (format!("{side}trusted-ca-file"), path(File::Ca)),
-                (format!("{side}client-cert-auth"), "true".into()),
+                format!("--{side}cert-file={}", path(File::ManagerCertificate)),
+                format!("--{side}key-file={}", path(File::Key)),
+                format!("--{side}trusted-ca-file={}", path(File::Ca)),
+                format!("--{side}client-cert-auth=true"),
             ]);
         }
         let cannot = || "cannot start the member of the store".to_owned();
         let mut command = process::again(process::Tie::Parent).or_failed(cannot)?;
-        command
-            .args(["kv", "serve"])
-            .stdout(Stdio::null())
-            .stderr(log);
-        command.args(
-            flags
-                .iter()
-                .map(|(name, value)| format!("--{name}={value}")),
-        );
+        command.args(["kv", "serve"]).args(flags);
+        command.stdout(Stdio::null()).stderr(log);
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"ETCD_") {
                 command.env_remove(name);

@@ -60,9 +60,10 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
         // A network of an earlier release has no number yet.
         all[nth].1.segment = choose::segment(&all[nth].0, &all[nth].1.spec, &all);
         let (key, record) = (keys::network(&all[nth].0), &all[nth].1);
-        if stored.get(&key).is_none_or(|existing| {
-            !decode(&key, existing).is_ok_and(|network: NetworkRecord| network == *record)
-        }) {
+        let existing = stored
+            .get(&key)
+            .and_then(|value| decode::<NetworkRecord>(&key, value).ok());
+        if existing.as_ref() != Some(record) {
             written.insert(key, encode(record)?);
         }
     }
@@ -76,19 +77,13 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
                 shown(&String::from_utf8_lossy(key))
             )));
         }
-        if let Some(existing) = stored
-            .get(key)
-            .filter(|_| key.starts_with(&keys::of_services()))
-        {
+        let existing = stored.get(key);
+        if let Some(existing) = existing.filter(|_| key.starts_with(&keys::of_services())) {
             let both = services::merged(key, value, existing, &mut conflicts)?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
         }
-        conflicts.extend(
-            stored
-                .get(key)
-                .and_then(|existing| address_conflict(host, key, value, existing)),
-        );
+        conflicts.extend(existing.and_then(|it| address_conflict(host, key, value, it)));
         let (key, value) = renumber::renumbered(key, value, &changed)?;
         if stored.get(&key) != Some(&value) {
             written.insert(key, value);

@@ -200,10 +200,8 @@ pub fn verify(
     name: Option<&str>,
 ) -> Result<(), webpki::Error> {
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
-    let (own, anchors) = (
-        EndEntityCert::try_from(certificate)?,
-        [webpki::anchor_from_trusted_cert(ca)?],
-    );
+    let own = EndEntityCert::try_from(certificate)?;
+    let anchors = [webpki::anchor_from_trusted_cert(ca)?];
     let at = UnixTime::since_unix_epoch(Duration::from_secs(at));
     own.verify_for_usage(
         algorithms.all,

@@ -112,11 +112,8 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),
             }
-            std::thread::sleep(
-                RESTART_DELAY
-                    .saturating_sub(started.elapsed())
-                    .max(RESTART_DELAY / 10),
-            );
+            let rest = RESTART_DELAY.saturating_sub(started.elapsed());
+            std::thread::sleep(rest.max(RESTART_DELAY / 10));
         }
     });
 }

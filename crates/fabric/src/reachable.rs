@@ -38,11 +38,8 @@ impl Unreachable {
                 Connection::Refused => REFUSED,
                 Connection::Silence => SILENT,
             };
-            if self
-                .0
-                .insert(name.clone(), Instant::now() + pause)
-                .is_none()
-            {
+            let earlier = self.0.insert(name.clone(), Instant::now() + pause);
+            if earlier.is_none() {
                 tracing::warn!(
                     "host `{name}` cannot be a manager while {to} accepts no connections"
                 );

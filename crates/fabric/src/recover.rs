@@ -28,10 +28,8 @@ pub(super) fn is_store_up(host: &Host<'_>) -> Result<bool> {
     let end = Instant::now() + if was_running { SILENCE } else { 2 * SILENCE };
     while Instant::now() < end {
         let own = Membership::read(state_dir)?.ok_or_else(crate::no_fabric)?;
-        if own
-            .members_answer(state_dir, File::Certificate, &own.managers())
-            .contains(&true)
-        {
+        let answers = own.members_answer(state_dir, File::Certificate, &own.managers());
+        if answers.contains(&true) {
             return Ok(true);
         }
         host.alone.interrupt.pause(PAUSE)?;

@@ -183,8 +183,6 @@ fn look(ctx: &Context) -> Result<(Rotated, BTreeSet<String>)> {
     let hosts = Hosts::read(&*kv)?.0.into_iter();
     let behind = hosts.filter(|(_, (_, vtep))| vtep.ca != Some(ca));
     let behind = behind.map(|(name, _)| name).collect();
-    Ok((
-        Rotated { ca, behind },
-        host::agents(&*kv)?.into_keys().collect(),
-    ))
+    let agents = host::agents(&*kv)?.into_keys().collect();
+    Ok((Rotated { ca, behind }, agents))
 }

@@ -71,10 +71,8 @@ impl Seeker {
 /// Asks these managers to take this host back, in case their store is from a backup that lacks this host.
 pub fn ask_to_return(state_dir: &Path, own: &Membership, managers: &[SocketAddr]) -> Result<()> {
     let records = mesh::saved(state_dir).and_then(|mut mesh| mesh.hosts.0.remove(&own.name));
-    let request = Request::Return(
-        own.name.clone(),
-        Box::new(records.ok_or_else(removed::error)?),
-    );
+    let records = Box::new(records.ok_or_else(removed::error)?);
+    let request = Request::Return(own.name.clone(), records);
     wire::ask_as_host(state_dir, managers, &request)
 }
 

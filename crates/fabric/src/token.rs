@@ -86,10 +86,8 @@ impl Token {
         while let Some((length, after)) = rest.split_first() {
             let (address, after) = after.split_at_checked(usize::from(*length))?;
             let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
-            managers.push(
-                v4.or(<[u8; 16]>::try_from(address).map(IpAddr::from))
-                    .ok()?,
-            );
+            let v6 = <[u8; 16]>::try_from(address).map(IpAddr::from);
+            managers.push(v4.or(v6).ok()?);
             rest = after;
         }
         (!managers.is_empty()).then_some(Self {

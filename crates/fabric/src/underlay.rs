@@ -340,10 +340,8 @@ impl Publisher {
             )));
         }
         change_in(cache, &keys::vtep(&own.name), change)?;
-        self.0 = Some((
-            own.address,
-            times + usize::from(stored.address != own.address),
-        ));
+        let times = times + usize::from(stored.address != own.address);
+        self.0 = Some((own.address, times));
         Ok(())
     }
 }

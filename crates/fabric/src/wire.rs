@@ -158,10 +158,8 @@ impl From<&Error> for Refusal {
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         let plain = |text: &str| {
-            text.chars()
-                .filter(|c| !c.is_control() || *c == '\n')
-                .take(8192)
-                .collect::<String>()
+            let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
+            String::from_iter(printable.take(8192))
         };
         let error = match refusal.status {
             _ if refusal.is_passing => Self::unreachable,
@@ -196,13 +194,11 @@ impl Read for Bounded {
         }
         self.tcp.set_read_timeout(self.time()?)?;
         let most = buffer.len().min(self.left);
-        let length = self
-            .tcp
-            .read(&mut buffer[..most])
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
-                _ => error,
-            })?;
+        let read = self.tcp.read(&mut buffer[..most]);
+        let length = read.map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+            _ => error,
+        })?;
         self.left -= length;
         Ok(length)
     }

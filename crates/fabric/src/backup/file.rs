@@ -131,11 +131,8 @@ fn too_large() -> Error {
 }
 
 fn seal(body: &[u8]) -> Vec<u8> {
-    [
-        format!("{MAGIC}{FORMAT} {}\n", Hex32::digest(body)).as_bytes(),
-        body,
-    ]
-    .concat()
+    let header = format!("{MAGIC}{FORMAT} {}\n", Hex32::digest(body));
+    [header.as_bytes(), body].concat()
 }
 
 fn unseal(bytes: &[u8]) -> Result<&[u8]> {

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::file::Backup;
+use super::survey::put_host;
 use crate::admin::Admin;
 use crate::admit::Applicant;
 use crate::wire::Application;
 use netpipe_base::Result;
 use netpipe_context::records::membership::Membership;
-use netpipe_registry::fabric::{self, Hosts, NodeRecord};
+use netpipe_registry::fabric::{self, Hosts};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::Removed;
 use netpipe_registry::{Registry, keys, restored};
@@ -50,31 +51,21 @@ impl Admin {
         if let Some((node, vtep)) = hosts.0.get(&own.name) {
             let member = self.has_members.then(|| self.members()).transpose()?;
             let member = member.and_then(|all| all.first().map(|member| member.id));
-            let records = [
-                Op::put(
-                    keys::node(&own.name),
-                    encode(&NodeRecord {
-                        member,
-                        ..node.clone()
-                    })?,
-                ),
-                Op::put(keys::vtep(&own.name), encode(vtep)?),
-            ];
-            self.kv.txn(&Txn::all(records))?;
+            let mut node = node.clone();
+            node.member = member;
+            self.kv.txn(&Txn::all(put_host(&own.name, &node, vtep)?))?;
             self.grant(&own.name, node.key)?;
             own_key = Some(node.key);
         }
         if let Some((application, key)) = contents.newcomer.as_ref().zip(own_key) {
             // The entry names the machine that had this name before.
             self.kv.delete(&keys::host(&own.name))?;
-            self.admit(
-                &Applicant {
-                    name: &own.name,
-                    key,
-                    token: None,
-                },
-                application,
-            )?;
+            let applicant = Applicant {
+                name: &own.name,
+                key,
+                token: None,
+            };
+            self.admit(&applicant, application)?;
         }
         for (key, record) in &removed.0 {
             self.kv.put(&keys::removal(*key), &encode(record)?)?;
@@ -87,12 +78,11 @@ impl Admin {
         let changed = self.change_ca(|record| {
             (record.digest, record.maker) = (contents.ca, None);
             // Any host may have been a manager since the backup.
-            let hosts = hosts
-                .0
-                .values()
-                .filter(|_| is_lost)
-                .map(|(node, _)| node.key);
-            record.holders.extend(hosts.chain(own_key));
+            if is_lost {
+                let all = hosts.0.values().map(|(node, _)| node.key);
+                record.holders.extend(all);
+            }
+            record.holders.extend(own_key);
         });
         changed.map(drop)
     }

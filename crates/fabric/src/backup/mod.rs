@@ -53,10 +53,8 @@ pub fn save(ctx: &Context, path: &Path) -> Result<Saved> {
         )?;
     backup.write(path)?;
     let (version, at, ca) = (VERSION, backup.taken, backup.ca.digest()?);
-    if let Err(error) = admin
-        .kv
-        .put(&keys::backup(), &encode(&BackupRecord { version, at, ca })?)
-    {
+    let record = encode(&BackupRecord { version, at, ca })?;
+    if let Err(error) = admin.kv.put(&keys::backup(), &record) {
         ctx.warn(format!(
             "the backup is complete, but the store has not recorded it: {error}"
         ));

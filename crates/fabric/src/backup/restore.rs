@@ -122,11 +122,9 @@ impl<'a> Stage<'a> {
             directory,
             authority.for_manager(&key, [127, 0, 0, 1].into())?,
         )?;
-        backup
-            .etcd
-            .clone()
-            .map(|credentials| credentials.save(directory))
-            .transpose()?;
+        if let Some(credentials) = backup.etcd.clone() {
+            credentials.save(directory)?;
+        }
         Ok(stage)
     }
 
@@ -290,16 +288,13 @@ impl<'a> Stage<'a> {
                 ))
                 .hint("run this there, or give this host another name: --host-name NAME"));
             }
-            let (name, address) = (name.clone(), Some(vtep.address));
-            contents.removed.0.insert(
-                before.key,
-                RemovalRecord {
-                    version: VERSION,
-                    name,
-                    address,
-                    at: now(),
-                },
-            );
+            let removal = RemovalRecord {
+                version: VERSION,
+                name: name.clone(),
+                address: Some(vtep.address),
+                at: now(),
+            };
+            contents.removed.0.insert(before.key, removal);
         }
         let (vtep, wireguard) = enter::vtep(&self.host.alone, own)?;
         contents.hosts.0.insert(name.clone(), (node, vtep.clone()));
@@ -331,11 +326,10 @@ impl<'a> Stage<'a> {
         answers: &Answers,
     ) -> Result<()> {
         // A host of the fabric may have later credentials than the backup.
-        let files = self
-            .host
-            .membership
-            .as_ref()
-            .map_or(&*self.directory, |_| self.host.state_dir());
+        let files = match self.host.membership {
+            Some(_) => self.host.state_dir(),
+            None => self.directory.as_path(),
+        };
         let remote = admin::remote(files, own, self.host.alone.records.remote())?;
         let admin = Admin::open(&remote, false)?;
         let (stored, agents) = (admin.hosts()?, host::agents(&admin.kv)?);
@@ -369,10 +363,8 @@ impl<'a> Stage<'a> {
     }
 
     fn move_member(&self, to: File) -> Result<()> {
-        let (from, to) = (
-            File::Member.path(&self.directory),
-            to.path(self.host.state_dir()),
-        );
+        let from = File::Member.path(&self.directory);
+        let to = to.path(self.host.state_dir());
         std::fs::rename(from, &to).or_failed(|| format!("cannot create `{}`", to.display()))
     }
 
@@ -480,10 +472,8 @@ fn unused_ports(local: IpAddr) -> Result<u16> {
             .ok()
             .map(|_| port - 1)
     };
-    let mut attempts = std::iter::repeat_with(attempt).take(100);
-    attempts
-        .find_map(|port| port)
-        .ok_or_else(|| Error::failed("no TCP port is free"))
+    let port = (0..100).find_map(|_| attempt());
+    port.ok_or_else(|| Error::failed("no TCP port is free"))
 }
 
 /// Waits for the agents of the hosts that are known to run, and returns all hosts that are still missing.
@@ -492,11 +482,8 @@ fn await_hosts(Entered { ctx, .. }: &Entered, running: &BTreeSet<String>) -> Res
     let missing = || {
         let kv = ctx.records.kv()?;
         let (hosts, agents) = (Hosts::read(kv)?.0.into_keys(), host::agents(kv)?);
-        Ok::<Vec<_>, Error>(
-            hosts
-                .filter(|name| *name != ctx.host && !agents.contains_key(name))
-                .collect(),
-        )
+        let missing = hosts.filter(|name| *name != ctx.host && !agents.contains_key(name));
+        Ok::<Vec<_>, Error>(missing.collect())
     };
     let mut last = missing()?;
     while last.iter().any(|name| running.contains(name))

@@ -186,6 +186,11 @@ fn plain(node: &NodeRecord, vtep: &VtepRecord) -> (NodeRecord, VtepRecord) {
     (node, vtep)
 }
 
+pub(super) fn put_host(name: &str, node: &NodeRecord, vtep: &VtepRecord) -> Result<[Op; 2]> {
+    let node = Op::put(keys::node(name), encode(node)?);
+    Ok([node, Op::put(keys::vtep(name), encode(vtep)?)])
+}
+
 impl Admin {
     /// Registers a host with the number that it has. Does nothing if the store has a host of that name.
     pub(crate) fn add_host(
@@ -193,10 +198,7 @@ impl Admin {
         name: &str,
         (node, vtep): &(NodeRecord, VtepRecord),
     ) -> Result<()> {
-        let records = [
-            Op::put(keys::node(name), encode(node)?),
-            Op::put(keys::vtep(name), encode(vtep)?),
-        ];
+        let records = put_host(name, node, vtep)?;
         let txn = Txn::when([Compare::missing(keys::node(name))]).then(records);
         if self.kv.txn(&txn)?.succeeded {
             self.grant(name, node.key)?;

@@ -2,7 +2,7 @@
 
 use super::Controller;
 use crate::admin::change_in;
-use crate::ca::{self, Ca, Files};
+use crate::ca::{self, Files};
 use crate::pki;
 use crate::wire::{self, Renewal, Request};
 use netpipe_base::Result;
@@ -34,19 +34,11 @@ impl Controller {
 
     /// Gets the CA's key for a new manager. The key of another CA than this host's is refused.
     pub(super) fn fetch_ca_key(&self, own: &Membership) -> Result<()> {
-        let key = Some(wire::ask_managers(
-            &self.state_dir,
-            own,
-            &Request::AuthorityKey,
-        )?);
+        let key = wire::ask_managers(&self.state_dir, own, &Request::AuthorityKey)?;
         let files = Files::lock(&self.state_dir)?;
-        files.install(
-            &Ca {
-                key,
-                ..files.read()?
-            },
-            None,
-        )
+        let mut ca = files.read()?;
+        ca.key = Some(key);
+        files.install(&ca, None)
     }
 
     /// Keeps the removals, and tells the fabric which CA this host has. While the store is silent or names another

@@ -218,10 +218,10 @@ impl Controller {
             .partition(|member| member.id == id);
         match own_member.first() {
             Some(member) if !member.name.is_empty() => admin.remove_member(id),
-            Some(_) => self.start_member(
-                own,
-                &Vec::from_iter(others.into_iter().flat_map(|member| member.peer_ur_ls)),
-            ),
+            Some(_) => {
+                let urls = others.into_iter().flat_map(|member| member.peer_ur_ls);
+                self.start_member(own, &Vec::from_iter(urls))
+            }
             None => Ok(()),
         }
     }

@@ -147,15 +147,9 @@ fn wake_at_events(
                 .sleep(&[routes.as_fd(), files.as_fd()], None)
                 .is_ok()
         {
-            let names = files
-                .read_events()
-                .unwrap_or_default()
-                .into_iter()
-                .filter_map(|event| event.name);
-            let is_own = names
-                .filter(|name| !name.as_encoded_bytes().starts_with(b"mesh"))
-                .count()
-                > 0;
+            let events = files.read_events().unwrap_or_default();
+            let mut names = events.into_iter().filter_map(|event| event.name);
+            let is_own = names.any(|name| !name.as_encoded_bytes().starts_with(b"mesh"));
             if routes.read().is_ok_and(|all| !all.is_empty()) || is_own {
                 let _ = wake.try_send(());
             }
@@ -187,14 +181,11 @@ impl Controller {
             FAILED
         });
         let is_member_down = self.member.is_none() && data::has_data(&self.state_dir);
-        (
-            if errors.is_empty() && !is_member_down {
-                pause
-            } else {
-                pause.min(FAILED)
-            },
-            errors,
-        )
+        if errors.is_empty() && !is_member_down {
+            (pause, errors)
+        } else {
+            (pause.min(FAILED), errors)
+        }
     }
 
     fn change(&self, own: &mut Membership, change: impl FnOnce(&mut Membership)) -> Result<()> {
@@ -224,6 +215,11 @@ impl Controller {
         Ok(cache)
     }
 
+    fn has_watched_for(&self, time: Duration) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.started.elapsed() >= time)
+    }
+
     /// Reconciles the host with its records and, on the acting manager, the fabric too. Returns the time until the
     /// next round.
     fn follow_store(&mut self, own: &mut Membership) -> Result<Duration> {
@@ -236,20 +232,19 @@ impl Controller {
             view.remote.access.endpoints == remote.access.endpoints
                 && view.certificate == certificate
         });
-        let view = kept.map_or_else(
-            || {
-                self.admin = None;
-                let hosts = self.watch(&remote, &own.name, keys::of_fabric())?;
-                Ok::<_, Error>(View {
-                    remote,
-                    certificate,
-                    started: Instant::now(),
-                    hosts,
-                    agents: None,
-                })
-            },
-            Ok,
-        )?;
+        let view = if let Some(view) = kept {
+            view
+        } else {
+            self.admin = None;
+            let hosts = self.watch(&remote, &own.name, keys::of_fabric())?;
+            View {
+                remote,
+                certificate,
+                started: Instant::now(),
+                hosts,
+                agents: None,
+            }
+        };
         let cache = self.view.insert(view).hosts.clone();
         self.follow_trust(own, &cache)?;
         if removed::own(&self.state_dir) {
@@ -257,11 +252,7 @@ impl Controller {
             return Ok(BUSY);
         }
         if !cache.is_current() {
-            if self
-                .view
-                .as_ref()
-                .is_some_and(|view| view.started.elapsed() >= FAILED)
-            {
+            if self.has_watched_for(FAILED) {
                 self.seek(own, &BTreeSet::new(), Duration::ZERO);
             }
             return self.resign_if_removed(own).map(|()| MANAGING);
@@ -314,13 +305,7 @@ impl Controller {
         let is_manager = own.etcd.is_none() && File::CaKey.path(&state_dir).exists();
         // Nobody can have removed the only manager, which may just be waiting for its own member.
         let has_others = own.fabric.managers.iter().any(|ip| *ip != own.address);
-        if !is_manager
-            || !has_others
-            || self
-                .view
-                .as_ref()
-                .is_none_or(|view| view.started.elapsed() < MANAGING)
-        {
+        if !is_manager || !has_others || !self.has_watched_for(MANAGING) {
             return Ok(());
         }
         let Some(removal) = crate::removal(&state_dir, own) else {
@@ -339,9 +324,8 @@ impl Controller {
     /// Deletes everything that has or uses the CA's key.
     fn resign(&self, own: &Membership) -> Result<()> {
         daily::remove_all(&self.state_dir, own)?;
-        [File::ManagerCertificate, File::CaKey]
-            .into_iter()
-            .try_for_each(|file| file.remove(&self.state_dir))
+        File::ManagerCertificate.remove(&self.state_dir)?;
+        File::CaKey.remove(&self.state_dir)
     }
 
     fn open_admin(&mut self, own: &Membership) -> Result<Admin> {
@@ -371,11 +355,8 @@ impl Controller {
             // The cache may be stale, so confirm before giving anything up.
             cache.sync()?;
             let key = keys::node(&own.name);
-            if cache
-                .read(|all| decode(&key, &all.get(&key)?).ok())
-                .as_ref()
-                != Some(node)
-            {
+            let stored: Option<NodeRecord> = cache.read(|all| decode(&key, &all.get(&key)?).ok());
+            if stored.as_ref() != Some(node) {
                 return Ok(BUSY);
             }
             self.give_up_member("the store no longer has it")?;
@@ -452,10 +433,8 @@ impl Controller {
             })
         };
         let live = agents.is_current().then(names);
-        self.view = Some(View {
-            agents: Some(agents),
-            ..view
-        });
+        view.agents = Some(agents);
+        self.view = Some(view);
         Ok(live)
     }
 }
