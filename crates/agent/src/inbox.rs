@@ -188,11 +188,8 @@ impl Inbox {
             };
             let may_change_lists =
                 |topic: &&Topic| matches!(topic, Topic::FirewallOf(_) | Topic::File(_));
-            if topics
-                .iter()
-                .filter(may_change_lists)
-                .any(|it| changed.contains(it))
-            {
+            let mut of_lists = topics.iter().filter(may_change_lists);
+            if of_lists.any(|it| changed.contains(it)) {
                 self.ask_for_thorough(key);
             }
             let _ = self.queue.send(Message::Add(key.clone(), delay, priority));

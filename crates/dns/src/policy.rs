@@ -28,10 +28,8 @@ pub fn to_learn(
     let domains = Vec::from_iter(list.domains().filter(|domain| domain.covers(name)));
     let mut all = Vec::new();
     for &address in addresses {
-        for &client in clients
-            .iter()
-            .filter(|it| it.is_ipv4() == address.is_ipv4())
-        {
+        let is_alike = |client: &&IpAddr| client.is_ipv4() == address.is_ipv4();
+        for &client in clients.iter().filter(is_alike) {
             all.extend(domains.iter().map(|&domain| Learnt {
                 domain: domain.clone(),
                 client,
@@ -99,15 +97,10 @@ impl Policy {
     }
 
     fn add(&mut self, directory: &Directory, link: &Link) {
-        let names = directory
-            .of(link.tenant.as_ref())
-            .zip(link.network.as_ref());
-        let network = names.and_then(|(names, name)| names.networks.get(name));
+        let names = directory.of(link.tenant.as_ref());
+        let network = names.and_then(|names| names.networks.get(link.network.as_ref()?));
         let is_internal = link.is_internal || network.is_some_and(|it| it.internal);
-        if self.by_exit_of.is_none()
-            && !is_internal
-            && directory.of(link.tenant.as_ref()).is_some_and(has_exit)
-        {
+        if self.by_exit_of.is_none() && !is_internal && names.is_some_and(has_exit) {
             self.by_exit_of.clone_from(&link.tenant);
         }
         let list = (link.outbound.as_ref()).or_else(|| network?.outbound.as_ref());

@@ -219,11 +219,8 @@ pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
     if query.has_edns() {
         // The response ends with the length of its EDNS options.
         response.truncate(response.len() - 2);
-        response.extend(
-            [6, EXTENDED_ERROR, 2, PROHIBITED]
-                .map(u16::to_be_bytes)
-                .concat(),
-        );
+        let option = [6, EXTENDED_ERROR, 2, PROHIBITED];
+        response.extend(option.map(u16::to_be_bytes).concat());
     }
     response
 }
@@ -298,12 +295,8 @@ fn reversed(name: &str) -> Option<IpAddr> {
     let mut value: u128 = 0;
     let mut count = 0;
     for digit in digits {
-        value = value << 4
-            | u128::from(
-                u8::from_str_radix(digit, 16)
-                    .ok()
-                    .filter(|_| digit.len() == 1)?,
-            );
+        let nibble = u128::from_str_radix(digit, 16).ok();
+        value = value << 4 | nibble.filter(|_| digit.len() == 1)?;
         count += 1;
     }
     (count == 32).then(|| Ipv6Addr::from(value).into())

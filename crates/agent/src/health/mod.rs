@@ -103,11 +103,9 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
         };
         match event {
             CacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                record
-                    .now
-                    .backend()
-                    .into_iter()
-                    .for_each(|it| follower.doubt(it));
+                if let Some(backend) = record.now.backend() {
+                    follower.doubt(backend);
+                }
             }
             CacheEvent::Listed | CacheEvent::Resumed => follower.add(Job::Review, Duration::ZERO),
             _ => {}

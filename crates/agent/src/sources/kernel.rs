@@ -140,14 +140,12 @@ impl Source {
             self.note(event);
         }
         for number in self.firewall.changed()? {
-            self.changed
-                .extend(match number.filter(|it| !self.routes.is_own(*it)) {
-                    Some(number) => locked(&self.watches.namespaces)
-                        .get(&number)
-                        .copied()
-                        .map(Topic::FirewallOf),
-                    None => Some(Topic::Firewall),
-                });
+            if let Some(number) = number.filter(|it| !self.routes.is_own(*it)) {
+                let cookie = locked(&self.watches.namespaces).get(&number).copied();
+                self.changed.extend(cookie.map(Topic::FirewallOf));
+            } else {
+                self.changed.insert(Topic::Firewall);
+            }
         }
         for event in self.watches.inotify.read_events().unwrap_or_default() {
             self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
@@ -176,10 +174,8 @@ impl Source {
                 self.changed.extend([Topic::Routing]);
                 // Routers follow their own uplinks, and not all routing.
                 let link = self.links.get(&index).cloned();
-                [
-                    None,
-                    link.filter(|it| it.name.starts_with(names::UPLINKS.trim_end_matches('*'))),
-                ]
+                let prefix = names::UPLINKS.trim_end_matches('*');
+                [None, link.filter(|it| it.name.starts_with(prefix))]
             }
             Event::Inside(number) => {
                 let cookie = namespaces.get(&number).copied();

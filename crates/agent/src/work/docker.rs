@@ -158,12 +158,8 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
 /// Warns of labels that have no effect. An engine or a store that fails is reported by its own key.
 pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
     let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
-    for warning in work
-        .answers(socket)
-        .then(look)
-        .flatten()
-        .unwrap_or_default()
-    {
+    let warnings = work.answers(socket).then(look).flatten();
+    for warning in warnings.unwrap_or_default() {
         work.reporter.report(&Event::new(What::Warning, &warning));
     }
     Outcome::Done

@@ -162,10 +162,8 @@ fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Re
     let Some((action, diff)) = work.finish(&reader, look(&reader, &*object, depth))? else {
         return Ok(Outcome::Done);
     };
-    for socket in engines
-        .iter()
-        .filter(|_| diff.remedy == Some(Remedy::Unknown))
-    {
+    let is_unknown = diff.remedy == Some(Remedy::Unknown);
+    for socket in engines.iter().filter(|_| is_unknown) {
         // An engine that hangs is one problem, and not one for each of its containers.
         if docker::probe(work, &real(socket)).is_err() {
             work.inbox.add(Key::Engine(real(socket)), Duration::ZERO);

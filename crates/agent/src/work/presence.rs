@@ -53,20 +53,13 @@ impl Presence {
         if self.is_waiting() {
             return None;
         }
-        let Some(remote) = ctx
-            .records
-            .remote()
-            .filter(|_| !ctx.records.is_removed())
-            .cloned()
-        else {
+        let remote = ctx.records.remote().filter(|_| !ctx.records.is_removed());
+        let Some(remote) = remote.cloned() else {
             *locked(&self.0) = Session::default();
             return Some(Outcome::Done);
         };
-        let (session, host, cache) = (
-            Arc::clone(&self.0),
-            ctx.host.clone(),
-            ctx.records.config().cache.clone(),
-        );
+        let (session, host) = (Arc::clone(&self.0), ctx.host.clone());
+        let cache = ctx.records.config().cache.clone();
         let boot = ctx.boot_id().ok()?.to_owned();
         let given_back = ctx.overlay().map(|_| ctx.records.given_back());
         let (fence, (done, renewed)) = (ctx.records.fence(), mpsc::channel());

@@ -111,13 +111,10 @@ impl Known {
                 }
                 self.own_changed.notify_one();
                 // After an outage, the record that was known is that of the local copy, and not that of the cache.
-                match before.as_deref() == record.before.bytes {
+                let (before, now) = (before.as_deref(), record.now.bytes);
+                match before == record.before.bytes {
                     true => self.set_attachment(record),
-                    false => self.set_attachment(&Versions::of_attachment(
-                        key,
-                        before.as_deref(),
-                        record.now.bytes,
-                    )),
+                    false => self.set_attachment(&Versions::of_attachment(key, before, now)),
                 }
             }
             RecordChange::OtherAttachment(record) if record.before.bytes != record.now.bytes => {
@@ -284,10 +281,8 @@ impl CurrentNames {
                     let mut known = write(&self.names);
                     let prefix = keys::attachments(&known.host);
                     let own = contents.prefix(&prefix);
-                    known.set_own(
-                        &own.map(|(key, value)| (key.to_vec(), value.to_vec()))
-                            .collect(),
-                    );
+                    let own = own.map(|(key, value)| (key.to_vec(), value.to_vec()));
+                    known.set_own(&own.collect());
                 });
             }
         } else if copied.is_none_or(|last| last + age < asked) {

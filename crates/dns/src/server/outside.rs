@@ -38,14 +38,9 @@ impl Outside {
         let routes = if policy.closes_docker() {
             vec![direct]
         } else if is_dockers && policy.judges_queries() && is_outside() {
-            let asks_host = false;
-            vec![
-                direct,
-                Client {
-                    asks_host,
-                    ..client
-                },
-            ]
+            let mut inside = client;
+            inside.asks_host = false;
+            vec![direct, inside]
         } else {
             vec![client]
         };

@@ -79,14 +79,9 @@ impl Watch {
             if events.iter().any(|event| event.mask.intersects(lost)) {
                 return None;
             }
-            let files = events
-                .iter()
-                .filter_map(|event| event.name.as_ref()?.to_str());
-            return Some(
-                files
-                    .filter_map(|file| names::tenant_of(file, self.store))
-                    .collect(),
-            );
+            let files = events.iter().filter_map(|it| it.name.as_ref()?.to_str());
+            let tenants = files.filter_map(|file| names::tenant_of(file, self.store));
+            return Some(tenants.collect());
         }
     }
 }
@@ -133,10 +128,8 @@ pub(super) async fn follow(server: &Arc<Server>) {
         due.extend(tenants.unwrap_or_else(|| {
             routers.watch = None;
             let known = server.names.read();
-            known
-                .all()
-                .filter_map(|names| names.tenant().cloned())
-                .collect()
+            let all = known.all().filter_map(|names| names.tenant().cloned());
+            all.collect()
         }));
     }
 }

@@ -8,6 +8,7 @@ use super::facts;
 use super::release::VERSION;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, HostOptions, Purpose};
+use netpipe_fabric::no_fabric;
 use netpipe_observe::fabric::{Fault, Role, Status, settled_status, status};
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::host;
@@ -64,10 +65,7 @@ impl Health<'_> {
     /// The state of the fabric, after a change of its voters has finished.
     pub fn settled(&self) -> Result<Status> {
         let ctx = self.context()?;
-        let own = ctx
-            .membership
-            .as_ref()
-            .ok_or_else(netpipe_fabric::no_fabric)?;
+        let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
         settled_status(&ctx, own, || self.context())
     }
 
@@ -76,16 +74,10 @@ impl Health<'_> {
     pub fn calm(&self, steady: Duration) -> Result<Status> {
         let calm = self.wait(PROMOTIONS, steady, |ctx| {
             let found = look(ctx)?;
-            let voters = found
-                .hosts
-                .iter()
-                .filter(|it| it.role == Role::Voter)
-                .count();
-            let candidates = found.hosts.iter().filter(|it| !it.behind_nat).count();
-            let has_members = ctx
-                .membership
-                .as_ref()
-                .is_some_and(|own| own.etcd.is_none());
+            let hosts = &found.hosts;
+            let voters = hosts.iter().filter(|it| it.role == Role::Voter).count();
+            let candidates = hosts.iter().filter(|it| !it.behind_nat).count();
+            let has_members = matches!(&ctx.membership, Some(own) if own.etcd.is_none());
             if !found.faults.is_empty() || has_members && candidates >= 3 && voters < 3 {
                 return Err(Error::failed("the fabric is still changing"));
             }
@@ -156,9 +148,6 @@ impl Health<'_> {
 }
 
 fn look(ctx: &Context) -> Result<Status> {
-    let own = ctx
-        .membership
-        .as_ref()
-        .ok_or_else(netpipe_fabric::no_fabric)?;
+    let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
     status(ctx, own, None, Duration::ZERO)
 }

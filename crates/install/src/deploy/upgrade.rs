@@ -121,12 +121,8 @@ impl Upgrade<'_> {
             }
             // The address of a host behind NAT is its router's.
             let (name, address) = (&host.name, (!host.behind_nat).then_some(host.address));
-            match choose(
-                self.destinations.get(name),
-                saved.get(name),
-                address,
-                self.user,
-            )? {
+            let given = self.destinations.get(name);
+            match choose(given, saved.get(name), address, self.user)? {
                 None => Err(cannot(name)(Error::usage("it is behind NAT")).hint(format!(
                     "specify its destination: --ssh {}=USER@HOST",
                     shown(name)

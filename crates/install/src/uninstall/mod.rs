@@ -109,10 +109,8 @@ impl Uninstall {
         // Docker needs the agent to remove its networks, and Podman its plugin.
         let ctx = self.context(Purpose::Claim, interrupt)?;
         let suspended = kept::suspend(&ctx)?;
-        reported(
-            &ctx,
-            docker::remove_all(&ctx).and_then(|()| objects::remove_all(&ctx)),
-        )?;
+        let removed = docker::remove_all(&ctx).and_then(|()| objects::remove_all(&ctx));
+        reported(&ctx, removed)?;
         if ctx.records.is_shared() {
             let host = shown(&ctx.host);
             warn(&format!(
@@ -127,10 +125,8 @@ impl Uninstall {
         let mut plan = self.plan(interrupt)?;
         plan.steps.retain(|step| step.path != settings);
         let undone = plan.run(self.places.is_host && systemd::runs());
-        reported(
-            &plan.ctx,
-            undone.and_then(|_| stop_agent(&state_dir, interrupt)),
-        )?;
+        let stopped = undone.and_then(|_| stop_agent(&state_dir, interrupt));
+        reported(&plan.ctx, stopped)?;
         drop(suspended);
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
@@ -140,10 +136,8 @@ impl Uninstall {
             ..self.options.without_fabric()?
         };
         let ctx = alone.context(Purpose::Claim, interrupt.clone())?;
-        reported(
-            &ctx,
-            objects::remove_all(&ctx).and_then(|()| objects::collect(&ctx)),
-        )?;
+        let removed = objects::remove_all(&ctx).and_then(|()| objects::collect(&ctx));
+        reported(&ctx, removed)?;
         journals.push(ctx.records.journal_path());
         drop(ctx);
         if was_member {

@@ -117,29 +117,18 @@ pub(super) fn remove_all(ctx: &Context) -> Result<()> {
 
 /// Removes an attachment, also one that an engine manages.
 fn disconnect(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    let (target, which) = (
-        &record.owner.target,
-        Which::Named(record.owner.ifname.clone()),
-    );
+    let target = &record.owner.target;
+    let which = Which::Named(record.owner.ifname.clone());
     let Some(network) = &record.engine_network else {
         return detach::detach(ctx, target, &which).map(drop);
     };
     // Podman cannot stop a container whose network has lost its plugin, and it has no daemon to ask.
     if let EngineNetworkName::Podman(name) = &network.name {
         let mut podman = Command::new("podman");
-        podman.args([
-            "network",
-            "disconnect",
-            "--force",
-            "--",
-            name,
-            &network.container,
-        ]);
-        if !podman
-            .stdin(Stdio::null())
-            .output()
-            .is_ok_and(|ended| ended.status.success())
-        {
+        podman.args(["network", "disconnect", "--force", "--"]);
+        podman.arg(name).arg(&network.container);
+        let ended = podman.stdin(Stdio::null()).output();
+        if !ended.is_ok_and(|ended| ended.status.success()) {
             let name = shown(name);
             ctx.warn(format!(
                 "Podman has not disconnected `{target}` from `{name}`: remove that container"
