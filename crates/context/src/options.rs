@@ -234,13 +234,9 @@ impl RemoteOptions {
         let is_its_user = self.kv_user.is_none() || self.kv_user == below.kv_user;
         let password_file = below.kv_password_file.clone();
         let password_file = password_file.filter(|_| is_its_user && !has_password);
+        let store = if self.kv.is_empty() { below } else { self };
         Self {
-            kv: if self.kv.is_empty() {
-                &below.kv
-            } else {
-                &self.kv
-            }
-            .clone(),
+            kv: store.kv.clone(),
             kv_cacert: or(&self.kv_cacert, &below.kv_cacert),
             kv_cert: or(&self.kv_cert, &below.kv_cert),
             kv_key: or(&self.kv_key, &below.kv_key),

@@ -74,36 +74,55 @@ pub trait Kv: Send + Sync {
         self.txn(txn)
     }
 
+    /// The store that this one wraps. It gets the calls about compaction and leases that the
+    /// wrapper does not implement, so a store that wraps none must implement all of them.
+    fn inner(&self) -> Result<&dyn Kv> {
+        let lacking = netpipe_base::Error::failed("this store has neither leases nor compaction");
+        Err(KvError::storage(lacking))
+    }
+
     /// Forgets what was superseded at or before `revision`; returns the current revision (etcd:
     /// `KV.Compact`). Reads at `revision` itself still work.
     ///
     /// # Errors
     /// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
-    fn compact(&self, revision: Revision) -> Result<Revision>;
+    fn compact(&self, revision: Revision) -> Result<Revision> {
+        self.inner()?.compact(revision)
+    }
 
     /// Grants a lease of `ttl` seconds (at least 2), with an id of the store's choice if `id` is
     /// 0 (etcd: `Lease.LeaseGrant`).
     ///
     /// # Errors
     /// [`KvError::LeaseExists`], [`KvError::LeaseTtlTooLarge`].
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant>;
+    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
+        self.inner()?.lease_grant(ttl, id)
+    }
 
     /// Ends a lease and deletes its keys, sorted, in one revision; returns the current revision
     /// (etcd: `Lease.LeaseRevoke`).
     ///
     /// # Errors
     /// [`KvError::LeaseNotFound`].
-    fn lease_revoke(&self, id: LeaseId) -> Result<Revision>;
+    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
+        self.inner()?.lease_revoke(id)
+    }
 
     /// Renews a lease; returns its TTL in seconds, or 0 if there is no such lease (etcd:
     /// `Lease.LeaseKeepAlive`).
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64>;
+    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
+        self.inner()?.lease_keepalive(id)
+    }
 
     /// Returns what is left of a lease, with the keys attached to it if `keys` is set; an unknown
     /// lease has a TTL of −1 (etcd: `Lease.LeaseTimeToLive`).
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl>;
+    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
+        self.inner()?.lease_time_to_live(id, keys)
+    }
 
-    fn leases(&self) -> Result<Vec<LeaseId>>;
+    fn leases(&self) -> Result<Vec<LeaseId>> {
+        self.inner()?.leases()
+    }
 
     fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
         Ok(self.range(&RangeRequest::key(key))?.kvs.into_iter().next())

@@ -75,14 +75,18 @@ impl Changed {
             None => Compare::missing(self.key.clone()),
         }
     }
-
-    fn op(&self) -> Op {
-        set(&self.key, self.now.as_deref())
-    }
 }
 
 fn set(key: &[u8], value: Option<&[u8]>) -> Op {
     value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
+}
+
+fn write_in_parts(kv: &LocalKv, ops: &[Op]) -> Result<()> {
+    for part in ops.chunks(MAX_TXN_OPS) {
+        // No sync: the next command refreshes whatever a power failure loses.
+        kv.txn_later(&Txn::all(part.to_vec()))?;
+    }
+    Ok(())
 }
 
 pub(super) struct HostCopy {
@@ -264,13 +268,8 @@ impl HostCopy {
         let addresses = touched
             .iter()
             .filter(|key| keys::parse_address(key).is_some());
-        let ops: Vec<_> = addresses
-            .map(|key| set(key, now.remove(key).as_deref()))
-            .collect();
-        for part in ops.chunks(MAX_TXN_OPS) {
-            kv.txn_later(&Txn::all(part.to_vec()))?;
-        }
-        Ok(())
+        let ops = addresses.map(|key| set(key, now.remove(key).as_deref()));
+        write_in_parts(kv, &Vec::from_iter(ops))
     }
 
     fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
@@ -284,11 +283,7 @@ impl HostCopy {
         };
         // Write the source last, since the update may take several transactions.
         ops.push(Op::put(SOURCE, encode(&source)?));
-        for part in ops.chunks(MAX_TXN_OPS) {
-            // No sync: the next command refreshes whatever a power failure loses.
-            kv.txn_later(&Txn::all(part.to_vec()))?;
-        }
-        Ok(())
+        write_in_parts(kv, &ops)
     }
 }
 
@@ -396,7 +391,8 @@ fn replay_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
         return Ok(true);
     }
     let txn = Txn::when(real().map(Changed::is_unchanged_in_store));
-    if shared.txn(&txn.then(real().map(Changed::op)))?.succeeded {
+    let ops = real().map(|change| set(&change.key, change.now.as_deref()));
+    if shared.txn(&txn.then(ops))?.succeeded {
         return Ok(true);
     }
     let mut are_replayed = true;

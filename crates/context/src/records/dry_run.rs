@@ -1,10 +1,9 @@
 //! A store wrapper for dry runs: every change reports success, and none is made.
 
 use netpipe_store::{
-    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision, Txn, TxnResponse,
+    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
+    TxnResponse,
 };
-
-type Result<T> = std::result::Result<T, netpipe_store::KvError>;
 
 pub struct DryRunStore(pub Box<dyn Kv>);
 

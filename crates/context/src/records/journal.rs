@@ -165,11 +165,8 @@ impl Journal {
 
     /// The records after all changes. Two processes may have appended in another order than the store's.
     pub fn pairs(&self) -> Result<Pairs> {
-        Ok(self
-            .latest()?
-            .into_iter()
-            .map(|(_, key, value)| (key, value))
-            .collect())
+        let all = self.latest()?.into_iter();
+        Ok(all.map(|(_, key, value)| (key, value)).collect())
     }
 
     fn latest(&self) -> Result<Vec<Written>> {

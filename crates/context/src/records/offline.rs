@@ -7,13 +7,10 @@ use netpipe_base::Error;
 use netpipe_registry::keys;
 use netpipe_registry::own::Pairs;
 use netpipe_store::{
-    Kv, KvError, LeaseGrant, LeaseId, LeaseTtl, LocalKv, Op, RangeRequest, RangeResponse, Revision,
-    Txn, TxnResponse,
+    Kv, KvError, LocalKv, Op, RangeRequest, RangeResponse, Result, Txn, TxnResponse,
 };
 use netpipe_sys::lock::{self, Lock};
 use netpipe_sys::signal::Interrupt;
-
-type Result<T> = std::result::Result<T, KvError>;
 
 /// The key prefix of the saved previous values.
 pub const PREVIOUS: &[u8] = b"before";
@@ -113,27 +110,7 @@ impl Kv for OfflineStore {
         Ok(answer)
     }
 
-    fn compact(&self, _revision: Revision) -> Result<Revision> {
-        Err(self.refused())
-    }
-
-    fn lease_grant(&self, _ttl: i64, _id: LeaseId) -> Result<LeaseGrant> {
-        Err(self.refused())
-    }
-
-    fn lease_revoke(&self, _id: LeaseId) -> Result<Revision> {
-        Err(self.refused())
-    }
-
-    fn lease_keepalive(&self, _id: LeaseId) -> Result<i64> {
-        Err(self.refused())
-    }
-
-    fn lease_time_to_live(&self, _id: LeaseId, _keys: bool) -> Result<LeaseTtl> {
-        Err(self.refused())
-    }
-
-    fn leases(&self) -> Result<Vec<LeaseId>> {
+    fn inner(&self) -> Result<&dyn Kv> {
         Err(self.refused())
     }
 }

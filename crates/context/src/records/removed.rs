@@ -11,10 +11,7 @@ use netpipe_registry::record::{decode, encode};
 use netpipe_registry::trust::Removed;
 use netpipe_spec::Hex32;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{
-    Compare, Kv, KvError, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision,
-    Txn, TxnResponse,
-};
+use netpipe_store::{Compare, Kv, KvError, Op, RangeRequest, RangeResponse, Txn, TxnResponse};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
@@ -152,27 +149,7 @@ impl Kv for Fenced {
         Ok(answer)
     }
 
-    fn compact(&self, revision: Revision) -> KvResult<Revision> {
-        self.kv.compact(revision)
-    }
-
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        self.kv.lease_grant(ttl, id)
-    }
-
-    fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
-        self.kv.lease_revoke(id)
-    }
-
-    fn lease_keepalive(&self, id: LeaseId) -> KvResult<i64> {
-        self.kv.lease_keepalive(id)
-    }
-
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
-        self.kv.lease_time_to_live(id, keys)
-    }
-
-    fn leases(&self) -> KvResult<Vec<LeaseId>> {
-        self.kv.leases()
+    fn inner(&self) -> KvResult<&dyn Kv> {
+        Ok(&*self.kv)
     }
 }

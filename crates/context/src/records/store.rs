@@ -7,10 +7,7 @@ use super::Records;
 use super::loss::LossDetector;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
-use netpipe_store::{
-    Kv, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Result, Revision, Txn,
-    TxnResponse,
-};
+use netpipe_store::{Kv, Op, RangeRequest, RangeResponse, Result, Txn, TxnResponse};
 use netpipe_sys::lock::locked;
 
 /// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
@@ -80,28 +77,8 @@ impl Kv for Store {
         self.change(txn, || self.kv.txn_later(txn))
     }
 
-    fn compact(&self, revision: Revision) -> Result<Revision> {
-        self.kv.compact(revision)
-    }
-
-    fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
-        self.kv.lease_grant(ttl, id)
-    }
-
-    fn lease_revoke(&self, id: LeaseId) -> Result<Revision> {
-        self.kv.lease_revoke(id)
-    }
-
-    fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
-        self.kv.lease_keepalive(id)
-    }
-
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
-        self.kv.lease_time_to_live(id, keys)
-    }
-
-    fn leases(&self) -> Result<Vec<LeaseId>> {
-        self.kv.leases()
+    fn inner(&self) -> Result<&dyn Kv> {
+        Ok(&*self.kv)
     }
 }
 

@@ -43,14 +43,10 @@ impl TargetState {
 
     /// The place, or an error with a hint.
     pub fn or_refuse(self, target: &Target) -> Result<Box<Place>> {
-        let hint = match self {
-            Self::Gone(_) => "`netpipe gc` removes what was recorded",
-            _ => "start it",
-        };
         let is_gone = matches!(self, Self::Gone(_));
         self.or_why(target).map_err(|why| match is_gone {
-            true => Error::not_found(why).hint(hint),
-            false => Error::failed(why).hint(hint),
+            true => Error::not_found(why).hint("`netpipe gc` removes what was recorded"),
+            false => Error::failed(why).hint("start it"),
         })
     }
 }
@@ -117,11 +113,8 @@ pub fn locked(ctx: &Context, seen: &AttachmentRecord) -> Result<Option<Locked>> 
         };
         let made = |one: &AttachmentRecord| {
             let of = (one.container.clone(), one.boot_id.clone());
-            (
-                of,
-                one.netns_cookie,
-                one.peer.as_ref().map(|peer| peer.target.clone()),
-            )
+            let far = one.peer.as_ref().map(|peer| peer.target.clone());
+            (of, one.netns_cookie, far)
         };
         let is_current = match &target_state {
             TargetState::Here(place)
