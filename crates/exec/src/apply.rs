@@ -162,7 +162,6 @@ impl<'a> Executor<'a> {
             } => self.del_link(*side, name, *mac, mark.as_deref()),
             Step::DelLinks { names } => self.del_links(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
-            Step::AddAddress { .. } | Step::DelAddress { .. } => self.address(step),
             Step::AddRoute(wanted) => self.route(wanted, true),
             Step::DelRoute(wanted) => self.route(wanted, false),
             Step::SetSysctl { side, setting, .. } => self.set(*side, setting).map(|()| true),
@@ -196,7 +195,9 @@ impl<'a> Executor<'a> {
             | Step::SetStp { .. }
             | Step::Rename { .. }
             | Step::SetFlag { .. }
-            | Step::SetMac { .. } => self.link(step),
+            | Step::SetMac { .. }
+            | Step::AddAddress { .. }
+            | Step::DelAddress { .. } => self.link(step),
         }
     }
 
@@ -211,6 +212,18 @@ impl<'a> Executor<'a> {
             self.indices.push((side, name.clone(), index));
         }
         Ok(index)
+    }
+
+    /// Runs `work` with a socket in the link's namespace and the link's index.
+    pub(super) fn with_link<T>(
+        &mut self,
+        side: Side,
+        name: &IfName,
+        work: impl FnOnce(&mut NetlinkSocket, u32) -> KernelResult<T>,
+    ) -> Result<KernelResult<T>> {
+        let index = self.index(side, name)?;
+        let netlink = self.netlink(side)?;
+        Ok(index.and_then(|index| work(netlink, index)))
     }
 
     pub(super) fn netlink(&mut self, side: Side) -> Result<&mut NetlinkSocket> {

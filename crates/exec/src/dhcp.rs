@@ -51,14 +51,11 @@ impl Executor<'_> {
             DhcpStep::SetAddress(address) => {
                 let (dev, ip) = (&address.dev, address.ip);
                 let (valid, preferred) = (address.valid, address.preferred);
-                let index = self.index(Side::Target, dev)?;
-                let netlink = self.netlink(Side::Target)?;
-                index
-                    .and_then(|index| {
-                        addr::add_for(netlink, index, ip, valid, preferred, address.kept)
-                    })
-                    .or_failed(|| format!("cannot give `{dev}` the address {ip}"))
-                    .map(|()| true)
+                self.with_link(Side::Target, dev, |netlink, index| {
+                    addr::add_for(netlink, index, ip, valid, preferred, address.kept)
+                })?
+                .or_failed(|| format!("cannot give `{dev}` the address {ip}"))
+                .map(|()| true)
             }
         }
     }

@@ -15,49 +15,63 @@ use netpipe_sys::verbatim::{self, VerbatimAddress};
 use netpipe_sys::{announce, firewall, link};
 
 impl Executor<'_> {
+    /// Adding an address or route that exists, or deleting one that is missing, is no change, so
+    /// undo leaves it.
     pub(super) fn lan(&mut self, step: &LanStep) -> Result<bool> {
-        match step {
-            LanStep::AddAddress { .. }
-            | LanStep::DelAddress { .. }
-            | LanStep::AddRoute { .. }
-            | LanStep::DelRoute { .. } => self.moved(step),
-            LanStep::RenewAddress { dev, address } => self
-                .index(Side::Host, dev)?
-                .and_then(|index| verbatim::replace_address(self.host, index, address))
-                .map(|()| true)
-                .map_err(|error| explain(step, error)),
-            LanStep::SetMac { name, mac, .. } => link::set_mac(self.host, name, *mac)
-                .map(|()| true)
-                .map_err(|error| explain(step, error)),
-            LanStep::SetAdmin { name, up } => {
-                let done = match up {
-                    true => link::set_up(self.host, name),
-                    false => link::set_down(self.host, name),
-                };
-                done.map(|()| true).map_err(|error| explain(step, error))
+        let done = match step {
+            LanStep::AddAddress { dev, address } => {
+                self.with_link(Side::Host, dev, |host, index| {
+                    added(verbatim::add_address(host, index, address))
+                })?
             }
+            LanStep::DelAddress { dev, address } => {
+                absent_is_done(self.with_link(Side::Host, dev, |host, index| {
+                    delete_address(host, index, address)
+                })?)
+            }
+            LanStep::AddRoute { dev, route } => {
+                self.with_link(Side::Host, dev, |host, index| {
+                    added(verbatim::add_route_first(host, index, route))
+                })?
+            }
+            LanStep::DelRoute { dev, route } => {
+                absent_is_done(self.with_link(Side::Host, dev, |host, index| {
+                    verbatim::delete_route(host, index, route)
+                })?)
+            }
+            LanStep::RenewAddress { dev, address } => {
+                self.with_link(Side::Host, dev, |host, index| {
+                    verbatim::replace_address(host, index, address).map(|()| true)
+                })?
+            }
+            LanStep::SetMac { name, mac, .. } => {
+                link::set_mac(self.host, name, *mac).map(|()| true)
+            }
+            LanStep::SetAdmin { name, up: true } => link::set_up(self.host, name).map(|()| true),
+            LanStep::SetAdmin { name, up: false } => link::set_down(self.host, name).map(|()| true),
             LanStep::LimitMtu { bridge, mtu, .. } => {
-                self.change_mtu(step, bridge, |now| now > *mtu, *mtu)
+                self.change_mtu(bridge, |now| now > *mtu, *mtu)
             }
             LanStep::RestoreMtu {
                 bridge,
                 limited,
                 before,
-            } => self.change_mtu(step, bridge, |now| now == *limited, *before),
+            } => self.change_mtu(bridge, |now| now == *limited, *before),
             LanStep::Confirm {
                 dev,
                 mac,
                 questions,
                 seconds,
-            } => self.confirm(dev, *mac, questions, *seconds),
+            } => return self.confirm(dev, *mac, questions, *seconds),
             LanStep::Announce {
                 dev,
                 mac,
                 addresses,
-            } => self.announce_on_host(dev, *mac, addresses).map(|()| true),
-            LanStep::AddRules(rules) => add_rules(rules).map(|()| true),
-            LanStep::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
-        }
+            } => return self.announce_on_host(dev, *mac, addresses).map(|()| true),
+            LanStep::AddRules(rules) => return add_rules(rules).map(|()| true),
+            LanStep::DelRules(rules) => return firewall::remove_all(rules).map(|()| true),
+        };
+        done.map_err(|error| explain(step, error))
     }
 
     fn announce_on_host(&mut self, dev: &IfName, mac: Mac, addresses: &[IpAddr]) -> Result<()> {
@@ -68,54 +82,20 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Adds or deletes an address or route. If it existed already, this step did not add it, and if
-    /// it was missing, this step did not delete it: undo leaves it.
-    fn moved(&mut self, step: &LanStep) -> Result<bool> {
-        let (LanStep::AddAddress { dev, .. }
-        | LanStep::DelAddress { dev, .. }
-        | LanStep::AddRoute { dev, .. }
-        | LanStep::DelRoute { dev, .. }) = step
-        else {
-            return Ok(false);
-        };
-        let index = self.index(Side::Host, dev)?;
-        let host = &mut *self.host;
-        let outcome = match step {
-            LanStep::AddAddress { address, .. } => {
-                index.and_then(|index| added(verbatim::add_address(host, index, address)))
-            }
-            LanStep::DelAddress { address, .. } => {
-                absent_is_done(index.and_then(|index| delete_address(host, index, address)))
-            }
-            LanStep::AddRoute { route, .. } => {
-                index.and_then(|index| added(verbatim::add_route_first(host, index, route)))
-            }
-            LanStep::DelRoute { route, .. } => {
-                absent_is_done(index.and_then(|index| verbatim::delete_route(host, index, route)))
-            }
-            _ => Ok(false),
-        };
-        outcome.map_err(|error| explain(step, error))
-    }
-
     /// Sets the MTU of a bridge if `needed` says so of what it has now: the kernel adapts the MTU
     /// of a bridge to its ports unless the MTU was set (`br_mtu_auto_adjust` in
     /// net/bridge/br_if.c), and does not tell which those are.
     fn change_mtu(
         &mut self,
-        step: &LanStep,
         bridge: &IfName,
         needed: impl Fn(u32) -> bool,
         mtu: u32,
-    ) -> Result<bool> {
-        let found = link::find(self.host, bridge.as_str());
-        let now = found.map_err(|error| explain(step, error))?;
+    ) -> KernelResult<bool> {
+        let now = link::find(self.host, bridge.as_str())?;
         if !now.is_some_and(|link| needed(link.mtu)) {
             return Ok(false);
         }
-        link::set_mtu(self.host, bridge, mtu)
-            .map(|()| true)
-            .map_err(|error| explain(step, error))
+        link::set_mtu(self.host, bridge, mtu).map(|()| true)
     }
 
     fn confirm(

@@ -22,7 +22,6 @@ pub mod pretend;
 mod recorded_lease;
 mod refusal;
 mod router;
-mod services;
 pub mod shape;
 mod steps;
 mod tunnel;

@@ -3,12 +3,11 @@
 use crate::Executor;
 use crate::refusal::refused;
 use netpipe_base::{Error, Result};
-use netpipe_plan::nic_step::{HostRoute, NewVlan, NicStep};
+use netpipe_plan::nic_step::{HostRoute, NicStep};
 use netpipe_plan::{Side, teardown};
-use netpipe_registry::on_nic::Shim;
-use netpipe_spec::VlanProtocol;
+use netpipe_spec::{IfName, Mac, VlanProtocol};
 use netpipe_sys::neigh;
-use netpipe_sys::netlink::{KernelError, KernelResult};
+use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::new_link::{self, New};
 use netpipe_sys::route::{self, Route};
 
@@ -20,86 +19,75 @@ impl Executor<'_> {
                     teardown::is_unused_vlan(vlan, mark, links, addresses)
                 });
             }
-            NicStep::AddVlan(vlan) => self.add_vlan(vlan)?.map(|()| true),
-            NicStep::AddShim { shim } => self.add_shim(shim)?.map(|()| true),
+            NicStep::AddVlan(vlan) => {
+                self.with_link(Side::Host, &vlan.parent, |host, parent| {
+                    let link = on_host(&vlan.name, None, &vlan.mark);
+                    new_link::add_vlan(host, &link, parent, vlan.id, vlan.protocol)
+                })?
+            }
+            NicStep::AddShim { shim } => {
+                self.with_link(Side::Host, &shim.parent, |host, parent| {
+                    let link = on_host(&shim.name, shim.mac, &shim.mark);
+                    new_link::add_on_nic(host, &link, parent, shim.mode, &[])
+                })?
+            }
             NicStep::Mark { side, name, mark } | NicStep::Unmark { side, name, mark } => {
                 let on = matches!(step, NicStep::Mark { .. });
-                new_link::set_marked(self.netlink(*side)?, name, mark, on).map(|()| true)
+                new_link::set_marked(self.netlink(*side)?, name, mark, on)
             }
             NicStep::SetManner { name, wanted, .. } => {
                 let netlink = self.netlink(Side::Target)?;
-                new_link::set_mode(netlink, name, wanted.mode, &wanted.sources).map(|()| true)
+                new_link::set_mode(netlink, name, wanted.mode, &wanted.sources)
             }
-            NicStep::AddHostRoute(route) => self.add_host_route(route)?.map(|()| true),
-            NicStep::DelHostRoute(route) => self.del_host_route(route)?,
-            NicStep::AddProxy { dev, ip } => self
-                .index(Side::Host, dev)?
-                .and_then(|index| neigh::add_proxy(self.host, index, *ip).map(|()| true)),
+            NicStep::AddHostRoute(route) => {
+                self.with_link(Side::Host, &route.dev, |host, index| {
+                    add_host_route(host, index, route)
+                })?
+            }
+            NicStep::DelHostRoute(route) => {
+                let deleted = match self.index(Side::Host, &route.dev)? {
+                    // The route and its neighbour entry went with the link.
+                    Err(error) if error.is_absent() => Ok(false),
+                    index => index.and_then(|index| del_host_route(self.host, index, route)),
+                };
+                return deleted.map_err(|error| explain(step, error));
+            }
+            NicStep::AddProxy { dev, ip } => self.with_link(Side::Host, dev, |host, index| {
+                neigh::add_proxy(host, index, *ip)
+            })?,
         };
-        done.map_err(|error| explain(step, error))
+        done.map(|()| true).map_err(|error| explain(step, error))
     }
+}
 
-    fn add_vlan(&mut self, vlan: &NewVlan) -> Result<KernelResult<()>> {
-        let parent = self.index(Side::Host, &vlan.parent)?;
-        let link = New {
-            netns: None,
-            name: &vlan.name,
-            mtu: None,
-            mac: None,
-            birth: Some(&vlan.mark),
-        };
-        let (id, protocol) = (vlan.id, vlan.protocol);
-        Ok(parent.and_then(|parent| new_link::add_vlan(self.host, &link, parent, id, protocol)))
+fn on_host<'a>(name: &'a IfName, mac: Option<Mac>, mark: &'a str) -> New<'a> {
+    New {
+        netns: None,
+        name,
+        mtu: None,
+        mac,
+        birth: Some(mark),
     }
+}
 
-    fn add_shim(&mut self, shim: &Shim) -> Result<KernelResult<()>> {
-        let parent = self.index(Side::Host, &shim.parent)?;
-        let link = New {
-            netns: None,
-            name: &shim.name,
-            mtu: None,
-            mac: shim.mac,
-            birth: Some(&shim.mark),
-        };
-        Ok(
-            parent
-                .and_then(|parent| new_link::add_on_nic(self.host, &link, parent, shim.mode, &[])),
-        )
+/// Adds the route and its neighbour entry, both or neither.
+fn add_host_route(host: &mut NetlinkSocket, index: u32, wanted: &HostRoute) -> KernelResult<()> {
+    if let Some(mac) = wanted.mac {
+        neigh::set(host, index, wanted.ip, mac)?;
     }
+    let added = route::add(host, &host_route(wanted, index));
+    if added.is_err() && wanted.mac.is_some() {
+        let _ = neigh::delete(host, index, wanted.ip);
+    }
+    added
+}
 
-    /// Adds the route and its neighbour entry, both or neither.
-    fn add_host_route(&mut self, wanted: &HostRoute) -> Result<KernelResult<()>> {
-        let index = match self.index(Side::Host, &wanted.dev)? {
-            Ok(index) => index,
-            Err(error) => return Ok(Err(error)),
-        };
-        if let Some(mac) = wanted.mac
-            && let Err(error) = neigh::set(self.host, index, wanted.ip, mac)
-        {
-            return Ok(Err(error));
-        }
-        let added = route::add(self.host, &host_route(wanted, index));
-        if added.is_err() && wanted.mac.is_some() {
-            let _ = neigh::delete(self.host, index, wanted.ip);
-        }
-        Ok(added)
+fn del_host_route(host: &mut NetlinkSocket, index: u32, wanted: &HostRoute) -> KernelResult<bool> {
+    let deleted = route::delete(host, &host_route(wanted, index));
+    if wanted.mac.is_some() {
+        neigh::delete(host, index, wanted.ip)?;
     }
-
-    fn del_host_route(&mut self, wanted: &HostRoute) -> Result<KernelResult<bool>> {
-        let index = match self.index(Side::Host, &wanted.dev)? {
-            Ok(index) => index,
-            // Both went with the link.
-            Err(error) if error.is_absent() => return Ok(Ok(false)),
-            Err(error) => return Ok(Err(error)),
-        };
-        let deleted = route::delete(self.host, &host_route(wanted, index));
-        if wanted.mac.is_some()
-            && let Err(error) = neigh::delete(self.host, index, wanted.ip)
-        {
-            return Ok(Err(error));
-        }
-        Ok(deleted)
-    }
+    deleted
 }
 
 fn host_route(wanted: &HostRoute, link: u32) -> Route {

@@ -4,8 +4,7 @@ use crate::Executor;
 use crate::refusal::{absent_is_done, added, refused};
 use netpipe_base::{Error, Result};
 use netpipe_plan::{PolicyStep, Side};
-use netpipe_spec::IfName;
-use netpipe_sys::netlink::{KernelError, KernelResult};
+use netpipe_sys::netlink::KernelError;
 use netpipe_sys::policy::{self, TableRoute};
 
 impl Executor<'_> {
@@ -13,14 +12,14 @@ impl Executor<'_> {
     pub(super) fn policy(&mut self, step: &PolicyStep) -> Result<bool> {
         let outcome = match step {
             PolicyStep::AddRoute { dev, route } => {
-                let route = self.on_link(dev, route)?;
-                let netlink = self.netlink(Side::Target)?;
-                route.and_then(|route| added(policy::add_route(netlink, &route)))
+                self.with_link(Side::Target, dev, |netlink, link| {
+                    added(policy::add_route(netlink, &on_link(route, link)))
+                })?
             }
             PolicyStep::DelRoute { dev, route } => {
-                let route = self.on_link(dev, route)?;
-                let netlink = self.netlink(Side::Target)?;
-                absent_is_done(route.and_then(|route| policy::delete_route(netlink, &route)))
+                absent_is_done(self.with_link(Side::Target, dev, |netlink, link| {
+                    policy::delete_route(netlink, &on_link(route, link))
+                })?)
             }
             PolicyStep::AddRule(rule) => policy::add_rule(self.netlink(Side::Target)?, *rule),
             PolicyStep::DelRule(rule) => {
@@ -29,15 +28,12 @@ impl Executor<'_> {
         };
         outcome.map_err(|error| explain(step, error))
     }
+}
 
-    /// The route with the index that its interface has now.
-    fn on_link(&mut self, dev: &IfName, route: &TableRoute) -> Result<KernelResult<TableRoute>> {
-        let mut route = route.clone();
-        Ok(self.index(Side::Target, dev)?.map(|link| {
-            route.route.link = link;
-            route
-        }))
-    }
+fn on_link(route: &TableRoute, link: u32) -> TableRoute {
+    let mut route = route.clone();
+    route.route.link = link;
+    route
 }
 
 fn explain(step: &PolicyStep, error: KernelError) -> Error {

@@ -8,10 +8,10 @@ use std::os::fd::AsFd;
 use ipnetwork::IpNetwork;
 
 use crate::apply::add_rules;
-use crate::refusal::{absent_is_done, refused};
-use crate::{Executor, access, exit, overlay, services};
+use crate::refusal::{absent_is_done, added, refused};
+use crate::{Executor, access, exit, overlay};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_plan::router::stale::Stale;
+use netpipe_plan::router::stale::{Stale, StaleFlows};
 use netpipe_plan::router::{Forward, Item, names};
 use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
@@ -129,7 +129,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
             patch
                 .apply()
                 .map_err(|error| no_table(patch.table(), error))?;
-            services::forget_flows(stale)?;
+            forget_flows(stale)?;
         }
         RouterStep::PatchTable(patch, Stale::Holders(stale)) => access::patch(patch, stale)?,
         RouterStep::Exit(step) => return exit::run(netlink, step),
@@ -163,13 +163,21 @@ fn add_port(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> Result<()> {
         }
         made => made,
     };
-    let failed = |error| {
-        refused(
-            format!("cannot create `{port}` and its peer `{name}`"),
-            error,
-        )
-    };
-    made.map(drop).map_err(failed)
+    let what = || format!("cannot create `{port}` and its peer `{name}`");
+    made.map(drop).map_err(|error| refused(what(), error))
+}
+
+/// Deletes the entries of connection tracking that a patch has made stale, in the namespace of this thread. UDP has
+/// no end, so a client would otherwise keep a backend that has left. An unanswered TCP connection stays for two
+/// minutes, and would lead each new connection from its client's port to the dead backend.
+fn forget_flows(stale: &StaleFlows) -> Result<()> {
+    let is_stale = |flow: &Flow| stale.has(flow.transport, flow.destination, flow.answerer);
+    for family in stale.families() {
+        conntrack::forget_udp(family, is_stale)
+            .and_then(|_| conntrack::forget_unanswered(family, is_stale))
+            .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
+    }
+    Ok(())
 }
 
 fn no_table(name: &str, error: KernelError) -> Error {
@@ -195,7 +203,7 @@ fn index_of(port: &IfName) -> u32 {
 
 /// Whether it changed anything.
 fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
-    let done = match item {
+    added(match item {
         Item::Setting { key, value, .. } => match sysctl::set(key, value) {
             Err(error) if error.kind() == ErrorKind::NotFound && Item::is_optional(key) => {
                 return Ok(false);
@@ -234,11 +242,7 @@ fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
                 _ => static_route::replace(netlink, &route),
             }
         }
-    };
-    match done {
-        Err(error) if error.is_exists() => Ok(false),
-        done => done.map(|()| true),
-    }
+    })
 }
 
 fn delete(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {

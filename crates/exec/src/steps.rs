@@ -51,9 +51,20 @@ impl Executor<'_> {
             Step::Rename { name, before } => {
                 link::rename(self.netlink(Side::Target)?, before, name)
             }
-            Step::SetFlag { name, flag, on } => self
-                .index(Side::Host, name)?
-                .and_then(|index| link::set_flag(self.host, index, *flag, *on)),
+            Step::SetFlag { name, flag, on } => {
+                self.with_link(Side::Host, name, |host, index| {
+                    link::set_flag(host, index, *flag, *on)
+                })?
+            }
+            Step::AddAddress { side, dev, ip } => {
+                self.with_link(*side, dev, |netlink, index| addr::add(netlink, index, *ip))?
+            }
+            Step::DelAddress { side, dev, ip } => {
+                let deleted = self.with_link(*side, dev, |netlink, index| {
+                    addr::delete(netlink, index, *ip)
+                })?;
+                return absent_is_done(deleted).map_err(|error| explain(step, error));
+            }
             Step::SetMac { name, mac, .. } => {
                 link::set_mac(self.netlink(Side::Target)?, name, *mac)
             }
@@ -215,25 +226,8 @@ impl Executor<'_> {
         })
     }
 
-    pub(super) fn address(&mut self, step: &Step) -> Result<bool> {
-        let (Step::AddAddress { side, dev, ip } | Step::DelAddress { side, dev, ip }) = step else {
-            return Ok(false);
-        };
-        let index = self.index(*side, dev)?;
-        let netlink = self.netlink(*side)?;
-        let done = match step {
-            Step::AddAddress { .. } => index
-                .and_then(|index| addr::add(netlink, index, *ip))
-                .map(|()| true),
-            _ => absent_is_done(index.and_then(|index| addr::delete(netlink, index, *ip))),
-        };
-        done.map_err(|error| explain(step, error))
-    }
-
     pub(super) fn route(&mut self, DevRoute { dev, route }: &DevRoute, add: bool) -> Result<bool> {
-        let index = self.index(Side::Target, dev)?;
-        let netlink = self.netlink(Side::Target)?;
-        let outcome = index.and_then(|link| {
+        let outcome = self.with_link(Side::Target, dev, |netlink, link| {
             let route = route::Route {
                 link,
                 ..route.clone()
@@ -243,7 +237,7 @@ impl Executor<'_> {
             } else {
                 route::delete(netlink, &route)
             }
-        });
+        })?;
         let outcome = if add {
             outcome
         } else {

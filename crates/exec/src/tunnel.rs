@@ -102,14 +102,13 @@ impl Executor<'_> {
     }
 
     fn tunnel_route(&mut self, name: &IfName, to: IpNetwork, add: bool) -> Result<bool> {
-        let index = self.index(Side::Host, name)?;
-        let done = index.and_then(|index| {
+        let done = self.with_link(Side::Host, name, |host, index| {
             let route = route::Route::new(to, None, index, None);
             match add {
-                true => route::add(self.host, &route).map(|()| true),
-                false => route::delete(self.host, &route),
+                true => route::add(host, &route).map(|()| true),
+                false => route::delete(host, &route),
             }
-        });
+        })?;
         match done {
             Err(error) if !add && error.is_absent() => Ok(false),
             Err(error) if error.is_exists() => Err(Error::conflict(format!(
@@ -121,11 +120,10 @@ impl Executor<'_> {
     }
 
     fn peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
-        let index = self.index(Side::Host, name)?;
-        let done = index.and_then(|index| match add {
-            true => fdb::add(self.host, index, host).map(|()| true),
-            false => fdb::delete(self.host, index, host),
-        });
+        let done = self.with_link(Side::Host, name, |netlink, index| match add {
+            true => fdb::add(netlink, index, host).map(|()| true),
+            false => fdb::delete(netlink, index, host),
+        })?;
         match done {
             Err(error) if !add && error.is_absent() => Ok(false),
             done => done.or_failed(|| {

@@ -19,13 +19,10 @@ impl Executor<'_> {
             } => bridge_vlan::set_protocol(self.host, bridge, *protocol).map(|()| true),
             VlanStep::SetPortVlans {
                 port, own, wanted, ..
-            } => match self.index(Side::Host, port)? {
-                Ok(index) => {
-                    let is_bridge = *own;
-                    set_port_vlans(self.host, VlanHolder { index, is_bridge }, wanted)
-                }
-                Err(error) => Err(error),
-            },
+            } => self.with_link(Side::Host, port, |host, index| {
+                let is_bridge = *own;
+                set_port_vlans(host, VlanHolder { index, is_bridge }, wanted)
+            })?,
         };
         done.map_err(|error| explain(step, error))
     }
