@@ -174,11 +174,8 @@ pub fn steps(wanted: &Wanted<'_>, inside: &Inside) -> Result<Vec<Step>> {
     steps.extend(on_link.into_iter().map(add));
     for default in wanted.defaults {
         let route = default.route(wanted.metric)?;
-        steps.extend(
-            replaced(&route, wanted, inside)?
-                .into_iter()
-                .map(Step::DelRoute),
-        );
+        let rivals = replaced(&route, wanted, inside)?;
+        steps.extend(rivals.into_iter().map(Step::DelRoute));
         steps.push(Step::AddRoute(DevRoute { dev: dev(), route }));
     }
     steps.extend(beyond.into_iter().map(add));

@@ -26,19 +26,15 @@ impl ExitStep {
             Self::AddRule(rule) => format!("ip {}rule add {rule}", family(rule.address.into())),
             Self::DelRule(rule) => format!("ip {}rule del {rule}", family(rule.address.into())),
             Self::AddRoute(TableRoute { table, route }, link) => {
-                let (family, onlink) = (
-                    family(route.destination),
-                    if route.onlink { " onlink" } else { "" },
-                );
+                let family = family(route.destination);
+                let onlink = if route.onlink { " onlink" } else { "" };
                 format!(
                     "ip {family}route add {route} dev {link} table {table} proto static{onlink}"
                 )
             }
             Self::DelRoute(TableRoute { table, route }) => {
-                format!(
-                    "ip {}route del {route} table {table}",
-                    family(route.destination)
-                )
+                let family = family(route.destination);
+                format!("ip {family}route del {route} table {table}")
             }
             Self::Forget(all) => {
                 format!("# flush the earlier connections of {}", listed(all.keys()))

@@ -153,12 +153,7 @@ impl LeaseChange<'_> {
         let given = |all: &[Lease]| all.iter().find_map(|lease| lease.mtu);
         let wanted = given(self.new).or(given(self.old).map(|_| recorded))?;
         let now = self.inside.link(dev).map_or(recorded, |link| link.mtu);
-        (now != wanted).then(|| Step::SetMtu {
-            side: Side::Target,
-            name: dev.clone(),
-            mtu: wanted,
-            before: now,
-        })
+        (now != wanted).then(|| Step::set_mtu(Side::Target, dev, wanted, now))
     }
 
     fn addresses(&self, at: u64) -> Result<Vec<Step>> {
@@ -306,11 +301,7 @@ fn leave(record: &AttachmentRecord, lease: &Lease, inside: &Inside) -> Result<Ve
         .into_iter()
         .filter(|route| inside.has_route(dev, route));
     let mut steps: Vec<Step> = there.map(|route| del_route(dev, route)).collect();
-    let mut held = inside
-        .link(dev)
-        .into_iter()
-        .flat_map(|link| inside.addresses_of(link.index));
-    if held.any(|held| held.ip == lease.address) {
+    if is_on(record, lease, inside) {
         steps.push(Step::del_address(Side::Target, dev, lease.address));
     }
     Ok(steps)

@@ -148,22 +148,14 @@ impl NicStep {
     }
 }
 
-fn route_commands(
-    HostRoute {
-        dev,
-        ip,
-        source,
-        mac,
-    }: &HostRoute,
-    verb: &str,
-) -> String {
+fn route_commands(route: &HostRoute, verb: &str) -> String {
+    let HostRoute { dev, ip, mac, .. } = route;
     let neighbour = mac.map(|mac| match verb {
         "add" => format!("ip neigh replace {ip} lladdr {mac} dev {dev} nud permanent\n"),
         _ => format!("ip neigh del {ip} dev {dev}\n"),
     });
-    let source = source
-        .filter(|_| verb == "add")
-        .map(|ip| format!(" src {ip}"));
+    let source = route.source.filter(|_| verb == "add");
+    let source = source.map(|ip| format!(" src {ip}"));
     format!(
         "{}ip route {verb} {ip} dev {dev}{} proto static",
         neighbour.unwrap_or_default(),

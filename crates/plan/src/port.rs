@@ -46,7 +46,7 @@ impl Facts {
     }
 
     fn address(&self, link: Option<&Link>, wanted: &VerbatimAddress) -> Option<&VerbatimAddress> {
-        let own = self.addresses_of(link).into_iter();
+        let own = self.addresses_of(link);
         own.into_iter().find(|address| address.is_same(wanted))
     }
 
@@ -101,11 +101,7 @@ pub fn join(
         steps.push(Step::Lan(LanStep::SetAdmin { name, up: true }));
     }
     if !facts.is_port() {
-        steps.push(Step::SetMaster {
-            name: nic.clone(),
-            master: Some(bridge.clone()),
-            before: None,
-        });
+        steps.push(Step::set_master(nic, Some(bridge), None));
     }
     if let Some(moved) = moved {
         steps.extend(take_over(record, moved, facts, confirm));
@@ -288,11 +284,7 @@ pub fn give_back(record: &PortRecord, facts: &Facts, leave: bool) -> Vec<Step> {
         }
     }
     if leave && facts.is_port() {
-        steps.push(Step::SetMaster {
-            name: nic.clone(),
-            master: None,
-            before: Some(bridge.clone()),
-        });
+        steps.push(Step::set_master(nic, None, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
         steps.extend(retreat(record, moved, facts));

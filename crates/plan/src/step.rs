@@ -179,6 +179,24 @@ impl Step {
         Self::SetUp { side, name }
     }
 
+    pub fn set_mtu(side: Side, name: &IfName, mtu: u32, before: u32) -> Self {
+        Self::SetMtu {
+            side,
+            name: name.clone(),
+            mtu,
+            before,
+        }
+    }
+
+    /// Moves a link from the bridge `before` into the bridge `master`.
+    pub fn set_master(name: &IfName, master: Option<&IfName>, before: Option<&IfName>) -> Self {
+        Self::SetMaster {
+            name: name.clone(),
+            master: master.cloned(),
+            before: before.cloned(),
+        }
+    }
+
     /// Marks a link that has no alias.
     pub fn mark(side: Side, name: &IfName, mark: String) -> Self {
         Self::SetAlias {

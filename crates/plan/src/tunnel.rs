@@ -53,12 +53,7 @@ pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
         steps.push(Step::Tunnel(TunnelStep::Mark { name, alias }));
     }
     if let Some(found) = found.filter(|found| found.link.mtu != record.mtu) {
-        steps.push(Step::SetMtu {
-            side: Side::Host,
-            name: name.clone(),
-            mtu: record.mtu,
-            before: found.link.mtu,
-        });
+        steps.push(Step::set_mtu(Side::Host, name, record.mtu, found.link.mtu));
     }
     steps.extend(join_bridge(record, have, found));
     if record.bridge.is_none() && found.is_none() && record.mtu >= LEAST_MTU_OF_IPV6 {
@@ -112,11 +107,7 @@ fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&SeenTunnel>) -
     let now = found.and_then(|found| found.link.master);
     let is_port = now.is_some() && now == bridge.map(|bridge| bridge.index);
     if !is_port {
-        steps.push(Step::SetMaster {
-            name: record.name.clone(),
-            master: Some(name.clone()),
-            before: None,
-        });
+        steps.push(Step::set_master(&record.name, Some(name), None));
     }
     steps.extend(set_vlan(record, have, is_port));
     // After it has joined: a bridge whose MTU nobody has set follows its ports by itself, and

@@ -151,16 +151,18 @@ fn was_faster() -> Error {
     Error::failed("other processes keep changing the same records").hint("try again")
 }
 
+/// Lists an attachment among the users of its link.
+fn user_entry(record: &AttachmentRecord) -> Op {
+    Op::put(keys::user(&record.owner, record.uplink()), Vec::new())
+}
+
 fn replacement(before: &AttachmentRecord, after: &AttachmentRecord) -> Result<(AsRead, Txn)> {
     let key = keys::attachment(&after.owner);
     let read = AsRead::new(key.clone(), before)?;
     let mut ops = vec![Op::put(key, encode(after)?)];
     if before.uplink() != after.uplink() {
         ops.push(Op::delete(keys::user(&before.owner, before.uplink())));
-        ops.push(Op::put(
-            keys::user(&after.owner, after.uplink()),
-            Vec::new(),
-        ));
+        ops.push(user_entry(after));
     }
     if before.peer != after.peer {
         ops.extend(veths::moved(Some(before), after)?);
@@ -182,12 +184,11 @@ pub fn reservation_size(record: &AttachmentRecord) -> usize {
 
 impl<'a> Registry<'a> {
     pub fn new(kv: &'a dyn Kv, host: &'a str) -> Self {
-        let (names, copy) = (None, None);
         Self {
             kv,
             host,
-            names,
-            copy,
+            names: None,
+            copy: None,
         }
     }
 
@@ -212,10 +213,7 @@ impl<'a> Registry<'a> {
             None => compares.push(Compare::missing(key.clone())),
             Some(known) => all.read.push(AsRead::new(key.clone(), known)?),
         }
-        ops.extend([
-            Op::put(key, encode(record)?),
-            Op::put(keys::user(&record.owner, record.uplink()), Vec::new()),
-        ]);
+        ops.extend([Op::put(key, encode(record)?), user_entry(record)]);
         if let Some(known) = known.filter(|known| known.uplink() != record.uplink()) {
             ops.push(Op::delete(keys::user(&known.owner, known.uplink())));
         }

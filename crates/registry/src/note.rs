@@ -49,18 +49,15 @@ impl<'a> Note<'a> {
             "docker-ip-stopped" => (true, false),
             _ => return None,
         };
-        let [id, name, token] = [id, name, token].map(str::to_owned);
-        Some(Self::Docker(
-            host,
-            Holder {
-                uses,
-                fixed,
-                id,
-                name,
-                token,
-                mac,
-            },
-        ))
+        let holder = Holder {
+            uses,
+            fixed,
+            id: id.to_owned(),
+            name: name.to_owned(),
+            token: token.to_owned(),
+            mac,
+        };
+        Some(Self::Docker(host, holder))
     }
 }
 

@@ -90,11 +90,6 @@ fn is_of(host: &str, address: &KeyValue) -> bool {
     held.is_ok_and(|held| held.involves(host))
 }
 
-/// Whether a key is an address that an engine of this host has reserved.
-pub fn is_reserved_by(host: &str, key: &[u8], value: &[u8]) -> bool {
-    is_address(key) && decode(key, value).is_ok_and(|held| is_reservation_of(host, &held))
-}
-
 pub fn is_reservation_of(host: &str, held: &AddressRecord) -> bool {
     held.note
         .as_ref()

@@ -127,12 +127,10 @@ impl Registry<'_> {
         let mut changes: Vec<_> = back.collect::<Result<_>>()?;
         if before.peer.is_some() && crate::veths::key(before) != crate::veths::key(record) {
             let entry = self.peer_entry(before)?;
-            changes.extend(entry.map(|(key, revision)| {
-                (
-                    Compare::mod_revision(key.clone(), revision),
-                    Op::delete(key),
-                )
-            }));
+            if let Some((key, revision)) = entry {
+                let unchanged = Compare::mod_revision(key.clone(), revision);
+                changes.push((unchanged, Op::delete(key)));
+            }
         }
         Ok(changes)
     }

@@ -17,7 +17,7 @@ impl Registry<'_> {
             Op::put(keys::attachment(new), encode(after)?),
             Op::delete(keys::attachment(old)),
             Op::delete(keys::user(old, before.uplink())),
-            Op::put(keys::user(new, after.uplink()), Vec::new()),
+            crate::user_entry(after),
         ]);
         for seen in self.owned(&held(before), old)? {
             txn.compares.push(seen.unchanged());

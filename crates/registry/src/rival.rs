@@ -183,10 +183,7 @@ impl Registry<'_> {
         let key = keys::attachment(&record.owner);
         let mut ops = veths::moved(None, record)?;
         ops.push(Op::put(key.clone(), encode(record)?));
-        ops.push(Op::put(
-            keys::user(&record.owner, record.uplink()),
-            Vec::new(),
-        ));
+        ops.push(crate::user_entry(record));
         let txn = Txn::when([Compare::missing(key)]).then(ops);
         match self.kv.txn(&txn)?.succeeded {
             true => self.claim_addresses(record),

@@ -60,11 +60,7 @@ pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
 /// With the first IPv4 address of a subnet the kernel deletes the others, unless it is told to
 /// promote one (`__inet_del_ifa` in net/ipv4/devinet.c).
 pub fn removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<Step> {
-    let delete = |ip: &IpNetwork| Step::DelAddress {
-        side: Side::Host,
-        dev: name.clone(),
-        ip: *ip,
-    };
+    let delete = |ip: &IpNetwork| Step::del_address(Side::Host, name, *ip);
     let mut steps: Vec<Step> = leaving.iter().map(delete).collect();
     let is_beside = |ip: &IpNetwork| leaving.iter().any(|gone| gone.contains(ip.ip()));
     let is_at_risk = |ip: &IpNetwork| ip.is_ipv4() && !leaving.contains(ip) && is_beside(ip);

@@ -39,11 +39,7 @@ pub fn turn_on(
         let members = members(netlink)?;
         nobody_is_cut_off(link, ports, &members, set)?;
     }
-    steps.push(Step::Vlan(VlanStep::SetFiltering {
-        bridge: name.clone(),
-        on: true,
-        before: false,
-    }));
+    steps.push(Step::Vlan(VlanStep::filter(name)));
     Ok(steps)
 }
 

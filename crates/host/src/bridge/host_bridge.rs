@@ -25,7 +25,7 @@ impl LinuxBridge {
 
 /// A bridge's default MAC.
 pub fn own_mac(ctx: &Context, name: &IfName) -> Mac {
-    Mac::derived(format!("bridge {name} {}", ctx.host).as_bytes())
+    netpipe_plan::kind::bridge::pinned_mac(&ctx.host, name)
 }
 
 /// Whether a crash of `bridge::add` left this bridge unfinished. Repeating the command finishes it.
@@ -84,11 +84,7 @@ pub(crate) fn without_ports(ctx: &Context, name: &IfName) -> Result<Option<Linux
         return Ok(None);
     };
     if !link.is_bridge() {
-        let kind = link.kind.unwrap_or_else(|| "network interface".into());
-        return Err(
-            Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-                .hint("see `netpipe bridge list`"),
-        );
+        return Err(is_not(name, &link, "a bridge").hint("see `netpipe bridge list`"));
     }
     let addresses = addr::get(&mut netlink, link.index).or_failed(cannot)?;
     Ok(Some(LinuxBridge {
@@ -115,4 +111,10 @@ pub fn list(ctx: &Context) -> Result<Vec<LinuxBridge>> {
         }
     });
     Ok(found.collect())
+}
+
+/// The error for a link of another kind than `expected`.
+pub(crate) fn is_not(name: &IfName, link: &Link, expected: &str) -> Error {
+    let kind = link.kind.as_deref().unwrap_or("network interface");
+    Error::conflict(format!("`{name}` is a {kind}, not {expected}"))
 }

@@ -154,13 +154,8 @@ pub fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
     let (side, name) = (Side::Host, &wanted.name);
     let lacks = |ip: &&IpNetwork| !held.iter().any(|held| held.ip == **ip);
     let addresses = wanted.addresses.iter().filter(lacks);
-    let addresses = addresses.map(|ip| Step::AddAddress {
-        side,
-        dev: name.clone(),
-        ip: *ip,
-    });
-    let name = name.clone();
-    let up = (!is_up).then_some(Step::SetUp { side, name });
+    let addresses = addresses.map(|ip| Step::add_address(side, name, *ip));
+    let up = (!is_up).then(|| Step::up(side, name));
     addresses.chain(up).collect()
 }
 
@@ -201,14 +196,8 @@ pub(crate) fn add_steps(
     if let Some(protocol) = wanted.vlans {
         let link = existing.map(|found| &found.link);
         let ports = existing.map_or(&[][..], |found| &found.ports);
-        let on = filtering::turn_on(
-            &mut netlink,
-            &wanted.name,
-            link,
-            ports,
-            Some(protocol),
-            None,
-        );
+        let name = &wanted.name;
+        let on = filtering::turn_on(&mut netlink, name, link, ports, Some(protocol), None);
         steps.extend(on?);
     }
     for port in &wanted.ports {
@@ -263,12 +252,7 @@ fn beginning(
     // and adjusts it to the bridge's ports.
     let mtu = existing.map_or(1500, |found| found.link.mtu);
     if let Some(wanted_mtu) = wanted.mtu.filter(|wanted| *wanted != mtu) {
-        steps.push(Step::SetMtu {
-            side: Side::Host,
-            name: wanted.name.clone(),
-            mtu: wanted_mtu,
-            before: mtu,
-        });
+        steps.push(Step::set_mtu(Side::Host, &wanted.name, wanted_mtu, mtu));
     }
     Ok(steps)
 }
@@ -285,11 +269,7 @@ fn port_step(
     match found.master {
         Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
         Some(_) => Err(taken_port(ctx, port)),
-        None => Ok(Some(Step::SetMaster {
-            name: port.clone(),
-            master: Some(name.clone()),
-            before: None,
-        })),
+        None => Ok(Some(Step::set_master(port, Some(name), None))),
     }
 }
 
@@ -368,12 +348,8 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
         refuse_others_ports(ctx, found)?;
         // Foreign ports are released, not deleted.
         steps.extend(found.ports.iter().filter_map(|port| {
-            let port = port.name.parse().ok()?;
-            Some(Step::SetMaster {
-                name: port,
-                master: None,
-                before: Some(name.clone()),
-            })
+            let port: IfName = port.name.parse().ok()?;
+            Some(Step::set_master(&port, None, Some(name)))
         }));
         steps.push(Step::DelLink {
             side: Side::Host,

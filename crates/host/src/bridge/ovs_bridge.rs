@@ -195,16 +195,10 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     if found.is_some() {
         return Ok(found);
     }
-    let link = links::find(&mut ctx.host_netlink()?, name)?;
-    match link {
+    match links::find(&mut ctx.host_netlink()?, name)? {
         None => Ok(None),
-        Some(link) => {
-            let kind = link.kind.unwrap_or_else(|| "network interface".into());
-            Err(
-                Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
-                    .hint("see `netpipe bridge list`"),
-            )
-        }
+        Some(link) => Err(host_bridge::is_not(name, &link, "an Open vSwitch bridge")
+            .hint("see `netpipe bridge list`")),
     }
 }
 
@@ -249,8 +243,7 @@ pub fn has(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Whether a name refers to an Open vSwitch bridge. If no such link exists, the name decides. The
 /// database is not asked about links of other kinds.
 pub fn is_meant(ctx: &Context, name: &IfName) -> Result<bool> {
-    let link = links::find(&mut ctx.host_netlink()?, name)?;
-    match link {
+    match links::find(&mut ctx.host_netlink()?, name)? {
         Some(_) => has(ctx, name),
         None => Ok(is_ovs_name(name)),
     }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge};
+use netpipe_plan::kind::bridge::is_bridges;
 use netpipe_spec::{MARK, StoreId, shown};
 use netpipe_sys::ovsdb::{Bridge, Port};
 
@@ -92,9 +92,7 @@ impl fmt::Display for PortOwner {
 }
 
 pub fn is_ours(bridge: &Bridge) -> bool {
-    bridge
-        .mark()
-        .is_some_and(|mark| mark == OWN_BRIDGE || is_auto_bridge(mark))
+    bridge.mark().is_some_and(is_bridges)
 }
 
 #[cfg(test)]

@@ -63,10 +63,8 @@ fn noted(
     is_new: bool,
     before: Option<&BridgeRecord>,
 ) -> BridgeRecord {
-    let mut record = match before {
-        Some(before) => before.clone(),
-        None => BridgeRecord::new(&ctx.host, name),
-    };
+    let new = || BridgeRecord::new(&ctx.host, name);
+    let mut record = before.cloned().unwrap_or_else(new);
     if let Some(topology) = ctx.origin.topology().filter(|_| is_new) {
         record.topology = Some(topology.clone());
     }

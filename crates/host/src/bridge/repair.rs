@@ -20,6 +20,7 @@ use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
 /// The missing parts of a bridge.
+#[derive(Default)]
 struct Lack {
     steps: Vec<Step>,
     /// What no step repairs, such as why former ports cannot be added again.
@@ -119,31 +120,27 @@ impl Lack {
 fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
     let name = &record.name;
     let Some(made) = &record.made else {
-        return Ok(Lack {
-            steps: Vec::new(),
-            lost: Vec::new(),
-        });
+        return Ok(Lack::default());
     };
     refuse_made_elsewhere(ctx, &made.boot_id, made.host_cookie)?;
-    let mut wanted = NewBridge {
+    let (ports, mut lost) = ports(ctx, name, made)?;
+    let wanted = NewBridge {
         name: name.clone(),
         addresses: made.addresses.clone(),
         mtu: made.mtu,
         mac: made.mac,
         stp: made.stp,
         vlans: made.vlans,
-        ports: Vec::new(),
+        ports,
         ovs: made.ovs,
         datapath: made.datapath,
         compose: made.compose,
     };
-    let (ports, mut lost) = ports(ctx, name, made)?;
     lost.extend(subnets::unusable(
         &mut ctx.host_netlink()?,
         name,
         &made.addresses,
     )?);
-    wanted.ports = ports;
     let mut steps = match made.ovs {
         true => of_switch(ctx, wanted)?,
         false => of_kernel(ctx, wanted)?,
@@ -203,25 +200,15 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
     // The host's network manager makes the bridge with the host's addresses, if it comes first.
     if found.link.alias.is_none() && has_taken_addresses(ctx, &wanted.name)? {
         found.link.alias = Some(OWN_BRIDGE.into());
-        steps.push(Step::SetAlias {
-            side: Side::Host,
-            name: wanted.name.clone(),
-            alias: OWN_BRIDGE.into(),
-            before: String::new(),
-        });
+        steps.push(Step::mark(Side::Host, &wanted.name, OWN_BRIDGE.into()));
     }
-    let (link, name) = (&found.link, wanted.name.clone());
+    let link = &found.link;
     if std::mem::take(&mut wanted.stp) && !link.stp {
-        let name = name.clone();
+        let name = wanted.name.clone();
         steps.push(Step::SetStp { name, on: true });
     }
     if let Some(mtu) = mtu(ctx, &wanted)?.filter(|mtu| *mtu != link.mtu) {
-        steps.push(Step::SetMtu {
-            side: Side::Host,
-            name,
-            mtu,
-            before: link.mtu,
-        });
+        steps.push(Step::set_mtu(Side::Host, &wanted.name, mtu, link.mtu));
     }
     wanted.mtu = None;
     // Only an unmarked bridge is identified by its MAC.

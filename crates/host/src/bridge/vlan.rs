@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::filtering::{self, members};
 use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::commands;
+use netpipe_context::messages::{commands, while_doing};
 use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, VlanStep};
@@ -36,14 +36,13 @@ pub enum Way {
 
 /// Adds a port to VLANs or removes it from them. Returns whether anything changed.
 pub fn change(ctx: &Context, way: Way, wanted: &Change) -> Result<bool> {
-    let change = || {
+    while_doing(&doing(way, wanted), || {
         let _lock = ctx.lock_bridge(&wanted.bridge)?;
         let mut netlink = ctx.host_netlink()?;
         let steps = steps(ctx, &mut netlink, way, wanted)?;
         run_or_undo(ctx, &mut netlink, &steps)?;
         Ok(!steps.is_empty())
-    };
-    change().map_err(|error: Error| error.while_doing(&doing(way, wanted)))
+    })
 }
 
 /// The steps [`change`] would run, as commands. Nothing is changed.

@@ -15,7 +15,7 @@ use crate::lent::Lent;
 use crate::lifecycle::{self, Resource, install};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_context::messages::{commands, planned};
+use netpipe_context::messages::{commands, planned, while_doing};
 use netpipe_context::undo::run_or_undo;
 use netpipe_exec::{Executor, Leftover};
 use netpipe_plan::{LanStep, Step};
@@ -206,15 +206,14 @@ fn unmake(ctx: &Context, record: &DirectRouteRecord, facts: &Facts) -> Result<Ve
 /// # Errors
 /// A step failed. Repeating the command continues the removal.
 pub fn del(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
-    let del = || {
+    while_doing(&format!("cannot remove the route to {subnet}"), || {
         let _lock = ctx.lock_routes()?;
         let Some(record) = of(ctx, subnet)? else {
             return Ok(false);
         };
         ctx.interrupt.check()?;
         lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
-    };
-    del().map_err(|error: Error| error.while_doing(&format!("cannot remove the route to {subnet}")))
+    })
 }
 
 pub fn preview_del(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {

@@ -86,14 +86,12 @@ fn announce(
 ) {
     let list = list.filter(|list| list.domains().next().is_some() && !pretend::is_on());
     if let Some((tenant, list)) = tenant.cloned().zip(list.cloned()) {
-        agent::ask_dns(
-            &ctx.state_dir,
-            &DnsRequest::Prepare {
-                tenant,
-                clients,
-                list,
-            },
-        );
+        let request = DnsRequest::Prepare {
+            tenant,
+            clients,
+            list,
+        };
+        agent::ask_dns(&ctx.state_dir, &request);
     }
 }
 

@@ -71,11 +71,8 @@ fn held_by(ctx: &Context, link: &IfName) -> Vec<IpNetwork> {
         let bridge = links::find(&mut netlink, link).ok()?;
         let bridge = bridge.filter(Link::is_bridge)?.index;
         let held = links::addresses(&mut netlink).ok()?.into_iter();
-        Some(
-            held.filter(|held| held.link == bridge)
-                .map(|held| held.ip)
-                .collect(),
-        )
+        let own = held.filter(|held| held.link == bridge);
+        Some(own.map(|held| held.ip).collect())
     };
     read().unwrap_or_default()
 }
@@ -194,12 +191,8 @@ pub fn asks_itself() -> Vec<u8> {
     let mut packet = Packet::new_query(0x6e70);
     let name = Name::new_unchecked(ITSELF);
     let kind = QTYPE::TYPE(TYPE::A);
-    packet.questions.push(simple_dns::Question::new(
-        name,
-        kind,
-        CLASS::IN.into(),
-        false,
-    ));
+    let question = simple_dns::Question::new(name, kind, CLASS::IN.into(), false);
+    packet.questions.push(question);
     packet.build_bytes_vec().unwrap_or_default()
 }
 

@@ -119,11 +119,11 @@ pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     let devices = places.devices();
     let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
     let Some(text) = read(&devices)? else {
-        let mut own = [&note, &ctx.state_dir.join(COPY)];
-        return own
-            .iter_mut()
-            .filter(|_| is_noted)
-            .try_for_each(|path| remove(path));
+        if is_noted {
+            remove(&note)?;
+            remove(&ctx.state_dir.join(COPY))?;
+        }
+        return Ok(());
     };
     if !is_noted && !places.is_host && note.exists() {
         return Ok(());

@@ -317,11 +317,8 @@ fn leaves_records(ctx: &Context, before: &HostOptions) -> bool {
     let has_any =
         |ctx: &Context| Ok::<_, Error>(!ctx.registry()?.attachments()?.records.is_empty());
     let former = || {
-        has_any(
-            &before
-                .checked()?
-                .context(Purpose::Report, ctx.interrupt.clone())?,
-        )
+        let settings = before.checked()?;
+        has_any(&settings.context(Purpose::Report, ctx.interrupt.clone())?)
     };
     has_any(ctx).is_ok_and(|has| !has) && former().unwrap_or(false)
 }

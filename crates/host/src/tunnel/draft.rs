@@ -4,7 +4,7 @@ use ipnetwork::IpNetwork;
 
 use super::{holder, port_mtu};
 use crate::address::of_link::{self, Stage};
-use crate::bridge::host_bridge::is_ours;
+use crate::bridge::host_bridge::{self, is_ours};
 use crate::bridge::{filtering, refuse_different};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, links};
@@ -17,7 +17,7 @@ use netpipe_spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec
 use netpipe_sys::firewall::{self, Subnet};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{forwarding, module, sysctl, tunnel};
+use netpipe_sys::{forwarding, module, tunnel};
 
 /// The minimum MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
 const LEAST_MTU: u32 = 68;
@@ -75,7 +75,7 @@ pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Re
     warnings.extend(not_let_through(spec));
     let have = Have {
         bridge,
-        accept_ra: sysctl::get("net/ipv6/conf/default/accept_ra"),
+        accept_ra: host_bridge::accept_ra(),
         ..Have::default()
     };
     let record = record(ctx, spec, encap, mtu, have.bridge.as_ref())?;
@@ -148,13 +148,8 @@ fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Optio
     };
     match links::find(netlink, name)? {
         Some(link) if link.is_bridge() => Ok(Some(link)),
-        Some(link) => {
-            let kind = link.kind.unwrap_or_else(|| "network interface".into());
-            Err(
-                Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-                    .hint("specify a bridge, or a new name that starts with `br` to create one"),
-            )
-        }
+        Some(link) => Err(host_bridge::is_not(name, &link, "a bridge")
+            .hint("specify a bridge, or a new name that starts with `br` to create one")),
         None if name.as_str().starts_with("br") => Ok(None),
         None => Err(
             Error::not_found(format!("there is no bridge `{name}` on this host"))

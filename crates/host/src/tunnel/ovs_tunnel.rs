@@ -115,11 +115,10 @@ fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     if found.mark() != Some(&auto) || link.up {
         return Ok(Vec::new());
     }
-    let name = bridge.name.clone();
+    let name = &bridge.name;
     let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
-    let mut steps: Vec<_> = ignore_ra(&name, accept_ra.as_deref()).into_iter().collect();
-    let side = Side::Host;
-    steps.push(Step::SetUp { side, name });
+    let mut steps: Vec<_> = ignore_ra(name, accept_ra.as_deref()).into_iter().collect();
+    steps.push(Step::up(Side::Host, name));
     Ok(steps)
 }
 
@@ -184,17 +183,15 @@ fn port(spec: &TunnelSpec, bridge: &IfName) -> NewPort {
         ),
     ];
     let set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
+    let kind = match spec.kind {
+        TunnelKind::Vxlan => "vxlan",
+        TunnelKind::Geneve => "geneve",
+        TunnelKind::Gre | TunnelKind::Gretap | TunnelKind::Ip6gretap => "gre",
+    };
     NewPort {
         bridge: bridge.clone(),
         name: spec.name.clone(),
-        kind: Some(
-            match spec.kind {
-                TunnelKind::Vxlan => "vxlan",
-                TunnelKind::Geneve => "geneve",
-                TunnelKind::Gre | TunnelKind::Gretap | TunnelKind::Ip6gretap => "gre",
-            }
-            .into(),
-        ),
+        kind: Some(kind.into()),
         options: options.into_iter().filter_map(set).collect(),
         vlan: spec.vlan.map(PortVlan::Access),
         mark: OWN_TUNNEL.into(),

@@ -87,23 +87,17 @@ fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
 }
 
 fn set(ctx: &Context, site: &mut Site<'_>, record: &AttachmentRecord) -> Result<()> {
-    let step = |side, name: &IfName, before, mtu| Step::SetMtu {
-        side,
-        name: name.clone(),
-        mtu,
-        before,
-    };
     let mut steps = Vec::new();
     let dev = &record.owner.ifname;
     // Lower the sending end first.
     let inner = site.inside.link(dev).map(|link| link.mtu);
     if let Some(before) = inner.filter(|before| *before > record.mtu) {
-        steps.push(step(Side::Target, dev, before, record.mtu));
+        steps.push(Step::set_mtu(Side::Target, dev, record.mtu, before));
     }
     if let Some(name) = &record.host_ifname {
         let outer = links::find(&mut site.host, name)?.map(|link| link.mtu);
         if let Some(before) = outer.filter(|before| *before > record.mtu) {
-            steps.push(step(Side::Host, name, before, record.mtu));
+            steps.push(Step::set_mtu(Side::Host, name, record.mtu, before));
         }
     }
     let mut executor = site.executor(ctx);

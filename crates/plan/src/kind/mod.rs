@@ -37,12 +37,12 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
     match wanted.attach_point {
         AttachPoint::Bridge(bridge) => bridge::steps(wanted, bridge),
         AttachPoint::Ovs(bridge) => ovs::steps(wanted, bridge),
-        AttachPoint::Nothing => Ok(dummy(wanted)),
+        AttachPoint::Nothing => Ok(dummy(wanted.record)),
         AttachPoint::OnNic(nic) => nic::steps(wanted, nic),
         AttachPoint::Router(router) => routed::steps(wanted, router),
         AttachPoint::Veth => veth::steps(wanted),
         AttachPoint::Nic(Phys, _) => phys::steps(wanted),
-        AttachPoint::Nic(Ipoib, _) => Ok(ipoib(wanted)),
+        AttachPoint::Nic(Ipoib, _) => Ok(ipoib(wanted.record)),
         AttachPoint::Nic(kind, _) => Err(Error::usage(format!(
             "`{kind}` is not a kind of link on a network interface"
         ))),
@@ -79,8 +79,7 @@ fn mark(record: &AttachmentRecord) -> Step {
 }
 
 /// The steps that create a dummy link in the target, for addresses that need no network.
-fn dummy(wanted: &Wanted<'_>) -> Vec<Step> {
-    let record = wanted.record;
+fn dummy(record: &AttachmentRecord) -> Vec<Step> {
     let link = NewLink {
         ifname: record.owner.ifname.clone(),
         mac: Some(record.mac),
@@ -102,10 +101,7 @@ pub fn ipoib_child(record: &AttachmentRecord) -> IpoibChild {
 }
 
 /// The steps that create a child of an InfiniBand NIC in the target.
-fn ipoib(wanted: &Wanted<'_>) -> Vec<Step> {
-    let record = wanted.record;
-    vec![
-        Step::Ipoib(IpoibStep::Add(ipoib_child(record))),
-        mark(record),
-    ]
+fn ipoib(record: &AttachmentRecord) -> Vec<Step> {
+    let add = IpoibStep::Add(ipoib_child(record));
+    vec![Step::Ipoib(add), mark(record)]
 }

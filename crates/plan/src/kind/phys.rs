@@ -42,12 +42,7 @@ pub fn steps(wanted: &Wanted<'_>) -> Result<Vec<Step>> {
         });
     }
     if mtu != record.mtu {
-        steps.push(Step::SetMtu {
-            side: Side::Target,
-            name: name.clone(),
-            mtu: record.mtu,
-            before: mtu,
-        });
+        steps.push(Step::set_mtu(Side::Target, name, record.mtu, mtu));
     }
     Ok(steps)
 }

@@ -221,10 +221,8 @@ pub fn uplink_ends(number: u16, ipv6: bool) -> [IpNetwork; 2] {
     [0, 1].map(|end| {
         let nth = 2 * u32::from(number) + end;
         if ipv6 {
-            prefixed(
-                Ipv6Addr::from_bits(V6.to_bits() + u128::from(nth)).into(),
-                127,
-            )
+            let ip = Ipv6Addr::from_bits(V6.to_bits() + u128::from(nth));
+            prefixed(ip.into(), 127)
         } else {
             prefixed(Ipv4Addr::from_bits(V4.to_bits() + nth).into(), 31)
         }

@@ -137,11 +137,8 @@ fn known_bridge<'a>(request: &Request, facts: &'a Facts) -> Result<&'a Link> {
     if bridge.is_bridge() {
         return Ok(bridge);
     }
-    let kind = bridge.kind.as_deref().unwrap_or("network interface");
-    Err(
-        Error::conflict(format!("`{name}` is a {kind}, not a bridge"))
-            .hint("the bridge comes first, then the interface"),
-    )
+    Err(host_bridge::is_not(name, bridge, "a bridge")
+        .hint("the bridge comes first, then the interface"))
 }
 
 fn known_nic<'a>(request: &Request, facts: &'a Facts) -> Result<&'a Link> {

@@ -379,11 +379,7 @@ fn unrecorded(
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
             .hint("see `netpipe list`, and detach it: netpipe detach"));
     }
-    Ok(vec![Step::SetMaster {
-        name: nic.clone(),
-        master: None,
-        before: Some(bridge.clone()),
-    }])
+    Ok(vec![Step::set_master(nic, None, Some(bridge))])
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Port>> {
