@@ -91,37 +91,28 @@ fn host_address(text: &str) -> Result<IpNetwork> {
 /// # Errors
 /// A usage error that names the reason.
 pub fn check_host_address(address: IpNetwork) -> Result<()> {
-    let ip = address.ip();
-    let refuse = |why: &str, hint: String| {
-        Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).hint(hint))
-    };
-    let unicast = || "pick a unicast address".to_owned();
-    if ip.is_unspecified() {
-        let hint = "use `none` for a link without one";
-        return refuse("it is the unspecified address", hint.into());
-    }
-    if ip.is_multicast() {
-        return refuse("it is a multicast address", unicast());
-    }
-    if ip.is_loopback() {
-        return refuse("it is a loopback address", unicast());
-    }
-    if matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0) {
-        return refuse("it is reserved", unicast());
-    }
-    // A /31 (RFC 3021), /127 (RFC 6164) or host prefix has no address to spare.
-    if address.prefix() >= longest_prefix(ip) - 1 {
-        return Ok(());
-    }
+    const UNICAST: &str = "pick a unicast address";
     let (network, length) = (address.network(), address.prefix());
-    let pick = || format!("pick a host address inside {network}/{length}");
-    if ip == network {
-        return refuse("it is the subnet's own address", pick());
-    }
-    if ip.is_ipv4() && ip == address.broadcast() {
-        return refuse("it is the subnet's broadcast address", pick());
-    }
-    Ok(())
+    let inside = || format!("pick a host address inside {network}/{length}");
+    let (why, hint): (&str, String) = match address.ip() {
+        ip if ip.is_unspecified() => (
+            "it is the unspecified address",
+            "use `none` for a link without one".into(),
+        ),
+        ip if ip.is_multicast() => ("it is a multicast address", UNICAST.into()),
+        ip if ip.is_loopback() => ("it is a loopback address", UNICAST.into()),
+        IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0 => {
+            ("it is reserved", UNICAST.into())
+        }
+        // A /31 (RFC 3021), /127 (RFC 6164) or host prefix has no address to spare.
+        ip if length >= longest_prefix(ip) - 1 => return Ok(()),
+        ip if ip == network => ("it is the subnet's own address", inside()),
+        ip if ip.is_ipv4() && ip == address.broadcast() => {
+            ("it is the subnet's broadcast address", inside())
+        }
+        _ => return Ok(()),
+    };
+    Err(Error::usage(format!("`{address}` cannot be a host's address: {why}")).hint(hint))
 }
 
 /// Refuses a gateway that `address` could not reach on its own link.

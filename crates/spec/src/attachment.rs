@@ -154,6 +154,10 @@ impl Attachment {
         self.addresses.contains(&AddressSpec::Auto)
     }
 
+    fn times(&self, kind: AddressSpec) -> usize {
+        self.addresses.iter().filter(|one| **one == kind).count()
+    }
+
     /// Checks that the parts agree with each other, and adds the routes that gateways need.
     ///
     /// # Errors
@@ -176,7 +180,9 @@ impl Attachment {
                 .hint("pass --vlan or --trunk as well"));
         }
         self.check_dhcp()?;
-        self.check_sysctls()?;
+        if let Some(key) = repeated(self.sysctls.iter().map(|setting| &setting.key)) {
+            return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
+        }
         self.check_nic()?;
         self.check_peer()?;
         Publish::check_all(&self.publish)?;
@@ -279,7 +285,6 @@ impl Attachment {
 
     /// Checks what servers and routers are asked for.
     fn check_dhcp(&self) -> Result<()> {
-        let wants = |kind| self.addresses.contains(&kind);
         if !self.dhcp().is_plain() && !self.wants_lease() {
             return Err(Error::usage(
                 "the --dhcp options need the address `dhcp`, `dhcp6` or `slaac`",
@@ -287,8 +292,7 @@ impl Attachment {
             .hint("specify `dhcp` as ADDRESS"));
         }
         for kind in [AddressSpec::Dhcp, AddressSpec::Dhcp6, AddressSpec::Slaac] {
-            let times = self.addresses.iter().filter(|one| **one == kind).count();
-            if times > 1 {
+            if self.times(kind) > 1 {
                 return Err(Error::usage(format!("`{kind}` is given twice")));
             }
         }
@@ -296,19 +300,12 @@ impl Attachment {
             setting.key.ends_with("/accept_ra") || setting.key.ends_with("/autoconf")
         };
         match self.sysctls.iter().find(follows) {
-            Some(setting) if wants(AddressSpec::Slaac) => Err(Error::usage(format!(
+            Some(setting) if self.times(AddressSpec::Slaac) > 0 => Err(Error::usage(format!(
                 "`slaac` sets `{}` itself",
                 setting.key
             ))
             .hint("leave one of them out")),
             _ => Ok(()),
-        }
-    }
-
-    fn check_sysctls(&self) -> Result<()> {
-        match repeated(self.sysctls.iter().map(|setting| &setting.key)) {
-            Some(key) => Err(Error::usage(format!("the sysctl `{key}` is given twice"))),
-            None => Ok(()),
         }
     }
 
@@ -339,11 +336,7 @@ impl Attachment {
         if let Some(ip) = repeated(self.static_addresses().map(|address| address.ip.ip())) {
             return Err(Error::usage(format!("address `{ip}` is given twice")));
         }
-        let autos = self
-            .addresses
-            .iter()
-            .filter(|one| **one == AddressSpec::Auto);
-        if autos.count() > 1 {
+        if self.times(AddressSpec::Auto) > 1 {
             return Err(Error::usage("`auto` is given twice")
                 .hint("one `auto` assigns an address from each of the network's subnets"));
         }

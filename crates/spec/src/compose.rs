@@ -154,14 +154,13 @@ impl Segment {
             return Err(Error::usage("option `vlan` needs a bridge")
                 .hint("specify the option `bridge` as well"));
         }
-        self.network = match self.network.take() {
-            Some((name, spec)) if spec.subnets.is_empty() => {
+        if let Some((name, spec)) = self.network.take() {
+            if spec.subnets.is_empty() {
                 return Err(Error::usage(format!("network `{name}` has no subnet"))
                     .hint("specify the option `subnet`, such as 10.1.0.0/24"));
             }
-            Some((name, spec)) => Some((name, spec.validated()?)),
-            None => None,
-        };
+            self.network = Some((name, spec.validated()?));
+        }
         self.tunnel = self.tunnel.take().map(TunnelSpec::validated).transpose()?;
         self.check_addresses()?;
         self.asked.sort();
@@ -185,11 +184,7 @@ impl Segment {
                 .hint("specify the options `network` and `subnet` as well")),
             };
         };
-        self.check_in(name, spec)
-    }
-
-    /// Checks that the network has each address, and that nothing is asked for twice.
-    fn check_in(&self, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+        // The network must contain each address, and nothing may be asked for twice.
         let (mut ips, mut labels) = (BTreeSet::new(), BTreeSet::new());
         for one in &self.addresses {
             let fits = |ip: &IpAddr| spec.subnets.iter().any(|subnet| subnet.contains(*ip));

@@ -170,13 +170,10 @@ macro_rules! name {
     };
 }
 
-/// An enum whose variants are written as words, with what they are called, and what to write.
+/// An enum whose variants are written as words. With only its name, it needs its own `FromStr`; otherwise it takes what
+/// such a word is called, and a hint.
 macro_rules! words {
-    (
-        $(#[$doc:meta])*
-        $name:ident, $what:expr, $hint:expr,
-        { $($(#[$of:meta])* $variant:ident = $word:literal,)+ }
-    ) => {
+    ($(#[$doc:meta])* $name:ident { $($(#[$of:meta])* $variant:ident = $word:literal,)+ }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum $name {
@@ -194,6 +191,17 @@ macro_rules! words {
             }
         }
 
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.word())
+            }
+        }
+
+        $crate::grammar::serde_as_text!($name);
+    };
+    ($(#[$doc:meta])* $name:ident, $what:expr, $hint:expr, $variants:tt) => {
+        words! { $(#[$doc])* $name $variants }
+
         impl std::str::FromStr for $name {
             type Err = netpipe_base::Error;
 
@@ -202,14 +210,6 @@ macro_rules! words {
                 found.ok_or_else(|| $crate::grammar::refused(text, $what, $hint))
             }
         }
-
-        impl std::fmt::Display for $name {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(self.word())
-            }
-        }
-
-        $crate::grammar::serde_as_text!($name);
     };
 }
 

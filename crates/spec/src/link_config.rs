@@ -203,7 +203,10 @@ impl LinkConfig {
     pub fn ipoib(&self) -> Ipoib {
         Ipoib {
             pkey: self.pkey,
-            mode: self.mode.and_then(LinkMode::of_ipoib),
+            mode: match self.mode {
+                Some(LinkMode::Ipoib(mode)) => Some(mode),
+                _ => None,
+            },
         }
     }
 

@@ -165,14 +165,6 @@ impl LinkMode {
             Self::Ipoib(_) => None,
         }
     }
-
-    /// That of a child of an InfiniBand NIC, if it is one.
-    pub fn of_ipoib(self) -> Option<IpoibMode> {
-        match self {
-            Self::Ipoib(mode) => Some(mode),
-            Self::Nic(_) => None,
-        }
-    }
 }
 
 impl FromStr for LinkMode {

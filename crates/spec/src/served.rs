@@ -135,11 +135,8 @@ impl NetworkSpec {
 
     pub(super) fn check_served(&self) -> Result<()> {
         let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
-        let (tenant, bridge, vlan) = (
-            self.tenant.is_some(),
-            self.bridge.is_some(),
-            self.vlan.is_some(),
-        );
+        let tenant = self.tenant.is_some();
+        let (bridge, vlan) = (self.bridge.is_some(), self.vlan.is_some());
         if tenant && self.nat {
             return refuse(
                 "--nat is for a network without a tenant",

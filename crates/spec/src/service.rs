@@ -81,8 +81,7 @@ pub struct Announced {
 
 impl Announced {
     pub fn is_name(text: &str) -> bool {
-        let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        (1..=253).contains(&text.len()) && text.chars().all(fits)
+        is_name(text, 253, "._-", "._-")
     }
 }
 

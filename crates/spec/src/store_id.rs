@@ -22,8 +22,7 @@ impl StoreId {
     /// One that no other store has, but for one chance in four thousand million.
     pub fn random() -> Self {
         // Its keys are the kernel's random bytes (std::hash::RandomState).
-        let [.., a, b, c, d] = RandomState::new().hash_one(()).to_be_bytes();
-        Self(u32::from_be_bytes([a, b, c, d]))
+        Self(RandomState::new().hash_one(()) as u32)
     }
 
     /// The store that the mark of an attachment's link names: `netpipe:ID/OWNER`.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::{IfName, refused, serde_as_text};
+use crate::{IfName, is_name, refused, serde_as_text};
 use netpipe_base::{Error, Result};
 
 /// One setting below `net`, as `key=value`; the key is kept in its slash form, for
@@ -32,10 +32,7 @@ impl Sysctl {
         if value.contains('\0') {
             return Err(wrong(text, "the value has a NUL"));
         }
-        Ok(Self {
-            key,
-            value: value.to_owned(),
-        })
+        Ok(Self::new(key, value))
     }
 
     /// Whether it is one of that interface: the kernel takes those away with the link.
@@ -75,14 +72,8 @@ fn split(text: &str) -> Result<(String, &str)> {
         key.replace('.', "/")
     };
     let parts: Vec<_> = key.split('/').collect();
-    let part_is_good = |part: &&str| {
-        !part.is_empty()
-            && *part != "."
-            && *part != ".."
-            && part
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "_-.@".contains(c))
-    };
+    let part_is_good =
+        |part: &&str| is_name(part, 128, "_-.@", "_-.@") && !matches!(*part, "." | "..");
     if parts.len() < 3 || parts[0] != "net" || key.len() > 128 || !parts.iter().all(part_is_good) {
         return Err(wrong(text, "the key is not one below `net`"));
     }
@@ -103,10 +94,7 @@ impl FromStr for Sysctl {
                 "the value is empty, too long, or has control characters",
             ));
         }
-        Ok(Self {
-            key,
-            value: value.to_owned(),
-        })
+        Ok(Self::new(key, value))
     }
 }
 

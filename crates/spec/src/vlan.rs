@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{digits, refused, serde_as_text};
+use crate::{digits, refused, serde_as_text, words};
 use netpipe_base::{Error, Result};
 
 /// The number of a VLAN, 1 to 4094.
@@ -67,14 +67,16 @@ impl fmt::Display for VlanId {
     }
 }
 
-/// How a VLAN's frames are marked (IFLA_BR_VLAN_PROTOCOL, IFLA_VLAN_PROTOCOL).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum VlanProtocol {
-    /// A customer's VLAN, 802.1Q.
-    #[default]
-    Dot1q,
-    /// A provider's VLAN, 802.1ad, which can have VLANs in it.
-    Dot1ad,
+words! {
+    /// How a VLAN's frames are marked (IFLA_BR_VLAN_PROTOCOL, IFLA_VLAN_PROTOCOL), in iproute2's words.
+    #[derive(Default)]
+    VlanProtocol {
+        /// A customer's VLAN, 802.1Q.
+        #[default]
+        Dot1q = "802.1Q",
+        /// A provider's VLAN, 802.1ad, which can have VLANs in it.
+        Dot1ad = "802.1ad",
+    }
 }
 
 impl VlanProtocol {
@@ -88,19 +90,7 @@ impl VlanProtocol {
 
     /// The protocol with that number in the frame.
     pub fn of_ethertype(number: u16) -> Option<Self> {
-        Self::find(|protocol| protocol.ethertype() == number)
-    }
-
-    fn find(is_it: impl FnMut(&Self) -> bool) -> Option<Self> {
-        [Self::Dot1q, Self::Dot1ad].into_iter().find(is_it)
-    }
-
-    /// Its name, as iproute2 writes it.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Dot1q => "802.1Q",
-            Self::Dot1ad => "802.1ad",
-        }
+        Self::ALL.into_iter().find(|one| one.ethertype() == number)
     }
 }
 
@@ -108,19 +98,12 @@ impl FromStr for VlanProtocol {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let found = Self::find(|protocol| protocol.word().eq_ignore_ascii_case(text));
+        let is_meant = |protocol: &Self| protocol.word().eq_ignore_ascii_case(text);
+        let found = Self::ALL.into_iter().find(is_meant);
         let hint = "write 802.1Q, or 802.1ad for VLANs that have VLANs in them";
         found.ok_or_else(|| refused(text, "a VLAN protocol", hint))
     }
 }
-
-impl fmt::Display for VlanProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
-    }
-}
-
-serde_as_text!(VlanProtocol);
 
 /// The VLANs of a trunk port: `10,20-29`, or `10,20-29,native=5`. All but the native one
 /// are tagged; what comes without a tag is in the native one, or refused if there is none.
@@ -148,11 +131,9 @@ impl FromStr for Trunk {
     fn from_str(text: &str) -> Result<Self> {
         const NATIVE: &str = "native=";
         let refuse = |why: &str, hint: &str| refused(text, format_args!("a trunk: {why}"), hint);
-        let (list, native) = match text.rsplit_once(',') {
-            Some((list, last)) => match last.strip_prefix(NATIVE) {
-                Some(id) => (list, Some(id.parse::<VlanId>()?)),
-                None => (text, None),
-            },
+        let (list, last) = text.rsplit_once(',').unwrap_or((text, ""));
+        let (list, native) = match last.strip_prefix(NATIVE) {
+            Some(id) => (list, Some(id.parse::<VlanId>()?)),
             None => (text, None),
         };
         if list.contains(NATIVE) {
@@ -431,13 +412,9 @@ impl FromStr for VlanSet {
         }
         let mut set = Self::default();
         for part in text.split(',') {
-            let (first, last) = match part.split_once('-').filter(|(first, _)| !first.is_empty()) {
-                Some((first, last)) => (first.parse::<VlanId>()?, last.parse::<VlanId>()?),
-                None => {
-                    let id = part.parse::<VlanId>()?;
-                    (id, id)
-                }
-            };
+            let range = part.split_once('-').filter(|(first, _)| !first.is_empty());
+            let (first, last) = range.unwrap_or((part, part));
+            let (first, last): (VlanId, VlanId) = (first.parse()?, last.parse()?);
             if first > last {
                 return Err(refuse(format!("`{first}-{last}` is not ascending")));
             }

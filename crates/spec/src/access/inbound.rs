@@ -77,18 +77,13 @@ impl Entry for InEntry {
         };
         let ports = ports.iter().map(|(word, _)| word.parse());
         let from = clients.iter().map(|(word, own)| Who::read(word, own));
-        let entry = Self {
-            ports: ports.collect::<Result<_>>()?,
-            from: from.collect::<Result<_>>()?,
-        };
-        match entry.from.is_empty() {
-            true => Err(refused(
-                written,
-                "an entry: it specifies no client",
-                CLIENTS,
-            )),
-            false => Ok(entry),
+        let ports = ports.collect::<Result<_>>()?;
+        let from: Vec<Who> = from.collect::<Result<_>>()?;
+        if from.is_empty() {
+            let what = "an entry: it specifies no client";
+            return Err(refused(written, what, CLIENTS));
         }
+        Ok(Self { ports, from })
     }
 
     fn weight(&self) -> usize {

@@ -7,7 +7,6 @@ mod extend;
 mod inbound;
 mod judge;
 mod lists;
-mod names;
 mod outbound;
 mod ports;
 

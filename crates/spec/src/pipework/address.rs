@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::super::ip::is_link_local;
-use super::super::{RouteSpec, StaticAddress, check_host_address, shown};
+use super::super::{RouteSpec, StaticAddress, check_host_address, refused, shown};
 use super::Family;
 use super::dhcp::DhcpWords;
 use netpipe_base::{Error, Result};
@@ -39,13 +39,11 @@ impl Address {
         let mut parts = word.split('@');
         let ip = address(parts.next().unwrap_or_default())?;
         // The script takes what stands between the first two `@`.
-        let gateway = match parts.next().filter(|text| !text.is_empty()) {
-            Some(text) => Some(gateway(text, ip)?),
-            None => None,
-        };
+        let given = parts.next().filter(|text| !text.is_empty());
+        let gateway = given.map(|text| gateway(text, ip)).transpose()?;
         let is_v4 = ip.map(|ip| ip.is_ipv4()).or(gateway.map(|ip| ip.is_ipv4()));
         if let (Some(family), Some(is_v4)) = (family, is_v4)
-            && family.is_v4() != is_v4
+            && (family == Family::V4) != is_v4
         {
             let (is, asked) = match is_v4 {
                 true => ("IPv4", "6"),
@@ -78,13 +76,9 @@ fn address(text: &str) -> Result<Option<IpNetwork>> {
 }
 
 fn gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
-    let gateway: IpAddr = text.parse().map_err(|_| {
-        Error::usage(format!(
-            "`{}` is not an IP address, so not a gateway",
-            shown(text)
-        ))
-        .hint("write it after the address, as in 10.0.0.5/24@10.0.0.1")
-    })?;
+    let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
+    let what = "an IP address, so not a gateway";
+    let gateway: IpAddr = text.parse().map_err(|_| refused(text, what, hint))?;
     check_host_address(IpNetwork::from(gateway))
         .map_err(|error| error.while_doing("bad gateway"))?;
     match address {

@@ -189,7 +189,8 @@ impl Reader<'_> {
                 None => self.leave_out(word),
             }
         }
-        self.wait()
+        self.wait();
+        Ok(())
     }
 
     /// Short options that stand together: the first that takes a value has the rest as it, or
@@ -262,14 +263,13 @@ impl Reader<'_> {
     }
 
     /// So many tries with such a pause are one time to wait.
-    fn wait(&mut self) -> Result<()> {
+    fn wait(&mut self) {
         if self.tries == (None, None) {
-            return Ok(());
+            return;
         }
         let of = |given: Option<u32>| given.unwrap_or(USUAL_TRIES).max(1);
         let seconds = of(self.tries.0).saturating_mul(of(self.tries.1));
         self.words.options.timeout = Some(DhcpTimeout(seconds.min(3600)));
-        Ok(())
     }
 }
 

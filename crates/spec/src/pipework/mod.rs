@@ -10,7 +10,7 @@ pub use address::Address;
 pub use dhcp::DhcpWords;
 pub use plug::{ExistingLink, HostLink, Meaning, Plug};
 
-use crate::{IfName, Target, shown};
+use crate::{IfName, Target, refused, shown};
 use netpipe_base::{Error, Result};
 
 /// The forms of a command line, as the script shows them, for help and hints.
@@ -152,8 +152,7 @@ impl Words {
         };
         word.into_string().map(Some).map_err(|word| {
             let word = word.to_string_lossy();
-            Error::usage(format!("`{}` is not UTF-8", shown(&word)))
-                .hint("names and addresses are written in ASCII")
+            refused(&word, "UTF-8", "names and addresses are written in ASCII")
         })
     }
 
@@ -207,18 +206,12 @@ impl Words {
 
 impl Family {
     fn read(text: &str) -> Result<Self> {
+        let hint = "-a takes 4 or 6, or inet or inet6";
         match text {
             "4" | "inet" => Ok(Self::V4),
             "6" | "inet6" => Ok(Self::V6),
-            _ => Err(
-                Error::usage(format!("`{}` is not a family of addresses", shown(text)))
-                    .hint("-a takes 4 or 6, or inet or inet6"),
-            ),
+            _ => Err(refused(text, "a family of addresses", hint)),
         }
-    }
-
-    fn is_v4(self) -> bool {
-        self == Self::V4
     }
 }
 

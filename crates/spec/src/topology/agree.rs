@@ -101,12 +101,9 @@ impl<'t> Registered<'t> {
         if let Some(name) = &item.request.network {
             return Some(name.to_string());
         }
-        let LinkArg::Link(link) = &item.link else {
+        let (LinkArg::Link(link), None) = (&item.link, item.request.svlan) else {
             return None;
         };
-        if item.request.svlan.is_some() {
-            return None;
-        }
         let vlan = item.request.vlan;
         let own = NetworkName::of_link(&link.name, vlan);
         Some(match self.on.get(&(&link.name, vlan)) {

@@ -137,12 +137,6 @@ impl<'n> Fields<'n> {
         Some(&entry.node)
     }
 
-    /// Where a key is, or else the mapping.
-    pub fn spot_of(&self, key: &str) -> Spot {
-        let found = self.found.iter().find(|(name, _)| *name == key);
-        found.map_or(self.spot, |(_, entry)| entry.node.spot)
-    }
-
     /// The one value of a key by a grammar.
     pub fn parsed<T>(
         &self,
@@ -238,7 +232,8 @@ impl<'n> Fields<'n> {
 
     /// Notes a problem of one of its keys.
     pub fn refuse(&self, key: &str, problems: &mut Problems, error: Error) {
-        problems.add(self.spot_of(key), &self.path_of(key), error);
+        let spot = self.node(key).map_or(self.spot, |node| node.spot);
+        problems.add(spot, &self.path_of(key), error);
     }
 }
 
@@ -294,6 +289,5 @@ pub(super) fn number(text: &str) -> Result<u32> {
 /// A number of seconds to wait, up to `longest`.
 pub(super) fn seconds(text: &str, longest: u32, hint: &str) -> Result<u32> {
     let seconds = crate::seconds(text).filter(|seconds| (1..=longest).contains(seconds));
-    seconds
-        .ok_or_else(|| Error::usage(format!("`{}` is not a time to wait", shown(text))).hint(hint))
+    seconds.ok_or_else(|| refused(text, "a time to wait", hint))
 }

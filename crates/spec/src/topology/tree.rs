@@ -92,40 +92,33 @@ struct Open {
 
 enum Parts {
     List(Vec<Rc<Node>>),
-    Map {
-        entries: Vec<Entry>,
-        keys: HashSet<String>,
-        /// The key whose value comes next, and whether it merges that.
-        key: Option<(Spot, String, bool)>,
-        /// The values of `<<`, merged once all own keys are known.
-        merged: Vec<(Spot, Rc<Node>)>,
-    },
+    Map(OpenMapping),
 }
 
-impl Parts {
-    /// Adds the next node; in a mapping keys and values take turns.
+#[derive(Default)]
+struct OpenMapping {
+    entries: Vec<Entry>,
+    keys: HashSet<String>,
+    /// The key whose value comes next, and whether it merges that.
+    key: Option<(Spot, String, bool)>,
+    /// The values of `<<`, merged once all own keys are known.
+    merged: Vec<(Spot, Rc<Node>)>,
+}
+
+impl OpenMapping {
+    /// Adds the next node; keys and values take turns.
     fn push(&mut self, node: Rc<Node>, problems: &mut Problems) -> Result<(), Stop> {
-        match self {
-            Self::List(list) => list.push(node),
-            Self::Map {
-                entries,
-                keys,
-                key,
-                merged,
-            } => match key.take() {
-                None => *key = Some((node.spot, key_text(&node)?, node.merges)),
-                Some((spot, _, true)) => merged.push((spot, node)),
-                Some((spot, name, _)) if keys.insert(name.clone()) => entries.push(Entry {
-                    spot,
-                    key: name,
-                    node,
-                }),
-                Some((spot, name, _)) => {
-                    let error = Error::usage(format!("`{}` is given twice", shown(&name)))
-                        .hint("leave one of the two out");
-                    problems.add(spot, "", error);
-                }
-            },
+        match self.key.take() {
+            None => self.key = Some((node.spot, key_text(&node)?, node.merges)),
+            Some((spot, _, true)) => self.merged.push((spot, node)),
+            Some((spot, key, _)) if self.keys.insert(key.clone()) => {
+                self.entries.push(Entry { spot, key, node });
+            }
+            Some((spot, key, _)) => {
+                let error = Error::usage(format!("`{}` is given twice", shown(&key)))
+                    .hint("leave one of the two out");
+                problems.add(spot, "", error);
+            }
         }
         Ok(())
     }
@@ -146,19 +139,17 @@ pub(super) fn parse(text: &str, problems: &mut Problems) -> Option<Rc<Node>> {
     };
     // A byte order mark is no part of the document (YAML 1.2.2 section 5.2).
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let mut documents = 0;
+    let mut has_document = false;
     for event in Parser::new_from_str(text) {
         let took = match event {
-            Ok((Event::DocumentStart(_), span)) => {
-                documents += 1;
-                match documents {
-                    1 => Ok(()),
-                    _ => Err((
-                        spot(span.start),
-                        Error::usage("a second document begins here")
-                            .hint("a file holds one topology; give each a file of its own"),
-                    )),
-                }
+            Ok((Event::DocumentStart(_), span)) if has_document => Err((
+                spot(span.start),
+                Error::usage("a second document begins here")
+                    .hint("a file holds one topology; give each a file of its own"),
+            )),
+            Ok((Event::DocumentStart(_), _)) => {
+                has_document = true;
+                Ok(())
             }
             Ok((event, span)) => builder.take(event, span),
             Err(error) => Err((
@@ -217,13 +208,7 @@ impl Builder<'_> {
             }
             Event::MappingStart(anchor, tag) => {
                 check_tag(at, tag.as_deref())?;
-                let parts = Parts::Map {
-                    entries: Vec::new(),
-                    keys: HashSet::new(),
-                    key: None,
-                    merged: Vec::new(),
-                };
-                self.open(at, anchor, parts)
+                self.open(at, anchor, Parts::Map(OpenMapping::default()))
             }
             Event::SequenceEnd | Event::MappingEnd => self.close(),
             Event::Alias(anchor) => self.alias(at, anchor),
@@ -274,7 +259,7 @@ impl Builder<'_> {
     /// Refuses a list or mapping where a key has to be.
     fn refuse_key(&self, at: Spot) -> Result<(), Stop> {
         match self.stack.last().map(|open| &open.parts) {
-            Some(Parts::Map { key: None, .. }) => Err((
+            Some(Parts::Map(OpenMapping { key: None, .. })) => Err((
                 at,
                 Error::usage("a list or mapping cannot be a key")
                     .hint("quote a text that starts with `[` or `{`"),
@@ -289,16 +274,11 @@ impl Builder<'_> {
         };
         let value = match open.parts {
             Parts::List(list) => Value::List(list),
-            Parts::Map {
-                mut entries,
-                mut keys,
-                merged,
-                ..
-            } => {
-                for (at, node) in merged {
-                    merge(&mut entries, &mut keys, at, &node)?;
+            Parts::Map(mut map) => {
+                for (at, node) in map.merged {
+                    merge(&mut map.entries, &mut map.keys, at, &node)?;
                 }
-                Value::Map(entries)
+                Value::Map(map.entries)
             }
         };
         let whole = Whole {
@@ -318,23 +298,21 @@ impl Builder<'_> {
         if anchor != 0 {
             self.anchors.insert(anchor, whole.clone());
         }
-        let Whole {
-            node,
-            nodes,
-            levels,
-        } = whole;
         let depth = self.stack.len();
-        let at = node.spot;
         let Some(open) = self.stack.last_mut() else {
-            self.root = Some(node);
+            self.root = Some(whole.node);
             return Ok(());
         };
-        open.nodes += nodes;
-        open.levels = open.levels.max(levels + 1);
-        if depth + levels > DEEPEST + 1 {
-            return Err(too_deep(at));
+        open.nodes += whole.nodes;
+        open.levels = open.levels.max(whole.levels + 1);
+        if depth + whole.levels > DEEPEST + 1 {
+            return Err(too_deep(whole.node.spot));
         }
-        open.parts.push(node, self.problems)
+        match &mut open.parts {
+            Parts::List(list) => list.push(whole.node),
+            Parts::Map(map) => map.push(whole.node, self.problems)?,
+        }
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde::ser::{Serialize, Serializer};
 
 use crate::listed;
 
@@ -166,13 +166,7 @@ impl Serialize for Part {
         match self {
             Self::Text(text) => out.serialize_str(text),
             Self::List(list) => out.collect_seq(list),
-            Self::Map(entries) => {
-                let mut map = out.serialize_map(Some(entries.len()))?;
-                for (key, part) in entries {
-                    map.serialize_entry(key, part)?;
-                }
-                map.end()
-            }
+            Self::Map(entries) => out.collect_map(entries.iter().map(|(key, part)| (key, part))),
         }
     }
 }
