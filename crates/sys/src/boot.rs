@@ -6,6 +6,7 @@ use std::process::Command;
 use sha2::{Digest as _, Sha256};
 
 use crate::procfile;
+use crate::verbatim::to_hex;
 use netpipe_base::{Context, Result};
 
 /// The kernel's random id of this boot (random(4)): what a record made under another
@@ -45,24 +46,18 @@ pub fn phase() -> Option<Phase> {
 /// it.
 pub fn machine() -> Option<String> {
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
-    let mut id = Vec::new();
     for path in sources {
-        id = match std::fs::read(path) {
+        let id = match std::fs::read(path) {
             // Another source would make another machine of this one than root's.
             Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return None,
             found => found.unwrap_or_default(),
         };
         if !id.trim_ascii().is_empty() {
-            break;
+            let hash = Sha256::digest([b"netpipe ", id.trim_ascii()].concat());
+            return Some(to_hex(&hash[..16]));
         }
     }
-    if id.trim_ascii().is_empty() {
-        return None;
-    }
-    let own = [b"netpipe ", id.trim_ascii()].concat();
-    let hash = Sha256::digest(&own);
-    let half = hash.iter().take(16);
-    Some(half.map(|byte| format!("{byte:02x}")).collect())
+    None
 }
 
 /// The kernel's name for a host without a name (`include/linux/uts.h`, `UTS_NODENAME`).

@@ -48,11 +48,8 @@ pub fn get(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
 /// Turns the telling apart of VLANs on or off, and reads it back, for a kernel without it
 /// takes the wish and does nothing (`br_changelink` in net/bridge/br_netlink.c).
 pub fn set_filtering(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
-    change(
-        netlink,
-        LinkBridge::new(bridge.as_str()).vlan_filtering(on).build(),
-    )?;
-    expect(netlink, bridge, |link| link.vlan_filtering == on)
+    let message = LinkBridge::new(bridge.as_str()).vlan_filtering(on).build();
+    change(netlink, bridge, message, |link| link.vlan_filtering == on)
 }
 
 pub fn set_protocol(
@@ -61,21 +58,18 @@ pub fn set_protocol(
     to: VlanProtocol,
 ) -> KernelResult<()> {
     let builder = LinkBridge::new(bridge.as_str()).vlan_protocol(to.ethertype().into());
-    change(netlink, builder.build())?;
-    expect(netlink, bridge, |link| link.vlan_protocol == to)
+    let is_set = |link: &link::Link| link.vlan_protocol == to;
+    change(netlink, bridge, builder.build(), is_set)
 }
 
-/// Changes a bridge that exists. RTM_SETLINK would not read what only bridges have
-/// (`do_setlink` in net/core/rtnetlink.c).
-fn change(netlink: &mut NetlinkSocket, message: LinkMessage) -> KernelResult<()> {
-    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
-}
-
-fn expect(
+fn change(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
+    message: LinkMessage,
     is: impl Fn(&link::Link) -> bool,
 ) -> KernelResult<()> {
+    // RTM_SETLINK would ignore the attributes that only bridges have (`do_setlink` in net/core/rtnetlink.c).
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)?;
     let errno = match link::find(netlink, bridge.as_str())? {
         Some(link) if is(&link) => return Ok(()),
         Some(_) => libc::EOPNOTSUPP,

@@ -66,14 +66,14 @@ impl From<&DhcpV6Lease> for Given6 {
     }
 }
 
-fn config(asking: &Asking6<'_>) -> DhcpV6Config {
+async fn client(asking: &Asking6<'_>) -> Result<DhcpV6Client> {
     let mode = DhcpV6Mode::NonTemporaryAddresses;
     let mut config = DhcpV6Config::new(asking.dev.as_str(), mode);
     config.set_iface_index(asking.link);
     config.set_link_local_ip(asking.source);
     config.set_duid(duid(asking));
     config.set_iaid(asking.iaid);
-    config
+    DhcpV6Client::init(config, None).await.map_err(failed)
 }
 
 fn duid(asking: &Asking6<'_>) -> DhcpV6Duid {
@@ -122,9 +122,7 @@ pub fn ask(
 }
 
 async fn asked(asking: &Asking6<'_>) -> Result<Given6> {
-    let mut client = DhcpV6Client::init(config(asking), None)
-        .await
-        .map_err(failed)?;
+    let mut client = client(asking).await?;
     loop {
         if let DhcpV6State::Done(lease) = client.run().await.map_err(failed)? {
             return Ok(Given6::from(&*lease));
@@ -134,9 +132,7 @@ async fn asked(asking: &Asking6<'_>) -> Result<Given6> {
 
 pub fn release(asking: &Asking6<'_>, held: &Held6) -> Result<()> {
     runtime()?.block_on(async {
-        let mut client = DhcpV6Client::init(config(asking), None)
-            .await
-            .map_err(failed)?;
+        let mut client = client(asking).await?;
         let lease = lease(asking, held);
         client.release(&lease).await.map_err(failed)
     })
@@ -150,9 +146,7 @@ pub(super) struct Keep6 {
 
 impl Keep6 {
     pub(super) async fn start(asking: &Asking6<'_>, held: Option<&Held6>) -> Result<Self> {
-        let mut client = DhcpV6Client::init(config(asking), None)
-            .await
-            .map_err(failed)?;
+        let mut client = client(asking).await?;
         if let Some(held) = held {
             client.done(lease(asking, held)).map_err(failed)?;
         }

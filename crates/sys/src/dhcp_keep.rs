@@ -7,6 +7,7 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrIn, bind, setsockopt, socket, sockopt,
 };
@@ -54,10 +55,8 @@ impl Keeper {
     ) -> Result<Self> {
         let runtime = runtime()?;
         let (v4, v6) = runtime.block_on(async {
-            let v4 = match v4 {
-                Some((asking, held)) => Some(Keep4::start(asking, held)?),
-                None => None,
-            };
+            let v4 = v4.map(|(asking, held)| Keep4::start(asking, held));
+            let v4 = v4.transpose()?;
             let v6 = match v6 {
                 Some((asking, held)) => Some(Keep6::start(&asking, held.as_ref()).await?),
                 None => None,
@@ -86,8 +85,8 @@ impl Keeper {
                 biased;
                 error = stopped(interrupt) => Err(error),
                 () = any_ready(watched) => Ok(Event::Woken),
-                event = next4(v4) => event,
-                event = next6(v6) => event,
+                Some(event) = OptionFuture::from(v4.as_mut().map(Keep4::next)) => event,
+                Some(event) = OptionFuture::from(v6.as_mut().map(Keep6::next)) => Ok(event),
             }
         })
     }
@@ -106,20 +105,6 @@ async fn any_ready(watched: &[BorrowedFd<'_>]) {
     match each.is_empty() {
         true => pending().await,
         false => drop(futures_util::future::select_all(each).await),
-    }
-}
-
-async fn next4(kept: &mut Option<Keep4>) -> Result<Event> {
-    match kept {
-        Some(kept) => kept.next().await,
-        None => pending().await,
-    }
-}
-
-async fn next6(kept: &mut Option<Keep6>) -> Result<Event> {
-    match kept {
-        Some(kept) => Ok(kept.next().await),
-        None => pending().await,
     }
 }
 

@@ -163,27 +163,17 @@ fn body(frame: &[u8]) -> Option<&[u8]> {
 fn parse(body: &[u8]) -> Option<Message> {
     let options = joined(body)?;
     let four = |at: usize| -> Option<[u8; 4]> { body.get(at..at + 4)?.try_into().ok() };
-    let mut message = Message {
+    let value = |code: u8| options.get(&code).map_or(&[][..], Vec::as_slice);
+    let number = |code| value(code).try_into().ok().map(u32::from_be_bytes);
+    Some(Message {
         is_reply: body[0] == 2,
         xid: u32::from_be_bytes(four(4)?),
-        kind: 0,
+        kind: value(53).first().copied().unwrap_or(0),
         yiaddr: four(16)?.into(),
-        server: None,
-        lease: None,
-        times: (None, None),
-    };
-    for (code, value) in options {
-        let number = || value[..].try_into().ok().map(u32::from_be_bytes);
-        match code {
-            51 => message.lease = number(),
-            53 => message.kind = value.first().copied().unwrap_or(0),
-            54 => message.server = value.first_chunk::<4>().copied().map(Ipv4Addr::from),
-            58 => message.times.0 = number(),
-            59 => message.times.1 = number(),
-            _ => {}
-        }
-    }
-    Some(message)
+        server: value(54).first_chunk::<4>().copied().map(Ipv4Addr::from),
+        lease: number(51),
+        times: (number(58), number(59)),
+    })
 }
 
 /// A filter of the kernel's (linux/filter.h): IPv4, UDP, whole, to port 67 or 68.

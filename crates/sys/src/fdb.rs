@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use libc::{NDA_CACHEINFO, NDA_DST, NDA_LLADDR, NDA_VLAN};
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -16,10 +17,6 @@ use netpipe_spec::{Mac, VlanId};
 
 /// The length of `struct ndmsg` (linux/neighbour.h), which the attributes follow.
 const NDMSG: usize = 12;
-const NDA_DST: u16 = 1;
-const NDA_LLADDR: u16 = 2;
-const NDA_CACHEINFO: u16 = 3;
-const NDA_VLAN: u16 = 5;
 const NDA_MASTER: u16 = 9;
 const EVERYBODY: [u8; 6] = [0; 6];
 /// Where `struct nda_cacheinfo` has the age, in ticks of `USER_HZ` a second.

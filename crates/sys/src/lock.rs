@@ -85,8 +85,7 @@ impl Drop for OwnLock {
 }
 
 pub fn own_path(state_dir: &Path, class: &str, name: &str) -> PathBuf {
-    let digest = Md5::digest(name.as_bytes());
-    let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = crate::verbatim::to_hex(&Md5::digest(name.as_bytes()));
     state_dir.join("locks").join(format!("{class}-{hex}"))
 }
 

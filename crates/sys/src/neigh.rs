@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+    NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::netlink::{KernelResult, NetlinkSocket};
 use netpipe_spec::Mac;
@@ -14,14 +14,8 @@ use netpipe_spec::Mac;
 fn message(link: u32, ip: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.ifindex = link;
-    let (family, address) = match ip {
-        IpAddr::V4(v4) => (AddressFamily::Inet, NeighbourAddress::Inet(v4)),
-        IpAddr::V6(v6) => (AddressFamily::Inet6, NeighbourAddress::Inet6(v6)),
-    };
-    message.header.family = family;
-    message
-        .attributes
-        .push(NeighbourAttribute::Destination(address));
+    message.header.family = ip.into();
+    message.attributes = vec![NeighbourAttribute::Destination(ip.into())];
     message
 }
 

@@ -23,8 +23,7 @@ pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
 }
 
 /// The text of such a file, open already and not read yet.
-pub fn read_open(file: impl Read) -> io::Result<String> {
-    let mut file = file;
+pub fn read_open(mut file: impl Read) -> io::Result<String> {
     let mut text = Vec::new();
     let mut page = [0; PAGE];
     loop {
@@ -75,10 +74,8 @@ struct Kept {
 }
 
 fn find<'d, T>(all: &'d Directories<T>, directory: &Path, name: &str) -> Option<&'d T> {
-    let files = all.get(directory.as_os_str())?.iter();
-    files
-        .into_iter()
-        .find_map(|(known, kept)| (*known == name).then_some(kept))
+    let mut files = all.get(directory.as_os_str())?.iter();
+    files.find_map(|(known, kept)| (*known == name).then_some(kept))
 }
 
 /// How old the text of a file may be that hardly ever changes.

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use libc::{TCA_KIND, TCA_OPTIONS};
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
@@ -20,8 +21,6 @@ const ROOT: u32 = 0xffff_ffff;
 
 /// The length of `struct tcmsg`, which the attributes follow.
 const TCMSG: usize = 20;
-const TCA_KIND: u16 = 1;
-const TCA_OPTIONS: u16 = 2;
 const TCA_NETEM_CORR: u16 = 1;
 const TCA_NETEM_REORDER: u16 = 3;
 const TCA_NETEM_CORRUPT: u16 = 4;

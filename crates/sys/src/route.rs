@@ -229,7 +229,7 @@ fn read_main(answer: RouteNetlinkMessage) -> Option<Route> {
     (table == MAIN).then_some(route)
 }
 
-fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(v4) => Some((*v4).into()),
         RouteAddress::Inet6(v6) => Some((*v6).into()),
@@ -246,18 +246,12 @@ fn of_header(header: &RouteHeader) -> Option<Route> {
         _ => return None,
     };
     Some(Route {
-        destination: IpNetwork::new(everywhere, 0).ok()?,
-        gateway: None,
-        link: 0,
-        metric: 0,
-        source: None,
         protocol: header.protocol.into(),
         scope: header.scope.into(),
         onlink: header.flags.contains(RouteFlags::Onlink),
-        multipath: false,
         tos: header.tos,
         source_prefix: header.source_prefix_length,
-        kept: Vec::new(),
+        ..Route::new(IpNetwork::new(everywhere, 0).ok()?, None, 0, Some(0))
     })
 }
 
@@ -296,10 +290,7 @@ pub(super) fn read(answer: RouteNetlinkMessage) -> Option<(u32, Route)> {
 
 fn header(route: &Route) -> RouteHeader {
     RouteHeader {
-        address_family: match route.destination {
-            IpNetwork::V4(_) => AddressFamily::Inet,
-            IpNetwork::V6(_) => AddressFamily::Inet6,
-        },
+        address_family: route.destination.ip().into(),
         destination_prefix_length: route.destination.prefix(),
         source_prefix_length: route.source_prefix,
         table: RouteHeader::RT_TABLE_MAIN,
@@ -315,24 +306,20 @@ fn header(route: &Route) -> RouteHeader {
 }
 
 pub(super) fn message(route: &Route) -> RouteMessage {
-    let wrap = |ip: IpAddr| match ip {
-        IpAddr::V4(v4) => RouteAddress::Inet(v4),
-        IpAddr::V6(v6) => RouteAddress::Inet6(v6),
-    };
     let mut message = RouteMessage::default();
     message.header = header(route);
     let v4 = route.destination.is_ipv4();
     let attributes = &mut message.attributes;
     if !route.is_default() {
-        attributes.push(RouteAttribute::Destination(wrap(route.destination.ip())));
+        attributes.push(RouteAttribute::Destination(route.destination.ip().into()));
     }
     match route.gateway {
         Some(IpAddr::V6(v6)) if v4 => attributes.push(RouteAttribute::Via(RouteVia::Inet6(v6))),
-        Some(ip) => attributes.push(RouteAttribute::Gateway(wrap(ip))),
+        Some(ip) => attributes.push(RouteAttribute::Gateway(ip.into())),
         None => {}
     }
     if let Some(source) = route.source {
-        attributes.push(RouteAttribute::PrefSource(wrap(source)));
+        attributes.push(RouteAttribute::PrefSource(source.into()));
     }
     if route.metric != 0 {
         attributes.push(RouteAttribute::Priority(route.metric));

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{
     RouteAttribute, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
@@ -105,9 +105,8 @@ pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelR
 
 /// Adds a route, unless its destination has one.
 pub fn add(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
-    let new = RouteNetlinkMessage::NewRoute(message(route));
-    match netlink.change(&new, NLM_F_CREATE | NLM_F_EXCL) {
-        Err(error) if error.errno == libc::EEXIST => Ok(()),
+    match netlink.create(&RouteNetlinkMessage::NewRoute(message(route))) {
+        Err(error) if error.is_exists() => Ok(()),
         done => done,
     }
 }

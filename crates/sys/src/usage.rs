@@ -148,15 +148,13 @@ impl Controllers {
                 memory,
                 disk,
                 ..
-            } => Detail {
-                devices: devices_v1(files, &disk.join(group)),
-                ..detail_v1(
-                    files,
-                    &cpu.join(group),
-                    &shares.join(group),
-                    &memory.join(group),
-                )
-            },
+            } => {
+                let [cpu, shares, memory] = [cpu, shares, memory].map(|root| root.join(group));
+                Detail {
+                    devices: devices_v1(files, &disk.join(group)),
+                    ..detail_v1(files, &cpu, &shares, &memory)
+                }
+            }
             Self::V2(root) => detail_v2(files, &root.join(group)),
         }
     }
@@ -425,7 +423,8 @@ fn device(text: &str) -> Option<(i32, i32)> {
 
 fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
     let mut all: Vec<Device> = Vec::new();
-    let mut add = |name: &'static str, of: fn(&mut Device, &str, u64)| {
+    let bytes = "blkio.throttle.io_service_bytes_recursive";
+    for name in [bytes, "blkio.throttle.io_serviced_recursive"] {
         for line in files.read(group, name).lines() {
             let words: Vec<&str> = line.split(' ').collect();
             let [number, way, value] = words[..] else {
@@ -442,25 +441,15 @@ fn devices_v1(files: &Files, group: &Path) -> Vec<Device> {
                 });
                 all.len() - 1
             });
-            of(&mut all[at], way, value);
+            match (way, name == bytes) {
+                ("Read", true) => all[at].read = value,
+                ("Write", true) => all[at].written = value,
+                ("Read", false) => all[at].reads = value,
+                ("Write", false) => all[at].writes = value,
+                _ => {}
+            }
         }
-    };
-    add(
-        "blkio.throttle.io_service_bytes_recursive",
-        |one, way, value| match way {
-            "Read" => one.read = value,
-            "Write" => one.written = value,
-            _ => {}
-        },
-    );
-    add(
-        "blkio.throttle.io_serviced_recursive",
-        |one, way, value| match way {
-            "Read" => one.reads = value,
-            "Write" => one.writes = value,
-            _ => {}
-        },
-    );
+    }
     all
 }
 

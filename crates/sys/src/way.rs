@@ -2,15 +2,14 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType,
-};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use nix::errno::Errno;
 
 use crate::netlink::{KernelResult, NetlinkSocket};
+use crate::route::ip_of;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Way {
     pub link: u32,
     /// The address it leaves with, if nothing else is asked for.
@@ -27,15 +26,9 @@ pub struct Way {
 /// ENETUNREACH or EHOSTUNREACH if there is none, or another refusal.
 pub fn get(netlink: &mut NetlinkSocket, to: IpAddr, link: Option<u32>) -> KernelResult<Way> {
     let mut message = RouteMessage::default();
-    let (family, length, address) = match to {
-        IpAddr::V4(v4) => (AddressFamily::Inet, 32, RouteAddress::Inet(v4)),
-        IpAddr::V6(v6) => (AddressFamily::Inet6, 128, RouteAddress::Inet6(v6)),
-    };
-    message.header.address_family = family;
-    message.header.destination_prefix_length = length;
-    message
-        .attributes
-        .push(RouteAttribute::Destination(address));
+    message.header.address_family = to.into();
+    message.header.destination_prefix_length = if to.is_ipv4() { 32 } else { 128 };
+    message.attributes = vec![RouteAttribute::Destination(to.into())];
     message.attributes.extend(link.map(RouteAttribute::Oif));
     let answers = netlink.get(&RouteNetlinkMessage::GetRoute(message))?;
     let found = answers.into_iter().find_map(|answer| match answer {
@@ -50,19 +43,14 @@ fn read(message: &RouteMessage) -> Option<Way> {
     let own = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
     let passes = own || [RouteType::Unicast, RouteType::Multicast].contains(&message.header.kind);
     let mut way = Way {
-        link: 0,
-        source: None,
-        gateway: None,
-        mtu: None,
         is_own: own,
+        ..Way::default()
     };
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Oif(index) => way.link = *index,
-            RouteAttribute::PrefSource(RouteAddress::Inet(v4)) => way.source = Some((*v4).into()),
-            RouteAttribute::PrefSource(RouteAddress::Inet6(v6)) => way.source = Some((*v6).into()),
-            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => way.gateway = Some((*v4).into()),
-            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) => way.gateway = Some((*v6).into()),
+            RouteAttribute::PrefSource(address) => way.source = ip_of(address),
+            RouteAttribute::Gateway(address) => way.gateway = ip_of(address),
             RouteAttribute::Metrics(metrics) => {
                 way.mtu = metrics.iter().find_map(|metric| match metric {
                     RouteMetric::Mtu(mtu) if *mtu > 0 => Some(*mtu),

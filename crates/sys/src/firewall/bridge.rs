@@ -15,7 +15,7 @@ const MARK_PREFIX: &str = "netpipe:";
 /// kernel's own rule (`dev_valid_name`, net/core/dev.c), that iptables reads as that one
 /// interface and not as an option, a negation or a wildcard.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct Bridge(String);
 
 impl Bridge {
@@ -66,12 +66,6 @@ impl TryFrom<String> for Bridge {
 
     fn try_from(name: String) -> Result<Self> {
         Self::new(&name)
-    }
-}
-
-impl From<Bridge> for String {
-    fn from(bridge: Bridge) -> Self {
-        bridge.0
     }
 }
 

@@ -8,6 +8,7 @@ use ipnetwork::IpNetwork;
 
 use super::bridge::{Bridge, IFNAMSIZ};
 use super::nat::NatFlow;
+use super::others::verdict_of;
 use super::route::{Direction, Subnet};
 use super::rule::{Family, Subject};
 use super::term::{self, Term};
@@ -146,10 +147,7 @@ impl<'a> Shape<'a> {
             "bitwise" => self.cut(data)?,
             "cmp" => self.compare(data)?,
             "immediate" => {
-                let verdict = data
-                    .inside(NFTA_IMMEDIATE_DATA)?
-                    .inside(NFTA_DATA_VERDICT)?;
-                self.accepts = verdict.be32(NFTA_VERDICT_CODE)? == NF_ACCEPT;
+                self.accepts = verdict_of(data)?.be32(NFTA_VERDICT_CODE)? == NF_ACCEPT;
             }
             // `iptables-restore` of a saved table turns the mark into a match.
             "match" if data.string(NFTA_MATCH_NAME)? == "comment" => {
@@ -176,18 +174,13 @@ impl<'a> Shape<'a> {
 
     /// A mask on what was loaded, that has its set bits first.
     fn cut(&mut self, data: Attributes<'a>) -> Option<()> {
-        let Some(Loaded::Header { offset, length, .. }) = self.loaded else {
+        let Some(Loaded::Header { length, bits, .. }) = &mut self.loaded else {
             return None;
         };
         let value = |kind| data.inside(kind)?.find(NFTA_DATA_VALUE);
         let (found, flipped) = (value(NFTA_BITWISE_MASK)?, value(NFTA_BITWISE_XOR)?);
-        let bits: u32 = found.iter().map(|byte| byte.count_ones()).sum();
-        self.loaded = Some(Loaded::Header {
-            offset,
-            length,
-            bits,
-        });
-        let whole = found == mask(bits as usize, length as usize);
+        *bits = found.iter().map(|byte| byte.count_ones()).sum();
+        let whole = found == mask(*bits as usize, *length as usize);
         (whole && flipped.iter().all(|byte| *byte == 0)).then_some(())
     }
 

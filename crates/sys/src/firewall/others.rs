@@ -102,7 +102,7 @@ impl Foreign {
     }
 }
 
-fn covers(pattern: Option<&str>, name: &str) -> bool {
+pub(super) fn covers(pattern: Option<&str>, name: &str) -> bool {
     pattern.is_none_or(|pattern| match pattern.strip_suffix('+') {
         Some(start) => name.starts_with(start),
         None => name == pattern,
@@ -167,7 +167,7 @@ pub(super) fn read(rule: Attributes<'_>) -> Option<Listed> {
 }
 
 /// The verdict of an expression; none if it only loads a value.
-fn verdict_of(immediate: Attributes<'_>) -> Option<Attributes<'_>> {
+pub(super) fn verdict_of(immediate: Attributes<'_>) -> Option<Attributes<'_>> {
     immediate
         .inside(NFTA_IMMEDIATE_DATA)?
         .inside(NFTA_DATA_VERDICT)

@@ -13,7 +13,7 @@ const MARK_PREFIX: &str = "netpipe:route:";
 
 /// A subnet without host bits that is not everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "IpNetwork", into = "IpNetwork")]
+#[serde(try_from = "IpNetwork")]
 pub struct Subnet(IpNetwork);
 
 impl Subnet {
@@ -44,12 +44,6 @@ impl TryFrom<IpNetwork> for Subnet {
 
     fn try_from(subnet: IpNetwork) -> Result<Self> {
         Self::new(subnet)
-    }
-}
-
-impl From<Subnet> for IpNetwork {
-    fn from(subnet: Subnet) -> Self {
-        subnet.0
     }
 }
 

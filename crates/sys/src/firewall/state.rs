@@ -74,11 +74,9 @@ impl ForwardState {
     /// is noted in [`FamilyState::unread`].
     pub fn read() -> Result<Self> {
         let mut nft = Nft::open()?;
-        let links = NetlinkSocket::open()
-            .or_failed(|| "cannot open a netlink socket".into())
-            .and_then(|mut netlink| {
-                link::list(&mut netlink).or_failed(|| "cannot list the links".into())
-            })?;
+        let mut netlink =
+            NetlinkSocket::open().or_failed(|| "cannot open a netlink socket".into())?;
+        let links = link::list(&mut netlink).or_failed(|| "cannot list the links".into())?;
         let families = Family::ALL
             .into_iter()
             .map(|family| family_state(family, &links, &mut nft));

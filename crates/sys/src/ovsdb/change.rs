@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::client::{Client, Refusal, SWITCH_PATIENCE};
-use super::read::{self, Interface, MARK_KEY};
+use super::read::{self, MARK_KEY};
 use super::{value, vlan};
 use crate::signal::Interrupt;
 use netpipe_base::{Error, Result};
@@ -112,18 +112,11 @@ pub fn add_bridge(client: &mut Client, bridge: &NewBridge) -> Result<()> {
             0 => Error::conflict(format!("there is an Open vSwitch bridge `{name}` already")),
             _ => taken_or_failed(&cannot, refusal),
         })?;
-    let made = await_applied(client, config, name).and_then(|found| {
-        found.map_err(|why| {
-            Error::failed(format!("{cannot}: {why}")).hint(
-                "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
-                 or let the daemon switch: --datapath netdev",
-            )
-        })
-    });
-    made.map_err(|error| {
-        take_back(client, error, |client| {
-            delete_bridge(client, &bridge.name, &bridge.mark, true)
-        })
+    let hint = "see the log of ovs-vswitchd; if its datapath is missing: modprobe openvswitch, \
+                or let the daemon switch: --datapath netdev";
+    await_applied(client, config, name, &cannot, hint).map_err(|error| {
+        let deleted = delete_bridge(client, &bridge.name, &bridge.mark, true);
+        taken_back(error, deleted)
     })
 }
 
@@ -131,27 +124,16 @@ pub fn add_bridge(client: &mut Client, bridge: &NewBridge) -> Result<()> {
 pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
     let (name, bridge) = (port.name.as_str(), port.bridge.as_str());
     let cannot = format!("cannot make `{name}` a port of `{bridge}`");
-    let config = match commit(client, &port.operations())? {
-        Ok(config) => config,
-        Err(Refusal { operation: 0, .. }) => {
-            return Err(
-                Error::failed(format!("{cannot}: the bridge no longer exists"))
-                    .hint("something else deleted it while netpipe worked: repeat the command"),
-            );
-        }
-        Err(Refusal { operation: 1, .. }) => return Err(elsewhere(client, name)),
-        Err(refusal) => return Err(taken_or_failed(&cannot, refusal)),
-    };
-    let made = await_applied(client, config, name).and_then(|found| {
-        found.map_err(|why| {
-            Error::failed(format!("{cannot}: {why}")).hint("see the log of ovs-vswitchd")
-        })
-    });
-    made.map_err(|error| {
-        take_back(client, error, |client| {
-            delete_port(client, &port.name, &port.mark)
-        })
-    })
+    let config =
+        commit(client, &port.operations())?.map_err(|refusal| match refusal.operation {
+            0 => Error::failed(format!("{cannot}: the bridge no longer exists"))
+                .hint("something else deleted it while netpipe worked: repeat the command"),
+            1 => elsewhere(client, name),
+            _ => taken_or_failed(&cannot, refusal),
+        })?;
+    let hint = "see the log of ovs-vswitchd";
+    await_applied(client, config, name, &cannot, hint)
+        .map_err(|error| taken_back(error, delete_port(client, &port.name, &port.mark)))
 }
 
 /// Deletes a port that has this mark; whether it was there. Another port of that name is
@@ -211,12 +193,7 @@ pub fn set_mark(client: &mut Client, name: &IfName, mark: &str) -> Result<()> {
         mutations.push(json!(["external_ids", "insert", marked(mark)]));
     }
     let operations = [
-        wait(
-            "Bridge",
-            &by_name,
-            "name",
-            &json!([{ "name": name.as_str() }]),
-        ),
+        wait("Bridge", &by_name, "name", &json!([{ "name": name }])),
         mutate("Bridge", &by_name, &json!(mutations)),
     ];
     let done = client.transact(&operations)?;
@@ -256,16 +233,11 @@ fn commit(client: &mut Client, operations: &[Value]) -> Result<Result<i64, Refus
 /// Commits a deletion. A deletion in the database is final, so a switch that does not follow causes
 /// only a warning.
 fn removed(client: &mut Client, operations: &[Value], name: &IfName) -> Result<bool> {
-    let config = match commit(client, operations)? {
-        Ok(config) => config,
-        Err(refusal) => {
-            return Err(
-                Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
-                    .because(refusal)
-                    .hint("something else changed it meanwhile: repeat the command"),
-            );
-        }
-    };
+    let config = commit(client, operations)?.map_err(|refusal| {
+        Error::failed(format!("cannot delete `{name}` from Open vSwitch"))
+            .because(refusal)
+            .hint("something else changed it meanwhile: repeat the command")
+    })?;
     if !client.await_config(config, DELETE_PATIENCE)? {
         tracing::info!(%name, "gone from the database, but ovs-vswitchd does not follow");
     }
@@ -273,8 +245,14 @@ fn removed(client: &mut Client, operations: &[Value], name: &IfName) -> Result<b
 }
 
 /// Waits until the switch has done a configuration, and reads back what it says of an
-/// interface: the inner error is why it cannot use it.
-fn await_applied(client: &mut Client, config: i64, name: &str) -> Result<Result<(), String>> {
+/// interface. If the switch cannot use the interface, the error has `cannot`, the reason and `hint`.
+fn await_applied(
+    client: &mut Client,
+    config: i64,
+    name: &str,
+    cannot: &str,
+    hint: &str,
+) -> Result<()> {
     if !client.await_config(config, SWITCH_PATIENCE)? {
         return Err(Error::unreachable(format!(
             "ovs-vswitchd has not taken up `{name}` within {} s",
@@ -282,25 +260,18 @@ fn await_applied(client: &mut Client, config: i64, name: &str) -> Result<Result<
         ))
         .hint("see if ovs-vswitchd runs, and its log"));
     }
-    Ok(match read::interface(client, name)? {
-        Some(Interface {
-            error: Some(text), ..
-        }) => Err(shown(&text)),
-        Some(Interface {
-            ofport: Some(0..), ..
-        }) => Ok(()),
-        Some(_) => Err("ovs-vswitchd cannot use it".into()),
-        None => Err("something else deleted it meanwhile".into()),
-    })
+    let why = match read::interface(client, name)?.map(|found| (found.error, found.ofport)) {
+        Some((Some(text), _)) => shown(&text),
+        Some((None, Some(0..))) => return Ok(()),
+        Some(_) => "ovs-vswitchd cannot use it".into(),
+        None => "something else deleted it meanwhile".into(),
+    };
+    Err(Error::failed(format!("{cannot}: {why}")).hint(hint))
 }
 
-/// Takes back what the switch could not do, with the first error as the message.
-fn take_back(
-    client: &mut Client,
-    error: Error,
-    delete: impl FnOnce(&mut Client) -> Result<bool>,
-) -> Error {
-    match delete(client) {
+/// The error of a change that was then undone, with a hint if the deletion failed too.
+fn taken_back(error: Error, deleted: Result<bool>) -> Error {
+    match deleted {
         Ok(_) => error,
         Err(why) => error.hint(format!("it is still in the database: {why}")),
     }

@@ -5,9 +5,12 @@ use std::fmt;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
+use libc::{
+    IFA_ADDRESS, IFA_CACHEINFO, IFA_F_NODAD, IFA_F_NOPREFIXROUTE, IFA_FLAGS, IFA_LABEL, IFA_LOCAL,
+};
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
 use super::{Kept, VerbatimRoute, handed_on, to_hex};
@@ -17,11 +20,6 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 /// The length of `struct ifaddrmsg`.
 const IFADDRMSG: usize = 8;
 
-const IFA_ADDRESS: u16 = 1;
-const IFA_LOCAL: u16 = 2;
-const IFA_LABEL: u16 = 3;
-const IFA_CACHEINFO: u16 = 6;
-const IFA_FLAGS: u16 = 8;
 /// The metric of the route to its subnet.
 const IFA_RT_PRIORITY: u16 = 9;
 /// IFA_BROADCAST, IFA_RT_PRIORITY and IFA_PROTO.
@@ -29,8 +27,6 @@ const KEPT: [u16; 3] = [4, IFA_RT_PRIORITY, 11];
 
 /// For an IPv6 address; for an IPv4 one the same bit is IFA_F_SECONDARY.
 const IFA_F_TEMPORARY: u32 = 0x01;
-const IFA_F_NODAD: u32 = 0x02;
-const IFA_F_NOPREFIXROUTE: u32 = 0x200;
 /// The flags that an address is given, and not those that say how it is: for IPv4
 /// IFA_F_NOPREFIXROUTE and IFA_F_MCAUTOJOIN, for IPv6 IFA_F_NODAD, IFA_F_OPTIMISTIC,
 /// IFA_F_HOMEADDRESS and IFA_F_MANAGETEMPADDR too.
@@ -192,20 +188,15 @@ pub(super) fn read(body: &[u8]) -> Option<(u32, VerbatimAddress)> {
 }
 
 pub(super) fn message(link: u32, address: &VerbatimAddress) -> AddressMessage {
-    let v4 = address.ip.is_ipv4();
     let mut message = AddressMessage::default();
-    message.header.family = if v4 {
-        AddressFamily::Inet
-    } else {
-        AddressFamily::Inet6
-    };
+    message.header.family = address.ip.ip().into();
     message.header.prefix_len = address.ip.prefix();
     message.header.scope = address.scope.into();
     message.header.index = link;
     let own = address.ip.ip();
     // Detection of duplicates would take the address out of use for a second or two, and
     // the one who has it is this host itself (RFC 4862 section 5.4).
-    let flags = match v4 {
+    let flags = match own.is_ipv4() {
         true => address.flags & GIVEN_V4,
         false => address.flags & GIVEN_V6 | IFA_F_NODAD,
     };

@@ -5,9 +5,13 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
+use libc::{
+    RT_TABLE_COMPAT, RTA_CACHEINFO, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF,
+    RTA_PREFSRC, RTA_PRIORITY, RTA_TABLE, RTN_UNICAST, RTPROT_KERNEL, RTPROT_STATIC,
+};
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use serde::{Deserialize, Serialize};
 
 use super::{Kept, from_hex, handed_on, to_hex};
@@ -16,15 +20,6 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 
 const RTMSG: usize = 12;
 
-const RTA_DST: u16 = 1;
-const RTA_OIF: u16 = 4;
-const RTA_GATEWAY: u16 = 5;
-const RTA_PRIORITY: u16 = 6;
-const RTA_PREFSRC: u16 = 7;
-const RTA_METRICS: u16 = 8;
-const RTA_MULTIPATH: u16 = 9;
-const RTA_CACHEINFO: u16 = 12;
-const RTA_TABLE: u16 = 15;
 const RTA_EXPIRES: u16 = 23;
 const RTA_NH_ID: u16 = 30;
 /// RTA_SRC, RTA_METRICS, RTA_FLOW, RTA_VIA, RTA_PREF, RTA_ENCAP_TYPE, RTA_ENCAP and
@@ -32,11 +27,8 @@ const RTA_NH_ID: u16 = 30;
 const KEPT: [u16; 8] = [2, RTA_METRICS, 11, 18, 20, 21, 22, 26];
 
 const RTNH_F_ONLINK: u32 = 4;
-const RT_TABLE_COMPAT: u8 = 252;
 pub const MAIN: u32 = 254;
 const LOCAL: u32 = 255;
-const RTPROT_KERNEL: u8 = 2;
-const RTN_UNICAST: u8 = 1;
 /// The kernel's clock ticks as it tells them to programs (`USER_HZ`).
 const TICKS: u32 = 100;
 
@@ -74,7 +66,6 @@ pub struct VerbatimRoute {
 
 impl VerbatimRoute {
     pub fn new(destination: IpNetwork, gateway: IpAddr, metric: Option<u32>) -> Self {
-        const RTPROT_STATIC: u8 = 4;
         Self {
             destination,
             gateway: Some(gateway),
@@ -240,10 +231,6 @@ fn header(body: &[u8]) -> Option<VerbatimRoute> {
         _ => return None,
     };
     Some(VerbatimRoute {
-        destination: IpNetwork::new(any, 0).ok()?,
-        gateway: None,
-        source: None,
-        metric: 0,
         table: byte(4)?.into(),
         protocol: byte(5)?,
         scope: byte(6)?,
@@ -251,9 +238,7 @@ fn header(body: &[u8]) -> Option<VerbatimRoute> {
         tos: byte(3)?,
         source_prefix: byte(2)?,
         onlink: number(body.get(8..RTMSG)?)? & RTNH_F_ONLINK != 0,
-        expires: None,
-        kept: Vec::new(),
-        shared: false,
+        ..VerbatimRoute::connected(IpNetwork::new(any, 0).ok()?, 0)
     })
 }
 
@@ -333,10 +318,7 @@ fn hops(mut rest: &[u8]) -> Vec<Hop> {
 pub(super) fn message(link: u32, route: &VerbatimRoute) -> RouteMessage {
     let mut message = RouteMessage::default();
     let header = &mut message.header;
-    header.address_family = match route.destination {
-        IpNetwork::V4(_) => AddressFamily::Inet,
-        IpNetwork::V6(_) => AddressFamily::Inet6,
-    };
+    header.address_family = route.destination.ip().into();
     header.destination_prefix_length = route.destination.prefix();
     header.source_prefix_length = route.source_prefix;
     header.tos = route.tos;

@@ -66,24 +66,11 @@ pub struct Flow {
 impl Flow {
     /// Traffic between two ports of a bridge.
     pub fn bridged(bridge: &str, source: IpAddr, destination: IpAddr) -> Self {
-        let name = Some(bridge.to_owned());
         Self {
             what: format!("traffic between the ports of `{bridge}`"),
-            hook: Hook::Forward,
-            input: bridge.to_owned(),
-            output: bridge.to_owned(),
-            source,
-            destination,
-            service: Service::Any,
-            scope: Scope {
-                input: name.clone(),
-                output: name,
-                ..Scope::default()
-            },
             is_bridged: true,
             gets_rule: true,
-            is_translated: false,
-            has_any_source: false,
+            ..Self::routed(bridge, source, bridge, destination)
         }
     }
 
@@ -92,14 +79,29 @@ impl Flow {
         Self {
             what,
             hook: Hook::Input,
-            input: link.to_owned(),
-            output: String::new(),
-            source: from,
-            destination: to,
             service,
             scope: Scope {
                 input: Some(link.to_owned()),
                 destination: Some(to.into()),
+                ..Scope::default()
+            },
+            ..Self::routed(link, from, "", to)
+        }
+    }
+
+    /// Traffic that the host routes from one interface to another.
+    pub fn routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
+        Self {
+            what: format!("traffic that is routed from `{input}` to `{output}`"),
+            hook: Hook::Forward,
+            input: input.to_owned(),
+            output: output.to_owned(),
+            source,
+            destination,
+            service: Service::Any,
+            scope: Scope {
+                input: Some(input.to_owned()),
+                output: Some(output.to_owned()),
                 ..Scope::default()
             },
             is_bridged: false,
@@ -109,31 +111,9 @@ impl Flow {
         }
     }
 
-    /// Traffic that the host routes from one interface to another.
-    pub fn routed(input: &str, source: IpAddr, output: &str, destination: IpAddr) -> Self {
-        Self {
-            what: format!("traffic that is routed from `{input}` to `{output}`"),
-            output: output.to_owned(),
-            scope: Scope {
-                input: Some(input.to_owned()),
-                output: Some(output.to_owned()),
-                ..Scope::default()
-            },
-            is_bridged: false,
-            gets_rule: false,
-            ..Self::bridged(input, source, destination)
-        }
-    }
-
     /// The answers to this flow's pings.
     #[must_use]
     pub fn answers(&self) -> Self {
-        let Scope {
-            input,
-            output,
-            source,
-            destination,
-        } = self.scope.clone();
         Self {
             what: format!("the answers to {}", self.what),
             hook: match self.hook {
@@ -147,10 +127,10 @@ impl Flow {
             destination: self.source,
             service: Service::Pong,
             scope: Scope {
-                input: output,
-                output: input,
-                source: destination,
-                destination: source,
+                input: self.scope.output.clone(),
+                output: self.scope.input.clone(),
+                source: self.scope.destination,
+                destination: self.scope.source,
             },
             ..*self
         }
@@ -165,10 +145,7 @@ impl Flow {
     }
 
     pub(super) fn family(&self) -> Family {
-        match self.source {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        }
+        Family::of(self.source)
     }
 
     /// The sample's IP protocol, with its name.
@@ -202,12 +179,12 @@ impl Flow {
 
     /// The ICMP type of an echo request or reply.
     pub(super) fn echo(&self) -> u8 {
-        let (v4, v6) = if self.service == Service::Pong {
-            (0, 129)
-        } else {
-            (8, 128)
-        };
-        if self.source.is_ipv4() { v4 } else { v6 }
+        match (self.service, self.family()) {
+            (Service::Pong, Family::V4) => 0,
+            (Service::Pong, Family::V6) => 129,
+            (_, Family::V4) => 8,
+            (_, Family::V6) => 128,
+        }
     }
 
     /// The kind of the destination: `RTN_*` of linux/rtnetlink.h, and its name in iptables.

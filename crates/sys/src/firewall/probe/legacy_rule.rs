@@ -3,7 +3,9 @@
 use ipnetwork::IpNetwork;
 
 use super::flow::Flow;
-use super::walk::{Met, Verdict};
+use super::walk::Met;
+use crate::firewall::Verdict;
+use crate::firewall::others::covers;
 
 /// `rule` is the line behind the chain. None if it has no verdict for the packet.
 pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
@@ -17,7 +19,7 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
         let verdict = match (option, value.unwrap_or_default()) {
             ("-m" | "--comment", _) => continue,
             ("-j", "ACCEPT" | "NFQUEUE") => Verdict::Accept,
-            ("-j", "DROP" | "REJECT") => Verdict::Stop,
+            ("-j", "DROP" | "REJECT") => Verdict::Drop,
             ("-j", "RETURN") => Verdict::Return,
             // A target such as LOG is like a chain without rules.
             ("-j", chain) => Verdict::Jump(chain.to_owned()),
@@ -33,10 +35,7 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
 
 /// None if it cannot be decided.
 fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
-    let is_link = |name: &str| match value.strip_suffix('+') {
-        Some(start) => name.starts_with(start),
-        None => name == value,
-    };
+    let is_link = |name: &str| covers(Some(value), name);
     let has = |word: &str| value.split(',').any(|one| one == word);
     let has_port = |port: u16| {
         let is_within = |range: &str| {

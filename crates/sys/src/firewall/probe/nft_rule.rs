@@ -6,8 +6,9 @@
 use std::cmp::Ordering;
 
 use super::flow::{Flow, Service};
-use super::walk::{Met, Verdict};
+use super::walk::Met;
 use super::xt_match;
+use crate::firewall::Verdict;
 use crate::firewall::term::IPS_DST_NAT;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{Attributes, octets};
@@ -31,13 +32,9 @@ pub(super) type Sets<'a> = &'a mut dyn FnMut(&str, &[Option<u8>]) -> Element;
 
 /// None for `continue`.
 pub(super) fn verdict(data: Attributes<'_>) -> Option<Verdict> {
-    let verdict = data.inside(NFTA_DATA_VERDICT)?;
-    let chain = || verdict.string(NFTA_VERDICT_CHAIN).map(str::to_owned);
-    match verdict.be32(NFTA_VERDICT_CODE)?.cast_signed() {
-        libc::NF_DROP => Some(Verdict::Stop),
-        libc::NFT_JUMP => chain().map(Verdict::Jump),
-        libc::NFT_GOTO => chain().map(Verdict::Goto),
-        libc::NFT_RETURN => Some(Verdict::Return),
+    let code = data.inside(NFTA_DATA_VERDICT)?.be32(NFTA_VERDICT_CODE)?;
+    match code.cast_signed() {
+        libc::NF_DROP | libc::NFT_JUMP | libc::NFT_GOTO | libc::NFT_RETURN => Verdict::read(data),
         libc::NFT_CONTINUE | libc::NFT_BREAK => None,
         _ => Some(Verdict::Accept),
     }
@@ -79,8 +76,8 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
                 registers.load(data.be32(3), None);
             }
             "immediate" if data.be32(1) == Some(0) => ends = verdict(data.inside(2)?),
-            "reject" => ends = Some(Verdict::Stop),
-            "target" if data.string(1) == Some("REJECT") => ends = Some(Verdict::Stop),
+            "reject" => ends = Some(Verdict::Drop),
+            "target" if data.string(1) == Some("REJECT") => ends = Some(Verdict::Drop),
             // A program decides.
             "queue" => ends = Some(Verdict::Accept),
             "target" if data.string(1) == Some("NFQUEUE") => ends = Some(Verdict::Accept),

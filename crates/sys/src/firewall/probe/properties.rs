@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use super::flow::{Flow, Service};
 use super::legacy_rule;
 use super::nft_rule::{self, Element};
-use super::walk::{Met, Verdict};
+use super::walk::Met;
 use crate::firewall::others::{self, Listed};
 use crate::firewall::uapi::*;
-use crate::firewall::{Bridge, Direction, Family, NatFlow, Subject, Subnet, counted, expr, legacy};
+use crate::firewall::{
+    Bridge, Direction, Family, NatFlow, Subject, Subnet, Verdict, counted, expr, legacy,
+};
 use crate::netlink::attribute::{Attributes, Writer, octets};
 use netpipe_fuzz::Draw;
 

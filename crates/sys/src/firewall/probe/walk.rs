@@ -5,16 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::firewall::Verdict;
 use netpipe_base::Result;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
-    Accept,
-    Stop,
-    Return,
-    Jump(String),
-    Goto(String),
-}
 
 /// A rule with a verdict that the packet may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +93,7 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
             for rule in (self.rules)(&chain)? {
                 let is_last = rule.is_certain && !matches!(rule.verdict, Verdict::Jump(_));
                 match rule.verdict {
-                    Verdict::Stop => found.push(chain.clone()),
+                    Verdict::Drop => found.push(chain.clone()),
                     Verdict::Jump(other) | Verdict::Goto(other) => due.push(other),
                     Verdict::Accept | Verdict::Return => {}
                 }
@@ -130,10 +122,10 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
             match &rule.verdict {
                 Verdict::Accept => fate.may_pass = true,
                 Verdict::Return => fate.may_return = true,
-                Verdict::Stop if rule.has_condition => {
+                Verdict::Drop if rule.has_condition => {
                     fate.stop = Some((chain.to_owned(), Cause::Rule));
                 }
-                Verdict::Stop => fate.stop = Some((chain.to_owned(), Cause::LastRule)),
+                Verdict::Drop => fate.stop = Some((chain.to_owned(), Cause::LastRule)),
                 Verdict::Jump(other) | Verdict::Goto(other) => {
                     let inner = self.follow(other, depth + 1)?;
                     fate.may_pass |= inner.may_pass;
@@ -153,7 +145,7 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Accept, Goto, Jump, Return, Stop};
+    use super::Verdict::{Accept, Drop, Goto, Jump, Return};
     use super::*;
 
     fn stop(base: &[Met], inner: &[Met], drops: bool) -> Option<(String, Cause)> {
@@ -167,8 +159,8 @@ mod tests {
         let mut maybe = sure(Accept);
         maybe.given(None);
         let jump = sure(Jump("inner".into()));
-        let base = [maybe, jump.clone(), jump, sure(Return), sure(Stop)];
-        let inner = [sure(Stop), sure(Stop)];
+        let base = [maybe, jump.clone(), jump, sure(Return), sure(Drop)];
+        let inner = [sure(Drop), sure(Drop)];
         let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
         assert_eq!(Walk::new(rules).hazards("base").unwrap(), ["inner"]);
     }
@@ -185,11 +177,11 @@ mod tests {
         let (jump, goto) = (sure(Jump("inner".into())), sure(Goto("inner".into())));
         assert_eq!(stop(&[], &[], true), at("base", Cause::Policy));
         assert_eq!(stop(&[maybe(Accept)], &[], true), None);
-        assert_eq!(stop(&[maybe(Stop)], &[], false), None);
+        assert_eq!(stop(&[maybe(Drop)], &[], false), None);
         let calls = [jump.clone(), sure(Accept)];
-        assert_eq!(stop(&calls, &[sure(Return), sure(Stop)], true), None);
+        assert_eq!(stop(&calls, &[sure(Return), sure(Drop)], true), None);
         assert_eq!(
-            stop(&calls, &[sure(Stop)], false),
+            stop(&calls, &[sure(Drop)], false),
             at("inner", Cause::LastRule)
         );
         assert_eq!(

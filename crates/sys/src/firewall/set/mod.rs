@@ -251,7 +251,7 @@ impl Verdict {
         });
     }
 
-    fn read(data: Attributes<'_>) -> Option<Self> {
+    pub(super) fn read(data: Attributes<'_>) -> Option<Self> {
         let verdict = data.inside(NFTA_DATA_VERDICT)?;
         let chain = || verdict.string(NFTA_VERDICT_CHAIN).map(str::to_owned);
         match verdict.be32(NFTA_VERDICT_CODE)?.cast_signed() {
