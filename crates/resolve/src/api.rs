@@ -127,6 +127,11 @@ impl Api {
         Ok(self.version.get_or_insert_default())
     }
 
+    pub(super) async fn major_version(&mut self) -> Answer<Option<u32>> {
+        let version = self.version().await?.version.as_deref();
+        Ok(version.and_then(|text| text.split('.').next()?.parse().ok()))
+    }
+
     pub(super) async fn is_podman(&mut self) -> Answer<bool> {
         Ok(self.dialect().await?.is_podman)
     }

@@ -153,11 +153,13 @@ impl From<ContainerInspectResponse> for Container {
         let networks = found.network_settings.and_then(|all| all.networks);
         let name = found.name.unwrap_or_default();
         let labels = found.config.and_then(|config| config.labels);
-        Self::new(found.id.unwrap_or_default(), &name, pid)
-            .with_networks(count(networks.iter().flat_map(HashMap::keys)))
-            .with_labels(|name| labels.as_ref()?.get(name))
-            .with_link_labels(link_labels)
-            .with_check(check)
+        Self {
+            networks: count(networks.iter().flat_map(HashMap::keys)),
+            service: Self::service_of(|name| labels.as_ref()?.get(name)),
+            link_labels,
+            check,
+            ..Self::new(found.id.unwrap_or_default(), &name, pid)
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bollard::models::SystemVersion;
+use bollard::models::{ContainerInspectResponse, SystemVersion};
 use tokio::runtime::Runtime;
 
 use crate::abilities::Abilities;
@@ -67,30 +67,14 @@ impl Container {
         }
     }
 
-    pub(super) fn with_networks(self, networks: u32) -> Self {
-        Self { networks, ..self }
-    }
-
-    pub(super) fn with_link_labels(self, link_labels: LinkLabels) -> Self {
-        Self {
-            link_labels,
-            ..self
-        }
-    }
-
-    pub(super) fn with_check(self, check: Option<Health>) -> Self {
-        Self { check, ..self }
-    }
-
-    /// With the service that its labels name. Images that Compose builds have the label of the service too,
+    /// The service that a container's labels name. Images that Compose builds have the label of the service too,
     /// and give it to any container, but not the hash. Containers of `docker compose run` do not answer for
     /// their service.
-    pub(super) fn with_labels<'l>(self, label: impl Fn(&str) -> Option<&'l String>) -> Self {
+    pub(super) fn service_of<'l>(label: impl Fn(&str) -> Option<&'l String>) -> Option<Alias> {
         let is_own =
             label(COMPOSE_HASH).is_some() && label(ONE_OFF).is_none_or(|oneoff| oneoff != "True");
         let name = label("com.docker.compose.service").filter(|_| is_own);
-        let service = name.and_then(|name| name.parse().ok());
-        Self { service, ..self }
+        name?.parse().ok()
     }
 }
 
@@ -109,11 +93,6 @@ struct Client {
 }
 
 impl Client {
-    fn new(socket: &Path) -> Result<Self> {
-        let (runtime, api) = (watch::runtime()?, Api::new(socket));
-        Ok(Self { runtime, api })
-    }
-
     /// Runs a question until its answer, or until a signal arrives: then the error does not
     /// matter, for [`Interrupt::check`] has a better one.
     fn answer<T>(
@@ -242,7 +221,10 @@ impl Engine {
     fn client(&mut self) -> Result<&mut Client> {
         match &mut self.client {
             Some(client) => Ok(client),
-            none => Ok(none.insert(Client::new(&self.socket)?)),
+            none => {
+                let (runtime, api) = (watch::runtime()?, Api::new(&self.socket));
+                Ok(none.insert(Client { runtime, api }))
+            }
         }
     }
 
@@ -331,17 +313,15 @@ impl Engine {
 
     /// The links that the engine has given a container for its networks.
     pub fn endpoints(&mut self, container: &str, interrupt: &Interrupt) -> Result<Endpoints> {
-        let found = self.ask(container, interrupt, async |api| {
-            api.inspect(container).await
-        });
-        found.map(Endpoints::from)
+        self.inspect(container, interrupt).map(Endpoints::from)
     }
 
     pub fn resolver(&mut self, container: &str, interrupt: &Interrupt) -> Result<Resolver> {
-        let found = self.ask(container, interrupt, async |api| {
-            api.inspect(container).await
-        });
-        found.map(Resolver::from)
+        self.inspect(container, interrupt).map(Resolver::from)
+    }
+
+    fn inspect(&mut self, name: &str, interrupt: &Interrupt) -> Result<ContainerInspectResponse> {
+        self.ask(name, interrupt, async |api| api.inspect(name).await)
     }
 
     /// Whether a container runs. This is answered also while the engine starts or connects it.

@@ -67,11 +67,13 @@ impl Answer {
         let runs = state.running && !state.restarting;
         let annotations = self.host_config.and_then(|options| options.annotations);
         let (labels, image) = (self.config.labels.as_ref(), self.image.as_deref());
-        Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
-            .with_networks(self.network_settings.count())
-            .with_labels(|name| labels?.get(name))
-            .with_check(state.health.and_then(|it| verdict(&it.status?)))
-            .with_link_labels(LinkLabels::new(labels, annotations.as_ref(), image))
+        Container {
+            networks: self.network_settings.count(),
+            service: Container::service_of(|name| labels?.get(name)),
+            check: state.health.and_then(|it| verdict(&it.status?)),
+            link_labels: LinkLabels::new(labels, annotations.as_ref(), image),
+            ..Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
+        }
     }
 }
 

@@ -154,10 +154,7 @@ impl Engine {
 
     /// Whether this is a Docker that creates a container's process before it connects the networks.
     pub fn creates_before_connecting(&mut self, interrupt: &Interrupt) -> Result<bool> {
-        let version = self.ask("", interrupt, async |api| {
-            Ok(api.version().await?.version.clone())
-        })?;
-        let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
+        let major = self.ask("", interrupt, async |api| api.major_version().await)?;
         Ok(major.is_none_or(|major| major >= 28))
     }
 }

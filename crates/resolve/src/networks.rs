@@ -89,7 +89,8 @@ fn request(
     spec: &NetworkSpec,
     labels: &[(&str, &str)],
 ) -> NetworkCreateRequest {
-    let only = |(key, value): (&str, &str)| Some(HashMap::from([(key.into(), value.into())]));
+    let owned = |&(key, value): &(&str, &str)| (key.to_owned(), value.to_owned());
+    let options = HashMap::from([(NETWORK.to_owned(), name.to_string())]);
     let subnets = spec.subnets.iter().map(|subnet| IpamConfig {
         subnet: Some(subnet.to_string()),
         gateway: spec.gateway_for(*subnet).map(|ip| ip.to_string()),
@@ -99,20 +100,15 @@ fn request(
     NetworkCreateRequest {
         name: name.to_string(),
         driver: Some(DRIVER.into()),
-        options: only((NETWORK, name.as_str())),
-        labels: Some(
-            labels
-                .iter()
-                .map(|&(key, value)| (key.into(), value.into()))
-                .collect(),
-        ),
+        options: Some(options.clone()),
+        labels: Some(labels.iter().map(owned).collect()),
         internal: Some(spec.internal),
         enable_ipv4: has(true),
         enable_ipv6: has(false),
         ipam: Some(Ipam {
             driver: Some(DRIVER.into()),
             config: Some(subnets.collect()),
-            options: only((NETWORK, name.as_str())),
+            options: Some(options),
         }),
         ..NetworkCreateRequest::default()
     }
@@ -134,11 +130,10 @@ impl Engine {
     pub fn gateways_of(&mut self, id: &str, interrupt: &Interrupt) -> Option<Gateways> {
         let answer = self.ask("", interrupt, async |api| {
             let all = within(3 * SOON, list(api, &[])).await?;
-            Ok((all, api.version().await?.version.clone()))
+            Ok((all, api.major_version().await?))
         });
-        let (all, version) = answer.ok()?;
+        let (all, major) = answer.ok()?;
         let found = all.into_iter().find(|one| one.id.as_deref() == Some(id))?;
-        let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
         Some(Gateways {
             listed: given_gateways(&found.ipam?.config?),
             may_be_made_up: major.is_none_or(|major| major >= 29),
@@ -229,14 +224,9 @@ impl Engine {
         let names = all.into_iter().filter_map(|row| {
             row.summary.network_settings?.networks?.get(network)?;
             // Legacy links add names with a second slash.
-            let mut names = row.summary.names?.into_iter();
-            names.find_map(|name| {
-                Some(
-                    name.strip_prefix('/')
-                        .filter(|it| !it.contains('/'))?
-                        .to_owned(),
-                )
-            })
+            let names = row.summary.names?;
+            let mut bare = names.iter().filter_map(|name| name.strip_prefix('/'));
+            bare.find(|name| !name.contains('/')).map(str::to_owned)
         });
         Ok(names.collect())
     }

@@ -139,12 +139,8 @@ pub fn through_tunnel(netlink: &mut NetlinkSocket, interface: &Interface) -> Opt
     let keys = ["key", "in_key", "out_key"];
     let keyed = kind.is_gre() && keys.iter().any(|key| interface.options.contains_key(*key));
     let cost = kind.overhead(remote.is_ipv6(), keyed) + TUNNEL_TAG;
-    Some(
-        below
-            .mtu
-            .min(way.mtu.unwrap_or(u32::MAX))
-            .saturating_sub(cost),
-    )
+    let mtu = below.mtu.min(way.mtu.unwrap_or(u32::MAX));
+    Some(mtu.saturating_sub(cost))
 }
 
 pub fn tunnel_kind(kind: &str) -> Option<TunnelKind> {

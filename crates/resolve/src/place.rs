@@ -71,20 +71,15 @@ pub struct Place {
 /// other directories, such as /var/run/netns/blue, is the path that these lead to. The file
 /// itself is not followed, for it is what names the namespace.
 pub fn canonical(target: &Target) -> Target {
-    let Target::Path(path) = target else {
-        return target.clone();
+    let resolved = |path: &Path| -> Option<Target> {
+        let (directory, name) = (path.parent()?, path.file_name()?);
+        let path = directory.canonicalize().ok()?.join(name);
+        path.to_str()?.parse().ok()
     };
-    let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
-        return target.clone();
-    };
-    let Ok(directory) = directory.canonicalize() else {
-        return target.clone();
-    };
-    directory
-        .join(name)
-        .to_str()
-        .and_then(|path| path.parse().ok())
-        .unwrap_or_else(|| target.clone())
+    match target {
+        Target::Path(path) => resolved(path).unwrap_or_else(|| target.clone()),
+        _ => target.clone(),
+    }
 }
 
 impl Place {
@@ -115,10 +110,7 @@ impl Place {
                 let (process, netns) = cgroup::find(name)?;
                 (netns, Some(process))
             }
-            Target::Netns(name) => {
-                let path = Path::new(NETNS_DIR).join(name);
-                (Netns::open(&path)?, None)
-            }
+            Target::Netns(name) => (Netns::open(&Path::new(NETNS_DIR).join(name))?, None),
             Target::Path(path) => (Netns::open(path)?, None),
         };
         let place = Self {

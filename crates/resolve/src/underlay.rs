@@ -195,12 +195,8 @@ pub enum Source {
 }
 
 pub fn source(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Source> {
-    let Some(local) = record
-        .encap
-        .as_kept()
-        .local
-        .filter(|ip| !ip.is_unspecified())
-    else {
+    let kept = record.encap.as_kept();
+    let Some(local) = kept.local.filter(|ip| !ip.is_unspecified()) else {
         return Ok(Source::Recorded);
     };
     let cannot = || "cannot look up the underlay".to_owned();
@@ -229,11 +225,8 @@ fn choose_source(
     routed: Option<IpAddr>,
 ) -> Source {
     let candidates = [chosen, Some(local), chosen.and(routed)];
-    match candidates
-        .into_iter()
-        .flatten()
-        .find(|ip| held.contains(ip))
-    {
+    let mut candidates = candidates.into_iter().flatten();
+    match candidates.find(|ip| held.contains(ip)) {
         Some(to) if to == local => Source::Recorded,
         Some(to) => Source::Moved { from: local, to },
         None => Source::Lost(local),

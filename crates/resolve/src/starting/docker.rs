@@ -156,10 +156,12 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     let all = directory.parent().unwrap_or(directory);
     let mut labels = described.config.labels.clone().unwrap_or_default();
     let check = described.config.healthcheck.as_ref();
-    let mut container = Container::new(described.id.clone(), &described.name, state.pid.into())
-        .with_networks(described.network_settings.count())
-        .with_check(check.and_then(Check::at_start))
-        .with_labels(|name| labels.get(name));
+    let mut container = Container {
+        networks: described.network_settings.count(),
+        check: check.and_then(Check::at_start),
+        service: Container::service_of(|name| labels.get(name)),
+        ..Container::new(described.id.clone(), &described.name, state.pid.into())
+    };
     // An image that `docker commit` has made of a service's container has all of its labels.
     container.service.take_if(|_| {
         let image = of_image(&described, all, &state.bundle);
@@ -213,10 +215,7 @@ pub(super) fn find(all: &Path, name: &str) -> Result<Option<Container>> {
 
 fn described(file: &Path) -> Result<Container> {
     let described: Described = read_json(file)?;
-    let pid = if described.state.running {
-        described.state.pid
-    } else {
-        0
-    };
+    let Process { running, pid } = described.state;
+    let pid = if running { pid } else { 0 };
     Ok(Container::new(described.id, &described.name, pid))
 }

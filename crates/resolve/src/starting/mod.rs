@@ -69,17 +69,13 @@ struct State {
 }
 
 /// The configuration of a container for its runtime (runtime-spec, config.md).
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 struct Bundle {
-    #[serde(default)]
     mounts: Vec<Mount>,
-    #[serde(default)]
     hooks: Hooks,
-    #[serde(default)]
     root: Root,
-    #[serde(default)]
     annotations: BTreeMap<String, String>,
-    #[serde(default)]
     linux: Linux,
 }
 
@@ -128,11 +124,10 @@ impl Bundle {
     }
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 struct Mount {
-    #[serde(default)]
     source: PathBuf,
-    #[serde(default)]
     destination: PathBuf,
 }
 

@@ -78,9 +78,11 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         ));
     }
     Ok(Starting {
-        container: Container::new(listed.id.clone(), name(&listed), state.pid.into())
-            .with_check(found.check())
-            .with_networks(connected(state.pid)),
+        container: Container {
+            check: found.check(),
+            networks: connected(state.pid),
+            ..Container::new(listed.id.clone(), name(&listed), state.pid.into())
+        },
         labels,
         devices: Vec::new(),
         is_new: false,
@@ -96,10 +98,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
 /// Whether a hook is that of the device for containers that say what they want. The one that
 /// `netpipe-runc` adds has the same words, and an environment.
 fn is_label(hook: &Hook) -> bool {
-    let own = hook
-        .args
-        .first()
-        .is_some_and(|program| program == "netpipe");
+    let own = hook.args.first().is_some_and(|name| name == "netpipe");
     own && hook.env.is_empty() && device(hook).is_none()
 }
 
