@@ -258,11 +258,9 @@ impl Add {
             outbound: known.spec.outbound.clone().filter(|_| !self.no_out),
         };
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
-        let wanted = (
-            request.spec.lists().or(kept),
-            request.spec.exit.clone().or(kept_exit),
-        );
-        defaults::set(ctx, &self.name, &known, wanted).map(Some)
+        let lists = request.spec.lists().or(kept);
+        let exit = request.spec.exit.clone().or(kept_exit);
+        defaults::set(ctx, &self.name, &known, lists, exit).map(Some)
     }
 
     /// Adds the network, and returns whether it is new.

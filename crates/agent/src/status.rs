@@ -12,7 +12,7 @@ use std::{fs, thread};
 
 use crate::inbox::Key;
 use crate::queue::Notice;
-use netpipe_base::Result;
+use netpipe_base::{Context as _, Result};
 use netpipe_context::agent::{self, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
 use netpipe_dns::ANSWERS;

@@ -8,7 +8,7 @@ use crate::Executor;
 use crate::announce::LONGEST_LEARNING;
 use crate::recorded_lease::as_given;
 use crate::refusal::absent_is_done;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_plan::Side;
 use netpipe_plan::dhcp_step::{Client, DhcpStep, Following, Question, from_hex};
 use netpipe_registry::lease::{Lease, LeaseKind, now};

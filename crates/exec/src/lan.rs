@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::Executor;
 use crate::apply::add_rules;
 use crate::refusal::{absent_is_done, added, refused};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_plan::{LanStep, Side};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::neighbour::{self, Question};

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::Executor;
 use crate::refusal::refused;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_plan::Side;
 use netpipe_plan::ipoib_step::{IpoibChild, IpoibStep};
 use netpipe_plan::new_link::{NewLink, Virtual};

@@ -31,6 +31,10 @@ const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
 /// Work for the routers.
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every task is the large one"
+)]
 pub(crate) enum Task {
     Apply(TenantName, MeshChange),
     /// For a change that may concern any service.

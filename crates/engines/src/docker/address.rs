@@ -125,8 +125,8 @@ fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> R
             (None, None) => return choose(driver, ctx, pool, spec, &held, &starting),
             (None, Some(ip)) => {
                 let (note, link) = (starting.note(&ctx.host), link_towards(ctx, &spec, ip)?);
-                let network = (&pool.network, &spec);
-                container::Request::on(ctx, network, &note, link.as_ref())?.take(&[ip])?;
+                container::Request::on(ctx, &pool.network, &spec, &note, link.as_ref())?
+                    .take(&[ip])?;
                 ip
             }
         };
