@@ -73,8 +73,9 @@ pub fn run(
     netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
-    let backends = follower::start(&ctx, &settings, &cache, &inbox);
-    probes::start(&ctx, &cache, backends, reporter.clone())?;
+    if let Some(routers) = follower::start(&ctx, &settings, &cache, &inbox) {
+        probes::start(&ctx, &cache, routers, reporter.clone())?;
+    }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
     let engine = engine.filter(|url| options.engine.is_some() || !endpoint::is_usual(url));

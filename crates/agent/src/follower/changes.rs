@@ -104,7 +104,7 @@ impl Follower {
                 if awaits_hosts
                     && let Some(host) =
                         now.get().or(before.get()).and_then(AddressRecord::host)
-                    && !self.is_complete(host, all) =>
+                    && all.get(&keys::agent(host)).is_none() =>
             {
                 vec![Effect::Reconcile, Effect::Save]
             }
@@ -126,11 +126,6 @@ impl Follower {
             }
             _ => Vec::new(),
         }
-    }
-
-    /// The contents have the whole transaction, so a wipe shows before the fabric's own keys are reported.
-    fn is_complete(&self, host: &str, all: &Contents) -> bool {
-        is_in_store(&self.host, host, |key| all.get(key).is_some())
     }
 
     fn route(
@@ -168,16 +163,12 @@ impl Follower {
         let host = keys::parse_attachment(key)
             .map(|it| it.host)
             .unwrap_or_default();
-        let is_complete = self.is_complete(&host, all);
-        let mut effects = Vec::from_iter(
-            names(record.both(), is_complete)
-                .into_iter()
-                .map(Effect::Name),
-        );
+        // The contents have the whole transaction, so a wipe shows before the fabric's own keys are reported.
+        let is_complete = is_in_store(&self.host, &host, |key| all.get(key).is_some());
+        let mut effects = names(record.both(), is_complete);
         effects.extend((!is_complete).then_some(Effect::ReconcileLater));
         if is_complete || record.now.exists() {
-            let is_drained = all.get(&keys::drain(&host)).is_some();
-            effects.extend(backends(record.backends(), is_drained).map(Effect::Backend));
+            effects.extend(backends(record.backends()).map(Effect::Backend));
         }
         let is_saved =
             self.shared.saves_names.load(SeqCst) || record.backends().iter().any(Option::is_some);
@@ -209,38 +200,34 @@ impl Follower {
 }
 
 /// The changes of the names in access lists, for another host's attachment before and after a change.
-fn names(records: [Option<&AttachmentRecord>; 2], may_remove: bool) -> Vec<Task> {
+fn names(records: [Option<&AttachmentRecord>; 2], may_remove: bool) -> Vec<Effect> {
     let [before, now] =
         records.map(|it| Some((it?.tenant.as_ref()?, MeshMember::of_other_host(it?))));
-    let mut tasks = Vec::new();
+    let mut effects = Vec::new();
     if before == now {
-        return tasks;
+        return effects;
     }
     if let Some((tenant, members)) = before.filter(|_| may_remove) {
         let gone = members
             .into_iter()
             .map(|(ip, it)| MeshChange::Unnamed(ip, it.owner));
-        tasks.extend(gone.map(|it| Task::Apply(tenant.clone(), it)));
+        effects.extend(gone.map(|it| Effect::Name(Task::Apply(tenant.clone(), it))));
     }
     if let Some((tenant, members)) = now {
         let new = members
             .into_iter()
             .map(|(ip, it)| MeshChange::Named(ip, it));
-        tasks.extend(new.map(|it| Task::Apply(tenant.clone(), it)));
+        effects.extend(new.map(|it| Effect::Name(Task::Apply(tenant.clone(), it))));
     }
-    tasks
+    effects
 }
 
 /// The same for the backends of services.
-fn backends(
-    records: [Option<&AttachmentRecord>; 2],
-    is_drained: bool,
-) -> impl Iterator<Item = Task> {
+fn backends(records: [Option<&AttachmentRecord>; 2]) -> impl Iterator<Item = Task> {
     let [before, now] = records.map(|it| MeshBackend::if_healthy(it?));
     let differs = before != now;
     let left = before.map(|it| Task::Apply(it.tenant.clone(), MeshChange::BackendLeft(it)));
-    let joined = now.filter(|_| !is_drained);
-    let joined = joined.map(|it| Task::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
+    let joined = now.map(|it| Task::Apply(it.tenant.clone(), MeshChange::BackendJoined(it)));
     left.into_iter().chain(joined).filter(move |_| differs)
 }
 

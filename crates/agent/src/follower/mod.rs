@@ -29,6 +29,8 @@ const SAVE: Duration = Duration::from_secs(2);
 /// The delay of a whole comparison while the store may be incomplete, so that one run covers many changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
 
+const ROUTERS: Key = Key::Kind(Kind::Router);
+
 /// Work for the routers.
 #[derive(Debug)]
 #[allow(
@@ -41,60 +43,68 @@ pub(crate) enum Task {
     CompareServices,
 }
 
-/// Returns the way to the thread that changes backends.
+/// On a host of a fabric, returns the sender by which the probes have the services compared.
 pub(crate) fn start(
     ctx: &Context,
     settings: &Settings,
     cache: &RecordCache,
     inbox: &Arc<Inbox>,
-) -> Sender<Task> {
+) -> Option<Sender<Task>> {
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
-    let worker = |report: fn(&Error)| {
+    let worker = |failed: fn(&Error, &Inbox)| {
         let (settings, cache, inbox) = (settings.clone(), cache.clone(), Arc::clone(inbox));
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok(first) = tasks.recv() {
                 let all = std::iter::once(first).chain(tasks.try_iter());
                 if let Err(error) = context(&settings, &cache).and_then(|ctx| run(&ctx, all)) {
-                    report(&error);
-                    inbox.add(Key::Kind(Kind::Router), Duration::ZERO);
+                    failed(&error, &inbox);
                 }
             }
         });
         sender
     };
-    let backends = worker(|error| {
+    let backends = worker(|error, inbox| {
         tracing::debug!(target: "netpipe::agent::backends", %error, "the reconciler is to change these backends");
+        inbox.add(ROUTERS, Duration::ZERO);
     });
     let follower = Follower::new(ctx);
     let in_fabric = ctx.overlay().map(|_| InFabric {
-        routes: worker(|error| {
+        routes: worker(|error, _| {
+            // Whatever keeps the route from the router causes an event of its own.
             tracing::debug!(target: "netpipe::agent::mesh", %error, "the reconciler is to add this route");
         }),
-        names: worker(|error| {
+        names: worker(|error, inbox| {
             tracing::debug!(target: "netpipe::agent::members", %error, "the reconciler is to add these names");
+            inbox.add(ROUTERS, Duration::ZERO);
         }),
         saves: saver(ctx, cache, &follower),
     });
-    let (inbox, to_backends) = (Arc::clone(inbox), backends.clone());
+    let probes = ctx.overlay().map(|_| {
+        worker(|error, inbox| {
+            tracing::debug!(target: "netpipe::agent::probes", %error, "the reconciler is to follow the unreachable hosts");
+            inbox.add(ROUTERS, Duration::ZERO);
+        })
+    });
+    let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
         for effect in follower.effects(event, contents) {
             match (effect, &in_fabric) {
                 (Effect::Route(task), Some(to)) => drop(to.routes.send(task)),
                 (Effect::Name(task), Some(to)) => drop(to.names.send(task)),
-                (Effect::Backend(task), _) => drop(to_backends.send(task)),
+                (Effect::Backend(task), _) => drop(backends.send(task)),
                 (Effect::Save, Some(to)) => drop(to.saves.try_send(())),
                 (Effect::Reconcile, Some(_)) => {
                     for kind in [Kind::Hub, Kind::Router] {
                         inbox.add(Key::Kind(kind), Duration::ZERO);
                     }
                 }
-                (Effect::ReconcileLater, _) => inbox.add(Key::Kind(Kind::Router), RECONCILE_DELAY),
+                (Effect::ReconcileLater, _) => inbox.add(ROUTERS, RECONCILE_DELAY),
                 (_, None) => {}
             }
         }
     });
-    backends
+    probes
 }
 
 /// The threads that only a host in a fabric has.

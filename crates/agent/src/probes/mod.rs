@@ -78,9 +78,6 @@ pub fn start(
     routers: Sender<Task>,
     reporter: Arc<Reporter>,
 ) -> Result<()> {
-    if ctx.overlay().is_none() {
-        return Ok(());
-    }
     let (backends, (wake, woken)) = (Arc::<Mutex<Backends>>::default(), mpsc::sync_channel(1));
     let (index, own, attachments) = (backends.clone(), ctx.host.clone(), keys::all_attachments());
     cache.subscribe(move |event, all| {

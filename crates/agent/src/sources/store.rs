@@ -116,6 +116,10 @@ impl Source {
                     self.inbox.add(key, Duration::ZERO);
                 }
             }
+            // The local copy has the tenants' numbers that are spent.
+            RecordChange::Other(_) if key == keys::numbers() => {
+                self.inbox.add(Key::Store, Duration::ZERO)
+            }
             RecordChange::Other(Versions { now, .. }) => {
                 self.queue(key, !now.exists());
                 if let Some(about) = now

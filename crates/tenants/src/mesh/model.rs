@@ -37,7 +37,7 @@ pub enum MeshChange {
     Unnamed(IpAddr, Owner),
     /// A new service has this address.
     ServiceOpened(IpAddr),
-    /// A backend is healthy, on another host that is not drained.
+    /// A backend of another host is healthy.
     BackendJoined(MeshBackend),
     BackendLeft(MeshBackend),
 }

@@ -287,12 +287,16 @@ pub(crate) fn follow(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> 
     let wanted = |delta: &mut Delta| {
         let mut fronts = delta.read(touched).or_failed(SERVICES.cannot_read())?;
         let unreachable = unreachable::read(&ctx.state_dir);
+        // A host may have been drained while these changes waited for the lock.
+        let cache = ctx.records.config().cache.as_ref();
+        let is_drained = |host: &str| {
+            cache.is_some_and(|it| it.read(|all| all.get(&keys::drain(host)).is_some()))
+        };
+        let is_out = |host: &str| unreachable.contains(host) || is_drained(host);
         for change in all {
             match change {
                 MeshChange::ServiceOpened(ip) => fronts.open(Front::Address(*ip)),
-                MeshChange::BackendJoined(backend)
-                    if !unreachable.contains(&backend.owner.host) =>
-                {
+                MeshChange::BackendJoined(backend) if !is_out(&backend.owner.host) => {
                     backend.fronts().for_each(|front| fronts.open(front));
                     fronts.add(Holder::far(&backend.owner), backend.targets());
                 }
