@@ -44,7 +44,8 @@ impl Patch {
             let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
             self.apply_without(&lacking).is_ok()
         };
-        let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP | libc::EPERM);
+        let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP)
+            || error.errno == libc::EPERM && !self.table.is_patched;
         let works = is_lack && (1..1 << used.len()).any(works_without);
         works.then_some(()).ok_or(error)
     }
