@@ -162,7 +162,10 @@ impl<'a> MarkedLink<'a> {
     ) -> Result<bool> {
         let _target = self.lock_target(owner)?;
         let _bridge = self.lock_parent(master)?;
-        Ok(!stays && !self.is_recorded()? && self.delete(netlink)?)
+        if stays || self.is_recorded()? {
+            return Ok(false);
+        }
+        self.delete(netlink)
     }
 
     /// Renames a NIC that has returned from a target and has no record. Its other properties are unknown.
@@ -174,7 +177,8 @@ impl<'a> MarkedLink<'a> {
         name: IfName,
     ) -> Result<bool> {
         let _target = self.lock_target(owner.rsplit_once(WAS).map_or(owner, |(it, _)| it))?;
-        let (false, Some(mac)) = (self.is_recorded()?, found.mac) else {
+        let is_recorded = self.is_recorded()?;
+        let Some(mac) = found.mac.filter(|_| !is_recorded) else {
             return Ok(false);
         };
         let nic = Nic {
@@ -217,7 +221,10 @@ impl<'a> MarkedLink<'a> {
         };
         let (name, mark) = (self.name.clone(), self.mark.to_owned());
         let step = Step::Nic(NicStep::DelUnusedVlan { name, mark });
-        Ok(stray::all(self.ctx)?.is_empty() && self.delete_by(netlink, &step)?)
+        if !stray::all(self.ctx)?.is_empty() {
+            return Ok(false);
+        }
+        self.delete_by(netlink, &step)
     }
 
     /// Deletes the host's shim to the containers on a NIC if no attachment needs it.
@@ -238,7 +245,10 @@ impl<'a> MarkedLink<'a> {
             None => None,
         };
         let _lock = self.lock_parent(parent.as_ref())?;
-        Ok(!is_needed()? && self.delete(netlink)?)
+        if is_needed()? {
+            return Ok(false);
+        }
+        self.delete(netlink)
     }
 
     fn lock_parent(&self, parent: Option<&Link>) -> Result<Option<Lock>> {

@@ -148,17 +148,7 @@ fn ask_each(
         slept.or_failed(cannot)?;
         interrupt.check()?;
         for socket in &answers.spent {
-            for _ in 0..MOST_AT_ONCE {
-                let Some(heard) = receive(socket).or_failed(cannot)? else {
-                    break;
-                };
-                let Some((ip, mac)) = heard else { continue };
-                // One question may get several answers.
-                if questions.iter().any(|q| q.neighbour == ip) && !answers.from.contains(&ip) {
-                    answers.from.push(ip);
-                    answers.macs.push(mac);
-                }
-            }
+            listen(socket, questions, &mut answers.from, &mut answers.macs).or_failed(cannot)?;
         }
     }
     Ok(answers)
@@ -175,6 +165,25 @@ fn sockets(link: u32, questions: &[Question]) -> KernelResult<Vec<OwnedFd>> {
         opened.push(packet_socket(link, libc::ETH_P_IPV6, Some(filter))?);
     }
     Ok(opened)
+}
+
+/// Takes the answers that are there.
+fn listen(
+    socket: &OwnedFd,
+    questions: &[Question],
+    from: &mut Vec<IpAddr>,
+    macs: &mut Vec<Mac>,
+) -> KernelResult<()> {
+    for _ in 0..MOST_AT_ONCE {
+        let Some(heard) = receive(socket)? else { break };
+        let Some((ip, mac)) = heard else { continue };
+        // Many an answer may come to one question.
+        if questions.iter().any(|q| q.neighbour == ip) && !from.contains(&ip) {
+            from.push(ip);
+            macs.push(mac);
+        }
+    }
+    Ok(())
 }
 
 fn unanswered(questions: &[Question], answered: &[IpAddr]) -> Option<Vec<Question>> {

@@ -116,10 +116,13 @@ pub fn resume(ctx: &Context, owner: &Owner, is_new: bool) -> Result<()> {
         true => await_nobody(ctx, owner)?,
         false => holder(ctx, owner).is_none(),
     };
-    // Two commands may both start one; either will do.
-    match nobody.then(|| start(ctx, owner)) {
-        Some(Err(error)) if holder(ctx, owner).is_none() => Err(error),
-        _ => Ok(()),
+    match nobody {
+        // Two commands may both start one; either will do.
+        true => match start(ctx, owner) {
+            Err(error) if holder(ctx, owner).is_none() => Err(error),
+            _ => Ok(()),
+        },
+        false => Ok(()),
     }
 }
 

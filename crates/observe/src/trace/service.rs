@@ -75,13 +75,13 @@ impl Tracer<'_> {
             {
                 Some(stop)
             } else {
-                front.connects(port)?.err().map(|proof| {
                 let why =
                     "the backends answer at their own addresses, but not at the service address";
-                let drift = wiring.drift(wiring.records_of(from));
-                let stop = drift.unwrap_or_else(|| Stop::broken(front.router(), why));
-                stop.proven(proof)
-            })
+                front.connects(port)?.err().map(|proof| {
+                    let drift = wiring.drift(wiring.records_of(from));
+                    let stop = drift.unwrap_or_else(|| Stop::broken(front.router(), why));
+                    stop.proven(proof)
+                })
             };
             all.insert(0, front.trace(None, stop));
         }

@@ -152,9 +152,11 @@ pub fn admit_change(
 ) -> Result<()> {
     access::admit::admit_defaults(ctx, name, Some(old), spec)?;
     exit::admit::admit(ctx, name, spec)?;
-    let has_same_place = (&old.tenant, &old.bridge, old.vlan)
-        == (&spec.tenant, &spec.bridge, spec.vlan)
-        && (old.internal, old.layer2) == (spec.internal, spec.layer2);
+    let has_same_place = old.tenant == spec.tenant
+        && old.bridge == spec.bridge
+        && old.vlan == spec.vlan
+        && old.internal == spec.internal
+        && old.layer2 == spec.layer2;
     let is_kept = |subnet: &IpNetwork| {
         spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
     };
