@@ -118,7 +118,7 @@ impl Source {
             }
             // The local copy has the tenants' numbers that are spent.
             RecordChange::Other(_) if key == keys::numbers() => {
-                self.inbox.add(Key::Store, Duration::ZERO)
+                self.inbox.add(Key::Store, Duration::ZERO);
             }
             RecordChange::Other(Versions { now, .. }) => {
                 self.queue(key, !now.exists());
