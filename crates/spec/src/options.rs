@@ -1,4 +1,4 @@
-//! Options that the command line, engines and topology files share. [`options!`] defines each one
+//! Options that the command line, engines and topology files share. `options!` defines each one
 //! once: clap reads it from words, and [`Options::set`] from any other [`Source`], by the same grammar.
 
 use std::collections::BTreeMap;

@@ -141,7 +141,7 @@ fn plan(ctx: &Context, wanted: &NewBridge) -> Result<(Option<Option<String>>, Ve
     Ok((found.map(|found| found.link.alias), steps))
 }
 
-/// Looks up the bridge, with as much detail as [`add_steps`] needs.
+/// Looks up the bridge, with as much detail as `add_steps` needs.
 pub fn there(ctx: &Context, wanted: &NewBridge) -> Result<Option<LinuxBridge>> {
     match wanted.vlans {
         Some(_) => find(ctx, &wanted.name),

@@ -50,7 +50,7 @@ pub struct Leg {
     pub vlan: VlanId,
 }
 
-/// A router without the ports of containers, which [`port_items`] adds.
+/// A router without the ports of containers, which `port_items` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Router {
     pub netns: String,
