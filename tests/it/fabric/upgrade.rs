@@ -183,14 +183,14 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     let _guests = [(1, "acme", 5), (2, "acme", 6), (1, "emca", 7)]
         .map(|(number, tenant, last)| scene.guest(number, tenant, last));
     scene.host(1).sh("ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up; ip address add 198.51.100.1/24 dev vpn0");
+    let lists = "--in acme-6,lan --out 192.0.2.0/24:53";
     let backend = "--service api --publish fabric:7000:80 --publish 7001:81";
     for line in [
-        "attach netns:acme-5 net:acme --in acme-6,lan --out 192.0.2.0/24:53",
-        &format!("attach netns:acme-5 net:acme {backend}"),
+        &format!("attach netns:acme-5 net:acme 10.1.0.5/24 --replace {lists} {backend}"),
         "attach host net:acme",
         "tenant set emca --exit vpn0",
     ] {
-        scene.does(1, line);
+        scene.answered(1, line).status(0);
     }
     for number in [1, 2] {
         until_within(FAILOVER, "drift", || {
@@ -216,6 +216,21 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     assert_eq!(read("--handle"), with_handles);
 
     scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
-    scene.does(1, "check --repair");
-    until_within(FAILOVER, "the tables differ", || read("") == before);
+    scene.answered(1, "check --repair").status(0);
+    // The kernel lists chains and elements in the order of their creation, or of their hashes.
+    let parts = |text: &str| {
+        let mut all = Vec::from_iter(
+            text.split(['\n', ',', '{', '}'])
+                .map(|it| it.trim().to_owned()),
+        );
+        all.retain(|it| !it.is_empty());
+        all.sort();
+        all
+    };
+    let [before, after] = [&before[0], &rules(&scene, 1, "")].map(|it| parts(it));
+    let differing = before
+        .iter()
+        .chain(&after)
+        .filter(|it| before.contains(it) != after.contains(it));
+    assert!(before == after, "{:#?}", Vec::from_iter(differing));
 }
