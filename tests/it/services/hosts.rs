@@ -14,7 +14,7 @@ use crate::access;
 use crate::fabric::outage::{cut_off, heal};
 use crate::fabric::scene::{FAILOVER, Guest, PORT, Scene};
 use crate::support::poll::until_within;
-use crate::support::{Namespaces, Run};
+use crate::support::{Namespaces, Run, lock};
 use crate::tenants::sockets::{Client, PATIENCE, Protocol};
 
 const API: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 0, 254));
@@ -185,6 +185,38 @@ fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
     Run::wait(command, "fabric leave", FAILOVER).status(0);
     assert!(scene.keys(1, "addresses/:hosts").is_empty());
     is_served_by(&scene.guest(2, "shop", 98), "shop-12");
+}
+
+#[test]
+fn a_backend_that_was_queued_before_a_drain_is_never_added() {
+    let scene = Scene::joined(2, 2, "");
+    let (_backends, client) = with_backends(&scene);
+    is_served_by(&client, "shop-11 shop-12");
+    let (host, router) = (scene.host(1), scene.router(1, "shop").unwrap());
+    let log = host.directory().join("monitor.log");
+    let line = format!(
+        "exec ip netns exec {router} nft monitor > {}",
+        log.display()
+    );
+    let mut monitor = host.call_as("sh", ["-c", &line]).spawn();
+    let _late = scene.host(2).container("late");
+
+    let held = lock::take(host, "services", "all");
+    scene.does(2, "attach netns:late net:shop 10.1.0.77/24 --service api");
+    scene.does(2, "host drain --no-wait");
+    until_within(FAILOVER, "h1 does not hear of the drain", || {
+        events(&scene, "host-drained") == ["h2"]
+    });
+    drop(held);
+    is_served_by(&client, "shop-11");
+    let changes = until_within(FAILOVER, "nft does not report the removal", || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        let is_removed = text.contains("10.1.0.12");
+        is_removed.then_some(text.clone()).ok_or(text)
+    });
+    monitor.kill().unwrap();
+    monitor.wait().unwrap();
+    assert!(!changes.contains("10.1.0.77"), "{changes}");
 }
 
 #[test]

@@ -278,3 +278,28 @@ impl Source {
         self.agents = Some(now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::Message;
+
+    #[test]
+    fn spent_tenant_numbers_reach_the_local_copy() {
+        let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
+        let mut source = Source {
+            host: "h1".into(),
+            state_dir: PathBuf::new(),
+            engines: Vec::new(),
+            inbox: Arc::new(Inbox::new(queue)),
+            reporter: Arc::new(Reporter::new(|_| {})),
+            agents: None,
+            attachments: Attachments::default(),
+        };
+        let key = keys::numbers();
+        let change = RecordChange::new("h1", &key, None, Some(b"{}"));
+        source.follow(&key, &change, &Contents::default());
+        let first = queued.try_recv();
+        assert!(matches!(first, Ok(Message::Add(Key::Store, ..))));
+    }
+}

@@ -26,6 +26,11 @@ const OPTIONAL: [NeedsFeature; 4] = [
     Term::rejects,
 ];
 
+/// Whether an error may mean that the kernel lacks a feature. A patched table fails on `EPERM`.
+fn may_be_lack(errno: i32, is_patched: bool) -> bool {
+    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && !is_patched
+}
+
 impl Patch {
     /// Applies the patch. The agent hears of it only if it is anew.
     ///
@@ -44,9 +49,8 @@ impl Patch {
             let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
             self.apply_without(&lacking).is_ok()
         };
-        let is_lack = matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP)
-            || error.errno == libc::EPERM && !self.table.is_patched;
-        let works = is_lack && (1..1 << used.len()).any(works_without);
+        let works = may_be_lack(error.errno, self.table.is_patched)
+            && (1..1 << used.len()).any(works_without);
         works.then_some(()).ok_or(error)
     }
 
@@ -150,5 +154,18 @@ impl Layer {
         trial.new_chain(chain.name, Some(&chain));
         let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial.requests.into_iter()));
         !outcome.is_err_and(|error| matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::may_be_lack;
+
+    #[test]
+    fn only_a_small_table_does_without_a_forbidden_rule() {
+        let of = |errno| [false, true].map(|is_patched| may_be_lack(errno, is_patched));
+        assert_eq!(of(libc::EPERM), [true, false]);
+        assert_eq!(of(libc::ENOENT), [true, true]);
+        assert_eq!(of(libc::ENOMEM), [false, false]);
     }
 }
