@@ -3,8 +3,10 @@
 
 pub mod duration;
 mod error;
+mod file;
 pub mod lock_holder;
 mod text;
 
 pub use error::{Context, Error, Kind, Result};
+pub use file::private_file;
 pub use text::{shown, without_mark};

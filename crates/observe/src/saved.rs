@@ -1,10 +1,10 @@
 //! Cache files in the state directory. A missing or unreadable file is ignored.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use netpipe_base::private_file;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -16,13 +16,8 @@ pub(super) fn write(path: &Path, value: &impl Serialize) {
     // Write and rename, since another command may be reading the file.
     let new = path.with_extension(nix::unistd::gettid().to_string());
     let write = || {
-        let mut options = File::options();
         // Commands and labels of containers may hold secrets.
-        let mut file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&new)?;
+        let mut file = private_file().create_new(true).open(&new)?;
         file.write_all(&serde_json::to_vec(value)?)?;
         // ext4 writes a file to disk at once if it replaces another (`auto_da_alloc`).
         let _ = fs::remove_file(path);

@@ -1,6 +1,5 @@
 //! The record of a link on a NIC.
 
-use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{AttachmentRecord, LONGEST_MARK, shortened};
@@ -73,10 +72,8 @@ impl Shim {
     fn new(store: Option<StoreId>, host: &str, parent: &IfName, mode: NicMode) -> Result<Self> {
         let mark = shim_mark(store, host);
         let seed = format!("{mark} {parent}");
-        let digest = Md5::digest(seed.as_bytes());
-        let hex = digest.iter().take(6).map(|byte| format!("{byte:02x}"));
         Ok(Self {
-            name: format!("nh{}", hex.collect::<String>()).parse()?,
+            name: IfName::hashed("nh", 6, &seed)?,
             parent: parent.clone(),
             mode,
             mac: (!mode.shares_mac()).then(|| Mac::derived(seed.as_bytes())),

@@ -3,8 +3,6 @@
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
-use md5::{Digest, Md5};
-
 use netpipe_base::{Context, Error, Result};
 use netpipe_registry::on_nic::Shim;
 use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, LinkKind, VlanId, VlanProtocol};
@@ -121,10 +119,8 @@ pub fn vlan_name(on: &IfName, id: VlanId) -> Result<IfName> {
     if whole.len() <= IfName::LONGEST {
         return whole.parse();
     }
-    let digest = Md5::digest(whole.as_bytes());
-    let hex: String = digest.iter().take(4).map(|b| format!("{b:02x}")).collect();
     let start: String = on.as_str().chars().take(6).collect();
-    format!("{start}.{hex}").parse()
+    IfName::hashed(&format!("{start}."), 4, &whole)
 }
 
 fn described(link: &Link, links: &[Link]) -> String {

@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use md5::{Digest, Md5};
+
 use crate::{name, refused};
 use netpipe_base::{Error, Result};
 
@@ -29,6 +31,13 @@ impl IfName {
     /// A name of netpipe's own: up to four letters, and a number of 44 bits in 11 hexadecimal digits.
     pub fn hexadecimal(stem: &'static str, n: u128) -> Self {
         Self(format!("{stem}{n:011x}"))
+    }
+
+    /// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
+    pub fn hashed(start: &str, bytes: usize, seed: &str) -> Result<Self> {
+        let digest = Md5::digest(seed.as_bytes());
+        let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
+        format!("{start}{}", hex.collect::<String>()).parse()
     }
 
     /// `eth<n>`, the pattern of default names inside a container.

@@ -1,9 +1,9 @@
 //! Locks between netpipe processes of one host: flock(2) on a file a host object.
 
 use std::collections::BTreeSet;
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::patience;
 use crate::signal::Interrupt;
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Context, Error, Result, private_file};
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -149,15 +149,7 @@ fn open(state_dir: &Path, class: &str, name: &str) -> Result<(File, PathBuf)> {
 
 fn create(path: &Path) -> Result<File> {
     let directory = path.parent().unwrap_or(path);
-    let open = || {
-        let mut options = OpenOptions::new();
-        options
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(path)
-    };
+    let open = || private_file().create(true).truncate(false).open(path);
     let opened = match open() {
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
             DirBuilder::new()

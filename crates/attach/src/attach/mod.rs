@@ -40,15 +40,12 @@ use netpipe_context::targets::target_state::Presence;
 use netpipe_host::address::neighbours;
 use netpipe_host::bridge::repair as bridge_upkeep;
 use netpipe_host::firewall;
-use netpipe_registry::Taken;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::{TRIES, Taken};
 use netpipe_resolve::Place;
 use netpipe_spec::Attachment;
 use netpipe_tenants::{Scope, services};
 use open::open;
-
-/// The number of `auto` attempts when another process takes the address first.
-const TRIES: u32 = 64;
 
 /// The number of retries to restore a replaced attachment while the store is unreachable.
 const RETURNS: u32 = 5;

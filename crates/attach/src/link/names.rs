@@ -1,8 +1,6 @@
 //! The names and MACs that netpipe chooses. They depend only on the owner, so a container keeps its
 //! MAC across restarts, and a crash leaves nothing unidentifiable.
 
-use md5::{Digest, Md5};
-
 use netpipe_base::Result;
 use netpipe_registry::record::{EngineNetwork, Owner};
 use netpipe_spec::{IfName, Mac};
@@ -10,7 +8,7 @@ use netpipe_spec::{IfName, Mac};
 /// The host end's name: `np` and 12 hex digits. It depends on the namespace's cookie, because the
 /// kernel deletes a dead namespace's links only after a delay.
 pub fn host_ifname(owner: &Owner, cookie: u64) -> Result<IfName> {
-    named("np", 6, &format!("{owner} {cookie}"))
+    IfName::hashed("np", 6, &format!("{owner} {cookie}"))
 }
 
 /// Whether a name has the form of netpipe's host ends.
@@ -22,14 +20,7 @@ pub fn is_end(name: &str) -> bool {
 /// The name of a veth pair between two targets, and of its network: `wire` and 8 hex digits. So two
 /// pairs may use the same addresses.
 pub fn veth(near: &Owner, far: &Owner) -> Result<IfName> {
-    named("wire", 4, &format!("{near} {far}"))
-}
-
-/// A name that ends in the first `bytes` bytes of the seed's digest, in hexadecimal.
-fn named(start: &str, bytes: usize, seed: &str) -> Result<IfName> {
-    let digest = Md5::digest(seed.as_bytes());
-    let hex = digest.iter().take(bytes).map(|byte| format!("{byte:02x}"));
-    format!("{start}{}", hex.collect::<String>()).parse()
+    IfName::hashed("wire", 4, &format!("{near} {far}"))
 }
 
 pub fn mac(owner: &Owner) -> Mac {

@@ -7,7 +7,6 @@ use super::config::Config;
 use super::delegate::Delegate;
 use super::keys::Gateway;
 use super::network::{AddressPlan, Network, bare, fixed};
-use super::ranges::first_host;
 use super::result::Answer;
 use super::{labels, routes, served};
 use netpipe_attach::services::offer;
@@ -16,6 +15,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::neighbours::is_host_there;
 use netpipe_host::bridge::gateway;
+use netpipe_plan::router::choose;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{
@@ -173,7 +173,8 @@ impl Adding<'_> {
             let served = network
                 .gateway_for(ip.address)
                 .filter(|_| network.is_served());
-            let first = (keys.gateway.is_some() || masquerades).then(|| first_host(ip.address));
+            let first =
+                (keys.gateway.is_some() || masquerades).then(|| choose::gateway(ip.address));
             ip.gateway = served.or(ip.gateway).or(first);
         }
         if masquerades {

@@ -9,12 +9,13 @@ use super::call::{Call, Refused};
 use super::config::{Config, Section, typed};
 use super::ipam::wanted;
 use super::keys::{Keys, Unnamed, interface_of};
-use super::ranges::{Ranges, first_host};
+use super::ranges::Ranges;
 use super::result::{Answer, Ip, Route};
 use crate::options::{NetworkOptions, set_once};
 use netpipe_attach::{attach, engine_host};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_plan::router::choose;
 use netpipe_spec::{
     AddressSpec, AttachArgs, Attachment, LEAST_MTU_OF_IPV6, LinkArg, LinkConfig, Lists,
     NetworkName, NetworkSpec, StaticAddress, Sysctl, shown,
@@ -258,7 +259,7 @@ impl<'a> Network<'a> {
                 .ranges
                 .gateway_for(ip.ip())
                 .or(network.gateway_for(*ip));
-            let gateway = gateway.or(self.keys.gateway.map(|_| first_host(*ip)));
+            let gateway = gateway.or(self.keys.gateway.map(|_| choose::gateway(*ip)));
             pool.gateways.extend(gateway);
             given.ips.push(Ip::new(*ip, gateway));
         }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use ipnetwork::IpNetwork;
@@ -14,6 +14,7 @@ use super::result::{Answer, Route};
 use netpipe_attach::engine_host;
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::Context;
+use netpipe_plan::router::choose;
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, shown};
 
 /// Where `host-local` keeps a directory for each network, unless `dataDir` says otherwise.
@@ -34,14 +35,6 @@ struct Range {
     _note: Option<String>,
 }
 
-/// The first host of a subnet, which is its gateway unless another is named.
-pub(crate) fn first_host(subnet: IpNetwork) -> IpAddr {
-    match subnet.network() {
-        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() | 1).into(),
-        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() | 1).into(),
-    }
-}
-
 impl Range {
     fn addresses(&self) -> AddressRange {
         AddressRange {
@@ -51,7 +44,7 @@ impl Range {
     }
 
     fn gateway(&self) -> IpAddr {
-        self.gateway.unwrap_or(first_host(self.subnet))
+        self.gateway.unwrap_or(choose::gateway(self.subnet))
     }
 
     fn check(&self) -> Result<()> {

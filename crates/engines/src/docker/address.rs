@@ -14,12 +14,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::holder::{self, Held};
-use super::pool::{Pool, TRIES};
+use super::pool::Pool;
 use super::tenant::pending;
 use super::{Cleanup, Driver, parse_ip};
 use crate::builtin::first_of;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
+use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::note::Holder;
 use netpipe_resolve::connected::{Endpoints, Listed};

@@ -14,7 +14,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
-use super::pool::TRIES;
 use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
 use netpipe_attach::attach;
 use netpipe_attach::detach::{self, Which};
@@ -26,6 +25,7 @@ use netpipe_context::{Context, DriverCall, Origin, links};
 use netpipe_exec::Executor;
 use netpipe_host::address::neighbours;
 use netpipe_plan::{DevRoute, Side, Step, default_routes};
+use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::Place;

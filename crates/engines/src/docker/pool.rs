@@ -16,13 +16,11 @@ use super::options::{FOR_DHCP, no_dhcp};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::setup;
+use netpipe_registry::TRIES;
 use netpipe_registry::docker::UNNAMED;
 use netpipe_registry::record::{KeptOff, NetworkRecord};
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown};
 use netpipe_tenants::ipam::{self, in_subnet, network};
-
-/// The number of attempts against concurrent changes.
-pub const TRIES: u32 = 64;
 
 /// The placeholder user of a network that was just added.
 const NEW: &str = "new";

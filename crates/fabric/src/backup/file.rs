@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ca::Ca;
 use crate::credentials::Credentials;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, private_file};
 use netpipe_registry::fabric::{FabricRecord, Hosts};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::Removed;
@@ -90,11 +89,7 @@ impl Backup {
         let new = path.with_added_extension(format!("{}.new", std::process::id()));
         let write = || {
             // A file that exists may belong to another user, or be a link to one.
-            let mut file = fs::File::options()
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&new)?;
+            let mut file = private_file().create_new(true).open(&new)?;
             let written = file.write_all(&bytes).and_then(|()| file.sync_data());
             written
                 .and_then(|()| fs::rename(&new, path))

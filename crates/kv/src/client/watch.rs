@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use super::run::{Program, Running};
 use super::session::Signals;
 use super::txn::words;
 use super::value::{bytes, quoted, span};
+use netpipe_base::private_file;
 use netpipe_spec::options::mistake;
 use netpipe_spec::shown;
 use netpipe_store::etcd::{is_about_token, open_stream, with_leader};
@@ -550,12 +551,7 @@ fn text(kvs: &[KeyValue]) -> Vec<u8> {
 /// Writes a file that nobody else can read until it has owner and mode of the old one.
 fn write(path: &Path, text: &[u8], old: Option<&fs::Metadata>) -> io::Result<()> {
     let _ = fs::remove_file(path);
-    let mut options = fs::OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
+    let mut file = private_file().create_new(true).open(path)?;
     file.write_all(text)?;
     if let Some(old) = old {
         std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()))?;

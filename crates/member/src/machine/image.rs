@@ -6,9 +6,8 @@
 //! log when the member starts. So a crash or a power cut anywhere in a checkpoint costs nothing but
 //! a longer start.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::behind;
 use super::checksummed::{self, Checksummed, FORMAT, Head, Waiting, head};
 use crate::{TypeConfig, figures};
-use netpipe_base::Error;
+use netpipe_base::{Error, private_file};
 use netpipe_store::local::disk::Disk;
 use netpipe_store::state::Frozen;
 use netpipe_store::{KvError, Result};
@@ -97,12 +96,9 @@ impl Image {
         let within = |error: Error| error.while_doing(&path.display().to_string());
         let failed =
             |cause: io::Error| within(Error::failed("cannot open the state").because(cause));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
+        let file = private_file()
             .create(true)
             .truncate(false)
-            .mode(0o600)
             .open(path)
             .map_err(failed)?;
         if !lock(&file) {

@@ -1,8 +1,7 @@
 //! The state on its way to another member and into a file.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +12,7 @@ use super::image::{Image, Position, View};
 use super::state::Loaded;
 use super::stream::{Decoder, Encoder};
 use super::{FILE_NAME, Machine, database};
+use netpipe_base::private_file;
 use netpipe_store::state::Copied;
 
 /// The prefix of the names of files that are useless after a restart.
@@ -40,13 +40,7 @@ impl Partial {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("{PARTIAL}{number}"));
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&path)?;
+        let file = private_file().create(true).truncate(true).open(&path)?;
         Ok(Self { path, file })
     }
 

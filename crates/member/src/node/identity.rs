@@ -1,16 +1,16 @@
 //! The identity of a member: a small file in its data directory, written once.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::{Member, MemberId};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, private_file};
 
 /// The version of what is in a data directory.
 const FORMAT: u32 = 1;
@@ -84,12 +84,7 @@ impl Identity {
         let text = serde_json::to_vec_pretty(self)
             .or_failed(|| "cannot write the member's identity".into())?;
         let write = || {
-            let mut file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&new)?;
+            let mut file = private_file().create(true).truncate(true).open(&new)?;
             file.write_all(&text)?;
             file.sync_all()?;
             fs::rename(&new, &path)?;
@@ -161,11 +156,9 @@ impl Lock {
             .create(directory)
             .or_failed(failed)?;
         fs::set_permissions(directory, Permissions::from_mode(0o700)).or_failed(failed)?;
-        let file = OpenOptions::new()
-            .write(true)
+        let file = private_file()
             .create(true)
             .truncate(false)
-            .mode(0o600)
             .open(directory.join(Self::FILE))
             .or_failed(failed)?;
         match file.try_lock() {

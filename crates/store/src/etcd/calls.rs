@@ -40,10 +40,7 @@ impl Kv for EtcdKv {
                 },
             }
         })?;
-        match compacted {
-            Some(revision) => Ok(revision),
-            None => Ok(self.range(&RangeRequest::key("\0"))?.revision),
-        }
+        compacted.map_or_else(|| self.current_revision(), Ok)
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> Result<LeaseGrant> {
@@ -89,10 +86,7 @@ impl Kv for EtcdKv {
                 },
             }
         })?;
-        match revoked {
-            Some(revision) => Ok(revision),
-            None => Ok(self.range(&RangeRequest::key("\0"))?.revision),
-        }
+        revoked.map_or_else(|| self.current_revision(), Ok)
     }
 
     fn lease_keepalive(&self, id: LeaseId) -> Result<i64> {
@@ -116,6 +110,10 @@ impl Kv for EtcdKv {
 }
 
 impl EtcdKv {
+    fn current_revision(&self) -> Result<Revision> {
+        Ok(self.range(&RangeRequest::key("\0"))?.revision)
+    }
+
     async fn time_to_live(&self, id: LeaseId, keys: bool) -> Result<LeaseTtl> {
         let request = pb::LeaseTimeToLiveRequest { id, keys };
         let call = self.read(|to| async move { to.lease().lease_time_to_live(request).await });

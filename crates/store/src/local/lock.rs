@@ -1,17 +1,17 @@
 //! The lock that keeps processes apart: `flock` on the store's own file, one writer or many
 //! readers, with a bounded wait.
 
-use std::fs::{File, Metadata, OpenOptions, TryLockError};
+use std::fs::{File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::{KvError, Result};
-use netpipe_base::Error;
 use netpipe_base::lock_holder::lock_holder;
+use netpipe_base::{Error, private_file};
 
 /// The other openers that a lock keeps out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,13 +102,8 @@ impl Drop for Lock {
 }
 
 fn open(path: &Path, create: bool) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options
-        .read(true)
-        .write(true)
-        .create(create)
-        .truncate(false)
-        .mode(0o600);
+    let mut options = private_file();
+    options.create(create).truncate(false);
     let only_read = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
     match options.open(path) {
         // Reading is possible for whoever may only read.

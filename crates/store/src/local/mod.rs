@@ -12,12 +12,12 @@ mod watch;
 
 use std::fs::{DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use netpipe_base::Error;
+use netpipe_base::{Error, private_file};
 
 use super::state::{Copied, Reader, Tables, UnixMillis, Writer, check_limits};
 use super::{
@@ -127,13 +127,7 @@ impl LocalKv {
                     .hint("move it away first"),
             ));
         }
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&partial)?;
+        let file = private_file().create(true).truncate(true).open(&partial)?;
         Engine::fill(Arc::new(file), rows)?;
         std::fs::rename(&partial, &path)?;
         Ok(File::open(state_dir)?.sync_all()?)
