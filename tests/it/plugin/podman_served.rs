@@ -111,6 +111,21 @@ podman root kill web
 start --annotation netpipe.publish=8081:80
 serves 8081 web
 lacks 8080:80
+
+# With a device and an annotation, Podman runs the hook twice.
+mkdir /run/cdi
+cp setup/etc/cdi/* /run/cdi
+hooked run -d --name both --hostname both --network none --device netpipe/net=shop \
+  --annotation netpipe.publish=8082:80 $web
+serves 8082 both
+podman root rm -f -t 0 both
+
+# The link outlasts a restart, because the namespace is another container's.
+podman root run -d --name pod --network none local/busybox
+hooked run -d --name member --hostname member --network container:pod \
+  --annotation 'netpipe.attach=net:shop auto' --annotation netpipe.publish=8083:80 $web
+hooked restart -t 0 member
+serves 8083 member
 "#;
 
 #[test]

@@ -17,6 +17,7 @@ use netpipe_host::setup::runtime::{HOOK_TIMEOUT, UNASKED};
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::{CALLED_BY_ENGINES, LONGEST};
 use netpipe_spec::{NetworkName, Target, shown};
+use netpipe_sys::netns::PinnedProcess;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
 
@@ -35,7 +36,7 @@ pub fn run(
 ) -> Result<Vec<Outcome>> {
     let interrupt = Interrupt::install()?;
     interrupt.end_after(LIMIT)?;
-    let starting = Rc::new(Starting::read(&state(&interrupt)?)?);
+    let starting = Starting::read(&state(&interrupt)?)?;
     // Engines show a hook's output only if it fails.
     let warn = |text: &str| {
         warn(text);
@@ -52,6 +53,10 @@ pub fn run(
         let mut settings = host.settings()?;
         settings.engine = Some(starting.engine(settings.engine.take()));
         let ctx = settings.context(Purpose::RESTORE, interrupt)?;
+        let mut starting = starting.clone();
+        // If the store fails here, the attachment fails too and says why.
+        let _ = leave_out_own_links(&ctx, &mut starting);
+        let starting = Rc::new(starting);
         let ctx = ctx.for_origin(Origin::Hook(Rc::clone(&starting)));
         ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
     });
@@ -90,6 +95,23 @@ pub fn is_excused(error: &str) -> bool {
     let container = std::env::var(UNASKED);
     let log = |id: String| syslog::warn(&format!("container {}: {error}", shown(&id)));
     container.map(log).is_ok()
+}
+
+/// Podman's networks are known only by their interfaces. But Podman runs this hook once for each device and once for
+/// the annotations, and a pod keeps its links while a container restarts.
+fn leave_out_own_links(ctx: &Context, starting: &mut Starting) -> Result<()> {
+    if starting.is_dockers() || starting.container.networks == 0 || !ctx.records.exist() {
+        return Ok(());
+    }
+    let target = starting.container.name.parse()?;
+    let pid = starting.container.pid.unwrap_or_default();
+    let (boot, cookie) = (ctx.boot_id()?, PinnedProcess::open(pid)?.netns()?.cookie()?);
+    let mut own = ctx.registry()?.of_target(&target)?;
+    own.retain(|it| it.engine_network.is_none() && it.is_of(boot, cookie));
+    starting.leave_out(&Vec::from_iter(
+        own.iter().map(|it| it.owner.ifname.as_str()),
+    ));
+    Ok(())
 }
 
 fn connect(

@@ -208,6 +208,13 @@ impl Starting {
         Ok(starting)
     }
 
+    /// Counts Podman's networks again, without these interfaces.
+    pub fn leave_out(&mut self, known: &[&str]) {
+        if let Some(pid) = self.container.pid {
+            self.container.networks = podman::connected(pid, known);
+        }
+    }
+
     /// The file that Docker mounts as /etc/hosts, unless the user mounts another.
     pub fn dockers_hosts_file(&self) -> PathBuf {
         self.directory().join(&self.container.id).join("hosts")

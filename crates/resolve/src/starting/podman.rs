@@ -80,7 +80,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
     Ok(Starting {
         container: Container {
             check: found.check(),
-            networks: connected(state.pid),
+            networks: connected(state.pid, &[]),
             ..Container::new(listed.id.clone(), name(&listed), state.pid.into())
         },
         labels,
@@ -102,14 +102,15 @@ fn is_label(hook: &Hook) -> bool {
     own && hook.env.is_empty() && device(hook).is_none()
 }
 
-/// How many interfaces a process has beside its loopback: those of Podman's networks are there before
-/// the hooks run.
-fn connected(pid: u32) -> u32 {
+/// How many interfaces a process has beside its loopback and the `known` ones: those of Podman's networks are
+/// there before the hooks run.
+pub(super) fn connected(pid: u32, known: &[&str]) -> u32 {
     let text = netpipe_sys::procfile::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     let names = text
         .lines()
         .filter_map(|line| Some(line.split_once(':')?.0.trim()));
-    u32::try_from(names.filter(|name| *name != "lo").count()).unwrap_or(u32::MAX)
+    let others = names.filter(|name| *name != "lo" && !known.contains(name));
+    u32::try_from(others.count()).unwrap_or(u32::MAX)
 }
 
 /// The annotations that an image brings, which Podman adds to those of its containers. With
