@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::view::{AttachmentView, listed, view};
+use super::view::{AttachmentView, view};
 use super::{Run, dhcp, typed};
 use netpipe_attach::attach::{self, Change, Outcome};
 use netpipe_attach::check;
@@ -13,7 +13,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::{Context, Origin, Purpose};
-use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg};
+use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg, commas};
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -187,7 +187,7 @@ impl Attach {
 pub fn line(outcome: &Outcome, out: &Output) {
     let record = &outcome.record;
     let far = record.peer.as_ref().map(|peer| {
-        let addresses = listed(&peer.addresses);
+        let addresses = commas(&peer.addresses);
         format!(", other end with {addresses}")
     });
     let warnings = outcome.warnings.iter();
@@ -204,18 +204,18 @@ pub fn line(outcome: &Outcome, out: &Output) {
     let (target, ifname, link) = (&record.owner.target, &record.owner.ifname, record.plug());
     let freed = match outcome.freed.is_empty() {
         true => String::new(),
-        false => format!(", freed {}", listed(&outcome.freed)),
+        false => format!(", freed {}", commas(&outcome.freed)),
     };
     let lists = record.lists().options().into_iter();
     let lists: String = lists.flat_map(|option| [" ".to_owned(), option]).collect();
     let services = record.services().map(|service| {
-        let addresses = listed(&service.addresses);
+        let addresses = commas(&service.addresses);
         format!(", backend of {} at {addresses}", service.name)
     });
     let services: String = Vec::from_iter(services).concat();
     out.line(&format!(
         "{verb}: {target} {ifname} in {link} with {}{}{freed}{services}{lists}",
-        listed(record.own_addresses()),
+        commas(record.own_addresses()),
         far.unwrap_or_default()
     ));
 }
@@ -240,7 +240,7 @@ fn warn_of_repair(ctx: &Context, request: &Attachment) {
             ctx.warn(format!("`{ifname}` would be updated: {why}"));
         }
         if difference.is_same_link() && !one.drift.is_empty() {
-            let drift = listed(&one.drift);
+            let drift = commas(&one.drift);
             ctx.warn(format!("`{ifname}` would be repaired: {drift}"));
         }
     }

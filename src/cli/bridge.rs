@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Run;
 use super::port::Port;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
@@ -15,7 +15,7 @@ use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
 use netpipe_host::bridge::{self, Added, LinuxBridge, NewBridge, ovs_bridge};
 use netpipe_spec::{
     Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
-    is_ovs_name, shown,
+    commas, is_ovs_name, shown,
 };
 use netpipe_sys::ovsdb;
 
@@ -255,18 +255,18 @@ fn row(view: &View<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
-        listed(view.mac),
+        commas(view.mac),
         view.mtu.to_string(),
         if view.up { "up" } else { "down" }.to_owned(),
         if view.owned { "netpipe" } else { "-" }.to_owned(),
         vlans(view),
-        listed(&view.addresses),
-        listed(&view.ports),
+        commas(&view.addresses),
+        commas(&view.ports),
     ]
 }
 
 fn vlans(view: &View<'_>) -> String {
-    listed(view.vlan_filtering.then_some(view.vlan_protocol))
+    commas(view.vlan_filtering.then_some(view.vlan_protocol))
 }
 
 fn missing(name: &IfName) -> Error {
@@ -281,11 +281,11 @@ fn show(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     let state = if view.up { "up" } else { "down" };
     let tree = if view.stp { ", spanning tree" } else { "" };
     out.field("state", format!("{state}{tree}"));
-    out.field("mac", listed(view.mac));
+    out.field("mac", commas(view.mac));
     out.field("mtu", view.mtu);
     out.field("owner", if view.owned { "netpipe" } else { "-" });
     out.field("vlans", vlans(&view));
-    out.field("addresses", listed(&view.addresses));
+    out.field("addresses", commas(&view.addresses));
     for port in &found.ports {
         let alias = port.alias.as_deref().map(netpipe_spec::shown);
         let alias = alias.map_or_else(String::new, |alias| format!(" ({alias})"));
@@ -346,10 +346,10 @@ fn show_ovs(ctx: &Context, name: &IfName, out: &Output) -> Result<()> {
     let kind = format!("Open vSwitch, datapath {}", details.datapath);
     out.field("kind", kind);
     out.field("state", state);
-    out.field("mac", listed(view.mac));
-    out.field("mtu", listed(link.map(|link| link.mtu)));
+    out.field("mac", commas(view.mac));
+    out.field("mtu", commas(link.map(|link| link.mtu)));
     out.field("owner", if view.owned { "netpipe" } else { "-" });
-    out.field("addresses", listed(&view.addresses));
+    out.field("addresses", commas(&view.addresses));
     let ports = details.port_details.iter();
     ports.for_each(|port| out.field("port", ovs_port_line(port)));
     Ok(())
@@ -362,7 +362,7 @@ fn ovs_port_line(port: &OvsPort<'_>) -> String {
     }
     parts.extend(port.tag.map(|tag| format!("VLAN {tag}")));
     if !port.trunks.is_empty() {
-        parts.push(format!("trunk {}", listed(port.trunks)));
+        parts.push(format!("trunk {}", commas(port.trunks)));
     }
     if port.owner != "-" {
         parts.push(port.owner.clone());

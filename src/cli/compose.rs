@@ -5,14 +5,14 @@ use std::ffi::{OsStr, OsString};
 use clap::{Args, Subcommand};
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_engines::compose::options::{self, Options};
 use netpipe_engines::compose::{self as provider, Message, metadata};
 use netpipe_registry::compose::ComposeRecord;
-use netpipe_spec::ComposeName;
+use netpipe_spec::{ComposeName, commas};
 use netpipe_tenants::compose;
 
 /// Provide bridges, networks and tunnels to Docker Compose
@@ -203,10 +203,10 @@ fn list(ctx: &Context, project: Option<&ComposeName>, out: &Output) -> Result<()
             view.project.to_string(),
             view.service.to_string(),
             view.state.to_owned(),
-            listed(view.bridge),
-            listed(view.network),
-            listed(view.tunnel),
-            listed(&view.made),
+            commas(view.bridge),
+            commas(view.network),
+            commas(view.tunnel),
+            commas(&view.made),
         ]
     };
     let head = "PROJECT SERVICE STATE BRIDGE NETWORK TUNNEL MADE";

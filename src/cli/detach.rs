@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::Run;
-use super::view::{AttachmentView, listed};
+use super::view::AttachmentView;
 use netpipe_attach::detach::{self, Which, preview};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
-use netpipe_spec::{IfName, TargetArg};
+use netpipe_spec::{IfName, TargetArg, commas};
 
 /// Disconnect a container from a network
 ///
@@ -57,14 +57,14 @@ impl Run for Detach {
         out.json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {
             let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-            let (link, freed) = (record.plug(), listed(record.all_addresses()));
+            let (link, freed) = (record.plug(), commas(record.all_addresses()));
             let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
             out.line(&line);
         }
         if outcome.removed.is_empty() {
             let others = match outcome.others.is_empty() {
                 true => String::new(),
-                false => format!(", which has {}", listed(&outcome.others)),
+                false => format!(", which has {}", commas(&outcome.others)),
             };
             out.line(&format!("nothing to detach: {target}{others}"));
         }

@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::Run;
-use super::view::{AttachmentView, listed};
+use super::view::AttachmentView;
 use netpipe_attach::dhcp::holding::End;
 use netpipe_attach::dhcp::{self, hold};
 use netpipe_base::Result;
@@ -13,7 +13,7 @@ use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::{Context, Purpose};
 use netpipe_registry::lease::{FOREVER, Lease, LeaseKind, now};
 use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_spec::{IfName, Target};
+use netpipe_spec::{IfName, Target, commas};
 
 /// List, renew and release DHCP leases
 ///
@@ -117,7 +117,7 @@ impl Which {
 fn report(record: Result<AttachmentRecord>, verb: &str, out: &Output) -> Result<()> {
     let record = record?;
     let (target, ifname) = (&record.owner.target, &record.owner.ifname);
-    let addresses = listed(record.leasing.addresses());
+    let addresses = commas(record.leasing.addresses());
     let line = format!("{verb}: {target} {ifname} with {addresses}");
     out.both(&AttachmentView::from(&record), &line);
     Ok(())
@@ -166,10 +166,10 @@ fn list(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
                 target.clone(),
                 ifname.to_string(),
                 kind.to_string(),
-                listed(lease.map(|lease| lease.address)),
-                listed(lease.and_then(|lease| lease.server)),
-                listed(left),
-                listed(holder),
+                commas(lease.map(|lease| lease.address)),
+                commas(lease.and_then(|lease| lease.server)),
+                commas(left),
+                commas(holder),
             ]
         };
         for kind in &record.leasing.asks {

@@ -7,14 +7,14 @@ use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::direct_route::{self, Request};
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::options::grammar;
-use netpipe_spec::{IfName, RouteSpec, shown};
+use netpipe_spec::{IfName, RouteSpec, commas, shown};
 
 /// Route to containers on other hosts of the LAN, without a tunnel
 ///
@@ -189,7 +189,7 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.subnet.to_string(),
         view.via.to_string(),
         view.dev.to_owned(),
-        listed(view.metric),
+        commas(view.metric),
         view.state.to_owned(),
         view.rules.to_string(),
     ]

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, columns};
@@ -15,7 +15,7 @@ use netpipe_registry::host_address::HostLink;
 use netpipe_registry::note::Note;
 use netpipe_registry::record::{AddressRecord, Owner};
 use netpipe_spec::options::by;
-use netpipe_spec::{MARK, NetworkName, shown};
+use netpipe_spec::{MARK, NetworkName, commas, shown};
 use netpipe_tenants::ipam::network;
 
 /// Reserve, release and list IP addresses
@@ -151,8 +151,8 @@ fn row(view: &View<'_>) -> Vec<String> {
             "a container of Docker".to_owned()
         }
         Some(Note::Docker(_, holder)) => format!("container {} of Docker", holder.name),
-        Some(Note::Service(_)) => listed(None::<&str>),
-        _ => listed(view.note),
+        Some(Note::Service(_)) => commas(None::<&str>),
+        _ => commas(view.note),
     };
     vec![network, ip, owner(view), note]
 }

@@ -4,14 +4,14 @@ use clap::Args;
 use serde_json::Value;
 
 use super::Run;
-use super::view::{Surroundings, listed};
+use super::view::Surroundings;
 use netpipe_base::{Kind, Result};
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::{Context, Purpose};
 use netpipe_observe::list::{self, Kernel, Listed};
 use netpipe_registry::lease::now;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{LinkKind, TargetArg, TenantName};
+use netpipe_spec::{LinkKind, TargetArg, TenantName, commas};
 use netpipe_tenants::ipam::tenant;
 
 /// List the attachments (container interfaces) of this host and their state
@@ -56,13 +56,13 @@ type Column = (&'static str, fn(&AttachmentRecord) -> String);
 
 /// The columns that are left out while they are empty.
 const OPTIONAL: [Column; 4] = [
-    ("TENANT", |record| listed(&record.tenant)),
-    ("PORTS", |record| listed(&record.publish)),
+    ("TENANT", |record| commas(&record.tenant)),
+    ("PORTS", |record| commas(&record.publish)),
     ("SERVICES", |record| {
-        listed(record.services().map(|it| &it.name))
+        commas(record.services().map(|it| &it.name))
     }),
     ("ALIASES", |record| {
-        listed(record.aliases.iter().chain(&record.service))
+        commas(record.aliases.iter().chain(&record.service))
     }),
 ];
 
@@ -129,7 +129,7 @@ fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
     let all = |holds: fn(&AttachmentRecord) -> bool| lines.iter().all(|(record, _)| holds(record));
     let is_up = |(record, kernel): &Line<'_>| *kernel == Kernel::Up || record.owner.host != host;
     let repeats_network = |record: &AttachmentRecord| {
-        record.kind == LinkKind::Routed || record.plug() == listed(&record.network)
+        record.kind == LinkKind::Routed || record.plug() == commas(&record.network)
     };
     let columns = [
         ("LINK", all(repeats_network)),
@@ -137,7 +137,7 @@ fn spare(lines: &[Line<'_>], host: &str) -> Vec<&'static str> {
         ("KERNEL", lines.iter().all(is_up)),
         (
             "TENANT",
-            all(|it| listed(&it.tenant) == listed(&it.network)),
+            all(|it| commas(&it.tenant) == commas(&it.network)),
         ),
         ("ALIASES", true),
         ("IFNAME", true),
@@ -166,9 +166,9 @@ fn cells(record: &AttachmentRecord, kernel: Option<Kernel>, out: &Output) -> Vec
         record.owner.target.to_string(),
         record.owner.ifname.to_string(),
         record.plug(),
-        listed(addresses),
-        listed(&record.network),
+        commas(addresses),
+        commas(&record.network),
         state,
-        listed(kernel),
+        commas(kernel),
     ]
 }

@@ -3,13 +3,13 @@
 use clap::{Args, Subcommand};
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::Context;
 use netpipe_host::netns::{self, Named};
-use netpipe_spec::Target;
 use netpipe_spec::options::grammar;
+use netpipe_spec::{Target, commas};
 
 /// Create, remove and list named network namespaces
 ///
@@ -73,7 +73,7 @@ impl Run for Netns {
 
 fn cells(row: &Row<'_>) -> Vec<String> {
     let attached = match row.namespace {
-        true => listed(&row.attachments),
+        true => commas(&row.attachments),
         false => "(no namespace behind the name)".into(),
     };
     vec![netpipe_spec::shown(row.name), attached]

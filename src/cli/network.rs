@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::{listed, view};
+use super::view::view;
 use super::{Run, ip};
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
@@ -16,7 +16,7 @@ use netpipe_engines::docker::kept;
 use netpipe_spec::options::by;
 use netpipe_spec::{
     AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
-    VlanChoice,
+    VlanChoice, commas,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
@@ -338,20 +338,20 @@ pub(super) fn way_out(spec: &NetworkSpec) -> String {
 fn row(view: &View<'_>, is_wide: bool) -> Vec<String> {
     let mut cells = vec![
         view.name.to_string(),
-        listed(&view.spec.bridge),
-        listed(view.spec.vlan),
-        listed(&view.spec.subnets),
-        listed(&view.spec.gateways)
+        commas(&view.spec.bridge),
+        commas(view.spec.vlan),
+        commas(&view.spec.subnets),
+        commas(&view.spec.gateways)
             + if view.spec.default_route {
                 " (default route)"
             } else {
                 ""
             },
-        listed(&view.spec.ranges),
-        listed(&view.spec.exclude),
+        commas(&view.spec.ranges),
+        commas(&view.spec.exclude),
     ];
     if is_wide {
-        cells.extend([listed(&view.spec.tenant), way_out(view.spec)]);
+        cells.extend([commas(&view.spec.tenant), way_out(view.spec)]);
     }
     cells
 }

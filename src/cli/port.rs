@@ -4,14 +4,14 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
 use netpipe_host::bridge::port::{self, Request};
 use netpipe_registry::port::MovedConfig;
-use netpipe_spec::{IfName, Mac};
+use netpipe_spec::{IfName, Mac, commas};
 use netpipe_sys::link::FORWARDING;
 
 /// Manage the host interfaces that connect a bridge to the LAN
@@ -167,11 +167,11 @@ impl Add {
             &format!("port {nic} of {bridge}"),
         );
         if added.made && !taken.is_empty() {
-            out.field("taken", listed(&taken));
+            out.field("taken", commas(&taken));
             out.field("routes", routes.len());
         }
         if !added.confirmed.is_empty() {
-            out.field("confirmed", listed(&added.confirmed));
+            out.field("confirmed", commas(&added.confirmed));
         }
         Ok(())
     }
@@ -185,10 +185,10 @@ fn row(view: &View<'_>) -> Vec<String> {
     };
     vec![
         view.name.to_owned(),
-        listed(view.mac),
+        commas(view.mac),
         view.mtu.to_string(),
         state.to_owned(),
         view.owner.unwrap_or("-").to_owned(),
-        listed(&view.taken),
+        commas(&view.taken),
     ]
 }

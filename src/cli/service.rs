@@ -1,13 +1,13 @@
 //! The tenants' services in `netpipe service list` and `show`. The crate `kv` has the subcommands, because they
 //! share their name and options with the announced addresses.
 
-use super::view::{listed, toned_state};
+use super::view::toned_state;
 use netpipe_base::Result;
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::Context;
 use netpipe_kv::{ServiceList, TenantServices};
 use netpipe_observe::service::{Backend, Service, Services};
-use netpipe_spec::{ServiceName, TenantName, shown};
+use netpipe_spec::{ServiceName, TenantName, commas, shown};
 use netpipe_tenants::ipam::tenant;
 
 pub struct OfTenants;
@@ -50,10 +50,10 @@ impl TenantServices for OfTenants {
             out.json(&service);
             out.line(service.name.as_str());
             out.field("tenant", &service.tenant);
-            out.field("network", listed(&service.network));
-            out.field("addresses", listed(&service.addresses));
+            out.field("network", commas(&service.network));
+            out.field("addresses", commas(&service.addresses));
             if !service.ports.is_empty() {
-                out.field("ports", listed(&service.ports));
+                out.field("ports", commas(&service.ports));
             }
             conflicts(&service).for_each(|text| out.field("conflict", out.toned(Tone::Bad, &text)));
             out.field("backends", service.health());
@@ -62,7 +62,7 @@ impl TenantServices for OfTenants {
             }
             let row = |backend: &Backend| {
                 let mut row = cells(backend, out).to_vec();
-                row.insert(2, listed(&backend.addresses));
+                row.insert(2, commas(&backend.addresses));
                 row
             };
             out.line("");
@@ -91,7 +91,7 @@ fn rows(all: &[Service], out: &Output) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for service in all {
         let (name, tenant) = (service.name.to_string(), service.tenant.to_string());
-        let start = [name, listed(&service.addresses), tenant];
+        let start = [name, commas(&service.addresses), tenant];
         let mut ends = Vec::from_iter(service.backends.iter().map(|one| cells(one, out)));
         if ends.is_empty() {
             ends.push(["-"; 5].map(String::from));
@@ -108,7 +108,7 @@ fn cells(backend: &Backend, out: &Output) -> [String; 5] {
         backend.host.clone(),
         toned_state(backend.state, out),
         connections.unwrap_or_else(|| "unknown".into()),
-        listed(&backend.ports),
+        commas(&backend.ports),
     ]
 }
 

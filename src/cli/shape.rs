@@ -3,13 +3,13 @@
 use clap::Args;
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg};
+use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg, commas};
 
 /// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///
@@ -132,7 +132,7 @@ impl Shape {
 fn show(ctx: &Context, out: &Output, target: &Target, ifname: &IfName) -> Result<()> {
     let (record, drift) = shape::show(ctx, target, ifname)?;
     let view = View::from(&record);
-    let shape = listed(view.shape);
+    let shape = commas(view.shape);
     out.line(&format!("{} {}: {shape}", view.target, view.ifname));
     if let Some(drift) = &drift {
         out.field("drift", out.toned(Tone::Bad, drift));
@@ -146,7 +146,7 @@ fn show(ctx: &Context, out: &Output, target: &Target, ifname: &IfName) -> Result
 fn list(ctx: &Context, out: &Output, target: Option<&Target>) -> Result<()> {
     let all = shape::list(ctx, target)?;
     let row = |view: &View<'_>| {
-        let shape = listed(view.shape);
+        let shape = commas(view.shape);
         vec![view.target.clone(), view.ifname.to_owned(), shape]
     };
     out.list("TARGET IFNAME SHAPE", all.iter().map(View::from), row);

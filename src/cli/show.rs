@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::Run;
-use super::view::{Surroundings, listed, shim_name, toned_state};
+use super::view::{Surroundings, shim_name, toned_state};
 use netpipe_attach::check::{self, Checked};
 use netpipe_base::Result;
 use netpipe_console::output::{Output, Tone};
@@ -11,7 +11,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_observe::list::link_of;
 use netpipe_registry::lease::{FOREVER, now};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, TargetArg};
+use netpipe_spec::{IfName, TargetArg, commas};
 
 /// Show the details of a container's attachments, and any differences from the records
 ///
@@ -45,7 +45,7 @@ impl Run for Show {
 }
 
 fn leases(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
-    field("asks", listed(&record.leasing.asks));
+    field("asks", commas(&record.leasing.asks));
     let at = now();
     for lease in &record.leasing.leases {
         let left = match lease.left(at) {
@@ -55,12 +55,12 @@ fn leases(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
         let from = lease.server.map(|ip| format!(" from {ip}"));
         let text = format!("{}{}, {left}", lease.address, from.unwrap_or_default());
         field(lease.kind.word(), text);
-        field("routers", listed(&lease.routers));
-        field("given", listed(&lease.routes));
-        field("mtu given", listed(lease.mtu));
-        field("dns", listed(&lease.dns));
-        field("search", listed(&lease.search));
-        field("domain", listed(&lease.domain));
+        field("routers", commas(&lease.routers));
+        field("given", commas(&lease.routes));
+        field("mtu given", commas(lease.mtu));
+        field("dns", commas(&lease.dns));
+        field("search", commas(&lease.search));
+        field("domain", commas(&lease.domain));
         field("client id", lease.client.clone());
     }
 }
@@ -68,31 +68,31 @@ fn leases(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
 /// The link on the host, with the fields of its kind.
 fn on_the_host(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
     if let Some(peer) = &record.peer {
-        let addresses = listed(&peer.addresses);
+        let addresses = commas(&peer.addresses);
         let end = format!("{} {} {}", peer.target, peer.ifname, peer.mac);
         field("other end", format!("{end} {addresses}"));
-        field("far shape", listed(peer.shape));
+        field("far shape", commas(peer.shape));
     }
-    field("partition", listed(record.ipoib.pkey));
-    field("mode", listed(record.ipoib.mode));
+    field("partition", commas(record.ipoib.pkey));
+    field("mode", commas(record.ipoib.mode));
     if let Some(home) = &record.home {
         let was = if home.up { "up" } else { "down" };
-        let held = listed(home.addresses.iter().map(|held| held.ip));
+        let held = commas(home.addresses.iter().map(|held| held.ip));
         let (link, mac) = (&record.link, &home.mac);
         field("at home", format!("{link} {mac} {was} {held}"));
     }
-    field("vlan", listed(&record.vlan));
+    field("vlan", commas(&record.vlan));
     if let Some(nic) = &record.nic {
-        field("svlan", listed(nic.svlan));
+        field("svlan", commas(nic.svlan));
         field("on", nic.parent.to_string());
         field("mode", nic.mode.to_string());
-        field("accepts", listed(&nic.sources));
-        field("host shim", listed(shim_name(record)));
+        field("accepts", commas(&nic.sources));
+        field("host shim", commas(shim_name(record)));
     }
     if let Ok((name, mac)) = record.host_end() {
         field("host end", format!("{name} {mac}"));
     }
-    field("router port", listed(&record.router_port));
+    field("router port", commas(&record.router_port));
 }
 
 fn print(one: &Checked, around: &Surroundings, out: &Output) {
@@ -108,39 +108,39 @@ fn print(one: &Checked, around: &Surroundings, out: &Output) {
     on_the_host(record, &field);
     field("mac", record.mac.to_string());
     field("mtu", record.mtu.to_string());
-    field("network", listed(&record.network));
-    field("tenant", listed(&record.tenant));
-    field("addresses", listed(&record.addresses));
+    field("network", commas(&record.network));
+    field("tenant", commas(&record.tenant));
+    field("addresses", commas(&record.addresses));
     leases(record, &field);
-    field("gateways", listed(&record.gateways));
-    field("routes", listed(&record.routes));
-    field("ports", listed(&record.publish));
+    field("gateways", commas(&record.gateways));
+    field("routes", commas(&record.routes));
+    field("ports", commas(&record.publish));
     field(
         "aliases",
-        listed(record.aliases.iter().chain(&record.service)),
+        commas(record.aliases.iter().chain(&record.service)),
     );
     for service in record.services() {
         field(
             "service",
-            format!("{} {}", service.name, listed(&service.addresses)),
+            format!("{} {}", service.name, commas(&service.addresses)),
         );
     }
     let state = around.services.state(&record.owner);
-    field("backend", listed(state.map(|it| toned_state(it, out))));
+    field("backend", commas(state.map(|it| toned_state(it, out))));
     for (key, text) in record.lists().texts() {
-        field(key, listed(text));
+        field(key, commas(text));
     }
     for (key, text) in around.defaults(record) {
         field(key, format!("{text} (the network's default)"));
     }
-    field("sysctls", listed(&record.sysctls));
-    field("shape", listed(record.shape));
-    field("rules", listed(&record.rules));
+    field("sysctls", commas(&record.sysctls));
+    field("shape", commas(record.shape));
+    field("rules", commas(&record.rules));
     let replaced = record.saved.routes.iter();
     let replaced = replaced.map(|saved| format!("{} dev {}", saved.route, saved.dev));
-    field("replaced", listed(replaced));
-    field("container", listed(&record.container));
-    field("at start", listed(&record.at_start));
+    field("replaced", commas(replaced));
+    field("container", commas(&record.container));
+    field("at start", commas(&record.at_start));
     for drift in &one.drift {
         out.field("drift", out.toned(Tone::Bad, &drift.to_string()));
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::view::{AttachmentView, listed, view};
+use super::view::{AttachmentView, view};
 use super::{Run, network};
 use netpipe_attach::stray;
 use netpipe_base::Result;
@@ -14,7 +14,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::kept;
 use netpipe_observe::elsewhere::{self, OtherHost};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Exit, IfName, NetworkName, Publish, TenantName};
+use netpipe_spec::{Exit, IfName, NetworkName, Publish, TenantName, commas};
 use netpipe_tenants::ipam::tenant;
 
 /// Manage tenants: isolated groups of networks, created by `network add`
@@ -179,10 +179,10 @@ fn row(whole: &Whole) -> Vec<String> {
     let is_elsewhere = !tenant.is_up && !tenant.is_needed && !whole.others.is_empty();
     vec![
         tenant.name.to_string(),
-        listed(tenant.networks.iter().map(|(name, _)| name)),
+        commas(tenant.networks.iter().map(|(name, _)| name)),
         whole.attachments().count().to_string(),
         ports.to_string(),
-        listed(&tenant.uplink),
+        commas(&tenant.uplink),
         tenant.router.clone(),
         if is_elsewhere {
             "elsewhere"
@@ -203,8 +203,8 @@ fn summary(all: &[Whole], out: &Output) {
     let rows = all.iter().map(|one| {
         let hosts: BTreeSet<_> = one.attachments().map(|it| &it.owner.host).collect();
         let mut row = row(one);
-        row.extend(has_exits.then(|| listed(&one.here.exit)));
-        row.extend(has_others.then(|| listed(hosts)));
+        row.extend(has_exits.then(|| commas(&one.here.exit)));
+        row.extend(has_others.then(|| commas(hosts)));
         row
     });
     out.table_sparing(&head, &["ROUTER", "UPLINK"], rows);
@@ -259,9 +259,9 @@ fn show(whole: &Whole, out: &Output) {
             spec.bridge
                 .as_ref()
                 .map_or_else(|| "routed".into(), ToString::to_string),
-            listed(spec.vlan),
-            listed(&spec.subnets),
-            listed(&spec.gateways),
+            commas(spec.vlan),
+            commas(&spec.subnets),
+            commas(&spec.gateways),
             network::way_out(spec),
         ]
     });
@@ -281,7 +281,7 @@ fn access_lists(whole: &Whole, out: &Output) {
     let own = own.map(|one| {
         (
             one.owner.target.to_string(),
-            listed(&one.network),
+            commas(&one.network),
             one.lists(),
         )
     });
@@ -304,9 +304,9 @@ fn containers(whole: &Whole, out: &Output) {
         let mut row = vec![
             one.owner.target.to_string(),
             one.owner.ifname.to_string(),
-            listed(&one.network),
-            listed(one.own_addresses()),
-            listed(&one.publish),
+            commas(&one.network),
+            commas(one.own_addresses()),
+            commas(&one.publish),
         ];
         row.extend(has_others.then(|| one.owner.host.clone()));
         row

@@ -7,14 +7,14 @@ use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::tunnel::{self, Listed, choice, ovs_tunnel};
 use netpipe_spec::options::by;
 use netpipe_spec::{
-    Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
+    Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId, commas,
 };
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
@@ -322,28 +322,28 @@ impl View<'_> {
         out.line(self.name);
         out.field("kind", self.kind);
         out.field("state", self.state);
-        out.field("local", listed(self.local));
-        out.field("remote", listed(self.remote));
+        out.field("local", commas(self.local));
+        out.field("remote", commas(self.remote));
         match self.kind.is_gre() {
-            true => out.field("key", listed(self.key)),
+            true => out.field("key", commas(self.key)),
             false => {
-                out.field("vni", listed(self.vni));
-                out.field("port", listed(self.port));
+                out.field("vni", commas(self.vni));
+                out.field("port", commas(self.port));
             }
         }
-        out.field("dev", listed(self.dev));
+        out.field("dev", commas(self.dev));
         out.field("ttl", inherited(self.ttl, 0));
         out.field("tos", inherited(self.tos, 1));
         if self.kind == TunnelKind::Vxlan {
             out.field("learning", if self.learning { "on" } else { "off" });
-            out.field("peers", listed(self.peers));
+            out.field("peers", commas(self.peers));
         }
         out.field("mtu", self.mtu);
-        out.field("mac", listed(self.mac));
-        out.field("bridge", listed(self.bridge));
-        out.field("vlan", listed(self.vlan));
-        out.field("addresses", listed(self.addresses));
-        out.field("routes", listed(self.routes));
+        out.field("mac", commas(self.mac));
+        out.field("bridge", commas(self.bridge));
+        out.field("vlan", commas(self.vlan));
+        out.field("addresses", commas(self.addresses));
+        out.field("routes", commas(self.routes));
         out.field("owner", if self.owned { "netpipe" } else { "-" });
     }
 }
@@ -352,11 +352,11 @@ fn row(view: &View<'_>) -> Vec<String> {
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
-        listed(view.local),
-        listed(view.remote),
-        listed(view.key.or(view.vni)),
+        commas(view.local),
+        commas(view.remote),
+        commas(view.key.or(view.vni)),
         view.mtu.to_string(),
-        listed(view.bridge),
+        commas(view.bridge),
         view.state.to_owned(),
         if view.owned { "netpipe" } else { "-" }.to_owned(),
     ]

@@ -190,13 +190,3 @@ pub fn toned_state(state: State, out: &Output) -> String {
     };
     out.toned(tone, state.word())
 }
-
-/// Values in one cell: separated by commas, `-` for none.
-pub fn listed<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
-    if texts.is_empty() {
-        "-".into()
-    } else {
-        texts.join(",")
-    }
-}

@@ -4,12 +4,12 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::Run;
-use super::view::{listed, view};
+use super::view::view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::bridge::vlan::{self, Change, Listed, Way};
-use netpipe_spec::{IfName, VlanId, VlanSet};
+use netpipe_spec::{IfName, VlanId, VlanSet, commas};
 
 /// Manage the VLANs of bridge ports
 ///
@@ -162,9 +162,9 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.bridge.to_owned(),
         view.port.to_owned(),
         set(&view.vlans),
-        listed(view.pvid),
+        commas(view.pvid),
         set(view.untagged),
-        listed(view.target.as_ref()),
-        listed(view.ifname),
+        commas(view.target.as_ref()),
+        commas(view.ifname),
     ]
 }

@@ -23,6 +23,16 @@ pub fn listed<T: Display>(all: impl IntoIterator<Item = T>) -> String {
     texts.join(", ")
 }
 
+/// Values as one word, for a table's cell or a variable: separated by commas, `-` for none.
+pub fn commas<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+    let texts: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
+    if texts.is_empty() {
+        "-".into()
+    } else {
+        texts.join(",")
+    }
+}
+
 /// The first that is the same as one before it.
 pub fn repeated<T: PartialEq>(all: impl IntoIterator<Item = T>) -> Option<T> {
     let mut seen = Vec::new();

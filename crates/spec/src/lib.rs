@@ -69,7 +69,7 @@ pub use tunnel::{Encap, TunnelKind};
 pub use tunnel_request::{TunnelOptions, TunnelSpec, check_end};
 pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
 
-pub use grammar::{digits, is_name, listed, near_miss, refused, repeated, seconds};
+pub use grammar::{commas, digits, is_name, listed, near_miss, refused, repeated, seconds};
 use grammar::{name, number, serde_as_text, words};
 
 #[cfg(test)]

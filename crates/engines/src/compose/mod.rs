@@ -5,7 +5,7 @@ pub mod options;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_spec::{ComposeName, Segment, variable_of};
+use netpipe_spec::{ComposeName, Segment, commas, variable_of};
 use netpipe_tenants::compose;
 
 /// One line for Compose.
@@ -51,9 +51,9 @@ pub fn up(
         .for_each(|bridge| set("BRIDGE", bridge.to_string()));
     if let Some((name, spec)) = &wanted.network {
         set("NETWORK", name.to_string());
-        set("SUBNET", listed(wanted.subnets()));
+        set("SUBNET", commas(wanted.subnets()));
         if !spec.gateways.is_empty() {
-            set("GATEWAY", listed(&spec.gateways));
+            set("GATEWAY", commas(&spec.gateways));
         }
     }
     match (&wanted.network, bridge) {
@@ -89,15 +89,6 @@ pub fn stop(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Resu
         None => "not up",
     };
     Ok(vec![Message::Info(text.into())])
-}
-
-fn listed<T: ToString>(all: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<_> = all.into_iter().map(|one| one.to_string()).collect();
-    if texts.is_empty() {
-        "-".into()
-    } else {
-        texts.join(",")
-    }
 }
 
 fn infos(verb: &str, things: &[String]) -> impl Iterator<Item = Message> {
