@@ -8,5 +8,5 @@ pub mod lock_holder;
 mod text;
 
 pub use error::{Context, Error, Kind, Result};
-pub use file::private_file;
+pub use file::{create_private_dir, private_file};
 pub use text::{shown, without_mark};

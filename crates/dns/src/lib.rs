@@ -42,6 +42,7 @@ use message::{DATAGRAM, Message, SMALLEST, Verdict};
 use names::Account;
 use netpipe_host::dns::server::asks_itself;
 use netpipe_host::dns::upstream::Upstream;
+use netpipe_sys::netlink::attribute::octets;
 use netpipe_sys::procfile;
 use policy::{Policy, Resolves, to_learn};
 use rationed::Rationed;
@@ -54,11 +55,8 @@ use wire::{
 /// Whether a socket of this host has port 53 at one of the agent's addresses, or at all addresses.
 fn is_shared(server: IpAddr) -> bool {
     // proc_net(5) has an address as words in the machine's order.
-    let words = match server {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
-    let words = words.as_chunks().0.iter();
+    let bytes = octets(server);
+    let words = bytes.as_chunks().0.iter();
     let own = words.map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
     let own = own.collect::<Vec<_>>().concat();
     let is_it = |local: &String| *local == own || local.bytes().all(|digit| digit == b'0');

@@ -1,13 +1,14 @@
 //! The controller's TCP listener. Anybody can reach it, so connections are rate-limited before the handshake.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
 use netpipe_base::{Context as _, Result};
+use netpipe_spec::everywhere;
 use netpipe_sys::lock::locked;
 
 /// The limits on open connections and on new connections per second: per client address, and in total.
@@ -72,16 +73,9 @@ impl Limiter {
     }
 }
 
-/// The wildcard address of the same family, because the host's address may change.
-pub fn wildcard(like: IpAddr) -> IpAddr {
-    match like {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    }
-}
-
+/// Listens on the wildcard address of the same family, because the host's address may change.
 pub fn bind(like: IpAddr, port: u16) -> Result<TcpListener> {
-    let bound = TcpListener::bind(SocketAddr::new(wildcard(like), port));
+    let bound = TcpListener::bind(SocketAddr::new(everywhere(like).ip(), port));
     let bound = bound.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &MAX_SEGMENT));
     bound.or_failed(|| format!("cannot listen on TCP port {port}")).map_err(|error| {
         error.hint("stop the program that uses it (`ss -ltnp`), or pass another --control-port to `fabric init`")
@@ -116,6 +110,8 @@ pub fn serve(listener: TcpListener, answer: impl Fn(TcpStream) + Send + Sync + '
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     #[test]

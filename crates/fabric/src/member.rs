@@ -1,7 +1,6 @@
 //! A voter's member of the store: `netpipe kv serve` as a child process that exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
@@ -9,12 +8,13 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::listener::{MAX_SEGMENT, wildcard};
+use crate::listener::MAX_SEGMENT;
 use crate::pki::ROOT;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, create_private_dir};
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_registry::fabric::FabricRecord;
 use netpipe_registry::lease::now;
+use netpipe_spec::everywhere;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
@@ -50,11 +50,8 @@ pub fn set_aside(state_dir: &Path) -> Result<Option<PathBuf>> {
     }
     let directory = membership::backups(state_dir);
     let to = directory.join(format!("member-{}-{:x}", now(), id(state_dir).unwrap_or(0)));
-    let made = std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&directory);
-    made.and_then(|()| std::fs::rename(&from, &to))
+    create_private_dir(&directory)
+        .and_then(|()| std::fs::rename(&from, &to))
         .or_failed(|| format!("cannot move `{}` aside", from.display()))?;
     Ok(Some(to))
 }
@@ -82,7 +79,7 @@ impl MemberProcess {
         log: Stdio,
     ) -> Result<Self> {
         let path = |file: File| file.path(state_dir).display().to_string();
-        let (fabric, any) = (&own.fabric, wildcard(own.local));
+        let (fabric, any) = (&own.fabric, everywhere(own.local).ip());
         let own_url = peer_url(fabric, own.address);
         let others = others
             .iter()

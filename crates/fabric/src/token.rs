@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use netpipe_base::{Error, Result};
 use netpipe_spec::Hex32;
+use netpipe_sys::netlink::attribute::octets;
 
 const PREFIX: &str = "npf1-";
 
@@ -105,10 +106,7 @@ impl fmt::Display for Token {
         let (expires, port) = (self.expires.to_be_bytes(), self.port.to_be_bytes());
         let mut bytes = [&self.fabric.0[..], &self.secret, &expires, &port].concat();
         for ip in &self.managers {
-            let address = match ip {
-                IpAddr::V4(v4) => v4.octets().to_vec(),
-                IpAddr::V6(v6) => v6.octets().to_vec(),
-            };
+            let address = octets(*ip);
             bytes.push(address.len() as u8);
             bytes.extend(address);
         }

@@ -1,9 +1,9 @@
 //! Locks between netpipe processes of one host: flock(2) on a file a host object.
 
 use std::collections::BTreeSet;
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::patience;
 use crate::signal::Interrupt;
-use netpipe_base::{Context, Error, Result, private_file};
+use netpipe_base::{Context, Error, Result, create_private_dir, private_file};
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -152,10 +152,7 @@ fn create(path: &Path) -> Result<File> {
     let open = || private_file().create(true).truncate(false).open(path);
     let opened = match open() {
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(directory)
+            create_private_dir(directory)
                 .or_failed(|| format!("cannot create the directory `{}`", directory.display()))?;
             open()
         }

@@ -126,16 +126,20 @@ fn pick<'r>(
     picked
 }
 
+/// The signal that caused an error, if one did.
+pub fn signal(error: &Error) -> Option<i32> {
+    match error.kind() {
+        Kind::Interrupted(signal) => Some(signal),
+        _ => None,
+    }
+}
+
 /// Combines the errors of many input lines, each with its line number.
 pub fn failures(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
     if errors.is_empty() {
         return Ok(());
     }
-    let signal = errors.iter().find_map(|(_, error)| match error.kind() {
-        Kind::Interrupted(signal) => Some(signal),
-        _ => None,
-    });
-    let mut all = match signal {
+    let mut all = match errors.iter().find_map(|(_, error)| signal(error)) {
         Some(signal) => Error::interrupted(signal),
         None => Error::failed(format!("{} of {total} failed", errors.len())),
     };

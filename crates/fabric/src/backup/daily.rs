@@ -3,13 +3,12 @@
 //! A file is named `DATE-FABRIC-STATE.backup`. STATE is a digest of the hosts and the CA, so the day's backup is made
 //! again when those change: an older one would lack a host, or be refused by all.
 
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::admin::Admin;
 use crate::ca;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, create_private_dir};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::{self, Membership};
 use netpipe_registry::fabric::Hosts;
@@ -47,11 +46,8 @@ impl Daily {
             return Ok(());
         }
         self.attempted = Some(Instant::now());
-        let made = std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory);
-        made.or_failed(|| format!("cannot create `{}`", directory.display()))?;
+        create_private_dir(&directory)
+            .or_failed(|| format!("cannot create `{}`", directory.display()))?;
         super::take(admin, state_dir, etcd)?.write(&path)?;
         remove(&outdated(all(state_dir, own), &path))
     }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -10,6 +10,7 @@ use tokio_stream::StreamExt;
 
 use super::prelude::*;
 use super::value::size;
+use netpipe_base::create_private_dir;
 #[cfg(feature = "cluster")]
 use netpipe_console::output::Output;
 use netpipe_store::bolt::{self, Bolt, BoltRow, Checksum};
@@ -140,9 +141,7 @@ async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
 /// Saves a snapshot in a directory of them, and removes the oldest ones.
 async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<Saved> {
     let cannot = || format!("cannot use the directory `{}`", directory.display());
-    let mut made = fs::DirBuilder::new();
-    made.recursive(true).mode(0o700);
-    made.create(directory).or_failed(cannot)?;
+    create_private_dir(directory).or_failed(cannot)?;
     let lock = File::open(directory).or_failed(cannot)?;
     if lock.try_lock().is_err() {
         let text = format!("another backup to `{}` is running", directory.display());

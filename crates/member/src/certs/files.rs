@@ -1,12 +1,12 @@
 //! The directory of certificates: only its owner can read the keys, and files are written
 //! completely or not at all.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, create_private_dir};
 
 const MAX_FILE: u64 = 1 << 20;
 
@@ -17,7 +17,7 @@ pub(super) struct Directory(PathBuf);
 impl Directory {
     /// Opens it, and makes it (0700) if it is missing.
     pub(super) fn open(path: &Path) -> Result<Self> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        let made = create_private_dir(path);
         made.map_err(|cause| {
             Error::failed(format!("cannot create the directory {}", path.display())).because(cause)
         })?;

@@ -4,11 +4,11 @@
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use netpipe_base::Error;
+use netpipe_base::{Error, create_private_dir};
 use netpipe_store::local::disk::Disk;
 
 /// A directory of files. Created, renamed and removed files survive a power cut once
@@ -49,11 +49,7 @@ impl Directory {
         let failed = |error: io::Error| {
             Error::failed(format!("cannot open the Raft log `{}`", path.display())).because(error)
         };
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path)
-            .map_err(failed)?;
+        create_private_dir(path).map_err(failed)?;
         let handle = File::open(path).map_err(failed)?;
         match handle.try_lock() {
             Ok(()) => Ok(Self {

@@ -1,16 +1,16 @@
 //! The identity of a member: a small file in its data directory, written once.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::{Member, MemberId};
-use netpipe_base::{Context as _, Error, Result, private_file};
+use netpipe_base::{Context as _, Error, Result, create_private_dir, private_file};
 
 /// The version of what is in a data directory.
 const FORMAT: u32 = 1;
@@ -149,12 +149,7 @@ impl Lock {
     /// Makes the directory if need be, for its owner alone, and locks it.
     pub(crate) fn take(directory: &Path) -> Result<Self> {
         let failed = || format!("cannot use the data directory {}", directory.display());
-        let mut builder = DirBuilder::new();
-        builder
-            .recursive(true)
-            .mode(0o700)
-            .create(directory)
-            .or_failed(failed)?;
+        create_private_dir(directory).or_failed(failed)?;
         fs::set_permissions(directory, Permissions::from_mode(0o700)).or_failed(failed)?;
         let file = private_file()
             .create(true)

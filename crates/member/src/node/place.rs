@@ -3,13 +3,13 @@
 //! an empty log because a flag was left out or a disk is not mounted: it would break what it has
 //! promised.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::local::sync;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, create_private_dir};
 
 const LOG: &str = "log";
 
@@ -58,8 +58,7 @@ pub(super) fn put_log(data_dir: &Path, elsewhere: &Path) -> Result<()> {
     let begun = log_of(data_dir)?;
     let begun = begun.canonicalize().ok();
     let made = || {
-        let mut directory = DirBuilder::new();
-        directory.recursive(true).mode(0o700).create(elsewhere)?;
+        create_private_dir(elsewhere)?;
         elsewhere.canonicalize()
     };
     let elsewhere = made().or_failed(failed)?;
@@ -87,7 +86,7 @@ pub(super) fn put_log(data_dir: &Path, elsewhere: &Path) -> Result<()> {
 /// Makes the log's directory in `elsewhere`; it and the data directory name each other.
 fn link(data_dir: &Path, elsewhere: &Path) -> std::io::Result<()> {
     let log = elsewhere.join(LOG);
-    DirBuilder::new().recursive(true).mode(0o700).create(&log)?;
+    create_private_dir(&log)?;
     let of = data_dir.canonicalize()?;
     fs::write(elsewhere.join(OF), of.as_os_str().as_bytes())?;
     sync(elsewhere)?;

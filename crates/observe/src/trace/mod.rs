@@ -202,6 +202,27 @@ impl<'a> Walk<'a> {
         }
     }
 
+    fn into_trace(
+        self,
+        to: &far::Destination,
+        source: Option<IpAddr>,
+        stop: Option<Stop>,
+    ) -> Trace {
+        Trace {
+            from: self.from.name.clone(),
+            to: to.name.clone(),
+            source,
+            address: to.address,
+            reached: stop.is_none(),
+            way: self.hops,
+            stop,
+            access: None,
+            notes: Vec::new(),
+            service: None,
+            others: Vec::new(),
+        }
+    }
+
     /// The namespaces on the path, without the host in between.
     fn ends(&self) -> impl Iterator<Item = &End> {
         [Some(self.from), self.to, self.router.as_ref()]
@@ -319,17 +340,9 @@ impl Tracer<'_> {
             walk.end_at(stop, &found.name, gates.denial().is_some());
         }
         Ok(Trace {
-            from: from.name.clone(),
-            to: found.name.clone(),
-            source,
-            address: found.address,
-            reached: stop.is_none(),
-            way: walk.hops,
             access: gates.unlisted(stop.is_none()),
             notes: gates.notes(wiring.ctx, stop.is_none()),
-            stop,
-            service: None,
-            others: Vec::new(),
+            ..walk.into_trace(&found, source, stop)
         })
     }
 }

@@ -343,18 +343,6 @@ impl Front<'_> {
             let detail = format!("{}, {}", found.name, self.service.health());
             walk.passes(&self.router(), "", detail);
         }
-        Trace {
-            from: from.name.clone(),
-            to: found.name.clone(),
-            source,
-            address: self.address,
-            reached: stop.is_none(),
-            way: walk.hops,
-            stop,
-            access: None,
-            notes: Vec::new(),
-            service: None,
-            others: Vec::new(),
-        }
+        walk.into_trace(&found, source, stop)
     }
 }

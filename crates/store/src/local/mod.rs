@@ -10,14 +10,13 @@ mod source;
 pub mod taken;
 mod watch;
 
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use netpipe_base::{Error, private_file};
+use netpipe_base::{Error, create_private_dir, private_file};
 
 use super::state::{Copied, Reader, Tables, UnixMillis, Writer, check_limits};
 use super::{
@@ -38,18 +37,14 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// Makes the state directory (0700) if it is missing.
 pub fn make_directory(state_dir: &Path) -> netpipe_base::Result<()> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(state_dir)
-        .map_err(|cause| {
-            Error::failed(format!(
-                "cannot create the state directory {}",
-                state_dir.display()
-            ))
-            .because(cause)
-            .hint("run as root, or name another place with --state-dir")
-        })
+    create_private_dir(state_dir).map_err(|cause| {
+        Error::failed(format!(
+            "cannot create the state directory {}",
+            state_dir.display()
+        ))
+        .because(cause)
+        .hint("run as root, or name another place with --state-dir")
+    })
 }
 
 /// The embedded store.

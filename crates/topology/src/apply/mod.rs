@@ -21,7 +21,8 @@ mod tunnels;
 use std::time::Duration;
 
 use netpipe_attach::attach::Outcome;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_attach::attach::batch::signal;
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, Origin};
 use netpipe_spec::Topology;
 pub use settle::{Settled, settle};
@@ -167,14 +168,6 @@ impl Report {
     /// The number of changes with a matching result.
     pub fn count(&self, is: impl Fn(&Fate) -> bool) -> usize {
         self.changes.iter().filter(|(_, fate)| is(fate)).count()
-    }
-}
-
-/// The signal that caused an error, if one did.
-fn signal(error: &Error) -> Option<i32> {
-    match error.kind() {
-        Kind::Interrupted(signal) => Some(signal),
-        _ => None,
     }
 }
 
