@@ -97,7 +97,8 @@ impl Signals {
 pub struct Vitals {
     /// Docker has no state between running and stopped, so only `signals` tell that it stops the container.
     pub health: Health,
-    pub stop_signal: i32,
+    /// The signals that end it, besides those of [`Self::ENDING`].
+    pub stop_signals: Vec<i32>,
     pub signals: Signals,
     /// The cookie of its network namespace, if it runs.
     pub cookie: Option<u64>,
@@ -105,6 +106,9 @@ pub struct Vitals {
 }
 
 impl Vitals {
+    /// The signals that ask any program to end. Docker reports `docker stop --signal` like `docker kill`.
+    pub const ENDING: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
+
     fn of(found: &ContainerInspectResponse, signals: Signals, is_podmans: bool) -> Self {
         let state = found.state.clone().unwrap_or_default();
         let health = match state.status {
@@ -115,13 +119,21 @@ impl Vitals {
             _ => Health::Stopped,
         };
         let given = || signal(found.config.as_ref()?.stop_signal.as_deref()?);
+        // Java prints its threads at SIGQUIT, and goes on.
+        let variables = found.config.iter().flat_map(|it| it.env.iter().flatten());
+        let is_java = variables
+            .chain(&found.path)
+            .any(|it| it.starts_with("JAVA_HOME=") || it.ends_with("java"));
         let cookie = |pid: i64| {
             let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref());
             netns.ok()?.cookie().ok()
         };
         Self {
             health,
-            stop_signal: given().unwrap_or(libc::SIGTERM),
+            stop_signals: given()
+                .into_iter()
+                .chain((!is_java).then_some(libc::SIGQUIT))
+                .collect(),
             signals,
             cookie: state.pid.filter(|pid| *pid > 0).and_then(cookie),
             is_podmans,

@@ -123,7 +123,7 @@ fn only_healthy_backends_get_connections() {
     does(&site, "restart one");
     becomes(&site, "one", "shop:healthy");
     site.agent.kill();
-    does(&site, "kill -s TERM two");
+    does(&site, "kill -s INT two");
     site.renew_agent("");
     becomes(&site, "two", "shop:stopping");
     does(&site, "exec two rm /ok");

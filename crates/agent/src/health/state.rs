@@ -9,7 +9,7 @@ use netpipe_spec::Health;
 pub(super) struct State {
     /// None until the engine has been asked about the current run.
     reported: Option<Health>,
-    stop_signal: Option<i32>,
+    stop_signals: Option<Vec<i32>>,
     signals: Signals,
     cookie: Option<u64>,
     /// Counts the events, because an answer may be older than an event that came while it was awaited.
@@ -30,7 +30,7 @@ impl State {
     /// Drops all that may have changed while the engine's events were lost.
     pub fn forget(&mut self) {
         *self = Self {
-            stop_signal: self.stop_signal,
+            stop_signals: self.stop_signals.take(),
             events: self.events + 1,
             ..Self::default()
         };
@@ -49,12 +49,12 @@ impl State {
             (Sign::Checked(_), _) => {}
         }
         self.events += 1;
-        self.reported.is_none() || self.stop_signal.is_none()
+        self.reported.is_none() || self.stop_signals.is_none()
     }
 
     /// Takes in the answer to a question that was asked after so many `events`. Returns whether it is current.
     pub fn learn(&mut self, vitals: Vitals, events: u64) -> bool {
-        self.stop_signal = Some(vitals.stop_signal);
+        self.stop_signals = Some(vitals.stop_signals);
         if events != self.events {
             return false;
         }
@@ -68,9 +68,8 @@ impl State {
 
     /// Other signals, such as SIGHUP for a reload, leave a container running.
     fn has_had_stop_signal(&self) -> bool {
-        let stop = self.stop_signal.unwrap_or(libc::SIGTERM);
-        let mut sent = self.signals.sent.iter();
-        sent.any(|number| [stop, libc::SIGKILL].contains(number))
+        let mut ending = self.stop_signals.iter().flatten().chain(&Vitals::ENDING);
+        ending.any(|number| self.signals.sent.contains(number))
     }
 
     /// The health of a backend that has this one in its record; none if too little is known. `is_in` tells whether
@@ -102,7 +101,7 @@ mod tests {
     fn vitals(health: Health, signals: Signals) -> Vitals {
         Vitals {
             health,
-            stop_signal: libc::SIGQUIT,
+            stop_signals: vec![libc::SIGQUIT],
             signals,
             cookie: Some(7),
             is_podmans: false,
@@ -122,7 +121,7 @@ mod tests {
         for (sign, expected) in [
             (Sign::Checked(Healthy), Healthy),
             (Sign::Signal(libc::SIGHUP), Healthy),
-            (Sign::Signal(libc::SIGTERM), Healthy),
+            (Sign::Signal(libc::SIGUSR1), Healthy),
             (Sign::Checked(Unhealthy), Unhealthy),
             (Sign::Paused, Paused),
             (Sign::Checked(Healthy), Paused),
