@@ -195,6 +195,12 @@ pub fn refuse_held<'r>(
     })
 }
 
+/// Whether programs may listen at an address that the host does not have yet, as on a standby host.
+fn may_bind_foreign(ip: std::net::IpAddr) -> bool {
+    let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
+    netpipe_sys::sysctl::get(&format!("net/{family}/ip_nonlocal_bind")).is_some_and(|it| it != "0")
+}
+
 /// Refuses ports that a socket of the host has, and addresses that the host lacks.
 pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
     let is_bound = ctx.origin.call().is_some_and(|call| call.binds_ports);
@@ -205,11 +211,13 @@ pub fn refuse_hosts(ctx: &Context, ports: &[Publish]) -> Result<()> {
             .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
         if let Some(ip) = named
             && !way::get(&mut host, ip, None).is_ok_and(|way| way.is_own)
+            && !may_bind_foreign(ip)
         {
             return Err(Error::usage(format!(
                 "port {one} cannot be published: {ip} is not an address of this host"
             ))
-            .hint("see `ip address`, or leave the address out"));
+            .hint("see `ip address`, or leave the address out")
+            .hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
         }
         if let Some(ip) = named
             && host_member::compare::records(ctx)?

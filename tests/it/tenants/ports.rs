@@ -75,3 +75,13 @@ fn a_client_that_keeps_sending_follows_the_port() {
         site.host.netpipe(format!("detach netns:{name}")).status(0);
     }
 }
+
+#[test]
+fn a_standby_host_publishes_at_an_address_that_it_gets_later() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.host.sh("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind");
+    site.attach("a1", "shop", "10.1.0.5", "-p 192.168.7.99:8080:80");
+    site.host.sh("ip address add 192.168.7.99/32 dev lo");
+    site.holds("far 4 192.168.7.99:8080/tcp a1");
+}
