@@ -10,7 +10,7 @@ use netpipe_context::records::{removed, with_way_back};
 use netpipe_context::{Context, Remote};
 use netpipe_registry::fabric::{self, FabricRecord, Hosts};
 use netpipe_registry::record::{decode, encode};
-use netpipe_registry::{Registry, announced, keys};
+use netpipe_registry::{Registry, announced, keys, trust::Removed};
 use netpipe_spec::{Hex32, listed};
 use netpipe_store::etcd::EtcdKv;
 use netpipe_store::proto::authpb::permission::Type;
@@ -193,6 +193,21 @@ impl Admin {
         let user = pb::AuthUserDeleteRequest { name };
         idempotent(call!(self, auth.user_delete(user)))?;
         idempotent(call!(self, auth.role_delete(role)))
+    }
+
+    /// Has the members refuse those of these removed hosts that may have a manager's certificate.
+    pub(super) fn revoke_managers(&self, removed: &Removed) -> Result<()> {
+        let holders = self.ca()?.holders;
+        let mut keys = removed
+            .0
+            .keys()
+            .filter(|key| self.has_members && holders.contains(key));
+        keys.try_for_each(|key| {
+            self.add_role(
+                &netpipe_store::own_member::revocation(&key.to_string()),
+                Vec::new(),
+            )
+        })
     }
 
     /// Frees all records of a host. Retries on conflicts, because its agent may still be shutting down.

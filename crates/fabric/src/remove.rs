@@ -1,5 +1,6 @@
 //! Removes a host from the fabric, and revokes what it has.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::admin::Admin;
@@ -9,7 +10,7 @@ use netpipe_context::records::membership::File;
 use netpipe_context::records::removed;
 use netpipe_context::{Context, Remote};
 use netpipe_exec::fault;
-use netpipe_registry::fabric::{self, NodeRecord, VtepRecord};
+use netpipe_registry::fabric::{self, Hosts, NodeRecord, VtepRecord};
 use netpipe_registry::lease::now;
 use netpipe_registry::record::{VERSION, encode};
 use netpipe_registry::retire::Estate;
@@ -84,9 +85,16 @@ impl Admin {
         host: &str,
         estate: &Estate,
     ) -> Result<Vec<String>> {
+        let (hosts, agents) = (self.hosts()?, host::agents(&self.kv)?);
         match self.remove_host(host, |registry| registry.retire(host, estate)) {
             Err(error) if error.kind() == Kind::Conflict => self.expel(ctx, host),
-            removed => removed.map(|_| Vec::new()),
+            removed => {
+                removed?;
+                self.patiently(ctx, |admin| {
+                    admin.revoke_managers(&Removed::read(&admin.kv)?)
+                })?;
+                Ok(silent(hosts, &agents, host))
+            }
         }
     }
 
@@ -98,6 +106,7 @@ impl Admin {
         let (hosts, agents) = (self.hosts()?, host::agents(&self.kv)?);
         self.patiently(ctx, |admin| {
             admin.remove_host(host, |_| Ok(()))?;
+            admin.revoke_managers(&Removed::read(&admin.kv)?)?;
             // Its services are under the same lease.
             let lease = admin.kv.get(&keys::agent(host))?.map(|pair| pair.lease);
             match lease.map(|lease| admin.kv.lease_revoke(lease)) {
@@ -105,8 +114,7 @@ impl Admin {
                 _ => admin.retire(&Registry::new(&admin.kv, ""), host),
             }
         })?;
-        let others = hosts.0.into_keys().filter(|name| name != host);
-        Ok(others.filter(|name| !agents.contains_key(name)).collect())
+        Ok(silent(hosts, &agents, host))
     }
 
     /// Fails unless the other voters can take a voter out of the store without its help. Waits a little, because
@@ -187,6 +195,16 @@ impl Admin {
             }
         }
     }
+}
+
+/// The hosts without an agent, besides the removed one.
+fn silent(
+    hosts: Hosts,
+    agents: &BTreeMap<String, host::AgentRecord>,
+    removed: &str,
+) -> Vec<String> {
+    let others = hosts.0.into_keys().filter(|name| name != removed);
+    others.filter(|name| !agents.contains_key(name)).collect()
 }
 
 /// What the administrator of an external etcd has to do, because a removed host keeps the credentials for it.

@@ -72,6 +72,11 @@ fn with_others(mut access: Access, note: &str) -> Access {
     access
 }
 
+/// The role whose existence makes a member with `--known-users-only` refuse the key with this SHA-256. All managers
+/// are the user `root`, so deleting a user cannot shut one of them out.
+pub fn revocation(digest: &str) -> String {
+    format!("revoked-{digest:.32}")
+}
 #[cfg(test)]
 mod tests {
     use super::{Tls, access, note_others, socket};

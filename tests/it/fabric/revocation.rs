@@ -487,3 +487,19 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
     scene.kill(4);
     etcd.wait().unwrap();
 }
+
+#[test]
+fn a_manager_that_is_removed_without_force_is_out_too() {
+    let scene = Scene::joined(3, 3, "");
+    scene.settles(1, "h1 h2 h3");
+    let root = access(&scene, 1, &scene.file(3, ""), "manager.crt");
+    let writes = || scene.netpipe(3, format!("kv put /trial x {root}")).code() == Some(0);
+    assert!(writes());
+    scene.kill(3);
+    until_within(FAILOVER, "its lease lasts", || {
+        scene.netpipe(1, "host del h3").code() == Some(0)
+    });
+    assert!(!writes());
+    assert_ne!(scene.netpipe(3, "fabric token").code(), Some(0));
+    scene.does(1, "fabric token");
+}

@@ -84,7 +84,7 @@ impl Admin {
             }
             record.holders.extend(own_key);
         });
-        changed.map(drop)
+        changed.and_then(|_| self.revoke_managers(removed))
     }
 
     /// Registers the hosts, and frees the records of those that were removed after the backup, even if a later host has

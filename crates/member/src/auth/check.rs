@@ -23,9 +23,9 @@ impl AuthState {
         self.revision
     }
 
-    /// Whether there is a user of that name, or authentication is off.
-    pub fn knows(&self, user: &str) -> bool {
-        !self.enabled || self.users.contains_key(user)
+    /// Whether there is a user of that name and no role `revocation`, or authentication is off.
+    pub fn knows(&self, user: &str, revocation: &str) -> bool {
+        !self.enabled || self.users.contains_key(user) && !self.roles.contains_key(revocation)
     }
 
     /// Checks that `who` is an administrator: has the role `root`.

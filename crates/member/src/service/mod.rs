@@ -105,7 +105,12 @@ impl Services {
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
         let node = self.node.clone();
-        let is_user = move |name: &str| node.machine().auth().state().knows(name);
+        let is_user = move |client: &super::tls::Client| {
+            node.machine()
+                .auth()
+                .state()
+                .knows(&client.name, &client.revocation)
+        };
         let only_users = self.node.config().known_users_only;
         let listener = listener.only(only_users.then(|| Welcome(Arc::new(is_user))));
         self.answer(&Front::new(&self)?, listener, &runtimes).await

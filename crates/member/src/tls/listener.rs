@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use super::authority::Requests;
-use super::standing::{Standing, Welcome};
+use super::standing::{Client, Standing, Welcome};
 use super::{Opened, Tls, names, silence};
 use crate::figures;
 
@@ -149,7 +149,7 @@ impl Listener {
         Self { places, ..self }
     }
 
-    /// Ends the connections of clients as soon as the names in their certificates are not welcome.
+    /// Ends the connections of clients as soon as their certificates are not welcome.
     pub fn only(self, welcome: Option<Welcome>) -> Self {
         Self { welcome, ..self }
     }
@@ -315,11 +315,16 @@ async fn hand_on(
                 .zip(edition)
                 .zip(way.chain())
                 .map(|((tls, edition), chain)| Standing {
+                    client: welcome.map(|it| {
+                        (
+                            Client::new(peer.common_name.clone().unwrap_or_default(), &chain),
+                            it,
+                        )
+                    }),
                     tls,
                     chain,
                     since: UnixTime::now(),
                     edition,
-                    name: welcome.map(|it| (peer.common_name.clone().unwrap_or_default(), it)),
                 });
             let connection = Connection {
                 peer,

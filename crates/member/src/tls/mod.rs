@@ -32,7 +32,7 @@ pub use flags::{Side, asked_for, for_listener, refuse_plaintext};
 pub use listener::{Connection, Listener, PeerInfo};
 pub(super) use names::common_name;
 use refused::Refused;
-pub use standing::Welcome;
+pub use standing::{Client, Welcome};
 pub use terms::Terms;
 
 use netpipe_base::{Error, Result};

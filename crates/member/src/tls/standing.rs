@@ -5,12 +5,38 @@ use std::io;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::EndEntityCert;
 
 use super::Tls;
+use netpipe_store::own_member::revocation;
 
-/// Tells whether the common name of a client's certificate is still welcome.
+/// A client, as its certificate describes it.
+pub struct Client {
+    pub name: Arc<str>,
+    /// The role whose existence revokes the certificate's key.
+    pub revocation: String,
+}
+
+impl Client {
+    pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
+        let certificate = chain
+            .first()
+            .and_then(|it| EndEntityCert::try_from(it).ok());
+        let info = certificate.map(|it| it.subject_public_key_info());
+        // The point of a P-256 key, by whose digest a fabric knows a host.
+        let point = info.as_ref().and_then(|it| it.last_chunk::<65>());
+        let digest = ring::digest::digest(&ring::digest::SHA256, point.map_or(&[], |it| it));
+        let hex = Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
+        Self {
+            name,
+            revocation: revocation(&hex.concat()),
+        }
+    }
+}
+
+/// Tells whether a client is still welcome.
 #[derive(Clone)]
-pub struct Welcome(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
+pub struct Welcome(pub Arc<dyn Fn(&Client) -> bool + Send + Sync>);
 
 impl fmt::Debug for Welcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -26,7 +52,7 @@ pub(super) struct Standing {
     pub since: UnixTime,
     /// The edition of the files by which the chain was verified last.
     pub edition: u64,
-    pub name: Option<(Arc<str>, Welcome)>,
+    pub client: Option<(Client, Welcome)>,
 }
 
 impl Standing {
@@ -40,8 +66,10 @@ impl Standing {
             }
             self.edition = edition;
         }
-        match &self.name {
-            Some((name, welcome)) if !welcome.0(name) => refused("its certificate names no user"),
+        match &self.client {
+            Some((client, welcome)) if !welcome.0(client) => {
+                refused("its certificate names no user, or is revoked")
+            }
             _ => Ok(()),
         }
     }
