@@ -330,6 +330,7 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     let _heir = scene.guest(2, "acme", 253);
     scene.does(2, "attach netns:acme-6 net:acme --service near");
     scene.does(1, "attach netns:acme-5 net:acme --service api,far");
+    scene.does(1, "host drain h2 --no-wait");
     // Any change brings the local copy up to date.
     scene.does(2, "ip reserve acme 10.1.0.99");
     scene.kill(1);
@@ -339,6 +340,8 @@ fn a_restored_fabric_has_the_services_of_its_backup_and_the_later_ones() {
     let services = || services_in(&scene.does(2, "ip list --json").json());
     let all = "far=10.1.0.251 near=10.1.0.252 api=10.1.0.254";
     assert_eq!(services(), all);
+    scene.does(2, "host list").stdout_has("drained");
+    scene.does(2, "host drain h2 --undo");
     scene.does(2, "gc").stdout_lacks("service");
     scene.start_agent(1);
     scene.settles(1, "h2");

@@ -260,6 +260,9 @@ impl Registry<'_> {
             knows_all && old.revision <= known.position && own.iter().any(differs)
         };
         let mut count = self.remove_displaced_services(is_superseded)?;
+        if knows_all {
+            count += self.give_back_drains(known)?;
+        }
         if own.is_empty() && others.is_empty() {
             return Ok(count);
         }
@@ -271,6 +274,30 @@ impl Registry<'_> {
             }
         }
         Ok(count)
+    }
+
+    /// Gives back this host's drain or its end, and the drains of the hosts that cannot speak for themselves yet.
+    fn give_back_drains(&self, known: &Known<'_>) -> Result<usize> {
+        let (own, mut ops) = (keys::drain(known.host), Vec::new());
+        for (key, value) in known.pairs {
+            if let Some(host) = keys::parse_drain(key)
+                && (*key == own
+                    || self.kv.get(&keys::agent(&host))?.is_none()
+                        && self.kv.get(&keys::node(&host))?.is_some())
+                && self.kv.get(key)?.is_none()
+            {
+                ops.push(Op::put(key.clone(), value.clone()));
+            }
+        }
+        let ended = self
+            .kv
+            .get(&own)?
+            .filter(|it| known.knows_better(it) && !known.pairs.contains_key(&own));
+        ops.extend(ended.map(|it| Op::delete(it.key)));
+        for op in &ops {
+            self.kv.txn(&Txn::all([op.clone()]))?;
+        }
+        Ok(ops.len())
     }
 
     /// Removes the services of a backup whose address or network another has got since. They would take its packets.
