@@ -28,20 +28,21 @@ use netpipe_tenants::access::wanted::NOTED_FOR;
 JSON:
   traffic      tenant, from, to, protocol, port, packets, state, list, of, entry,
                hosts, from_addresses, to_addresses, age, only_trace
-  suggestions  with --suggest: tenant, service, in, out, command, notes
+  suggestions  with --suggest: tenant, service, project, compose_service, in, out,
+               command, notes
   gaps         host, why
 
 Examples:
   netpipe denied
   netpipe denied db
-  netpipe denied --suggest")]
+  netpipe denied --suggest shop > compose.override.yaml")]
 pub struct Denied {
-    /// Show only the rows whose client or destination is this container or Compose service, on any
-    /// host
+    /// Show only the rows whose client or destination is this container, Compose service or Compose
+    /// project, on any host
     #[arg(value_parser = grammar::<Target>)]
     target: Option<Target>,
-    /// Print Compose labels that would allow all observed traffic; with TARGET, print only the
-    /// labels of that target
+    /// Print Compose labels that would allow all observed traffic, as one override file for each
+    /// project; with TARGET, print only the labels of that target
     #[arg(long)]
     suggest: bool,
 }
@@ -115,23 +116,31 @@ fn table(rows: &[Row], has_hosts: bool, out: &Output) {
     out.table_sparing(&head, &["HOST"], rows.iter().map(cells));
 }
 
-/// The lines of one document for each tenant.
+/// The lines of one document for each Compose project, and of one for each tenant's other containers.
 fn yaml(all: &[Suggestion]) -> Vec<String> {
     if all.is_empty() {
         return vec!["# nothing to suggest: these containers' lists have no `watch`, and have denied nothing".into()];
     }
     let mut lines = Vec::new();
-    for own in all.chunk_by(|one, other| one.tenant == other.tenant) {
+    let title = |one: &Suggestion| match &one.project {
+        Some(project) => format!("# project {project}"),
+        None => format!("# tenant {}", one.tenant),
+    };
+    for own in all.chunk_by(|one, other| title(one) == title(other)) {
         lines.extend((!lines.is_empty()).then(|| "---".to_owned()));
-        lines.push(format!("# tenant {}", own[0].tenant));
+        lines.push(title(&own[0]));
         lines.push("services:".into());
-        for one in own {
+        let name = |one: &Suggestion| one.compose_service.as_ref().unwrap_or(&one.service).clone();
+        for one in own
+            .chunk_by(|one, other| name(one) == name(other))
+            .map(|same| &same[0])
+        {
             if let Some(command) = &one.command {
                 let all = [command].into_iter().chain(&one.notes);
                 lines.extend(all.map(|line| format!("  # {}: {line}", one.service)));
                 continue;
             }
-            lines.push(format!("  {}:", key(&one.service)));
+            lines.push(format!("  {}:", key(&name(one))));
             lines.push("    labels:".into());
             lines.extend(one.notes.iter().map(|note| format!("      # {note}")));
             // No list has a character that needs an escape in double quotes.
@@ -166,6 +175,8 @@ mod tests {
     #[test]
     fn each_tenant_is_a_document_whose_names_stay_text() {
         let one = |tenant: &str, service: &str| Suggestion {
+            project: None,
+            compose_service: None,
             tenant: tenant.parse().unwrap(),
             service: service.into(),
             inbound: None,

@@ -83,15 +83,7 @@ pub fn run(
     let watches = sources::kernel::start(inbox.clone())?;
     let _socket = reporter.listen(&settings, &engines, docker.is_serving)?;
     let (to_inbox, to_reporter) = (inbox.clone(), reporter.clone());
-    let state_dir = settings.state_dir.clone();
-    sources::store::start(
-        &cache,
-        ctx.host,
-        state_dir,
-        engines.clone(),
-        to_inbox,
-        to_reporter,
-    );
+    sources::store::start(&cache, ctx.host, engines.clone(), to_inbox, to_reporter);
     stop_at_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(Work {
         origin: work::Origin::new(options, &settings),

@@ -151,6 +151,8 @@ pub fn socket(state_dir: &Path) -> PathBuf {
 pub enum DnsRequest {
     /// For the names that containers have looked up.
     Lookups,
+    /// The last records of this host's addresses that are free now.
+    Ended,
     /// To learn the earlier answers of these clients for a list that they are about to get.
     Prepare {
         tenant: TenantName,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use crate::policy::host_of;
 use netpipe_spec::{Alias, OutList};
 
 /// The most refused names and resolved addresses of a link. docs/access.md states these numbers.
@@ -43,7 +44,11 @@ impl<K: Ord + Clone, V> Newest<K, V> {
         Some(oldest)
     }
 
-    fn remove(&mut self, key: &K) -> Option<V> {
+    pub fn get(&self, key: &K) -> Option<&V> {
+        self.entries.get(key).map(|(_, value)| value)
+    }
+
+    pub fn remove(&mut self, key: &K) -> Option<V> {
         let (turn, value) = self.entries.remove(key)?;
         self.by_age.remove(&turn);
         Some(value)
@@ -56,10 +61,14 @@ impl<K: Ord + Clone, V> Newest<K, V> {
 
 #[derive(Debug, Default)]
 pub struct History {
-    /// Each name with the number of its queries.
+    /// The names that a list has refused or watched, each with the number of its queries.
     pub refused: Newest<Alias, u64>,
     pub resolved: Newest<(IpAddr, Alias), ()>,
-    recent: VecDeque<(Instant, String)>,
+    /// Those of `refused` that a resolver has made from a name without a dot and a search domain.
+    pub searched: Newest<Alias, ()>,
+    /// The targets of CNAME, SRV and MX records, each with the name that the client has asked for first.
+    origins: Newest<String, Alias>,
+    recent: VecDeque<(Instant, String, bool)>,
 }
 
 /// The name, if it can stand in a list `out`. The client chooses it, so it may be anything.
@@ -82,35 +91,53 @@ impl History {
     /// Notes a query for a name in lower case. Resolvers try a search list before or after the name itself, and
     /// nobody wants those names in a list.
     pub fn note(&mut self, name: &str, is_refused: bool, hosts_domains: &dyn Fn() -> Vec<String>) {
-        self.recent.retain(|(time, _)| time.elapsed() < SEARCH);
+        let name = host_of(name);
+        self.recent.retain(|(time, ..)| time.elapsed() < SEARCH);
         // A refused `nas` says nothing, whereas `nas.example.com` is the entry to add.
-        if is_refused && !name.contains('.') {
-            return;
-        }
+        let is_bare = is_refused && !name.contains('.');
         let mut is_original = true;
-        for (_, earlier) in &self.recent {
-            is_original &= !is_searched(name, earlier, hosts_domains);
-            if is_searched(earlier, name, hosts_domains)
-                && let Ok(earlier) = earlier.parse()
-            {
-                self.refused.remove(&earlier);
+        for (_, earlier, was_bare) in &self.recent {
+            let (long, short_is_bare) = match () {
+                () if is_searched(name, earlier, hosts_domains) => (name, *was_bare),
+                () if is_searched(earlier, name, hosts_domains) => (earlier.as_str(), is_bare),
+                () => continue,
+            };
+            let Ok(alias) = long.parse() else { continue };
+            if short_is_bare {
+                self.searched.insert(alias, (), REFUSED);
+            } else if long == name {
+                is_original = false;
+            } else {
+                self.refused.remove(&alias);
             }
         }
         if is_refused
             && is_original
+            && !is_bare
             && let Some(name) = entry(name)
         {
             let count = self.refused.remove(&name).unwrap_or_default();
             self.refused.insert(name, count + 1, REFUSED);
         }
         self.recent.truncate(RECENT - 1);
-        self.recent.push_front((Instant::now(), name.to_owned()));
+        self.recent
+            .push_front((Instant::now(), name.to_owned(), is_bare));
     }
 
-    pub fn note_addresses(&mut self, name: &str, addresses: &[IpAddr]) {
-        let Some(name) = entry(name) else { return };
+    /// The addresses of a target belong to its origin too, without which the client would not find it.
+    pub fn note_answer(&mut self, name: &str, targets: &[String], addresses: &[IpAddr]) {
+        let Some(own) = entry(host_of(name)) else {
+            return;
+        };
+        let origin = self.origins.get(&name.to_owned()).unwrap_or(&own).clone();
+        for target in targets {
+            self.origins
+                .insert(target.clone(), origin.clone(), RESOLVED);
+        }
         for address in addresses {
-            self.resolved.insert((*address, name.clone()), (), RESOLVED);
+            for name in [&own, &origin] {
+                self.resolved.insert((*address, name.clone()), (), RESOLVED);
+            }
         }
     }
 }
@@ -132,6 +159,7 @@ mod tests {
         for (queries, wanted) in [
             ("a.test a.test.corp.lan a.test", "a.test"),
             ("a.test.svc.local a.test.corp.lan +a.test", ""),
+            ("_http._tcp.a.test _http._tcp.a.test.corp.lan", "a.test"),
             ("db.corp.lan +db", ""),
             ("nas.corp.lan nas", "nas.corp.lan"),
             ("+api api.stripe.com", "api.stripe.com"),
@@ -147,6 +175,8 @@ mod tests {
             }
             let kept = Vec::from_iter(history.refused.iter().map(|(name, _)| name.as_str()));
             assert_eq!(kept.join(" "), wanted, "{queries}");
+            let is_searched = history.searched.iter().next().is_some();
+            assert_eq!(is_searched, queries.ends_with(" nas"), "{queries}");
         }
     }
 }

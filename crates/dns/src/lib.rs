@@ -28,7 +28,7 @@ pub use directory::Directory;
 pub use joined::Sandboxes;
 pub use named::Named;
 pub use names::Names;
-pub use netpipe_host::dns::server::{ANSWERS, LABEL, is_served, needs_agent, server_for, servers};
+pub use netpipe_host::dns::server::{ANSWERS, is_served, needs_agent, server_for, servers};
 
 use std::net::IpAddr;
 
@@ -44,7 +44,7 @@ use netpipe_host::dns::server::asks_itself;
 use netpipe_host::dns::upstream::Upstream;
 use netpipe_sys::netlink::attribute::octets;
 use netpipe_sys::procfile;
-use policy::{Policy, Resolves, to_learn};
+use policy::{Policy, Resolves};
 use rationed::Rationed;
 use view::View;
 use wire::{

@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use netpipe_context::agent::{self, DnsRequest};
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Alias, TenantName};
 
 /// The lookups of one link of a container. Each name is in lower case, and is valid in a list `out`.
@@ -20,6 +21,18 @@ pub struct Lookups {
     pub refused: BTreeMap<Alias, u64>,
     /// For each outside address, the names whose answers had it.
     pub resolved: BTreeMap<IpAddr, BTreeSet<Alias>>,
+    /// The refused names that may only be a resolver's tries with its search domains.
+    #[serde(default)]
+    pub searched: BTreeSet<Alias>,
+    /// Whether the list has `watch`, so that the refused names were resolved all the same.
+    #[serde(default)]
+    pub is_watched: bool,
+}
+
+/// The last records of this host's addresses that are free now, as far as the agent remembers them.
+pub fn ended(state_dir: &Path) -> Vec<AttachmentRecord> {
+    let answer = agent::ask_dns(state_dir, &DnsRequest::Ended).unwrap_or_default();
+    serde_json::from_slice(&answer).unwrap_or_default()
 }
 
 /// Asks this host's agent. The list is empty if no agent serves DNS.

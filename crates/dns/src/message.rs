@@ -24,6 +24,9 @@ const BARE_OPT: usize = 11;
 const CNAME: u16 = 5;
 const MOST_ALIASES: usize = 32;
 
+/// The types MX, SRV, SVCB and HTTPS, each with the place in its data where it names another host.
+const POINTING: [(u16, usize); 4] = [(15, 2), (33, 6), (64, 2), (65, 2)];
+
 /// The bits of the header's second word.
 pub(super) mod flag {
     pub const RESPONSE: u16 = 0x8000;
@@ -130,6 +133,17 @@ fn whole_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     None
 }
 
+/// A name in wire format as text; none if that would stand for another name.
+fn text_of(mut rest: &[u8]) -> Option<String> {
+    let mut labels = Vec::new();
+    while let [length @ 1..=u8::MAX, tail @ ..] = rest {
+        let (label, next) = tail.split_at_checked(usize::from(*length))?;
+        labels.push(str::from_utf8(label).ok().filter(|it| !it.contains('.'))?);
+        rest = next;
+    }
+    Some(labels.join("."))
+}
+
 /// A name in wire format; none if DNS cannot hold it.
 pub(super) fn encoded(name: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
@@ -221,13 +235,7 @@ impl<'m> Message<'m> {
 
     /// The question's name; none if its text would stand for another one.
     pub(super) fn name(&self) -> Option<String> {
-        let (mut rest, mut labels) = (self.raw_name(), Vec::new());
-        while let [length @ 1..=u8::MAX, tail @ ..] = rest {
-            let (label, next) = tail.split_at_checked(usize::from(*length))?;
-            labels.push(str::from_utf8(label).ok().filter(|it| !it.contains('.'))?);
-            rest = next;
-        }
-        Some(labels.join("."))
+        text_of(self.raw_name())
     }
 
     pub(super) fn kind(&self) -> u16 {
@@ -238,28 +246,52 @@ impl<'m> Message<'m> {
         self.word(self.asked - 2)
     }
 
-    /// The data of the records of one type that answer the question, also at the end of a chain of CNAMEs. A
-    /// server may send records of other names too, and those must open no address.
-    pub(super) fn answers(&self, kind: u16) -> Vec<&'m [u8]> {
+    /// The names that an answer leads to, by a chain of CNAMEs and by the records at its end, and the data of the
+    /// records of one type that those names have. A server may send records of other names too, and those must open
+    /// no address.
+    pub(super) fn answers(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
         let read = |it: &Record| {
             let fixed = name_end(self.bytes, it.span.start, true)?;
-            let counts = it.section == Section::Answer && self.word(fixed + 2) == self.class();
-            let owner = whole_name(self.bytes, it.span.start).filter(|_| counts)?;
+            let owner = whole_name(self.bytes, it.span.start)
+                .filter(|_| self.word(fixed + 2) == self.class())?;
             Some((owner, it.kind, fixed + 10..it.span.end))
         };
-        let all = Vec::from_iter(self.records.iter().filter_map(read));
-        let mut name = self.raw_name().to_ascii_lowercase();
+        let section = |section| {
+            Vec::from_iter(
+                self.records
+                    .iter()
+                    .filter(|it| it.section == section)
+                    .filter_map(read),
+            )
+        };
+        let (all, more) = (section(Section::Answer), section(Section::Additional));
+        let (mut name, mut names) = (self.raw_name().to_ascii_lowercase(), Vec::new());
         for _ in 0..MOST_ALIASES {
             let alias = all.iter().find(|it| it.1 == CNAME && it.0 == name);
-            match alias.and_then(|(.., data)| whole_name(self.bytes, data.start)) {
-                Some(next) => name = next,
-                None => break,
-            }
+            let Some(next) = alias.and_then(|(.., data)| whole_name(self.bytes, data.start)) else {
+                break;
+            };
+            names.push(next.clone());
+            name = next;
         }
-        let meant = all.into_iter().filter(|it| it.1 == kind && it.0 == name);
-        meant
-            .filter_map(|(.., data)| self.bytes.get(data))
-            .collect()
+        let own = || all.iter().filter(|it| it.0 == name);
+        let targets = Vec::from_iter(own().filter_map(|(_, kind, data)| {
+            let (_, at) = POINTING
+                .into_iter()
+                .find(|it| it.0 == *kind && *kind == self.kind())?;
+            whole_name(self.bytes, data.start + at)
+        }));
+        let meant = own().chain(more.iter().filter(|it| targets.contains(&it.0)));
+        let data = meant
+            .filter(|it| it.1 == kind)
+            .filter_map(|it| self.bytes.get(it.2.clone()));
+        let names = names.iter().chain(&targets).filter_map(|it| text_of(it));
+        (names.filter(|it| !it.is_empty()).collect(), data.collect())
+    }
+
+    /// Whether it says that the name exists, with or without records of the type.
+    pub(super) fn has_name(&self) -> bool {
+        self.word(2) & flag::CODE == code::NOERROR
     }
 
     pub(super) fn has_edns(&self) -> bool {
@@ -449,7 +481,8 @@ pub(super) mod tests {
         let sent = Message::parse(&bytes).unwrap();
         let response = sent.response(code::NOERROR, 0, &records, &[]);
         let answers = Message::parse(&response).unwrap().answers(1);
-        assert_eq!(answers, [[192, 0, 2, 1]]);
+        assert_eq!(answers.1, [[192, 0, 2, 1]]);
+        assert!(answers.0.len() == 1 && answers.0[0].starts_with("edge."));
         assert_eq!(super::whole_name(&[0xc0, 0], 0), None);
     }
 

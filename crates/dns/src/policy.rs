@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use crate::container::{Container, Link};
 use crate::directory::Directory;
 use crate::names::Names;
-use netpipe_spec::access::Where;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::access::{Domain, Where};
 use netpipe_spec::{OutList, TenantName};
-use netpipe_tenants::access::wanted::Learnt;
+use netpipe_tenants::access::wanted::{Learnt, Told};
 
 /// A link with a list `out`, its own or its network's.
 #[derive(Debug, Clone)]
@@ -18,22 +19,35 @@ pub struct Exit {
     is_internal: bool,
 }
 
-/// The elements that let a link with these `clients` addresses reach the addresses of an answer.
-pub fn to_learn(
-    list: &OutList,
+/// The host that a query for a service is about: `example.com` for `_http._tcp.example.com` (RFC 2782).
+pub fn host_of(name: &str) -> &str {
+    match Vec::from_iter(name.splitn(3, '.'))[..] {
+        [service, "_tcp" | "_udp" | "_tls", host] if service.starts_with('_') => host,
+        _ => name,
+    }
+}
+
+pub fn covers(domain: &Domain, name: &str) -> bool {
+    domain.covers(name) || domain.covers(host_of(name))
+}
+
+/// The elements that note for these domains what an answer has told a link with these `clients` addresses.
+pub fn to_learn<'d>(
+    domains: impl IntoIterator<Item = &'d Domain>,
     clients: &[IpAddr],
-    name: &str,
-    addresses: &[IpAddr],
+    told: &[Told],
 ) -> Vec<Learnt> {
-    let domains = Vec::from_iter(list.domains().filter(|domain| domain.covers(name)));
     let mut all = Vec::new();
-    for &address in addresses {
-        let is_alike = |client: &&IpAddr| client.is_ipv4() == address.is_ipv4();
-        for &client in clients.iter().filter(is_alike) {
-            all.extend(domains.iter().map(|&domain| Learnt {
+    for domain in domains {
+        for told in told {
+            let own = clients.iter().filter(|client| match told {
+                Told::Address(address) => client.is_ipv4() == address.is_ipv4(),
+                Told::Name(_) => clients.first() == Some(client),
+            });
+            all.extend(own.map(|&client| Learnt {
                 domain: domain.clone(),
                 client,
-                address,
+                told: told.clone(),
             }));
         }
     }
@@ -42,7 +56,7 @@ pub fn to_learn(
 
 impl Exit {
     fn resolves(&self, name: &str) -> Resolves {
-        if !self.list.restricts_names() || self.list.domains().any(|domain| domain.covers(name)) {
+        if !self.list.restricts_names() || self.list.domains().any(|domain| covers(domain, name)) {
             Resolves::Yes
         } else if self.list.entries.iter().any(|entry| entry.to == Where::Lan) {
             Resolves::InLan
@@ -96,6 +110,13 @@ impl Policy {
         policy
     }
 
+    /// The policy that a link had before it was removed.
+    pub fn of_ended(directory: &Directory, record: &AttachmentRecord) -> Self {
+        let mut policy = Self::default();
+        policy.add(directory, &Link::of(record));
+        policy
+    }
+
     fn add(&mut self, directory: &Directory, link: &Link) {
         let names = directory.of(link.tenant.as_ref());
         let network = names.and_then(|names| names.networks.get(link.network.as_ref()?));
@@ -103,12 +124,15 @@ impl Policy {
         if self.by_exit_of.is_none() && !is_internal && names.is_some_and(has_exit) {
             self.by_exit_of.clone_from(&link.tenant);
         }
-        let list = (link.outbound.as_ref()).or_else(|| network?.outbound.as_ref());
+        let list = OutList::over(
+            link.outbound.as_ref(),
+            network.and_then(|it| it.outbound.as_ref()),
+        );
         match link.tenant.as_ref().zip(list) {
             Some((tenant, list)) => self.exits.push(Exit {
                 tenant: tenant.clone(),
                 clients: link.addresses.iter().map(|own| own.ip()).collect(),
-                list: list.clone(),
+                list,
                 is_internal,
             }),
             None => self.has_open_link |= !is_internal,
@@ -125,6 +149,11 @@ impl Policy {
         listed
             .filter(|_| !self.has_open_link)
             .unwrap_or(Resolves::Yes)
+    }
+
+    /// Whether a list lets names resolve only because it has `watch`.
+    pub fn is_watched(&self) -> bool {
+        self.exits.iter().any(|exit| exit.list.watch)
     }
 
     /// Whether Docker's server is closed in the container, to the agent too.
@@ -189,16 +218,27 @@ mod tests {
     #[test]
     fn an_address_is_learnt_for_each_entry_that_covers_the_name() {
         let exit = &policy(&["api.test:443, *.test:80, other.test"]).exits[0];
+        let (told, domains) = (Told::Address([192, 0, 2, 7].into()), exit.list.domains());
         let all = to_learn(
-            &exit.list,
+            domains.filter(|it| covers(it, "api.test")),
             &exit.clients,
-            "api.test",
-            &[[192, 0, 2, 7].into()],
+            &[told],
         );
-        let text = |it: &Learnt| format!("{} {} {}", it.domain, it.client, it.address);
+        let text = |it: &Learnt| format!("{} {}", it.domain, it.client);
         assert_eq!(
             Vec::from_iter(all.iter().map(text)),
-            ["api.test 10.0.0.2 192.0.2.7", "*.test 10.0.0.2 192.0.2.7"]
+            ["api.test 10.0.0.2", "*.test 10.0.0.2"]
+        );
+    }
+
+    #[test]
+    fn a_name_covers_the_queries_for_its_services() {
+        let resolves = |name| policy(&["api.test:80"]).resolves(name) == Resolves::Yes;
+        assert!(resolves("_http._tcp.api.test"));
+        assert!(
+            !["secret._tcp.api.test", "_a._b.api.test", "_http._tcp.test"]
+                .into_iter()
+                .any(resolves)
         );
     }
 }

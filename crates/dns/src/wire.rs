@@ -168,14 +168,19 @@ pub fn for_ipv4(query: &Message<'_>) -> Option<Vec<u8>> {
     (query.kind() != A).then(|| query.with_kind(A))
 }
 
-/// The addresses in the answer section of a response, which include those at the end of a chain of CNAMEs.
+/// The names that a response leads its client to.
+pub fn targets(response: &[u8]) -> Vec<String> {
+    Message::parse(response).map_or_else(Vec::new, |it| it.answers(A).0)
+}
+
+/// The addresses that a response gives for the question's name, or for one of its [`targets`].
 pub fn addresses(response: &[u8]) -> Vec<IpAddr> {
     let Some(response) = Message::parse(response) else {
         return Vec::new();
     };
-    let ipv4 = response.answers(A).into_iter();
+    let ipv4 = response.answers(A).1.into_iter();
     let ipv4 = ipv4.filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = response.answers(AAAA).into_iter();
+    let ipv6 = response.answers(AAAA).1.into_iter();
     let ipv6 = ipv6.filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
 }

@@ -24,6 +24,7 @@ pub fn is_imported(host: &str, key: &[u8]) -> bool {
         .chain(keys::of_host(host))
         .any(|prefix| key.starts_with(&prefix))
         && key != keys::numbers()
+        && !key.starts_with(&keys::all_freed())
         && keys::parse_drain(key).is_none_or(|drained| drained == host)
 }
 

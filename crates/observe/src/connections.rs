@@ -1,10 +1,9 @@
 //! Tracked connections: what the tenants use, and what helps when they run out.
 
 use netpipe_sys::conntrack::{self, Usage};
-use netpipe_sys::firewall::{self, Stopping};
+use netpipe_sys::firewall;
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::router::limit;
-use netpipe_tenants::rules::ROUTER_TABLE;
+use netpipe_tenants::router::limit::is_limit;
 
 /// What a tenant's router has counted.
 pub(super) struct Counts {
@@ -28,10 +27,6 @@ impl Counts {
             refused: limits.map(|rule| rule.packets).sum(),
         })
     }
-}
-
-pub(super) fn is_limit(rule: &Stopping) -> bool {
-    rule.table == ROUTER_TABLE && rule.chain == limit::CHAIN
 }
 
 pub(super) fn raise_limit(tenant: &str) -> String {

@@ -21,13 +21,13 @@ impl AttachmentRecord {
     }
 
     /// Its own list `in`, or else its network's. None allows everything.
-    pub fn inbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r InList> {
-        self.inbound.as_ref().or(network.inbound.as_ref())
+    pub fn inbound_list(&self, network: &NetworkSpec) -> Option<InList> {
+        InList::over(self.inbound.as_ref(), network.inbound.as_ref())
     }
 
     /// The same for the list `out`.
-    pub fn outbound_list<'r>(&'r self, network: &'r NetworkSpec) -> Option<&'r OutList> {
-        self.outbound.as_ref().or(network.outbound.as_ref())
+    pub fn outbound_list(&self, network: &NetworkSpec) -> Option<OutList> {
+        OutList::over(self.outbound.as_ref(), network.outbound.as_ref())
     }
 
     /// Its target's DNS name. A process and a file have none, and the target is a placeholder until Docker has

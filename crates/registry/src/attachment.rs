@@ -14,10 +14,11 @@ use crate::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
 use crate::service::Backend;
 use crate::stored;
 use netpipe_base::{Error, Result};
+use netpipe_spec::access::recorded;
 use netpipe_spec::{
-    Alias, Attachment, BridgeFlag, IfName, InList, Ipoib, LinkConfig, LinkKind, LinkMode, Mac,
-    MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish, RouteSpec, Shape,
-    StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+    Alias, Attachment, BridgeFlag, ComposeName, IfName, InList, Ipoib, LinkConfig, LinkKind,
+    LinkMode, Mac, MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish, RouteSpec,
+    Shape, StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
 };
 use netpipe_sys::firewall::BridgeRule;
 use netpipe_sys::route::DevRoute;
@@ -43,6 +44,9 @@ pub struct ContainerDns {
     /// The alias that is its Compose service, on a network of Docker's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<Alias>,
+    /// The Compose project and service whose labels it has, also for a container of `docker compose run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compose: Option<(ComposeName, ComposeName)>,
     /// Its own servers (`--dns`).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<IpAddr>,
@@ -141,10 +145,20 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<Alias>,
     /// Its own list of who may connect to it, which replaces its network's.
-    #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
+    #[serde(
+        rename = "in",
+        with = "recorded",
+        skip_serializing_if = "Option::is_none",
+        default
+    )]
     pub inbound: Option<InList>,
     /// The same for where it may connect outside its tenant.
-    #[serde(rename = "out", skip_serializing_if = "Option::is_none", default)]
+    #[serde(
+        rename = "out",
+        with = "recorded",
+        skip_serializing_if = "Option::is_none",
+        default
+    )]
     pub outbound: Option<OutList>,
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -34,6 +34,9 @@ pub struct AgentRecord {
     /// Whether another boot of the host has asked it for a sign of life.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub asked: bool,
+    /// Whether it reports what it has [applied](crate::applied).
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub(super) confirms: bool,
 }
 
 impl AgentRecord {
@@ -61,6 +64,7 @@ impl AgentRecord {
 pub fn agent(host: &str, boot: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let record = AgentRecord {
         boot: Some(boot.to_owned()),
+        confirms: true,
         ..AgentRecord::new(now(), env!("CARGO_PKG_VERSION").into())
     };
     Ok((keys::agent(host), encode(&record)?))

@@ -77,6 +77,16 @@ pub fn report(host: &str) -> Vec<u8> {
     key(["marks", host, "report"])
 }
 
+/// How far a host has applied the changes in the store.
+pub fn applied(host: &str) -> Vec<u8> {
+    key(["marks", host, "applied"])
+}
+
+pub fn parse_applied(key: &[u8]) -> Option<String> {
+    let [host, kind] = parts(key, "marks")?;
+    (kind == "applied").then_some(host)
+}
+
 /// The kind of a host's record, and the parts of its key after the host.
 pub fn kind_and_name(key: &[u8]) -> Option<(String, String)> {
     let mut parts = std::str::from_utf8(key)
@@ -318,6 +328,15 @@ pub fn parse_address(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     let of_host = || parts(key, "addresses").map(|[space, ip, _, _]| [space, ip]);
     let [network, ip] = parts(key, "addresses").or_else(of_host)?;
     Some((network.parse().ok()?, ip.parse().ok()?))
+}
+
+/// The prefix of each [`freed`]. It lies among the addresses for the same reasons as [`of_services`].
+pub fn all_freed() -> Vec<u8> {
+    key(["addresses", "~freed", ""])
+}
+
+pub fn freed(tenant: &TenantName, ip: IpAddr) -> Vec<u8> {
+    key(["addresses", "~freed", tenant.as_str(), &ip.to_string()])
 }
 
 /// The prefix of the shared keys about services. They lie among the addresses, which every host of a fabric may write

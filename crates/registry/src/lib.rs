@@ -3,6 +3,7 @@
 
 mod access;
 pub mod announced;
+pub mod applied;
 mod as_read;
 mod attachment;
 pub mod bridge;
@@ -15,6 +16,7 @@ mod engine_network;
 pub mod entry;
 pub mod fabric;
 pub mod found;
+pub mod freed;
 pub mod host;
 pub mod host_address;
 pub mod keys;
@@ -72,6 +74,8 @@ pub struct Registry<'a> {
     host: &'a str,
     names: Option<&'a segment::Names>,
     copy: Option<&'a dyn own::LocalCopy>,
+    /// Whether a tenant's address leaves a [`freed::Freed`] behind.
+    notes_freed: bool,
 }
 
 #[derive(Debug)]
@@ -189,6 +193,7 @@ impl<'a> Registry<'a> {
             host,
             names: None,
             copy: None,
+            notes_freed: false,
         }
     }
 
@@ -412,10 +417,9 @@ impl<'a> Registry<'a> {
     pub fn activate(&self, record: &AttachmentRecord) -> Result<AttachmentRecord> {
         let active = record.activated();
         let (read, mut txn) = replacement(record, &active)?;
-        for (as_seen, op) in self.superseded(record)? {
-            txn.compares.push(as_seen);
-            txn.success.push(op);
-        }
+        let superseded = self.superseded(record)?;
+        txn.compares.extend(superseded.compares);
+        txn.success.extend(superseded.success);
         let done = self.change(&[read], txn, Disk::Later)?;
         done.then_some(active).ok_or_else(was_faster)
     }

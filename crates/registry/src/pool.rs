@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 
 use crate::record::{AddressRecord, Owner, decode};
 use crate::{Registry, keys};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Result};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_host_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
@@ -36,8 +36,6 @@ pub struct Pool<'a> {
     pub network: &'a NetworkSpec,
     /// Addresses known to be taken outside the registry, such as the bridge's.
     pub used: &'a [IpAddr],
-    /// Addresses that are chosen only if no other is free.
-    pub avoided: &'a [IpAddr],
     /// The owner whose current addresses may be reused.
     pub own: Option<&'a Owner>,
     /// Whether the highest free address is chosen: for a service, or because the store may lack some of the lowest.
@@ -60,7 +58,6 @@ impl<'a> Pool<'a> {
             beside: &[],
             network,
             used,
-            avoided: &[],
             own: None,
             from_top: false,
         }
@@ -74,19 +71,6 @@ impl<'a> Pool<'a> {
     /// # Errors
     /// A usage error if the network has no subnet, a conflict if one is full.
     pub fn choose(&self, registry: &Registry<'_>, lost: u32) -> Result<Vec<IpNetwork>> {
-        if !self.avoided.is_empty() {
-            let others = Pool {
-                used: &[self.used, self.avoided].concat(),
-                avoided: &[],
-                // The list may lack addresses that were freed just before it was made, and those are low.
-                from_top: true,
-                ..*self
-            };
-            match others.choose(registry, lost) {
-                Err(error) if error.kind() == Kind::Conflict => {}
-                chosen => return chosen,
-            }
-        }
         let Self { name, network, .. } = self;
         if network.subnets.is_empty() {
             return Err(
@@ -306,7 +290,6 @@ mod tests {
             beside: &[br0],
             network: &network,
             used: &[],
-            avoided: &[],
             own: None,
             from_top: false,
         };

@@ -11,9 +11,9 @@ use crate::{Registry, TRIES, keys, was_faster};
 use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
-/// How many addresses one transaction frees: etcd allows 128 operations, and three more go
-/// for the record and its entries in the indices.
-const MOST: usize = 125;
+/// How many addresses one transaction frees. etcd allows 128 operations: two for each address, and a few for the
+/// record and its entries in the indices.
+const MOST: usize = 62;
 
 /// The keys of an attachment's addresses and of what it replaces, each once.
 pub(super) fn held(record: &AttachmentRecord) -> BTreeSet<Vec<u8>> {
@@ -71,8 +71,10 @@ impl Registry<'_> {
             let last = owned.len() <= MOST;
             owned.truncate(MOST);
             let txn = Txn::when(owned.iter().map(Seen::unchanged));
-            let back = owned.into_iter().map(|it| it.given_back_by(&record.owner));
-            let mut ops: Vec<Op> = back.collect::<Result<_>>()?;
+            let mut ops = self.notes_of(record, owned.iter().map(|it| &it.key))?;
+            for seen in owned {
+                ops.push(seen.given_back_by(&record.owner)?);
+            }
             if last {
                 ops.push(Op::delete(keys::attachment(&record.owner)));
                 ops.push(Op::delete(keys::user(&record.owner, record.uplink())));
@@ -112,24 +114,26 @@ impl Registry<'_> {
 
     /// The operations that release the addresses of the replaced attachment, as many as fit into
     /// one transaction; `gc` frees the rest.
-    pub(super) fn superseded(&self, record: &AttachmentRecord) -> Result<Vec<(Compare, Op)>> {
+    pub(super) fn superseded(&self, record: &AttachmentRecord) -> Result<Txn> {
         let Some(before) = &record.replaces else {
-            return Ok(Vec::new());
+            return Ok(Txn::default());
         };
         let mut kept = record.clone();
         kept.replaces = None;
         let gone = &held(before) - &self.keeps(&kept)?;
         let mut owned = self.owned(&gone, &record.owner)?;
-        owned.truncate(MOST - 2);
-        let back = owned
-            .into_iter()
-            .map(|seen| Ok((seen.unchanged(), seen.given_back_by(&record.owner)?)));
-        let mut changes: Vec<_> = back.collect::<Result<_>>()?;
+        owned.truncate(MOST - 1);
+        let mut changes = Txn::when(owned.iter().map(Seen::unchanged));
+        changes.success = self.notes_of(before, owned.iter().map(|it| &it.key))?;
+        for seen in owned {
+            changes.success.push(seen.given_back_by(&record.owner)?);
+        }
         if before.peer.is_some() && crate::veths::key(before) != crate::veths::key(record) {
             let entry = self.peer_entry(before)?;
             if let Some((key, revision)) = entry {
                 let unchanged = Compare::mod_revision(key.clone(), revision);
-                changes.push((unchanged, Op::delete(key)));
+                changes.compares.push(unchanged);
+                changes.success.push(Op::delete(key));
             }
         }
         Ok(changes)
@@ -191,6 +195,9 @@ impl Registry<'_> {
     /// Takes an address from one of its holders; whether it was one.
     pub(super) fn free_of(&self, key: &[u8], owner: &Owner) -> Result<bool> {
         let mine = |held: &AddressRecord| held.lists(owner);
+        if self.notes_freed && self.seen(key)?.is_some_and(|it| mine(&it.held)) {
+            self.note_lost(key)?;
+        }
         let freed = self.change_if(key, mine, |seen| seen.given_back_by(owner), Disk::Now)?;
         Ok(freed.is_some())
     }
@@ -238,6 +245,33 @@ mod tests {
         registry.release(&record).unwrap();
         assert_eq!(revision(&kv), before + 1);
         assert!(kv.prefix(b"").unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_the_one_previous_holder_is_back_at_its_address() {
+        let (_dir, kv) = store();
+        let registry = Registry::new(&kv, "h").noting_freed(true);
+        let (tenant, mut blue) = ("acme".parse().unwrap(), record(1));
+        blue.tenant = Some("acme".parse().unwrap());
+        let mut red = blue.clone();
+        blue.aliases = vec!["8d4ad855e3a4".parse().unwrap()];
+        let mut recreated = blue.clone();
+        recreated.aliases = vec!["0123456789ab".parse().unwrap()];
+        red.owner.target = "netns:red".parse().unwrap();
+        let back_after = |holder: &AttachmentRecord| {
+            assert!(registry.reserve_all(&[holder]).unwrap());
+            registry.release(holder).unwrap();
+            let (freed, at) = registry
+                .freed(&tenant, holder.addresses[0].ip())
+                .unwrap()
+                .unwrap();
+            assert_eq!(at, revision(&kv));
+            [&recreated, &red].map(|it| freed.is_back_as(it))
+        };
+        assert_eq!(back_after(&blue), [true, false]);
+        assert_eq!(back_after(&blue), [true, false]);
+        assert_eq!(back_after(&red), [false; 2]);
+        assert_eq!(back_after(&red), [false; 2]);
     }
 
     #[test]

@@ -91,14 +91,22 @@ impl Registry<'_> {
     /// finds that the store lacks its changes, and brings them back.
     pub fn retire(&self, host: &str, estate: &Estate) -> Result<()> {
         let records = keys::of_host(host).map(Op::delete_prefix);
-        let own = [keys::host, keys::mark, keys::presence_mark, keys::drain]
-            .map(|key| Op::delete(key(host)));
+        let own = [
+            keys::host,
+            keys::mark,
+            keys::presence_mark,
+            keys::applied,
+            keys::drain,
+        ]
+        .map(|key| Op::delete(key(host)));
         let is_off = Txn::when([Compare::missing(keys::agent(host))]);
         let txn = is_off.then(records.into_iter().chain(own));
         if !self.kv.txn(&txn)?.succeeded {
             return Err(runs(host));
         }
+        let noting = self.noting_freed(self.kv.get(&keys::fabric())?.is_some());
         for key in &estate.keys {
+            noting.note_lost(key)?;
             self.change_holders(key, |all| {
                 let left = all.drain(..).filter_map(|one| one.without_host(host));
                 *all = left.collect::<Vec<AddressRecord>>();

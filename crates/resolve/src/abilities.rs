@@ -35,6 +35,15 @@ impl Abilities {
         (self.info.images, self.info.containers) == (Some(0), Some(0))
     }
 
+    pub fn data_root(&self) -> Option<PathBuf> {
+        self.info.docker_root_dir.as_ref().map(PathBuf::from)
+    }
+
+    pub fn is_snap(&self) -> bool {
+        self.data_root()
+            .is_some_and(|it| it.starts_with("/var/snap"))
+    }
+
     pub fn id(&self) -> &str {
         self.info.id.as_deref().unwrap_or_default()
     }

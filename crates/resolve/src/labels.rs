@@ -9,7 +9,9 @@ use crate::connected::has_link;
 use crate::docker::{Engine, own_name};
 use netpipe_base::Result;
 use netpipe_spec::ContainerLabels;
-use netpipe_spec::labels::{ONE_OFF, PUBLISH, is_list, is_offer, names_service};
+use netpipe_spec::labels::{
+    ONE_OFF, PUBLISH, is_list, is_offer, names_service, set_aside, unknown,
+};
 use netpipe_sys::signal::Interrupt;
 
 /// A container's labels and annotations that give access lists, services or ports, or were meant to.
@@ -89,7 +91,7 @@ impl LinkLabels {
         ))
     }
 
-    /// The labels that take effect. The builder of an image does not decide who reaches its containers.
+    /// The labels that take effect. An image's lists only narrow, and its other labels are left out.
     pub fn without_images(
         &self,
         engine: impl FnOnce() -> Result<Engine>,
@@ -99,20 +101,24 @@ impl LinkLabels {
         // A container of Podman's `--rootfs` has no image.
         if !all.is_empty() && !self.image.is_empty() {
             let of_image = engine()?.image_labels(&self.image, interrupt)?;
-            all.retain(|name, value| of_image.get(name) != Some(value));
+            set_aside(&mut all, |name, value| {
+                of_image.get(name).is_some_and(|it| it == value)
+            });
         }
         all.extend(self.own.clone());
         Ok(all)
     }
 }
 
-/// A container that has [`LinkLabels`].
+/// A container that has [`LinkLabels`], or unknown labels.
 #[derive(Debug, Default)]
 pub struct Labelled {
     pub id: String,
     pub name: String,
     pub is_running: bool,
     pub labels: LinkLabels,
+    /// The names of its other labels that start like netpipe's, and are unknown.
+    pub unknown: Vec<String>,
     /// Such as `host` or `container:ID`.
     pub network_mode: String,
     /// The names of its networks, each with the engine's id of the link.
@@ -124,6 +130,12 @@ impl Labelled {
         let found = row.summary;
         let options = found.host_config.unwrap_or_default();
         let (labels, annotations) = (found.labels.as_ref(), options.annotations.as_ref());
+        let names = labels
+            .into_iter()
+            .chain(annotations)
+            .flat_map(HashMap::keys);
+        let unknown = names.filter(|name| unknown(name).is_some() && !is_list(name));
+        let unknown = unknown.cloned().collect();
         let labels = LinkLabels::new(labels, annotations, found.image_id.as_deref());
         let networks = found.network_settings.and_then(|all| all.networks);
         let networks = networks.into_iter().flatten();
@@ -134,6 +146,7 @@ impl Labelled {
             name: own_name(&found.names?)?,
             is_running: row.state == "running",
             labels,
+            unknown,
             network_mode: options.network_mode.unwrap_or_default(),
             networks: networks.collect(),
         })
@@ -149,7 +162,9 @@ impl Engine {
             api.containers(by_id.as_slice()).await
         })?;
         let all = all.into_iter().filter_map(Labelled::of);
-        Ok(all.filter(|one| !one.labels.is_empty()).collect())
+        Ok(all
+            .filter(|one| !one.labels.is_empty() || !one.unknown.is_empty())
+            .collect())
     }
 
     /// Whether this is a Docker that creates a container's process before it connects the networks.

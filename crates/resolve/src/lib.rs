@@ -31,4 +31,4 @@ pub use abilities::Abilities;
 pub use docker::{Container, Engine};
 pub use inside::Inside;
 pub use place::{Place, Wait};
-pub use starting::Starting;
+pub use starting::{Starting, about_to_start};

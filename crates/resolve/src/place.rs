@@ -1,6 +1,7 @@
 //! From a TARGET to its network namespace, pinned.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -73,8 +74,13 @@ pub struct Place {
 pub fn canonical(target: &Target) -> Target {
     let resolved = |path: &Path| -> Option<Target> {
         let (directory, name) = (path.parent()?, path.file_name()?);
-        let path = directory.canonicalize().ok()?.join(name);
-        path.to_str()?.parse().ok()
+        let real = directory.canonicalize().ok()?.join(name);
+        // The text of /proc/PID/root leads to this process's mounts, and the link itself to that one's.
+        let file = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+        real.to_str()
+            .filter(|_| file(&real) == file(path))?
+            .parse()
+            .ok()
     };
     match target {
         Target::Path(path) => resolved(path).unwrap_or_else(|| target.clone()),

@@ -216,7 +216,7 @@ macro_rules! words {
             type Err = netpipe_base::Error;
 
             fn from_str(text: &str) -> netpipe_base::Result<Self> {
-                let found = Self::ALL.into_iter().find(|one| one.word() == text);
+                let found = Self::ALL.into_iter().find(|one| one.word().eq_ignore_ascii_case(text));
                 found.ok_or_else(|| $crate::grammar::refused(text, $what, $hint))
             }
         }

@@ -1,17 +1,33 @@
-//! The labels that every engine supports: `netpipe.in`, `netpipe.out`, `netpipe.service` and `netpipe.publish`.
+//! A container's labels. Every engine supports `netpipe.in`, `netpipe.out`, `netpipe.service` and `netpipe.publish`.
 
 use std::collections::BTreeMap;
-use std::str::FromStr;
 
 use strsim::osa_distance;
 
-use crate::access::LONGEST_HINT;
-use crate::{Lists, Publish, ServiceLabel, ServiceName, shown};
+use crate::access::{Entry, LONGEST_HINT, List};
+use crate::{Lists, Publish, ServiceLabel, ServiceName, listed, near_miss, shown};
 use netpipe_base::{Error, Result};
 
 pub const IN: &str = "netpipe.in";
 pub const OUT: &str = "netpipe.out";
 pub const PUBLISH: &str = "netpipe.publish";
+pub const ATTACH: &str = "netpipe.attach";
+pub const ADDRESS: &str = "netpipe.address";
+pub const OPTIONAL: &str = "netpipe.optional";
+pub const DNS: &str = "netpipe.dns";
+const KNOWN: [&str; 8] = [
+    ATTACH,
+    ADDRESS,
+    PUBLISH,
+    OPTIONAL,
+    DNS,
+    ServiceLabel::NAME,
+    IN,
+    OUT,
+];
+
+/// The start of the names under which [`set_aside`] keeps an image's lists.
+const OF_IMAGE: &str = "image:";
 
 /// `docker compose run` sets this label to `True`, beside all labels of the Compose service.
 pub const ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -76,6 +92,39 @@ pub fn meant(name: &str) -> Option<&'static str> {
     })
 }
 
+/// The error for a label that starts like netpipe's own, and is none of them.
+pub fn unknown(name: &str) -> Option<Error> {
+    let start = name.get(.."netpipe.".len())?;
+    (start.eq_ignore_ascii_case("netpipe.") && !KNOWN.contains(&name)).then(|| {
+        let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
+        error.hint(match near_miss(name, KNOWN) {
+            Some(near) => format!("did you mean `{near}`?"),
+            None => format!("the labels are {}", listed(KNOWN)),
+        })
+    })
+}
+
+/// The value of a label that is true or false; none for other text.
+pub fn switch(text: &str) -> Option<bool> {
+    text.trim().to_ascii_lowercase().parse().ok()
+}
+
+/// Removes the labels that the container's image has too, because the builder of an image decides nothing on this
+/// host. The user may have set the same list, so a valid one stays as a list that only narrows.
+pub fn set_aside(all: &mut BTreeMap<String, String>, is_images: impl Fn(&str, &str) -> bool) {
+    for (name, value) in Vec::from_iter(all.extract_if(.., |name, value| is_images(name, value))) {
+        let is_valid =
+            || lists(&[(name.clone(), value.clone())].into()).is_ok_and(|it| !it.is_empty());
+        if !is_set_aside(&name) && is_valid() {
+            all.insert(format!("{OF_IMAGE}{name}"), value);
+        }
+    }
+}
+
+pub fn is_set_aside(name: &str) -> bool {
+    name.starts_with(OF_IMAGE)
+}
+
 /// Whether a label gives an access list, or was meant to.
 pub fn is_list(name: &str) -> bool {
     meant(name).is_some()
@@ -89,7 +138,7 @@ pub fn is_offer(name: &str) -> bool {
 /// Whether a label is meant to make its container a backend. The form `NAME:PORT` is not.
 pub fn names_service(name: &str, value: &str) -> bool {
     let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
-    name == ServiceLabel::NAME && value.split(',').any(is_name)
+    name == ServiceLabel::NAME && value.split([',', '\n']).any(is_name)
 }
 
 /// Whether one of these labels is meant to make its container a backend.
@@ -115,20 +164,38 @@ pub fn in_label(label: &str, error: Error) -> Error {
 
 /// A mistyped label is an error, because it would leave the container open.
 fn lists(all: &BTreeMap<String, String>) -> Result<Lists> {
-    for (name, value) in all {
+    for (name, value) in all.iter().filter(|(name, _)| !is_set_aside(name)) {
         if let Some(label) = meant(name).filter(|label| *label != name) {
             return Err(mistyped(name, value, label));
         }
     }
     Ok(Lists {
-        inbound: read(all, IN)?,
-        outbound: read(all, OUT)?,
+        inbound: list(all, IN)?,
+        outbound: list(all, OUT)?,
     })
+}
+
+fn list<E: Entry>(all: &BTreeMap<String, String>, label: &str) -> Result<Option<List<E>>> {
+    let own = all.get(label).map(|text| (text, false));
+    let found = own.or_else(|| Some((all.get(&format!("{OF_IMAGE}{label}"))?, true)));
+    let read = |(text, only_narrows): (&String, _)| {
+        let list = List::in_use(text).map_err(|error| in_label(label, error))?;
+        Ok(List {
+            only_narrows,
+            ..list
+        })
+    };
+    found.map(read).transpose()
 }
 
 /// A container of `docker compose run` is no backend, and does not get the ports of its service.
 fn offer(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
-    let ServiceLabel { services, .. } = read(all, ServiceLabel::NAME)?.unwrap_or_default();
+    let label = all
+        .get(ServiceLabel::NAME)
+        .map(|text| text.parse())
+        .transpose();
+    let label = label.map_err(|error| in_label(ServiceLabel::NAME, error))?;
+    let ServiceLabel { services, .. } = label.unwrap_or_default();
     if !services.is_empty() && all.get(ONE_OFF).is_some_and(|it| it == "True") {
         return Ok(ServicesAndPorts::default());
     }
@@ -140,14 +207,9 @@ fn offer(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
     Ok(ServicesAndPorts { services, ports })
 }
 
-fn read<T: FromStr<Err = Error>>(all: &BTreeMap<String, String>, label: &str) -> Result<Option<T>> {
-    let value = all.get(label).map(|text| text.parse()).transpose();
-    value.map_err(|error| in_label(label, error))
-}
-
 fn mistyped(name: &str, value: &str, label: &str) -> Error {
     let corrected = lists(&BTreeMap::from([(label.to_owned(), value.to_owned())]));
-    let Lists { inbound, outbound } = corrected.unwrap_or_default();
+    let Lists { inbound, outbound } = corrected.and_then(Lists::if_meant).unwrap_or_default();
     let list = inbound.map(|list| list.to_string());
     let list = list.or(outbound.map(|list| list.to_string()));
     let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));

@@ -181,8 +181,9 @@ impl FromStr for Publish {
             refused(text, format_args!("a published port: {why}"), hint)
         };
         let (rest, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        let rest = rest.to_ascii_lowercase();
         let fabric = rest.starts_with(FABRIC);
-        let rest = rest.strip_prefix(FABRIC).unwrap_or(rest);
+        let rest = rest.strip_prefix(FABRIC).unwrap_or(&rest);
         let (rest, port) = rest
             .rsplit_once(':')
             .ok_or_else(|| refuse("it needs the host's port and the container's"))?;

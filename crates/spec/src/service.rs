@@ -124,11 +124,11 @@ impl FromStr for ServiceLabel {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if text.split(',').count() > Self::MOST {
+        if text.split([',', '\n']).count() > Self::MOST {
             return Err(Self::too_many());
         }
         let mut label = Self::default();
-        for entry in text.split(',').map(str::trim) {
+        for entry in text.trim().split([',', '\n']).map(str::trim) {
             if entry.contains(':') {
                 label.announced.push(entry.parse()?);
                 continue;

@@ -98,8 +98,8 @@ fn links() {
         &[],
     );
     keeps::<NicMode>("bridge private vepa passthru source l2 l3 l3s");
-    refuses::<NicMode>("L2", &[]);
-    refuses::<IpoibMode>("Datagram", &[]);
+    refuses::<NicMode>("l4", &[]);
+    refuses::<IpoibMode>("datagrams", &[]);
     for text in ["0x8001", "0x1", "1", "32769", "0X0001"] {
         assert_eq!(text.parse::<Pkey>().unwrap().to_string(), "0x8001");
     }

@@ -13,6 +13,7 @@ use std::slice::from_ref;
 
 use crate::change::{Change, Focus, Plan};
 use crate::mesh::model::MeshChange;
+use crate::mesh::reused;
 use crate::nat::uplinks;
 use crate::ports::every_host;
 use crate::ports::wanted::has_elements;
@@ -143,7 +144,7 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => {
             let changed = missing_routers(ctx, all)? | members(ctx, all)?;
-            let changed = changed | access::attachments(ctx, all, true)?;
+            let changed = changed | reused::block(ctx, all)? | access::attachments(ctx, all, true)?;
             Ok(changed | services::attachments(ctx, all)? | elements(ctx, all)?)
         }
         Scope::Linked(all) => Ok(members(ctx, all)? | services::attachments(ctx, all)?),
@@ -151,7 +152,9 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
             let changed = access::attachments(ctx, all, false)? | services::attachments(ctx, all)?;
             Ok(changed | elements(ctx, all)? | members(ctx, all)?)
         }
-        Scope::Renamed(before, after) => access::renamed(ctx, before, after),
+        Scope::Renamed(before, after) => {
+            Ok(access::renamed(ctx, before, after)? | reused::renamed(ctx, after)?)
+        }
         Scope::Backends(all) => services::attachments(ctx, all),
         Scope::Leaving(record) => services::leave(ctx, record),
         Scope::Services => services::converge_all(ctx),
@@ -227,7 +230,11 @@ fn unused_router(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool
     }
     let networks = served.networks_of(tenant);
     let gone = Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
-    served.tenants.remove(tenant);
+    if let Some((router, number)) =
+        lookup::open_router(ctx, tenant)?.zip(served.tenants.remove(tenant))
+    {
+        router::limit::remember(&router, number);
+    }
     let changes = router::compare::plan(ctx, &served, tenant, &gone, Leeway::None)?;
     // A container without a record is on the router, or one whose namespace is about to end.
     if changes.iter().any(|change| change.steps.is_err()) {
@@ -340,14 +347,9 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
         if records.iter().any(|record| record.has_fabric_ports()) {
             changes.extend(every_host::plan(ctx, &served, tenant)?);
         }
-        // A missing router gets its elements when it is created.
-        if let Some(mut router) = served.router(tenant, ctx.store_id()?)
-            && let Some(netns) = lookup::open_router(ctx, tenant)?
-        {
-            router::compare::suit_agent(ctx, &mut router);
-            let table = router::compare::table(tenant, router, Some(&netns), &forwards)?;
-            changes.extend(table);
-        }
+        changes.extend(router::compare::existing_table(
+            ctx, &served, tenant, &forwards,
+        )?);
     }
     // A router's new rules may depend on those of the host.
     let changed = if changes.iter().any(Change::writes_table) {

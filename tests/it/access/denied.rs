@@ -194,12 +194,15 @@ fn trace_names_the_list_and_its_probes_are_marked() {
     suggested.stdout_has("netpipe.in: \"80 from db\"\n");
 }
 
-const SUGGESTED: &str = r#"# tenant acme
+const SUGGESTED: &str = r#"# project shop
 services:
   api:
     labels:
       netpipe.in: "80 from proxy"
       netpipe.out: "203.0.113.1:81, [2001:db8:ff::1]:81"
+---
+# tenant acme
+services:
   db:
     labels:
       # port 7 stands for the pings of monitor

@@ -1,6 +1,6 @@
 //! Names in a list that belong to containers on other hosts.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
@@ -12,7 +12,7 @@ use crate::support::poll::until_within;
 use crate::tenants::sockets::{Client, PATIENCE, Protocol};
 
 #[track_caller]
-fn is_stopped(client: &Guest, server: &Guest) {
+pub(super) fn is_stopped(client: &Guest, server: &Guest) {
     for ip in &server.ips {
         assert_eq!(client.asks(*ip), None, "{}", client.name);
     }
@@ -108,4 +108,97 @@ fn names_of_other_hosts_are_followed_and_outlast_the_store() {
     heal(&scene);
     scene.does(2, "check");
     held.ask("with the store").unwrap();
+}
+
+/// Whether each of two containers hears the other, if both send from a port to the same port.
+fn hear(both: [&Guest; 2], port: u16) -> [bool; 2] {
+    let sockets = both.map(|it| {
+        it.container
+            .place()
+            .run(|| UdpSocket::bind(("::", port)))
+            .unwrap()
+    });
+    let mut heard = [false; 2];
+    for _ in 0..3 {
+        for (socket, to) in sockets.iter().zip([both[1], both[0]]) {
+            to.ips
+                .iter()
+                .for_each(|ip| drop(socket.send_to(b"x", (*ip, port))));
+        }
+        for (socket, heard) in sockets.iter().zip(&mut heard) {
+            socket
+                .set_read_timeout(Some(Duration::from_millis(100)))
+                .unwrap();
+            *heard |= socket.recv(&mut [0]).is_ok();
+        }
+    }
+    heard
+}
+
+#[test]
+fn peers_that_both_send_first_need_one_list_that_admits_them() {
+    if !needs("nftables") {
+        return;
+    }
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "shop", "");
+    let (one, other) = (scene.guest(1, "shop", 5), scene.guest(2, "shop", 6));
+    one.reaches(&other);
+    other.reaches(&one);
+    // These flows are older than the lists.
+    assert_eq!(hear([&one, &other], 7940), [true; 2]);
+    scene
+        .netpipe(
+            1,
+            [
+                "attach",
+                "netns:shop-5",
+                "net:shop",
+                "--in",
+                "7941/udp from shop-6, 7942/udp from stranger",
+            ],
+        )
+        .status(0);
+    scene
+        .netpipe(
+            1,
+            [
+                "network",
+                "add",
+                "shop",
+                "--in",
+                "7943/udp from shop-5, 7944 from any",
+            ],
+        )
+        .status(0);
+    for (port, passes) in [
+        (7940, false),
+        (7941, true),
+        (7942, false),
+        (7943, true),
+        (7944, false),
+    ] {
+        assert_eq!(hear([&one, &other], port), [passes; 2], "{port}");
+    }
+}
+
+#[test]
+fn the_names_of_other_hosts_outlast_a_start_without_the_store() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "shop", "");
+    let (_db, proxy) = (scene.guest(1, "shop", 5), scene.guest(2, "shop", 6));
+    until_within(FAILOVER, "the names are not saved", || {
+        std::fs::read_to_string(scene.file(2, "attachments.json"))
+            .is_ok_and(|it| it.contains("shop-5"))
+    });
+    cut_off(&scene, "7471-7473");
+    scene.stop_agent(2, Signal::SIGKILL);
+    scene.start_agent(2);
+    until_within(FAILOVER, "the name is lost", || {
+        proxy
+            .container
+            .try_sh("busybox nslookup -type=a shop-5. 10.1.0.1")
+            .out
+            .contains("10.1.0.5")
+    });
 }

@@ -20,6 +20,7 @@ const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ --log-queries \
     --host-record=edge.cdn.test,203.0.113.1,2001:db8:ff::1 --cname=api.test,edge.cdn.test \
     --host-record=b.a.wild.test,203.0.113.2,2001:db8:ff::2 --host-record=wild.test,203.0.113.1 \
     --host-record=nas.test,inner.wild.test,192.168.7.9,2001:db8:7::9 --host-record=old.test,192.168.7.9 \
+    --srv-host=_http._tcp.api.test,mirror.far.test,80 --host-record=mirror.far.test,203.0.113.1 \
     --address=/secret.test/203.0.113.2";
 
 fn agent(scene: &Scene) -> Talker {
@@ -73,6 +74,26 @@ fn only_listed_names_resolve(scene: &Scene) {
     // This name is in the host's /etc/hosts.
     assert!(resolves(scene, "twin", "file.test"));
     scene.holds("twin lan:80 yes");
+}
+
+/// As Netty and apt do.
+fn a_client_follows_cname_and_srv_itself(scene: &Scene) {
+    const SRV: u8 = 33;
+    assert!(resolves(scene, "box", "edge.cdn.test") && !resolves(scene, "twin", "edge.cdn.test"));
+    assert!(!resolves(scene, "twin", "mirror.far.test"));
+    let mut stream = connect(&scene.container("twin"), GATEWAY);
+    send(&mut stream, &question("_http._tcp.api.test", SRV));
+    receive(&mut stream);
+    assert!(
+        resolves(scene, "twin", "mirror.far.test") && !resolves(scene, "box", "mirror.far.test")
+    );
+    let twin = scene.container("twin");
+    let connects = |port| {
+        twin.try_sh(&format!("busybox nc -w 1 203.0.113.1 {port} -e true"))
+            .succeeded()
+            .is_ok()
+    };
+    assert!(connects(80) && !connects(81));
 }
 
 fn both_libcs_pass_their_search_list_at_once(scene: &Scene) {
@@ -151,9 +172,16 @@ fn the_oldest_addresses_make_room(scene: &Scene) {
     assert!(resolves(scene, "box", "n0.wild.test") && resolves(scene, "box", "n1.wild.test"));
     let rules = scene.in_router("acme", "nft list set inet netpipe-access learnt4");
     assert_eq!(rules.matches("10.1.0.10 . 198.18.").count(), 1024);
-    assert!(!rules.contains("10.1.0.10 . 203.0.113.1 "));
-    assert!(resolves(scene, "box", "api.test"));
-    scene.holds("box world:80/tcp yes \n twin world2:80/tcp yes");
+    // The address of another name stays, and so does one that is in use. Use has given both a month.
+    for used in ["203.0.113.1", "203.0.113.2"] {
+        let (_, rest) = rules.split_once(&format!("10.1.0.10 . {used} ")).unwrap();
+        let (_, left) = rest.split_once("expires ").unwrap();
+        assert!(
+            left.starts_with("29d") || left.starts_with("30d"),
+            "{left:.20}"
+        );
+    }
+    scene.holds("box world:80/tcp yes \n box world2:81/tcp yes \n twin world2:80/tcp yes");
 }
 
 #[test]
@@ -175,6 +203,7 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     scene.attach("twin", "shop", &["--out", "api.test:80, file.test"]);
     let mut running = agent(&scene);
     only_listed_names_resolve(&scene);
+    a_client_follows_cname_and_srv_itself(&scene);
     both_libcs_pass_their_search_list_at_once(&scene);
     the_agent_remembers_the_names(&scene);
     changes_count_at_once(&mut scene);
@@ -191,6 +220,9 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     assert!(is_guarded(&scene, "box"));
     let _running = agent(&scene);
     scene.holds("box world:80/tcp yes \n box world2:80 no");
+    assert!(resolves(&scene, "box", "edge.cdn.test"));
     scene.host.netpipe("detach netns:box").status(0);
+    let learnt = scene.in_router("acme", "nft list set inet netpipe-access learnt4");
+    assert!(!learnt.contains("10.1.0.10 "), "{learnt}");
     assert_eq!(client.sh("nft list ruleset"), "");
 }

@@ -134,7 +134,7 @@ fn labels_hold_before_the_first_instruction() {
     let doctor = netpipe(&site, "doctor").stdout_has("`late`: its access lists");
     doctor.stdout_has("`side`: its").stdout_lacks("`db`: its");
 
-    // The labels of an image have no effect, and a warning says so.
+    // The list of an image narrows. Its other labels have no effect, and a warning says so.
     let labels = "-c 'LABEL netpipe.out=none' -c 'LABEL netpipe.inn=x'";
     docker(
         &site,
@@ -142,9 +142,21 @@ fn labels_hold_before_the_first_instruction() {
     )
     .status(0);
     let run = "run -d --name copy --network shop local/own";
-    script(&site, run, &format!("yes 192.0.2.2 444; {SERVE}")).status(0);
+    script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
     listens(&site, "copy");
     site.agent.awaits("its image has the same label");
+    docker(
+        &site,
+        "commit --pause=false -c 'LABEL netpipe.out=any' web local/wide",
+    )
+    .status(0);
+    add(&site, "back --out none");
+    script(
+        &site,
+        "run --rm --network back local/wide",
+        "no 192.0.2.2 444",
+    )
+    .status(0);
     netpipe(&site, "check").status(0);
     mistakes_fail_the_start(&site);
     the_hook_and_attach_obey(&site);
@@ -240,7 +252,10 @@ networks: {{default: {{name: shop, external: true}}}}
     // A suggestion has to fit the Compose file, which knows services and not containers.
     until("the suggestion names containers", || {
         let labels = netpipe(&site, "denied --suggest db").out;
-        labels.contains("\n  db:\n") && labels.contains("proxy") && !labels.contains("proxy-1")
+        labels.starts_with(&format!("# project {}\n", project.name))
+            && labels.contains("\n  db:\n")
+            && labels.contains("proxy")
+            && !labels.contains("proxy-1")
     });
 }
 
@@ -287,11 +302,10 @@ fn labels_hold_while_the_store_is_down_and_docker_starts() {
 }
 
 #[test]
-fn before_docker_28_labels_hold_from_the_start_event() {
+fn before_docker_28_labels_hold_from_the_first_instruction_too() {
     let site = Site::new(Some(provided("NETPIPE_TEST_DOCKER20")));
     let _world = shop(&site);
-    serve(&site, "db", &format!("--network shop {DB} {OUT}"), "");
-    site.agent.awaits("network add shop --in none --out none");
+    serve(&site, "db", &format!("--network shop {DB} {OUT}"), KEPT_IN);
     serve(&site, "api", "--network shop", "");
     comes_to(&site, "api", "yes 10.1.0.9 80; no 10.1.0.9 81");
     comes_to(&site, "db", KEPT_IN);

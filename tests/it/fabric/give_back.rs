@@ -35,7 +35,7 @@ fn kv(scene: &Scene, line: &str) -> String {
         .out
 }
 
-/// The records, without marks and agents.
+/// The records, without those that come and go by themselves.
 fn records(scene: &Scene) -> Vec<(String, String)> {
     let all = kv(scene, "get --prefix /netpipe/");
     let lines = Vec::from_iter(all.lines());
@@ -46,7 +46,11 @@ fn records(scene: &Scene) -> Vec<(String, String)> {
         )
     });
     pairs
-        .filter(|(key, _)| !key.contains("/marks/") && !key.contains("/agents/"))
+        .filter(|(key, _)| {
+            !["/marks/", "/agents/", "/~freed/"]
+                .iter()
+                .any(|it| key.contains(it))
+        })
         .collect()
 }
 

@@ -213,7 +213,18 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         upgrade(&scene, number);
         scene.does(number, "check --repair");
     }
-    assert_eq!(read("--handle"), with_handles);
+    // Since 0.3.0, these have got new rules.
+    let kept = |all: &[String; 2]| {
+        let is_changed = |it: &&str| {
+            ["nat", "router", "access"]
+                .iter()
+                .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
+        };
+        let tables = all.iter().flat_map(|it| it.split("table "));
+        String::from_iter(tables.filter(|it| !is_changed(it)))
+    };
+    assert_eq!(kept(&read("--handle")), kept(&with_handles));
+    let before = read("");
 
     scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
     scene.answered(1, "check --repair").status(0);

@@ -100,28 +100,38 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
 }
 
 #[test]
-fn closed_connections_are_limited_by_their_rate() {
+fn closed_connections_are_limited_only_when_they_fill_half_of_the_table() {
     let mut site = Site::new();
     site.network("shop", "10.1.0.0", "--tenant busy");
+    site.network("blog", "10.1.0.0", "--tenant quiet");
     site.attach("a1", "shop", "10.1.0.5", "");
+    site.attach("b1", "blog", "10.1.0.5", "");
     site.holds("a1 4 203.0.113.1:80 far");
-    let (closed, burst) = ("203.0.113.1:9".parse().unwrap(), tracked(&site, "max") / 8);
-    let is_answered = |_: &u32| {
+    let size = tracked(&site, "max");
+    let is_answered = |nth: &u32| {
+        let closed = SocketAddr::from(([203, 0, 113, 1], 10_000 + (nth % 50_000) as u16));
         let outcome = TcpStream::connect_timeout(&closed, TRY / 2);
         outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     };
     let a1 = site.host.known("a1");
-    let answered = a1
-        .place()
-        .run(|| (0..4 * burst).take_while(is_answered).last());
+    let answered = a1.place().run(|| (0..size).take_while(is_answered).last());
     assert!(
-        (burst - 10..4 * burst - 1).contains(&answered.unwrap()),
+        (size / 2 - 10..size * 3 / 4).contains(&answered.unwrap()),
         "{answered:?}"
     );
-    site.host
+    site.holds(&"b1 4 203.0.113.1:80 far\n".repeat(20));
+    assert!(
+        metric(
+            &site,
+            r#"netpipe_tenant_refused_connections_total{tenant="busy"}"#
+        ) > 0
+    );
+    let doctor = site
+        .host
         .netpipe("doctor")
-        .stdout_has("opens them too fast");
-    site.holds("a1 203.0.113.1:80 far");
+        .stdout_has("tenant `busy` opens connections too fast");
+    doctor.stdout_lacks("tenant `quiet` opens");
+    site.host.netpipe("check").status(0);
 }
 
 /// The size of the table is the machine's, and each namespace counts its own entries. So this fills the real one.

@@ -15,7 +15,6 @@ use netpipe_spec::NetworkName;
 use netpipe_store::Contents;
 use netpipe_tenants::mesh::member::MeshMember;
 use netpipe_tenants::mesh::model::{MeshChange, place};
-use netpipe_tenants::mesh::saved;
 use netpipe_tenants::mesh::services::MeshBackend;
 
 #[derive(Debug)]
@@ -25,6 +24,8 @@ pub(super) enum Effect {
     Backend(Task),
     /// The saved mesh is outdated.
     Save,
+    /// Another host may be waiting for this one, or this one for another.
+    Confirm,
     /// Only a whole comparison of the hub and the routers can judge the change.
     Reconcile,
     /// The same for names, which are in no hurry.
@@ -34,16 +35,18 @@ pub(super) enum Effect {
 pub(super) struct Follower {
     host: String,
     overlay: Option<Overlay>,
-    pub shared: Arc<WithSaver>,
+    pub shared: Arc<Shared>,
 }
 
-/// The state that the follower shares with the thread that saves the mesh.
+/// The state that the follower shares with the [confirmer](super::confirm).
 #[derive(Default)]
-pub(super) struct WithSaver {
+pub(super) struct Shared {
     /// Whether some hosts have yet to give their records back to a restored store.
     pub awaits_hosts: AtomicBool,
-    /// Whether this host has ever had a list `in`. A container that a shutdown has removed needs the names at the boot.
-    pub saves_names: AtomicBool,
+    /// Whether the mesh has changed since it was saved.
+    pub is_unsaved: AtomicBool,
+    /// Whether a change of names or backends was left to the reconciler.
+    pub is_in_doubt: AtomicBool,
 }
 
 /// Whether the store has all records of `host`. It does not if it lacks the host `own`, as after a wipe, or if it was
@@ -56,9 +59,7 @@ pub(crate) fn is_in_store(own: &str, host: &str, has: impl Fn(&[u8]) -> bool) ->
 impl Follower {
     pub fn new(ctx: &Context) -> Self {
         let (host, overlay) = (ctx.host.clone(), ctx.overlay());
-        let shared = Arc::<WithSaver>::default();
-        let has_names = saved(&ctx.state_dir).is_some_and(|it| !it.members.is_empty());
-        shared.saves_names.store(has_names, SeqCst);
+        let shared = Arc::default();
         Self {
             host,
             overlay,
@@ -67,15 +68,7 @@ impl Follower {
     }
 
     pub fn effects(&self, event: &CacheEvent<'_>, all: &Contents) -> Vec<Effect> {
-        let WithSaver {
-            awaits_hosts,
-            saves_names,
-        } = &*self.shared;
-        let mut effects = Vec::new();
-        if self.overlay.is_some() && !saves_names.load(SeqCst) && self.brings_list(event, all) {
-            saves_names.store(true, SeqCst);
-            effects.push(Effect::Save);
-        }
+        let (awaits_hosts, mut effects) = (&self.shared.awaits_hosts, Vec::new());
         let note_restore = || awaits_hosts.store(all.get(&keys::restored()).is_some(), SeqCst);
         match event {
             CacheEvent::Changed(key, RecordChange::Fabric) if *key == keys::restored() => {
@@ -85,11 +78,28 @@ impl Follower {
             CacheEvent::Changed(key, change) => effects.extend(self.of_change(key, change, all)),
             // After a new list of all records, the reconciler compares every router.
             CacheEvent::Listed => {
+                self.shared.is_in_doubt.store(true, SeqCst);
                 note_restore();
                 effects.push(Effect::Save);
             }
             CacheEvent::Lost | CacheEvent::Resumed => {}
         }
+        let is_awaited = match event {
+            CacheEvent::Changed(key, RecordChange::Other(_)) => {
+                key.starts_with(&keys::all_freed())
+                    || key.starts_with(&keys::networks())
+                    || keys::parse_applied(key).is_some()
+            }
+            CacheEvent::Changed(_, change) => {
+                matches!(
+                    change,
+                    RecordChange::Network(..) | RecordChange::Agent(..) | RecordChange::Fabric
+                )
+            }
+            CacheEvent::Listed | CacheEvent::Resumed => true,
+            CacheEvent::Lost => false,
+        };
+        effects.extend(is_awaited.then_some(Effect::Confirm));
         effects
     }
 
@@ -170,32 +180,8 @@ impl Follower {
         if is_complete || record.now.exists() {
             effects.extend(backends(record.backends()).map(Effect::Backend));
         }
-        let is_saved =
-            self.shared.saves_names.load(SeqCst) || record.backends().iter().any(Option::is_some);
-        effects.extend(is_saved.then_some(Effect::Save));
+        effects.push(Effect::Save);
         effects
-    }
-
-    /// Whether an event gives a list `in` to a network, or to an attachment of this host.
-    fn brings_list(&self, event: &CacheEvent<'_>, all: &Contents) -> bool {
-        let has_list = |change: &RecordChange<'_>| match change {
-            RecordChange::OwnAttachment(it) => it.now.get().is_some_and(|it| it.inbound.is_some()),
-            RecordChange::Network(_, it) => {
-                it.now.get().is_some_and(|it| it.spec.inbound.is_some())
-            }
-            _ => false,
-        };
-        match event {
-            CacheEvent::Changed(_, change) => has_list(change),
-            CacheEvent::Listed => [keys::networks(), keys::attachments(&self.host)]
-                .iter()
-                .any(|prefix| {
-                    all.prefix(prefix).any(|(key, value)| {
-                        has_list(&RecordChange::new(&self.host, key, None, Some(&value)))
-                    })
-                }),
-            CacheEvent::Lost | CacheEvent::Resumed => false,
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! The reconciler compares everything now and then, and whenever a single change cannot be applied.
 
 mod changes;
+mod confirm;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use crate::inbox::{Inbox, Key};
 use changes::{Effect, Follower};
+use confirm::Confirmer;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, Purpose, Settings};
 use netpipe_reconcile::Kind;
@@ -18,13 +20,9 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_spec::TenantName;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh::model::MeshChange;
-use netpipe_tenants::mesh::{self, CopiedMesh};
 use netpipe_tenants::{Scope, converge};
 
 pub(crate) use changes::is_in_store;
-
-/// The least time between two saves of the mesh.
-const SAVE: Duration = Duration::from_secs(2);
 
 /// The delay of a whole comparison while the store may be incomplete, so that one run covers many changes.
 const RECONCILE_DELAY: Duration = Duration::from_secs(1);
@@ -41,6 +39,8 @@ pub(crate) enum Task {
     Apply(TenantName, MeshChange),
     /// For a change that may concern any service.
     CompareServices,
+    /// The sender is dropped when the earlier tasks are done.
+    Finish(#[expect(dead_code, reason = "its end is the signal")] Sender<()>),
 }
 
 /// On a host of a fabric, returns the sender by which the probes have the services compared.
@@ -50,38 +50,52 @@ pub(crate) fn start(
     cache: &RecordCache,
     inbox: &Arc<Inbox>,
 ) -> Option<Sender<Task>> {
+    let follower = Follower::new(ctx);
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
-    let worker = |failed: fn(&Error, &Inbox)| {
+    let worker = |is_confirmed: bool, failed: fn(&Error, &Inbox)| {
+        let shared = Arc::clone(&follower.shared);
         let (settings, cache, inbox) = (settings.clone(), cache.clone(), Arc::clone(inbox));
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
             while let Ok(first) = tasks.recv() {
                 let all = std::iter::once(first).chain(tasks.try_iter());
+                let (_waiting, all): (Vec<_>, Vec<_>) =
+                    all.partition(|it| matches!(it, Task::Finish(_)));
                 if let Err(error) = context(&settings, &cache).and_then(|ctx| run(&ctx, all)) {
+                    shared.is_in_doubt.fetch_or(is_confirmed, SeqCst);
                     failed(&error, &inbox);
                 }
             }
         });
         sender
     };
-    let backends = worker(|error, inbox| {
+    let backends = worker(true, |error, inbox| {
         tracing::debug!(target: "netpipe::agent::backends", %error, "the reconciler is to change these backends");
         inbox.add(ROUTERS, Duration::ZERO);
     });
-    let follower = Follower::new(ctx);
-    let in_fabric = ctx.overlay().map(|_| InFabric {
-        routes: worker(|error, _| {
+    let in_fabric = ctx.overlay().map(|_| {
+        let routes = worker(false, |error, _| {
             // Whatever keeps the route from the router causes an event of its own.
             tracing::debug!(target: "netpipe::agent::mesh", %error, "the reconciler is to add this route");
-        }),
-        names: worker(|error, inbox| {
+        });
+        let names = worker(true, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::members", %error, "the reconciler is to add these names");
             inbox.add(ROUTERS, Duration::ZERO);
-        }),
-        saves: saver(ctx, cache, &follower),
+        });
+        let thread = Confirmer {
+            settings: settings.clone(),
+            cache: cache.clone(),
+            shared: Arc::clone(&follower.shared),
+            workers: [names.clone(), backends.clone()],
+            awaited: None,
+            saved: None,
+        };
+        let (confirmer, wakes) = mpsc::sync_channel(1);
+        std::thread::spawn(move || thread.run(&wakes));
+        InFabric { routes, names, confirmer }
     });
     let probes = ctx.overlay().map(|_| {
-        worker(|error, inbox| {
+        worker(false, |error, inbox| {
             tracing::debug!(target: "netpipe::agent::probes", %error, "the reconciler is to follow the unreachable hosts");
             inbox.add(ROUTERS, Duration::ZERO);
         })
@@ -93,13 +107,22 @@ pub(crate) fn start(
                 (Effect::Route(task), Some(to)) => drop(to.routes.send(task)),
                 (Effect::Name(task), Some(to)) => drop(to.names.send(task)),
                 (Effect::Backend(task), _) => drop(backends.send(task)),
-                (Effect::Save, Some(to)) => drop(to.saves.try_send(())),
+                (Effect::Save, Some(to)) => {
+                    // The confirmer looks again by itself while the mesh is unsaved.
+                    if !follower.shared.is_unsaved.swap(true, SeqCst) {
+                        let _ = to.confirmer.try_send(());
+                    }
+                }
+                (Effect::Confirm, Some(to)) => drop(to.confirmer.try_send(())),
                 (Effect::Reconcile, Some(_)) => {
                     for kind in [Kind::Hub, Kind::Router] {
                         inbox.add(Key::Kind(kind), Duration::ZERO);
                     }
                 }
-                (Effect::ReconcileLater, _) => inbox.add(ROUTERS, RECONCILE_DELAY),
+                (Effect::ReconcileLater, _) => {
+                    follower.shared.is_in_doubt.store(true, SeqCst);
+                    inbox.add(ROUTERS, RECONCILE_DELAY);
+                }
                 (_, None) => {}
             }
         }
@@ -111,7 +134,7 @@ pub(crate) fn start(
 struct InFabric {
     routes: Sender<Task>,
     names: Sender<Task>,
-    saves: SyncSender<()>,
+    confirmer: SyncSender<()>,
 }
 
 /// A context that never waits for the store. During an outage, only the local copy has this host's newest records.
@@ -124,12 +147,13 @@ fn context(settings: &Settings, cache: &RecordCache) -> Result<Context> {
 }
 
 /// Applies each tenant's changes in their order. The fault of one router does not hold up the others.
-fn run(ctx: &Context, tasks: impl Iterator<Item = Task>) -> Result<bool> {
+fn run(ctx: &Context, tasks: Vec<Task>) -> Result<bool> {
     let (mut by_tenant, mut compares) = (BTreeMap::<_, Vec<_>>::new(), false);
     for task in tasks {
         match task {
             Task::Apply(tenant, change) => by_tenant.entry(tenant).or_default().push(change),
             Task::CompareServices => compares = true,
+            Task::Finish(_) => {}
         }
     }
     let scopes = by_tenant
@@ -140,34 +164,4 @@ fn run(ctx: &Context, tasks: impl Iterator<Item = Task>) -> Result<bool> {
         outcome = outcome.and(converge(ctx, scope));
     }
     outcome
-}
-
-/// Starts the thread that saves the mesh for a boot without the store. The disk must not hold up a route.
-fn saver(ctx: &Context, cache: &RecordCache, follower: &Follower) -> SyncSender<()> {
-    let (state_dir, host, cache) = (ctx.state_dir.clone(), ctx.host.clone(), cache.clone());
-    let (shared, (sender, saves)) = (Arc::clone(&follower.shared), mpsc::sync_channel(1));
-    std::thread::spawn(move || {
-        let mut last = None;
-        for () in saves {
-            let copied = cache.read(|all| {
-                let copied =
-                    CopiedMesh::of(all, &state_dir, &host, shared.saves_names.load(SeqCst));
-                let awaits = copied.awaited.as_ref().is_some_and(|it| !it.is_empty());
-                shared.awaits_hosts.store(awaits, SeqCst);
-                copied
-            });
-            let (saved, awaited) = copied.finish(&cache, &state_dir, &host);
-            if saved.mesh.hosts.0.contains_key(&host) {
-                let new = awaited.as_ref().filter(|_| awaited != last);
-                match mesh::save(&state_dir, &saved, new) {
-                    Ok(()) => last = awaited,
-                    Err(error) => {
-                        tracing::warn!(target: "netpipe::agent::mesh", %error, "a boot without the store would not find the other hosts");
-                    }
-                }
-            }
-            std::thread::sleep(SAVE);
-        }
-    });
-    sender
 }

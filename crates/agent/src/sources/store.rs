@@ -20,7 +20,6 @@ use netpipe_registry::service::Claims;
 use netpipe_registry::{keys, own};
 use netpipe_spec::{NetworkName, Target};
 use netpipe_store::Contents;
-use netpipe_tenants::ipam::stale;
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
 const COMMAND: Duration = Duration::from_millis(100);
@@ -30,7 +29,6 @@ const BATCH: Duration = Duration::from_secs(1);
 
 struct Source {
     host: String,
-    state_dir: PathBuf,
     engines: Vec<PathBuf>,
     inbox: Arc<Inbox>,
     reporter: Arc<Reporter>,
@@ -42,14 +40,12 @@ struct Source {
 pub fn start(
     cache: &RecordCache,
     host: String,
-    state_dir: PathBuf,
     engines: Vec<PathBuf>,
     inbox: Arc<Inbox>,
     reporter: Arc<Reporter>,
 ) {
     let mut source = Source {
         host,
-        state_dir,
         engines,
         inbox,
         reporter,
@@ -78,9 +74,6 @@ impl Source {
                 }
             }
             RecordChange::Fabric => {
-                if key.starts_with(&keys::nodes()) {
-                    self.note_stale(contents);
-                }
                 for kind in [Kind::Hub, Kind::Router] {
                     self.inbox.add(Key::Kind(kind), Duration::ZERO);
                 }
@@ -253,14 +246,7 @@ impl Source {
         }
     }
 
-    fn note_stale(&self, contents: &Contents) {
-        if let Err(error) = stale::follow(&self.state_dir, &self.host, contents) {
-            tracing::warn!(%error, "new containers may get addresses that an offline host still has in its DNS records");
-        }
-    }
-
     fn report_agents(&mut self, contents: &Contents) {
-        self.note_stale(contents);
         let prefix = keys::agents();
         let names = contents.prefix(&prefix);
         let names = names.filter_map(|(key, _)| keys::parse_agent(key));
@@ -289,7 +275,6 @@ mod tests {
         let (queue, mut queued) = tokio::sync::mpsc::unbounded_channel();
         let mut source = Source {
             host: "h1".into(),
-            state_dir: PathBuf::new(),
             engines: Vec::new(),
             inbox: Arc::new(Inbox::new(queue)),
             reporter: Arc::new(Reporter::new(|_| {})),

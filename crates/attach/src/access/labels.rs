@@ -7,7 +7,7 @@ use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::labels::Labelled;
 use netpipe_resolve::{Engine, Place};
-use netpipe_spec::labels::{IN, OUT, PUBLISH, is_list};
+use netpipe_spec::labels::{IN, OUT, PUBLISH, is_list, is_set_aside, unknown};
 use netpipe_spec::{
     ContainerLabels, Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown,
 };
@@ -22,7 +22,7 @@ pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
 pub fn complete(ctx: &Context, place: &Place, asked: Lists) -> Result<Lists> {
     let labelled = lists_of(ctx, place)?;
     let lists = asked.or(labelled.clone());
-    if !ctx.origin.is_engine() && labelled.or(lists.clone()) != lists {
+    if !ctx.origin.is_engine() && labelled.chosen().or(lists.clone()) != lists {
         ctx.warn_once(format!(
             "the specified access list replaces the label of `{}` on this link, but the label may \
              apply again at the container's next start",
@@ -56,7 +56,19 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
         let labels = &container.labels;
         let own = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
         let mut found = Vec::new();
-        for name in labels.names().filter(|name| !own.contains_key(*name)) {
+        let explain = |error: Error| format!("{error}; {}", error.hints().join("; "));
+        found.extend(
+            container
+                .unknown
+                .iter()
+                .filter_map(|it| unknown(it))
+                .map(explain),
+        );
+        let is_kept = |name: &str| {
+            own.keys()
+                .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
+        };
+        for name in labels.names().filter(|name| !is_kept(name)) {
             let remedy = match is_list(name) {
                 true => "the list, write it differently, such as with a comma at its end",
                 false => "it, write it differently, such as with a space at its end",
@@ -69,10 +81,13 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
         if !own.is_empty() {
             let links = links(ctx, container)?;
             let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(&own);
-            let explain = |error: Error| format!("{error}; {}", error.hints().join("; "));
             match lists {
                 Ok(lists) if lists.is_empty() => {}
-                Ok(lists) => found.extend(gaps(container, &lists, &links)),
+                Ok(lists) => {
+                    found.extend(gaps(container, &lists, &links));
+                    found.extend(narrowed(ctx, &lists, &links)?);
+                    found.extend(lists.doubts());
+                }
                 Err(error) => found.push(explain(error)),
             }
             match offer {
@@ -140,6 +155,26 @@ fn gaps(container: &Labelled, lists: &Lists, links: &[AttachmentRecord]) -> Vec<
         }));
     }
     found
+}
+
+/// A warning if a list that the image has too allows less than it says, because of a network's default.
+fn narrowed(ctx: &Context, lists: &Lists, links: &[AttachmentRecord]) -> Result<Option<String>> {
+    for name in links.iter().filter_map(|link| link.network.as_ref()) {
+        let default = ctx.registry()?.network(name)?.unwrap_or_default().lists();
+        let both = lists
+            .texts()
+            .into_iter()
+            .zip(lists.clone().or(default).texts());
+        for ((key, given), (_, now)) in both {
+            if let Some((_, now)) = given.zip(now).filter(|(given, now)| given != now) {
+                return Ok(Some(format!(
+                    "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
+                     `{name}`, to `{now}`; to replace the default, write the label differently, such as with a comma at its end"
+                )));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Why a container is no backend, or lacks the ports of its label.

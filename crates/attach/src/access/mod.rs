@@ -23,9 +23,12 @@ pub fn set(
     name: impl FnOnce(&mut AttachmentRecord),
 ) -> Result<AttachmentRecord> {
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
-        let lists = lists.of_target(&before.owner.target);
+        let mut lists = lists.of_target(&before.owner.target);
         if lists != before.lists() {
             admit(ctx, &lists, before.network.as_ref())?;
+            lists = lists
+                .clone()
+                .on(network_for(ctx, &lists, before.network.as_ref())?.as_ref());
         }
         (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
         name(after);
@@ -46,11 +49,19 @@ fn follow(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) ->
 
 /// [`ipam::access::admit`] for a network that is known by its name.
 pub(super) fn admit(ctx: &Context, lists: &Lists, network: Option<&NetworkName>) -> Result<()> {
-    let spec = match network.filter(|_| !lists.is_empty()) {
-        Some(name) => ctx.registry()?.network(name)?,
-        None => None,
-    };
+    let spec = network_for(ctx, lists, network)?;
     access::admit::admit(ctx, lists, network.zip(spec.as_ref()))
+}
+
+fn network_for(
+    ctx: &Context,
+    lists: &Lists,
+    name: Option<&NetworkName>,
+) -> Result<Option<NetworkSpec>> {
+    match name.filter(|_| !lists.is_empty()) {
+        Some(name) => ctx.registry()?.network(name),
+        None => Ok(None),
+    }
 }
 
 /// A warning for each name or network in a list `in` that its tenant does not have on any host. It covers the
@@ -86,6 +97,8 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Str
         let names = names.get(tenant).unwrap_or(&none);
         let found = unknown(list, tenant, names, &networks).into_iter();
         warnings.extend(found.map(|what| format!("the list `in` of {subject} names {what}")));
+        let doubts = list.doubts().into_iter();
+        warnings.extend(doubts.map(|doubt| format!("in the list `in` of {subject}, {doubt}")));
     }
     Ok(warnings)
 }

@@ -33,7 +33,11 @@ pub(super) fn renew(
 /// Refuses the lists of a container that gets no link from the hook, unless another link holds them. One without
 /// any network may be attached later.
 pub(super) fn refuse_unheld(ctx: &Context, place: &Place, labelled: &Lists) -> Result<()> {
-    let Some(starting) = ctx.origin.starting().filter(|_| !labelled.is_empty()) else {
+    let Some(starting) = ctx
+        .origin
+        .starting()
+        .filter(|_| !labelled.chosen().is_empty())
+    else {
         return Ok(());
     };
     let netns = Having::Netns(ctx.boot_id()?, place.netns.cookie()?);

@@ -17,7 +17,7 @@ use netpipe_spec::{
     AddressRange, Attachment, IfName, LEAST_MTU_OF_IPV6, LinkKind, NetworkName, NetworkSpec,
     check_gateway, check_host_address, is_on_link,
 };
-use netpipe_tenants::ipam::{network, stale};
+use netpipe_tenants::ipam::network;
 
 /// The checks that need the allocated addresses and the bridge's MTU: each gateway is in a subnet,
 /// and the MTU suffices for IPv6. A gateway's subnet may also come from a lease.
@@ -127,7 +127,6 @@ fn choose(
         beside: &beside,
         network: &network,
         used: &used,
-        avoided: &stale::addresses(ctx, name, &network),
         own,
     };
     let chosen = pool.choose(&registry, site.lost);

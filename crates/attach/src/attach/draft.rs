@@ -126,7 +126,7 @@ impl Draft {
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
         served::join(&mut record, network.as_ref())?;
-        let lists = labels::complete(ctx, site.place, record.lists())?;
+        let lists = labels::complete(ctx, site.place, record.lists())?.on(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());
         if record.is_host() {

@@ -19,7 +19,7 @@ use netpipe_plan::router::names;
 use netpipe_registry::Taken;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{NetworkSpec, OutList};
+use netpipe_spec::NetworkSpec;
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::mesh::port_claims;
@@ -237,7 +237,7 @@ impl<'a> Begun<'a> {
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
         self.needs_agent |=
-            !record.awaits_engine() && (uses_exit || list.is_some_and(OutList::needs_agent));
+            !record.awaits_engine() && (uses_exit || list.is_some_and(|it| it.needs_agent()));
         guard::prepare(record, network.as_ref(), self.netns)
     }
 

@@ -20,7 +20,7 @@ use netpipe_base::{Context as _, Result};
 use netpipe_registry::entry::Entry;
 use netpipe_registry::own::{self, Pairs, Update};
 use netpipe_registry::record::{AddressRecord, decode, encode};
-use netpipe_registry::{keys, restored};
+use netpipe_registry::{Registry, found, keys, restored};
 use netpipe_spec::Hex32;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
@@ -152,11 +152,12 @@ impl HostCopy {
         };
         let _lock = lock_copy(&self.state_dir)?;
         let mut refused = 0;
+        let registry = Registry::new(shared, "").noting_freed(self.source.fabric.is_some());
         for changes in changes(&kv)?
             .values()
             .flat_map(|all| all.chunks(MAX_CHANGES))
         {
-            if !replay_together(shared, changes)? {
+            if !replay_together(shared, changes, freed(&registry, changes)?)? {
                 refused += 1;
             }
             let notes = changes
@@ -384,16 +385,35 @@ fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
     Ok(all)
 }
 
-/// Applies changes to the shared store atomically. Returns whether it has them now.
-fn replay_together(shared: &dyn Kv, changes: &[Changed]) -> Result<bool> {
+/// The operations that note the addresses which an attachment has given up or passed on during the outage.
+fn freed(registry: &Registry<'_>, changes: &[Changed]) -> Result<Vec<Op>> {
+    let changed = changes.iter().filter(|it| it.before != it.now);
+    let attachments = changes
+        .iter()
+        .filter(|it| keys::parse_attachment(&it.key).is_some());
+    let mut before = attachments.filter_map(|it| found::read(&it.key, it.before.as_ref()?).ok());
+    let notes = before
+        .next()
+        .map(|record| registry.notes_of(&record, changed.map(|it| &it.key)));
+    notes.unwrap_or_else(|| Ok(Vec::new()))
+}
+
+/// Applies changes to the shared store atomically, with the `notes` that fit. Returns whether it has them now.
+fn replay_together(shared: &dyn Kv, changes: &[Changed], notes: Vec<Op>) -> Result<bool> {
     let real = || changes.iter().filter(|change| change.before != change.now);
     if real().next().is_none() {
         return Ok(true);
     }
     let txn = Txn::when(real().map(Changed::is_unchanged_in_store));
     let ops = real().map(|change| set(&change.key, change.now.as_deref()));
-    if shared.txn(&txn.then(ops))?.succeeded {
+    if shared
+        .txn(&txn.then(ops.chain(notes.clone()).take(MAX_CHANGES)))?
+        .succeeded
+    {
         return Ok(true);
+    }
+    for note in notes {
+        shared.txn(&Txn::all([note]))?;
     }
     let mut are_replayed = true;
     for change in real() {

@@ -54,8 +54,10 @@ pub enum File {
     Mesh,
     /// The part of that mesh that a restored store still lacks.
     Awaited,
-    /// The addresses that hosts without an agent may know under outdated names.
-    Stale,
+    /// The reused addresses that are blocked for hosts which still know their previous holders.
+    Blocked,
+    /// The attachments of other hosts, as the agent last knew them.
+    Attachments,
     /// The ports on every host, as the agent last knew them.
     Ports,
     /// The other hosts that do not answer the agent's probes.
@@ -121,7 +123,8 @@ impl File {
             Self::WireguardKey => "wireguard.key",
             Self::Mesh => "mesh.json",
             Self::Awaited => "mesh-awaited.json",
-            Self::Stale => "stale-addresses.json",
+            Self::Blocked => "blocked.json",
+            Self::Attachments => "attachments.json",
             Self::Ports => "ports.json",
             Self::Unreachable => "unreachable.json",
             Self::Member => "member",

@@ -3,6 +3,7 @@
 //!
 //! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`Current`].
 
+mod applied;
 mod copy;
 mod dry_run;
 mod embedded;
@@ -165,6 +166,8 @@ impl Records {
     /// The newest records that the purpose allows. They may be stale: see [`Purpose`].
     pub fn registry(&self) -> Result<Registry<'_>> {
         let registry = Registry::new(self.kv()?, &self.config.host).knowing(&self.link_names);
+        // The releases of an outage are noted when they are replayed.
+        let registry = registry.noting_freed(self.config.fabric.is_some() && !self.is_offline());
         if self.is_shared() && self.config.cache.is_none() && !self.is_offline() {
             return Ok(registry.with_copy(self));
         }

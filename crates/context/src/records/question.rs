@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::Records;
-use super::removed::Fence;
 use netpipe_base::Result;
 use netpipe_registry::keys;
 use netpipe_registry::record::{VERSION, decode, encode};
@@ -129,13 +128,9 @@ impl Records {
         self.post(subject.answer_key(&self.config.host), value)
     }
 
-    /// Writes a key that is no record. The host's own mark must not move, because the journal lacks this change.
+    /// Writes a key that expires.
     fn post(&self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
-        let Some(remote) = self.remote() else {
-            return Ok(());
-        };
-        let mark = keys::presence_mark(&self.config.host);
-        let kv = Fence::around(self.fence(), remote.access.open(&remote.prefix, mark)?, "");
+        let kv = self.open_for_marks()?;
         let lease = kv.lease_grant(TTL, 0)?.id;
         kv.txn(&Txn::all([Op::put_leased(key, value, lease)]))?;
         Ok(())

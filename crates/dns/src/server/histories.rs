@@ -16,12 +16,14 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::names::Known;
 use crate::lookups::Lookups;
-use crate::{History, Policy, Resolves, to_learn};
+use crate::policy::{covers, to_learn};
+use crate::{History, Policy, Resolves};
 use netpipe_context::agent::DnsRequest;
 use netpipe_exec::dns::resolver;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutList, TenantName};
 use netpipe_sys::lock::locked;
-use netpipe_tenants::access::wanted::Learnt;
+use netpipe_tenants::access::wanted::{Learnt, Told};
 
 /// The time for a request and its answer.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -51,9 +53,18 @@ fn cookie_of(known: &Known, (tenant, clients): &Key) -> Option<u64> {
     names.cookie_at(*clients.first()?, &known.joined)
 }
 
-/// Whether a link still exists, in the same container.
+fn ended<'k>(known: &'k Known, (tenant, clients): &Key) -> Option<&'k AttachmentRecord> {
+    known.ended.get(&(tenant.clone(), *clients.first()?))
+}
+
+/// Whether a link is still the last one that has had its addresses.
 fn is_current(known: &Known, key: &Key, cookie: Option<u64>) -> bool {
     match cookie {
+        _ if ended(known, key)
+            .is_some_and(|it| cookie.is_none_or(|own| own == it.netns_cookie)) =>
+        {
+            true
+        }
         Some(_) => cookie == cookie_of(known, key),
         None => key
             .1
@@ -69,17 +80,7 @@ impl Histories {
         });
     }
 
-    pub(super) fn note_addresses(
-        &self,
-        known: &Known,
-        policy: &Policy,
-        name: &str,
-        addresses: &[IpAddr],
-    ) {
-        self.edit(known, policy, |it| it.note_addresses(name, addresses));
-    }
-
-    fn edit(&self, known: &Known, policy: &Policy, edit: impl Fn(&mut History)) {
+    pub(super) fn edit(&self, known: &Known, policy: &Policy, edit: impl Fn(&mut History)) {
         let mut all = locked(&self.0);
         for exit in &policy.exits {
             let key = (exit.tenant.clone(), exit.clients.clone());
@@ -111,7 +112,13 @@ impl Histories {
         let each = meant.map(|((_, clients), (_, history))| {
             let resolved = history.resolved.iter();
             resolved
-                .flat_map(|((to, name), ())| to_learn(list, clients, name.as_str(), &[*to]))
+                .flat_map(|((to, name), ())| {
+                    to_learn(
+                        list.domains().filter(|it| covers(it, name.as_str())),
+                        clients,
+                        &[Told::Address(*to)],
+                    )
+                })
                 .collect()
         });
         each.collect()
@@ -120,13 +127,17 @@ impl Histories {
     fn report(&self, known: &Known) -> Vec<Lookups> {
         let all = locked(&self.0);
         let each = all.iter().filter_map(|(key, (cookie, history))| {
-            let policy = Policy::at(known, Some(&key.0), *key.1.first()?);
+            let policy = match ended(known, key) {
+                Some(record) => Policy::of_ended(known, record),
+                None => Policy::at(known, Some(&key.0), *key.1.first()?),
+            };
             if policy.exits.is_empty() || !is_current(known, key, *cookie) {
                 return None;
             }
             let refused = history.refused.iter();
-            let refused =
-                refused.filter(|(name, _)| policy.resolves(name.as_str()) != Resolves::Yes);
+            let refused = refused.filter(|(name, _)| {
+                policy.is_watched() || policy.resolves(name.as_str()) != Resolves::Yes
+            });
             let mut resolved = BTreeMap::<_, BTreeSet<_>>::new();
             for ((address, name), ()) in history.resolved.iter() {
                 resolved.entry(*address).or_default().insert(name.clone());
@@ -138,6 +149,12 @@ impl Histories {
                     .map(|(name, count)| (name.clone(), *count))
                     .collect(),
                 resolved,
+                searched: history
+                    .searched
+                    .iter()
+                    .map(|(name, ())| name.clone())
+                    .collect(),
+                is_watched: policy.is_watched(),
             })
         });
         each.collect()
@@ -176,6 +193,12 @@ async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
         DnsRequest::Lookups => {
             let all = server.histories.report(&server.names.read());
             stream.write_all(&serde_json::to_vec(&all)?).await
+        }
+        DnsRequest::Ended => {
+            let all = serde_json::to_vec(&Vec::from_iter(
+                server.names.read().ended.iter().map(|it| it.1),
+            ))?;
+            stream.write_all(&all).await
         }
         DnsRequest::Prepare {
             tenant,

@@ -11,20 +11,21 @@ use crate::Newest;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names;
+use netpipe_spec::access::Domain;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::lock::locked;
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::access::learn;
 use netpipe_tenants::access::wanted::{LEARNT_FOR, Learnt};
+use netpipe_tenants::access::{has_learnt, learn};
 
-/// The most learnt addresses of one address of a container. docs/access.md states this number.
+/// The most unused addresses of one listed name, for one address of a container. docs/access.md states this number.
 const MOST: usize = 1024;
 
-/// The learnt addresses of one client, and the time of its last answer.
+/// The learnt addresses of one client and name, and the time of its last answer.
 type Account = (Instant, Newest<Learnt, ()>);
 
 #[derive(Default)]
-struct Ledger(BTreeMap<(TenantName, IpAddr), Account>);
+struct Ledger(BTreeMap<(TenantName, IpAddr, Domain), Account>);
 
 impl Ledger {
     /// Notes an answer's addresses. Returns those to write, and those that have to make room for them.
@@ -32,10 +33,9 @@ impl Ledger {
         let (mut new, mut gone) = (BTreeSet::new(), Vec::new());
         // Clients try an answer's first addresses, so those are the last to go.
         for learnt in all.into_iter().take(MOST).rev() {
-            let key = (tenant.clone(), learnt.client);
+            let key = (tenant.clone(), learnt.client, learnt.domain.clone());
             if !self.0.contains_key(&key) {
-                self.0
-                    .retain(|_, (last, _)| last.elapsed() < 2 * LEARNT_FOR);
+                self.0.retain(|_, (last, _)| last.elapsed() < LEARNT_FOR);
             }
             let empty = || (Instant::now(), Newest::default());
             let (last, own) = self.0.entry(key).or_insert_with(empty);
@@ -56,7 +56,7 @@ struct State {
 }
 
 impl State {
-    fn learn(&mut self, tenant: &TenantName, all: Vec<Learnt>) -> Result<()> {
+    fn router(&mut self, tenant: &TenantName) -> Result<String> {
         let store = match self.store {
             Some(store) => store,
             None => self
@@ -65,8 +65,12 @@ impl State {
                 .store_id()?,
         };
         self.store = Some(store);
+        Ok(names::netns(tenant, store))
+    }
+
+    fn learn(&mut self, tenant: &TenantName, all: Vec<Learnt>) -> Result<()> {
         let (new, gone) = self.ledger.note(tenant, all);
-        learn(&names::netns(tenant, store), &new, &gone)
+        learn(&self.router(tenant)?, &new, &gone)
     }
 }
 
@@ -80,6 +84,19 @@ impl Learner {
             store: None,
             ledger: Ledger::default(),
         })))
+    }
+
+    /// Those of these that the tenant's router has.
+    pub(super) async fn known(&self, tenant: &TenantName, all: Vec<Learnt>) -> Vec<Learnt> {
+        if all.is_empty() {
+            return all;
+        }
+        let (state, own) = (Arc::clone(&self.0), tenant.clone());
+        let found = spawn_blocking(move || {
+            let router = locked(&state).router(&own)?;
+            has_learnt(&router, all)
+        });
+        found.await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Returns once the tenant's router lets the clients reach these addresses; none after a failure.
@@ -109,7 +126,7 @@ mod tests {
         let learnt = |client: u8, nth: usize| Learnt {
             domain: list.domains().next().unwrap().clone(),
             client: [10, 0, 0, client].into(),
-            address: Ipv4Addr::from(nth as u32).into(),
+            told: netpipe_tenants::access::wanted::Told::Address(Ipv4Addr::from(nth as u32).into()),
         };
         let (mut ledger, tenant) = (Ledger::default(), "acme".parse().unwrap());
         let mut gone = |client, nth| ledger.note(&tenant, vec![learnt(client, nth)]).1;

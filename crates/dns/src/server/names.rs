@@ -11,7 +11,9 @@ use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::sandbox::Sandbox;
-use crate::{Account, Container, Containers, Directory, Edit, Liveness, Names, Policy, Sandboxes};
+use crate::{
+    Account, Container, Containers, Directory, Edit, Liveness, Names, Newest, Policy, Sandboxes,
+};
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names::UPLINKS;
 use netpipe_registry::cache::RecordCache;
@@ -21,6 +23,7 @@ use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IfName, NetworkName, TenantName};
 use netpipe_store::{Contents, Kv as _};
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::mesh;
 
 /// How long a query waits for the store before it is answered from the cache.
 const SOON: Duration = Duration::from_millis(300);
@@ -33,6 +36,9 @@ const STRANGERS: Duration = Duration::from_millis(50);
 
 /// The minimum interval of reads of the local copy for known clients.
 const COPY: Duration = Duration::from_millis(200);
+
+/// The most addresses whose last holders are remembered.
+const ENDED: usize = 256;
 
 pub struct CurrentNames {
     names: Arc<RwLock<Known>>,
@@ -51,11 +57,13 @@ pub struct Known {
     pub liveness: Liveness,
     containers: Containers,
     pub joined: Sandboxes,
+    /// The last holders of this host's addresses in tenants. A job has often ended before `denied` is run.
+    pub ended: Newest<(TenantName, IpAddr), AttachmentRecord>,
     host: String,
     /// Records of an earlier boot may have the cookie of another container.
     boot: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// Whether the networks and services have been loaded, from the store or from the local copy.
+    /// Whether the networks, services and other hosts' names have been loaded, from the store or from the disk.
     has_networks: bool,
     /// Notified when the bridges in use may have changed.
     pub own_changed: Arc<Notify>,
@@ -137,6 +145,18 @@ impl Known {
         for (edit, record) in edits(record) {
             self.names.edit(edit, record, &self.host);
             let is_here = record.owner.host == self.host && record.boot_id == self.boot;
+            for key in record
+                .tenant
+                .iter()
+                .flat_map(|it| record.addresses.iter().map(|own| (it.clone(), own.ip())))
+            {
+                match edit {
+                    Edit::Remove if is_here && self.names.lacks(Some(&key.0), key.1) => {
+                        self.ended.insert(key, record.clone(), ENDED);
+                    }
+                    _ => drop(self.ended.remove(&key)),
+                }
+            }
             if is_here && !record.awaits_engine() {
                 self.containers.edit(edit, record);
                 self.joined.notify(record.netns_cookie);
@@ -287,22 +307,33 @@ impl CurrentNames {
             }
         } else if copied.is_none_or(|last| last + age < asked) {
             *copied = Some(Instant::now());
-            let settings = self.settings.clone();
+            let (settings, has_networks) = (self.settings.clone(), self.read().has_networks);
             let read = tokio::task::spawn_blocking(move || {
                 let ctx = settings
                     .context(Purpose::Claim, Interrupt::default())
                     .ok()?;
                 let copy = ctx.records.copy()?;
                 let own = copy.prefix(&keys::attachments(&ctx.host)).ok();
-                let mut shared = copy.prefix(&keys::networks()).ok()?;
-                shared.extend(copy.prefix(&keys::of_services()).ok()?);
+                let mut shared = Vec::new();
+                if !has_networks {
+                    for prefix in [keys::networks(), keys::of_services()] {
+                        shared.extend(
+                            copy.prefix(&prefix)
+                                .ok()?
+                                .into_iter()
+                                .map(|it| (it.key, it.value)),
+                        );
+                    }
+                    let far = mesh::saved_attachments(&ctx.state_dir).into_iter();
+                    shared.extend(far.map(|(key, value)| (key.into_bytes(), value.into_bytes())));
+                }
                 own.zip(Some(shared))
             });
             if let Ok(Some((own, shared))) = read.await {
                 let mut known = write(&self.names);
                 if !std::mem::replace(&mut known.has_networks, true) {
-                    for pair in shared {
-                        known.add(&pair.key, &pair.value);
+                    for (key, value) in shared {
+                        known.add(&key, &value);
                     }
                 }
                 let own = own.into_iter().map(|pair| (pair.key, pair.value));

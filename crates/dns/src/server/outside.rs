@@ -4,9 +4,11 @@ use std::net::IpAddr;
 
 use super::Server;
 use super::forward::Client;
+use crate::policy::{covers, to_learn};
 use crate::sandbox::Sandbox;
 use crate::{Asker, Container, Message, Policy, Resolves, Subject, Verdict};
 use netpipe_tenants::access::lan;
+use netpipe_tenants::access::wanted::Told;
 
 /// A query that the agent has no own answer for.
 pub(super) struct Outside {
@@ -76,10 +78,28 @@ impl Server {
                 .note(&self.names.read(), policy, name, !may_exist);
             Some(crate::refusal(query, may_exist))
         };
-        let subject = crate::subject(query);
+        let (subject, mut resolves) = (crate::subject(query), outside.resolves);
+        // For each list, the domains that cover the name, or whose answers have led the client to it.
+        let mut domains = Vec::new();
+        for exit in &policy.exits {
+            let (own, others): (Vec<_>, Vec<_>) =
+                exit.list.domains().partition(|it| covers(it, name));
+            let asked = to_learn(others, &exit.clients, &[Told::Name(name.clone())]);
+            let leading = self.learner.known(&exit.tenant, asked).await;
+            resolves = if leading.is_empty() {
+                resolves
+            } else {
+                Resolves::Yes
+            };
+            domains.push(Vec::from_iter(
+                own.into_iter()
+                    .cloned()
+                    .chain(leading.into_iter().map(|it| it.domain)),
+            ));
+        }
         // A name in `lan` has other records too. musl would take "no such name" for its IPv4 address as well.
         let may_exist = !matches!(subject, Subject::Ipv4 | Subject::Reverse(_));
-        match (outside.resolves, subject) {
+        match (resolves, subject) {
             (Resolves::Yes, _) | (Resolves::InLan, Subject::Ipv4 | Subject::Ipv6) => {}
             (Resolves::InLan, Subject::Reverse(address)) if is_lan(&[address]) => {}
             (Resolves::InLan, _) => return refuse(may_exist),
@@ -95,17 +115,26 @@ impl Server {
         let answer = answer?;
         let addresses = crate::addresses(&answer);
         // An empty answer stays as it is, because the name may have a LAN address of the other family.
-        if outside.resolves == Resolves::InLan && !addresses.is_empty() && !is_lan(&addresses) {
+        if resolves == Resolves::InLan && !addresses.is_empty() && !is_lan(&addresses) {
             return refuse(may_exist);
         }
-        for exit in &policy.exits {
-            let learnt = crate::to_learn(&exit.list, &exit.clients, name, &addresses);
+        let targets = crate::wire::targets(&answer);
+        // A client that asks only for a target keeps the right to.
+        let led = (resolves != outside.resolves).then_some(name);
+        let names = targets.iter().chain(led).cloned().map(Told::Name);
+        let told = Vec::from_iter(addresses.iter().copied().map(Told::Address).chain(names));
+        for (exit, domains) in policy.exits.iter().zip(&domains) {
+            let learnt = to_learn(domains, &exit.clients, &told);
             self.learner.learn(&exit.tenant, learnt).await?;
         }
         let known = self.names.read();
-        self.histories.note(&known, policy, name, false);
-        self.histories
-            .note_addresses(&known, policy, name, &addresses);
+        // A program may need a name to which it never connects.
+        let is_needed =
+            policy.is_watched() && Message::parse(&answer).is_some_and(|it| it.has_name());
+        self.histories.note(&known, policy, name, is_needed);
+        self.histories.edit(&known, policy, |it| {
+            it.note_answer(name, &targets, &addresses);
+        });
         Some(answer)
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn read(call: &Call, config: &Config) -> Result<ContainerLabels> {
 pub(super) fn refuse_lists(call: &Call, config: &Config) -> Result<()> {
     let keys = config.keys();
     let lists = read(call, config)?.lists?;
-    if lists.is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
+    if lists.chosen().is_empty() && !keys.contains_key("in") && !keys.contains_key("out") {
         return Ok(());
     }
     let why = "access lists cannot be enforced, because another plugin creates the link";

@@ -1,7 +1,8 @@
 //! A container's access lists and names, which must be in force before its first instruction.
 //!
 //! Docker tells a driver no container. From Docker 28 on, the container's process exists at `Join`, and leads to
-//! Docker's files. With an older Docker, the labels are known only when it reports the start.
+//! Docker's files. An older Docker reports the container only after its start, so until then the link gets the lists
+//! of all containers that it could belong to.
 
 use std::sync::atomic::Ordering;
 
@@ -13,9 +14,10 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::connected::Endpoints;
-use netpipe_resolve::{Starting, created};
+use netpipe_resolve::{Starting, about_to_start, created};
 use netpipe_spec::access::List;
-use netpipe_spec::{Alias, Lists, NetworkSpec, shown};
+use netpipe_spec::{Alias, ContainerLabels, Lists, NetworkSpec, shown};
+use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 
 const CLOSED: Lists = Lists {
@@ -45,6 +47,7 @@ pub(super) fn join(
         Some(Ok(Some(found))) => found,
         _ if !can_hold => return Ok(None),
         // Before Docker 28, no process waits for its networks.
+        None if responds && guess(driver, ctx, record)? => return Ok(None),
         None if created::ids().is_empty() => return Ok(None),
         Some(Err(why)) => return close(ctx, record, responds, &why).map(|()| None),
         // Only Docker's API could open the link again, and an agent may never reach it.
@@ -56,7 +59,10 @@ pub(super) fn join(
     };
     let labels = &found.container.link_labels;
     let parsed = labels.parse(|| ctx.engine(), &ctx.interrupt)?;
-    let lists = parsed.lists?;
+    let lists = match found.is_new {
+        true => parsed.lists?.if_meant()?,
+        false => parsed.lists?,
+    };
     // A starting Docker reports no container until it has started all, and DNS needs their names meanwhile.
     let has_offer = labels.has_offer();
     if lists.is_empty() && !has_offer && !can_hold && responds {
@@ -80,6 +86,44 @@ pub(super) fn join(
         offer: parsed.offer,
         is_backend: parsed.is_backend,
     }))
+}
+
+/// With Docker before 28, gives a link the lists of the containers that are starting, until Docker reports whose it is.
+/// Returns whether Docker is that old.
+fn guess(driver: &Driver, ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let (daemon, mut known) = (
+        driver.daemon.load(Ordering::Relaxed),
+        locked(&driver.data_root),
+    );
+    if known.as_ref().is_none_or(|(of, _)| *of != daemon) {
+        *known = ctx.engine().ok().and_then(|mut engine| {
+            let is_old = !engine.creates_before_connecting(&ctx.interrupt).ok()?;
+            Some((
+                daemon,
+                engine
+                    .abilities(&ctx.interrupt)
+                    .ok()?
+                    .data_root()
+                    .filter(|_| is_old),
+            ))
+        });
+    }
+    let Some(all) = known
+        .as_ref()
+        .and_then(|it| it.1.as_deref())
+        .map(about_to_start)
+    else {
+        return Ok(false);
+    };
+    drop(known);
+    let each = all
+        .iter()
+        .map(|labels| ContainerLabels::parse(labels).lists.unwrap_or(CLOSED));
+    let lists = Lists::until_started(&Vec::from_iter(each));
+    if !lists.is_empty() {
+        access::set(ctx, record, lists, |_| {})?;
+    }
+    Ok(true)
 }
 
 /// Closes the link of an unknown container until Docker reports it, unless no container has lists.
@@ -156,12 +200,15 @@ pub(super) fn follow(
         CLOSED
     });
     let before = record.lists().or(network.lists());
-    let was_open = lists.inbound.is_some() && before.inbound != CLOSED.inbound
-        || lists.outbound.is_some() && before.outbound != CLOSED.outbound;
+    let was_open =
+        lists.inbound.is_some() && record.inbound.is_none() && before.inbound != CLOSED.inbound
+            || lists.outbound.is_some()
+                && record.outbound.is_none()
+                && before.outbound != CLOSED.outbound;
     let after = access::set(ctx, record, lists, |_| {})?;
     if let Some(network) = record.network.as_ref().filter(|_| was_open) {
         ctx.warn(format!(
-            "the access lists of `{name}` took effect only after its start, as always before Docker 28; \
+            "the access lists of `{name}` took effect only after its start, as can happen before Docker 28; \
              to close that gap, run `netpipe network add {network} --in none --out none`"
         ));
     }

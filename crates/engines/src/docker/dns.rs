@@ -29,9 +29,17 @@ pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
     names.dedup();
     let service = found.labels.get("com.docker.compose.service");
     let service = service.filter(|name| link.aliases.contains(name));
+    let label = |name| {
+        found
+            .labels
+            .get(&format!("com.docker.compose.{name}"))?
+            .parse()
+            .ok()
+    };
     ContainerDns {
         names,
         service: service.and_then(|name| name.parse().ok()),
+        compose: label("project").zip(label("service")),
         servers: found.dns.clone(),
         refused: is_refused(&found.labels),
         priority: link.priority,

@@ -225,16 +225,34 @@ fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Optio
     Ok(found)
 }
 
+/// The path by which this process finds a sandbox. A Docker with mounts of its own, as in Ubuntu's snap, leaves only
+/// an empty file outside them.
+fn reachable(driver: &Driver, sandbox: &str) -> String {
+    let daemon = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
+    // An absolute link would lead back to this process's mounts.
+    let inside = format!(
+        "/proc/{daemon}/root{}",
+        sandbox.replacen("/var/run/", "/run/", 1)
+    );
+    let opens = |path: &str| netpipe_sys::netns::Netns::open(path.as_ref()).is_ok();
+    if !opens(sandbox) && opens(&inside) {
+        inside
+    } else {
+        sandbox.into()
+    }
+}
+
 /// `Join`: tells Docker which link to move into the container, and the routes there.
 pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
-    driver.sandboxes.join(&call.endpoint, &call.sandbox_key);
+    let sandbox = reachable(driver, &call.sandbox_key);
+    driver.sandboxes.join(&call.endpoint, &sandbox);
     let mut network = records::network(ctx, &call.network)?;
     let record = records::attachment(ctx, &call.endpoint)?
         .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
-    let labelled = access::join(driver, ctx, &record, &call.network, &call.sandbox_key)?;
+    let labelled = access::join(driver, ctx, &record, &call.network, &sandbox)?;
     if let Some(joining) = labelled {
         offer::join(driver, ctx, &record, joining, || delete_ended(driver, ctx))?;
-        offer::make_way(driver, ctx, &record, &ifname::place(&call.sandbox_key)?)?;
+        offer::make_way(driver, ctx, &record, &ifname::place(&sandbox)?)?;
     }
     let served = records::served_by(ctx, &record)?;
     let routers = match &served {
@@ -249,8 +267,8 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
             routers(ctx, &network, &record)?
         }
     };
-    dns::guard(ctx, &record, served.as_ref(), &call.sandbox_key)?;
-    let prefix = ifname::prefix(ctx, &call.endpoint, &call.sandbox_key)?;
+    dns::guard(ctx, &record, served.as_ref(), &sandbox)?;
+    let prefix = ifname::prefix(ctx, &call.endpoint, &sandbox)?;
     let prefix = prefix.as_deref().or(network.prefix.as_deref());
     let prefix = prefix.unwrap_or("eth");
     let mut routes = routes(&record);

@@ -87,6 +87,10 @@ pub struct Driver {
     /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
     /// containers have restarted, and those need their addresses first.
     pub api_responds: AtomicBool,
+    /// The process that has called last.
+    daemon: std::sync::atomic::AtomicI32,
+    /// The daemon that was asked for it, and its directory if it is older than Docker 28.
+    data_root: std::sync::Mutex<Option<(i32, Option<std::path::PathBuf>)>>,
     /// Locked while a call deletes the endpoints of ended containers, so that parallel starts delete each once.
     deletes_ended: Mutex<()>,
     /// Recently allocated addresses, whose container may be unknown.

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
@@ -109,6 +110,8 @@ pub fn start(
         is_serving: found.is_some(),
         sandboxes: Default::default(),
         api_responds: false.into(),
+        daemon: Default::default(),
+        data_root: Default::default(),
         lifted: Default::default(),
         new_services: Default::default(),
         deletes_ended: ().into(),
@@ -209,6 +212,9 @@ async fn serve(
 /// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
 /// writes to it.
 async fn call(stream: tokio::net::UnixStream, driver: Arc<Driver>) {
+    if let Some(pid) = stream.peer_cred().ok().and_then(|it| it.pid()) {
+        driver.daemon.store(pid, Ordering::Relaxed);
+    }
     let service = service_fn(move |request| answer(request, Arc::clone(&driver)));
     let mut http = http1::Builder::new();
     let connection = http

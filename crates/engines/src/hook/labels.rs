@@ -11,28 +11,13 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::is_own_label;
-use netpipe_spec::labels::{IN, OUT, PUBLISH, in_label};
+use netpipe_spec::labels::{ADDRESS, ATTACH, DNS, OPTIONAL, PUBLISH, in_label, switch, unknown};
 use netpipe_spec::options::mistake;
 use netpipe_spec::{
     AddressSpec, AttachArgs, Attachment, ContainerLabels, LinkArg, LinkConfig, Lists, NetworkName,
-    Publish, ServiceLabel, ServicesAndPorts, StaticAddress, Target, near_miss, shown,
+    Publish, ServicesAndPorts, StaticAddress, Target, shown,
 };
 use netpipe_tenants::ipam::network;
-
-const ATTACH: &str = "netpipe.attach";
-const ADDRESS: &str = "netpipe.address";
-pub(super) const OPTIONAL: &str = "netpipe.optional";
-const DNS: &str = netpipe_dns::LABEL;
-const LABELS: [&str; 8] = [
-    ATTACH,
-    ADDRESS,
-    PUBLISH,
-    OPTIONAL,
-    DNS,
-    ServiceLabel::NAME,
-    IN,
-    OUT,
-];
 
 /// The most lines of `netpipe.attach`, and the most bytes of a label.
 const MOST_LINES: usize = 64;
@@ -51,11 +36,7 @@ impl<'l> Labels<'l> {
         let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(all);
         let lists = lists?;
         for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
-            if !LABELS.contains(&name.as_str()) {
-                let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
-                let near = near_miss(name, LABELS).unwrap_or(ATTACH);
-                return Err(error.hint(format!("did you mean `{near}`?")));
-            }
+            unknown(name).map_or(Ok(()), Err)?;
             if value.len() > LONGEST_LABEL {
                 return Err(Error::usage(format!(
                     "label {name}: it is longer than 64 KiB"
@@ -64,7 +45,7 @@ impl<'l> Labels<'l> {
         }
         let text = |name: &str| all.get(name).map_or("", |value| value.trim());
         for name in [OPTIONAL, DNS] {
-            if !["", "true", "false"].contains(&text(name)) {
+            if !text(name).is_empty() && switch(text(name)).is_none() {
                 let why = format!("label {name}: `{}` is not true or false", shown(text(name)));
                 return Err(Error::usage(why));
             }

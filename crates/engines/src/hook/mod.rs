@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::hook::dns::Listing;
-use labels::{Labels, OPTIONAL};
+use labels::Labels;
 use netpipe_attach::at_start;
 use netpipe_attach::attach::Outcome;
 use netpipe_base::{Context as _, Error, Kind, Result};
@@ -16,6 +16,7 @@ use netpipe_context::{Context, HostOptions, Origin, Purpose, Warn};
 use netpipe_host::setup::runtime::{HOOK_TIMEOUT, UNASKED};
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::{CALLED_BY_ENGINES, LONGEST};
+use netpipe_spec::labels::{OPTIONAL, switch};
 use netpipe_spec::{NetworkName, Target, shown};
 use netpipe_sys::netns::PinnedProcess;
 use netpipe_sys::signal::Interrupt;
@@ -50,6 +51,9 @@ pub fn run(
         || !starting.devices.is_empty()
         || labels.as_ref().ok().is_none_or(Labels::ask_for_links);
     let done = labels.and_then(|labels| {
+        if starting.is_new {
+            labels.lists.clone().if_meant()?;
+        }
         let mut settings = host.settings()?;
         settings.engine = Some(starting.engine(settings.engine.take()));
         let ctx = settings.context(Purpose::RESTORE, interrupt)?;
@@ -66,7 +70,7 @@ pub fn run(
         return Err(error);
     }
     let optional = starting.labels.get(OPTIONAL);
-    if !asks || optional.is_some_and(|text| text.trim() == "true") {
+    if !asks || optional.is_some_and(|text| switch(text) == Some(true)) {
         warn(&error.to_string());
         return Ok(Vec::new());
     }

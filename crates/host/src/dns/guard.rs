@@ -21,7 +21,7 @@ use netpipe_sys::netns::Netns;
 
 fn is_needed(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
     let list = network.and_then(|network| record.outbound_list(network));
-    list.is_some_and(OutList::restricts_names) || network.is_some_and(NetworkSpec::uses_exit)
+    list.is_some_and(|it| it.restricts_names()) || network.is_some_and(NetworkSpec::uses_exit)
 }
 
 /// The network of a link in a tenant. Other links have neither lists nor an exit.
@@ -104,7 +104,7 @@ pub fn change(
     let network = network_of(ctx, record)?;
     let list = network.as_ref().and_then(|it| record.outbound_list(it));
     let clients = record.addresses.iter().map(|own| own.ip().into()).collect();
-    announce(ctx, record.tenant.as_ref(), clients, list);
+    announce(ctx, record.tenant.as_ref(), clients, list.as_ref());
     router()?;
     if let TargetState::Here(place) = target_state::of(ctx, record)? {
         set(ctx, record, &place.netns)?;
@@ -125,7 +125,9 @@ pub fn change_network(
     announce(ctx, tenant, network.subnets.clone(), list);
     router()?;
     let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| record.network.as_ref() == Some(name) && record.outbound.is_none());
+    records.retain(|record| {
+        record.network.as_ref() == Some(name) && record.lists().chosen().outbound.is_none()
+    });
     follow(ctx, &records)
 }
 

@@ -12,7 +12,7 @@ use crate::firewall;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, NetworkSpec, OutList};
+use netpipe_spec::{IfName, NetworkSpec, labels};
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::Netns;
 
@@ -22,11 +22,10 @@ pub const ITSELF: &str = "netpipe";
 /// Whether this process serves DNS.
 pub static ANSWERS: AtomicBool = AtomicBool::new(false);
 
-/// A container with this label set to `false` keeps its own DNS servers.
-pub const LABEL: &str = "netpipe.dns";
-
 pub fn is_refused(labels: &BTreeMap<String, String>) -> bool {
-    labels.get(LABEL).is_some_and(|text| text.trim() == "false")
+    labels
+        .get(labels::DNS)
+        .is_some_and(|text| labels::switch(text) == Some(false))
 }
 
 /// Whether a bridge belongs to a container engine, which may run its own DNS server there.
@@ -94,7 +93,7 @@ pub fn served(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkSpec> {
 pub fn needs_agent(ctx: &Context, record: &AttachmentRecord) -> bool {
     let network = record.port_in_tenant().and_then(|_| served(ctx, record));
     network.is_some_and(|it| {
-        it.uses_exit() || record.outbound_list(&it).is_some_and(OutList::needs_agent)
+        it.uses_exit() || record.outbound_list(&it).is_some_and(|it| it.needs_agent())
     })
 }
 

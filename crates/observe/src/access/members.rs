@@ -128,6 +128,9 @@ impl AccessSubject {
         };
         let id = self.record.container.as_deref().unwrap_or_default();
         self.label.eq_ignore_ascii_case(name)
+            || self
+                .compose()
+                .is_some_and(|(project, _)| project == name.as_str())
             || self.record.names().contains(&name.to_ascii_lowercase())
             || name.len() >= 12 && id.starts_with(name.as_str())
     }
@@ -161,14 +164,39 @@ impl AccessSubject {
         words
     }
 
-    /// The `PROJECT-SERVICE` in the name that Compose gives a container, or `host@NAME`.
+    /// Its Compose project and service. Only Docker's driver records them; otherwise the container's name tells.
+    pub fn compose(&self) -> Option<(&str, &str)> {
+        let recorded = self.record.dns.as_ref().and_then(|it| it.compose.as_ref());
+        recorded
+            .map(|(project, service)| (project.as_str(), service.as_str()))
+            .or_else(|| {
+                let (start, number) = self.record.own_name()?.rsplit_once(['-', '_'])?;
+                let service = self
+                    .record
+                    .compose_service()
+                    .filter(|_| number.parse::<u32>().is_ok())?;
+                Some((
+                    start.strip_suffix(service)?.strip_suffix(['-', '_'])?,
+                    service,
+                ))
+            })
+    }
+
+    /// What its labels belong to: its Compose service in all tenants, or else its own label in its tenant.
+    pub fn unit(&self) -> (Option<&TenantName>, &str, &str) {
+        match self.compose() {
+            Some((project, service)) => (None, project, service),
+            None => (Some(&self.tenant), "", &self.label),
+        }
+    }
+
+    /// `PROJECT-SERVICE`, or `host@NAME`.
     fn full_label(&self) -> Option<String> {
         if self.record.is_host() {
             return Some(format!("{}@{}", self.label, shown(self.host())));
         }
-        let (start, number) = self.record.own_name()?.rsplit_once('-')?;
-        let service = self.record.compose_service()?;
-        (number.parse::<u32>().is_ok() && start.ends_with(service)).then(|| start.to_owned())
+        self.compose()
+            .map(|(project, service)| format!("{project}-{service}"))
     }
 }
 
@@ -213,10 +241,37 @@ impl Members {
         self.all.push(AccessSubject {
             tenant,
             label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
-            inbound: record.inbound_list(&network.spec).cloned(),
-            outbound: record.outbound_list(&network.spec).cloned(),
+            inbound: record.inbound_list(&network.spec),
+            outbound: record.outbound_list(&network.spec),
             record,
         });
+    }
+
+    /// Adds the last holders of free addresses. One of a service that runs again is judged by the service's lists.
+    pub fn add_ended<'r>(&mut self, all: impl Iterator<Item = &'r AttachmentRecord>) {
+        let count = self.all.len();
+        for record in all {
+            let is_held = |ip| {
+                record
+                    .tenant
+                    .as_ref()
+                    .is_some_and(|it| self.at(it, ip).is_some())
+            };
+            if !record.addresses.iter().any(|it| is_held(it.ip())) {
+                self.add(record.clone());
+            }
+        }
+        let (running, ended) = self.all.split_at_mut(count);
+        for one in ended {
+            if let Some(now) = running
+                .iter()
+                .find(|it| it.tenant == one.tenant && it.unit() == one.unit())
+            {
+                (one.inbound, one.outbound) = (now.inbound.clone(), now.outbound.clone());
+                one.label.clone_from(&now.label);
+            }
+        }
+        self.part_projects();
     }
 
     /// Tells the services of the same name in one tenant apart, and its hosts, because each has its own lists.
@@ -291,15 +346,5 @@ impl Members {
     pub fn guarded_tenants(&self) -> BTreeSet<&TenantName> {
         let all = self.all.iter().filter(|member| member.has_list());
         all.map(|member| &member.tenant).collect()
-    }
-
-    /// The links of each service, by tenant and label.
-    pub fn services(&self) -> BTreeMap<(&TenantName, &str), Vec<&AccessSubject>> {
-        let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for member in &self.all {
-            let key = (&member.tenant, member.label.as_str());
-            all.entry(key).or_default().push(member);
-        }
-        all
     }
 }

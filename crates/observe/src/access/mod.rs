@@ -61,6 +61,7 @@ impl Survey {
             survey.ask(ctx)?;
         }
         survey.find_limits();
+        survey.add_ended();
         for gap in &survey.gaps {
             ctx.warn(gap.why.clone());
         }
@@ -109,6 +110,26 @@ impl Survey {
             self.lacks(&host, &format!("{why}; run `netpipe denied` on that host"));
         }
         Ok(())
+    }
+
+    /// Adds the containers that have ended, if a pair has their address.
+    fn add_ended(&mut self) {
+        let pairs = self.notes.values().flat_map(|it| &it.pairs);
+        let mut noted = BTreeSet::new();
+        for pair in pairs {
+            noted.insert((&pair.tenant, pair.own));
+            if let notes::Other::Member(client) = pair.other {
+                noted.insert((&pair.tenant, client));
+            }
+        }
+        let ended = self.notes.values().flat_map(|it| &it.ended);
+        self.members.add_ended(ended.filter(|record| {
+            let mut own = record
+                .addresses
+                .iter()
+                .filter_map(|it| Some((record.tenant.as_ref()?, it.ip())));
+            own.any(|it| noted.contains(&it))
+        }));
     }
 
     fn find_limits(&mut self) {

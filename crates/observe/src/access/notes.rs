@@ -12,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
 use netpipe_dns::lookups::{self, Lookups};
-use netpipe_registry::record::{VERSION, encode};
+use netpipe_registry::record::{AttachmentRecord, VERSION, encode};
 use netpipe_spec::access::Traffic;
 use netpipe_spec::{Alias, TenantName};
 use netpipe_tenants::access::wanted::{Direction, Lan, MOST_NOTED, NOTED_AT_ONCE, Noted};
@@ -20,6 +20,9 @@ use netpipe_tenants::{access, lookup};
 
 /// The most bytes of the pairs in an answer. Every agent's watch of the store receives it.
 const LONGEST: usize = 256 << 10;
+
+/// The most records in an answer.
+const MOST_ENDED: usize = 64;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -31,6 +34,8 @@ pub(super) struct Notes {
     pub full: BTreeSet<(TenantName, Option<IpAddr>)>,
     /// The number of pairs that did not fit into the answer.
     pub left_out: usize,
+    /// The last holders of free addresses, in the tenants with lists.
+    pub ended: Vec<AttachmentRecord>,
 }
 
 /// The traffic between a container of this host and one other end, at one port.
@@ -45,6 +50,9 @@ pub(super) struct Pair {
     pub is_watched: bool,
     /// The seconds since its last packet; not known for lookups.
     pub age: Option<u64>,
+    /// Whether it is a lookup that may only be a resolver's try with a search domain.
+    #[serde(default)]
+    pub is_searched: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -59,6 +67,15 @@ pub(super) enum Other {
         names: Vec<Alias>,
         is_lan: bool,
     },
+}
+
+impl Pair {
+    fn names(&self) -> &[Alias] {
+        match &self.other {
+            Other::Destination { names, .. } => names,
+            _ => &[],
+        }
+    }
 }
 
 /// Tells the hosts that ask.
@@ -89,7 +106,32 @@ impl Notes {
             let pair = |one: &Noted| pair(&tenant, one, &lan, by_client.get(&one.from).copied());
             notes.pairs.extend(noted.iter().map(pair));
         }
-        notes.pairs.extend(lookups.iter().flat_map(refused));
+        // With `watch`, the row of a connection stands for the lookup before it.
+        let used = BTreeSet::from_iter(notes.pairs.iter().flat_map(|pair| {
+            pair.names()
+                .iter()
+                .map(|name| (pair.tenant.clone(), pair.own, name.clone()))
+        }));
+        for link in &lookups {
+            let is_used = |name: &Alias| {
+                link.clients
+                    .iter()
+                    .any(|ip| used.contains(&(link.tenant.clone(), *ip, name.clone())))
+            };
+            notes.pairs.extend(
+                refused(link).filter(|it| !link.is_watched || !it.names().iter().any(is_used)),
+            );
+        }
+        for record in lookups::ended(&ctx.state_dir) {
+            let is_guarded = record
+                .tenant
+                .as_ref()
+                .map(|it| access::has_table(ctx, it))
+                .transpose()?;
+            notes
+                .ended
+                .extend((is_guarded == Some(true) || ctx.overlay().is_some()).then_some(record));
+        }
         Ok(notes)
     }
 
@@ -110,6 +152,7 @@ impl Notes {
             turns.push((*count, pair));
         }
         turns.sort_by_key(|(turn, _)| *turn);
+        self.ended.truncate(MOST_ENDED);
         let (total, mut bytes) = (turns.len(), 0);
         let fits = |pair: &Pair| {
             bytes += encode(pair).map_or(LONGEST, |text| text.len() + 1);
@@ -165,6 +208,7 @@ fn pair(tenant: &TenantName, noted: &Noted, lan: &Lan, lookups: Option<&Lookups>
         packets: noted.packets,
         is_watched: noted.is_watched,
         age: Some(noted.age.as_secs()),
+        is_searched: false,
     }
 }
 
@@ -180,8 +224,9 @@ fn refused(link: &Lookups) -> impl Iterator<Item = Pair> {
             },
             traffic: Traffic::Lookup,
             packets: *queries,
-            is_watched: false,
+            is_watched: link.is_watched,
             age: None,
+            is_searched: !link.is_watched && link.searched.contains(name),
         })
     })
 }
@@ -201,6 +246,7 @@ mod tests {
             packets,
             is_watched: false,
             age: Some(0),
+            is_searched: false,
         };
         let mut pairs = Vec::from_iter((1..=10_000).map(|port| pair("10.1.0.5", port, 100)));
         pairs.push(pair("10.1.0.6", 80, 1));

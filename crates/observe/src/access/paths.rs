@@ -191,8 +191,13 @@ impl Survey {
     }
 
     fn paths_of(&self, tenant: &TenantName, seen: &[Seen<'_>]) -> Paths {
-        let (mut builder, mut services) = (Builder::default(), self.members.services());
-        services.retain(|(own, _), _| *own == tenant);
+        let (mut builder, mut services) = (Builder::default(), BTreeMap::<_, Vec<_>>::new());
+        for member in self.members.all.iter().filter(|it| it.tenant == *tenant) {
+            services
+                .entry((tenant, member.label.as_str()))
+                .or_default()
+                .push(member);
+        }
         let mut named: BTreeMap<Who, BTreeSet<usize>> = BTreeMap::new();
         for ((_, name), members) in &services {
             builder.service(name, members);

@@ -19,6 +19,9 @@ const MOST_NAMED: usize = 8;
 pub struct Suggestion {
     pub tenant: TenantName,
     pub service: String,
+    /// Its Compose project, and its name in that project's file.
+    pub project: Option<String>,
+    pub compose_service: Option<String>,
     /// None for a direction without a list, which stays without one.
     #[serde(rename = "in")]
     pub inbound: Option<InList>,
@@ -34,18 +37,25 @@ pub struct Suggestion {
 impl Survey {
     /// A suggestion for each service whose lists have `watch`, or have denied something.
     pub fn suggestions(&self, target: Option<&Target>) -> Vec<Suggestion> {
-        let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        let mut units: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        for member in &self.members.all {
+            units.entry(member.unit()).or_default().0.push(member);
+        }
         for seen in self.seen() {
             if let Some(owner) = seen.owner {
-                let key = (&owner.tenant, owner.label.as_str());
-                by_service.entry(key).or_default().push(seen);
+                units.entry(owner.unit()).or_default().1.push(seen);
             }
         }
         let mut all = Vec::new();
-        for ((tenant, service), members) in self.members.services() {
-            let seen = by_service.remove(&(tenant, service)).unwrap_or_default();
+        for (members, seen) in units.values() {
             if target.is_none_or(|target| members.iter().any(|it| it.is_called(target))) {
-                all.extend(suggestion(tenant, service, &members, &seen));
+                // A label holds for all links, so a service gets the same lists in each of its tenants.
+                let firsts = BTreeMap::from_iter(members.iter().rev().map(|it| (&it.tenant, *it)));
+                all.extend(
+                    firsts
+                        .into_values()
+                        .filter_map(|first| suggestion(first, members, seen)),
+                );
             }
         }
         all
@@ -53,8 +63,7 @@ impl Survey {
 }
 
 fn suggestion(
-    tenant: &TenantName,
-    service: &str,
+    first: &AccessSubject,
     members: &[&AccessSubject],
     seen: &[Seen<'_>],
 ) -> Option<Suggestion> {
@@ -90,9 +99,15 @@ fn suggestion(
         let (network, list) = (host.record.network.as_ref()?, inbound.as_ref()?);
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
+    let (project, compose_service) = first
+        .compose()
+        .map(|(one, other)| (one.into(), other.into()))
+        .unzip();
     Some(Suggestion {
-        tenant: tenant.clone(),
-        service: service.to_owned(),
+        tenant: first.tenant.clone(),
+        service: first.label.clone(),
+        project,
+        compose_service,
         inbound,
         outbound: outbound.filter(|_| host.is_none()),
         command,
@@ -114,7 +129,10 @@ fn united<'l, E: Clone + PartialEq + 'l>(
 
 /// The address of a client that is gone may be any container's tomorrow.
 fn is_taken(seen: &Seen<'_>) -> bool {
-    !seen.is_only_trace() && !seen.is_client_gone && !seen.peer.is_behind_uplink()
+    !seen.is_only_trace()
+        && !seen.is_client_gone
+        && !seen.peer.is_behind_uplink()
+        && !seen.pair.is_searched
 }
 
 fn notes(seen: &[Seen<'_>]) -> Vec<String> {
@@ -128,6 +146,8 @@ fn notes(seen: &[Seen<'_>]) -> Vec<String> {
     for one in left_out {
         let why = if one.is_only_trace() {
             "left out, because only `netpipe trace` has sent it:"
+        } else if one.pair.is_searched {
+            "left out, because a resolver has added a search domain; if the name exists, add:"
         } else if one.peer.is_behind_uplink() {
             "left out, because a container came by the published port; have it connect by name, or add:"
         } else {

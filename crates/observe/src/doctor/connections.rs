@@ -3,8 +3,10 @@
 use super::Check;
 use crate::connections::{Counts, enlarge, full, raise_limit};
 use netpipe_context::Context;
+use netpipe_plan::router::names;
 use netpipe_sys::conntrack::{self, Usage};
 use netpipe_tenants::lookup;
+use netpipe_tenants::nat::rate;
 use netpipe_tenants::served::Networks;
 
 const NAME: &str = "connections";
@@ -14,21 +16,33 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
     let served = has_store.then(|| lookup::networks(ctx).ok()).flatten();
     let served = served.unwrap_or_default();
     let mut all = Vec::from_iter(conntrack::usage().and_then(|usage| host(usage, &served)));
-    for tenant in served.tenants.keys() {
+    let on_host = rate::refused().unwrap_or_default();
+    for (tenant, number) in &served.tenants {
         let router = lookup::open_router(ctx, tenant).ok().flatten();
-        let Some(counts) = router.as_ref().and_then(Counts::of) else {
-            continue;
-        };
-        if let Some(usage) = counts.usage.filter(|usage| usage.is_full()) {
+        let counts = router.as_ref().and_then(Counts::of);
+        if let Some(usage) = counts
+            .as_ref()
+            .and_then(|it| it.usage)
+            .filter(|usage| usage.is_full())
+        {
             let detail = format!("in the router of tenant `{tenant}`, {}", full(usage));
             all.push(Check::warn(NAME, detail).fix(enlarge(usage)));
         }
-        if counts.refused > 0 {
-            let (most, refused) = (served.max_connections(tenant), counts.refused);
-            let detail = format!(
-                "tenant `{tenant}` has reached its limit of {most} connections, or opens them too fast: {refused} were dropped"
+        let limit = format!(
+            "has reached its limit of {} connections",
+            served.max_connections(tenant)
+        );
+        let open = counts.map(|it| it.refused).filter(|refused| *refused > 0);
+        let open = open.map(|refused| format!("{limit}: {refused} were dropped"));
+        let lately = on_host.get(names::uplink(*number).as_str()).map(|refused| match refused {
+            0 => format!("{limit} in the last day"),
+            _ => format!("opens connections too fast for the conntrack table: {refused} were dropped lately"),
+        });
+        for what in open.into_iter().chain(lately) {
+            all.push(
+                Check::warn(NAME, format!("tenant `{tenant}` {what}"))
+                    .fix(raise_limit(tenant.as_str())),
             );
-            all.push(Check::warn(NAME, detail).fix(raise_limit(tenant.as_str())));
         }
     }
     all

@@ -35,6 +35,14 @@ pub fn examine(
     }
     let engine = ctx.engine();
     match engine.and_then(|mut engine| engine.abilities(&ctx.interrupt)) {
+        Ok(engine) if engine.is_snap() => {
+            let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label `netpipe.attach` do not work";
+            all.push(
+                Check::warn(DEVICES, detail).fix(
+                    "use `--network NAME` or `netpipe attach`, or install Docker's own packages",
+                ),
+            );
+        }
         Ok(engine) => {
             all.push(devices(&engine, places));
             all.extend(runtime(&engine));

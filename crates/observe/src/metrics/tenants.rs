@@ -13,6 +13,7 @@ use netpipe_spec::{Target, TenantName};
 use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_sys::conntrack;
 use netpipe_tenants::lookup::{self, needs_router, open_router};
+use netpipe_tenants::nat::rate;
 
 struct Tenant<'a> {
     networks: usize,
@@ -23,6 +24,8 @@ struct Tenant<'a> {
     uplink: Option<&'a Interface>,
     counts: Option<Counts>,
     max_connections: u32,
+    /// The connections that the host has dropped for their rate.
+    too_fast: u64,
 }
 
 /// Writes nothing on a host without tenants and ports.
@@ -91,7 +94,7 @@ fn connections(all: &[(Labels, Tenant<'_>)], text: &mut Text) {
     let name = "netpipe_tenant_refused_connections_total";
     let help = "Attempts to connect that this limit has dropped.";
     text.each(Kind::Counter, name, help, all, |one| {
-        Some(one.counts.as_ref()?.refused)
+        Some(one.counts.as_ref()?.refused + one.too_fast)
     });
     if let Some(usage) = conntrack::usage() {
         let help = "Connections that the host tracks.";
@@ -108,7 +111,7 @@ fn read<'a>(
     stats: &'a Stats,
     attachments: &[(Labels, &Listed)],
 ) -> Result<Vec<(Labels, Tenant<'a>)>> {
-    let limits = lookup::networks(ctx)?;
+    let (limits, too_fast) = (lookup::networks(ctx)?, rate::refused().unwrap_or_default());
     let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, Listed { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
@@ -127,6 +130,10 @@ fn read<'a>(
             all.find(|one| one.ifname == uplink.as_str())
         });
         let tenant = Tenant {
+            too_fast: served
+                .uplink(name)
+                .and_then(|it| too_fast.get(it.as_str()).copied())
+                .unwrap_or(0),
             networks: served.of(name).len(),
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,

@@ -343,7 +343,8 @@ pub(super) fn resolved(wiring: &Wiring<'_>, name: &str, from: &End) -> Vec<IpAdd
     let server = |name: &Alias| {
         wiring.records_of(from).find_map(|record| {
             let spec = &wiring.network_of(record)?.spec;
-            let mut domains = record.outbound_list(spec)?.domains();
+            let list = record.outbound_list(spec)?;
+            let mut domains = list.domains();
             let is_listed = domains.any(|domain| domain.covers(name.as_str()));
             let own = record.own_addresses().first()?.ip();
             let mut gateways = spec.gateways.iter().copied();

@@ -276,9 +276,13 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
     let tenant = walk.wiring.tenant_towards(walk.from, walk.address);
     let tenant = tenant.map_or("TENANT", |name| name.as_str());
     let (why, hint) = match is_isolation {
-        _ if connections::is_limit(rule) => (
+        _ if netpipe_tenants::router::limit::is_limit(rule) => (
             format!("tenant `{tenant}` has reached its limit on outbound connections"),
             connections::raise_limit(tenant),
+        ),
+        _ if rule.table == ROUTER_TABLE && rule.chain == netpipe_tenants::mesh::reused::CHAIN => (
+            "the address has a new holder, and the other host has not learnt that yet".to_owned(),
+            "netpipe fabric status".to_owned(),
         ),
         _ if rule.table == access::wanted::TABLE => (
             "an access list in the router denies them, although the recorded lists do not"

@@ -8,13 +8,16 @@ use netpipe_sys::firewall::{Family, Set, Transport};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stale {
-    Holders(StaleHolders),
+    Holders(Box<StaleHolders>),
     Flows(StaleFlows),
 }
 
 /// The addresses that change their holders in the access lists.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaleHolders {
+    /// The vacated addresses of this host, and the sets in which they have learnt addresses.
+    pub ended: BTreeSet<IpAddr>,
+    pub learnt: Vec<Set>,
     /// Their tracked connections are deleted.
     pub vacated: BTreeSet<IpAddr>,
     /// Their elements in `notes` are deleted.

@@ -19,7 +19,9 @@ use serde_json::Value;
 use crate::created::is_id;
 use crate::health::Check;
 use netpipe_base::{Error, Result};
-use netpipe_spec::labels::{IN, OUT, is_backend, is_list, is_offer};
+use netpipe_spec::labels::{
+    IN, OUT, is_backend, is_list, is_offer, is_set_aside, set_aside, unknown,
+};
 use netpipe_spec::{Health, ServiceLabel, shown};
 use netpipe_sys::procfile;
 
@@ -181,12 +183,20 @@ impl PodmanContainer {
                 false => Ok(Labels::new()),
             };
         };
+        for error in own
+            .labels
+            .iter()
+            .flatten()
+            .filter_map(|(name, _)| unknown(name))
+        {
+            netpipe_sys::syslog::warn(&format!("container {}: {error}", shown(&own.name)));
+        }
         let labels = self.labels_of(own)?;
         let is_member = |guest: &&Config| own.is_infra && guest.pod == own.pod;
         for member in self.guests.iter().filter(is_member) {
             let wanted = self.labels_of(member)?;
             let differs = |(name, list): &(&String, &String)| {
-                is_list(name) && labels.get(*name) != Some(*list)
+                is_list(name) && !is_set_aside(name) && labels.get(*name) != Some(*list)
             };
             if let Some((label, _)) = wanted.iter().find(differs) {
                 let (label, name) = (shown(label), shown(&member.name));
@@ -213,9 +223,9 @@ impl PodmanContainer {
                 (&mut labels, "/config/Labels"),
                 (&mut annotations, "/annotations"),
             ] {
-                given.retain(|name, list| {
+                set_aside(given, |name, list| {
                     let mut own = files.iter().filter_map(|file| file.pointer(at)?.get(name));
-                    !own.any(|own| own.as_str() == Some(list.as_str()))
+                    own.any(|own| own.as_str() == Some(list))
                 });
             }
         }

@@ -14,6 +14,7 @@ use crate::connected::{NetworkSettings, dns_servers};
 use crate::docker::{COMPOSE_HASH, Container};
 use crate::health::Check;
 use netpipe_base::{Context, Error, Result};
+use netpipe_spec::labels::set_aside;
 
 const FILE: &str = "config.v2.json";
 
@@ -79,6 +80,25 @@ pub(super) fn labels(directory: &Path) -> Option<BTreeMap<String, String>> {
         .ok()?
         .config
         .labels
+}
+
+/// The labels of the containers that a Docker before 28 may be connecting: it has just written their /etc/hosts
+/// (`setupResolutionFiles` in moby's libnetwork), and they have no process yet.
+pub fn about_to_start(data_root: &Path) -> Vec<BTreeMap<String, String>> {
+    const LATELY: std::time::Duration = std::time::Duration::from_secs(5);
+    let all = fs::read_dir(data_root.join("containers"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let starting = all.filter_map(|entry| {
+        let written = |name| fs::metadata(entry.path().join(name)).ok()?.modified().ok();
+        // Docker writes its file again when the container has started, and when it has ended.
+        let hosts = written("hosts").filter(|it| it.elapsed().is_ok_and(|age| age < LATELY))?;
+        written(FILE).filter(|it| *it <= hosts)?;
+        let described: Described = read_json(&entry.path().join(FILE)).ok()?;
+        (described.state.pid == 0).then(|| described.config.labels.unwrap_or_default())
+    });
+    starting.collect()
 }
 
 /// An image, as far as it matters here.
@@ -174,7 +194,9 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
                 .while_doing("cannot distinguish the container's labels from those of its image")
                 .hint("create the container again, or use `--annotation` instead of the labels")
         })?;
-        labels.retain(|name, value| of_image.get(name) != Some(value));
+        set_aside(&mut labels, |name, value| {
+            of_image.get(name).is_some_and(|it| it == value)
+        });
     }
     // Annotations come from `docker run --annotation` alone; Docker takes none from images.
     labels.extend(state.annotations.clone());

@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+pub use docker::about_to_start;
+
 use crate::created::is_id;
 use crate::docker::Container;
 use crate::endpoint;

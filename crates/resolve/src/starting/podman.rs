@@ -11,6 +11,7 @@ use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_
 use crate::docker::Container;
 use crate::podman_database::PodmanContainer;
 use netpipe_base::{Error, Result};
+use netpipe_spec::labels::set_aside;
 use netpipe_spec::shown;
 use netpipe_sys::syslog;
 
@@ -60,7 +61,9 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
     if asks && !listed.image.is_empty() {
         // The builder of an image does not decide which links its containers get on this host.
         let of_image = of_image(&storage, bundle, &listed.image)?;
-        labels.retain(|name, value| of_image.get(name) != Some(value));
+        set_aside(&mut labels, |name, value| {
+            of_image.get(name).is_some_and(|it| it == value)
+        });
     }
     // Podman gives a hook no labels, and a list or a service among them must not be lost.
     let roots = storage

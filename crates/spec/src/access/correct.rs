@@ -1,4 +1,5 @@
 //! Guesses the list that a mistyped one stands for. A guess is only shown as a hint, and never takes effect.
+//! People paste hints, so there is no guess that could allow more than the words were meant to.
 
 use super::outbound::split_ports;
 use super::{Ports, lenient_subnet, subnet_text};
@@ -32,43 +33,65 @@ fn word(written: &str) -> String {
     }
 }
 
-/// Leaves `none` out beside other entries.
-fn joined(mut entries: Vec<String>) -> String {
-    if entries.iter().any(|entry| entry != "none") {
-        entries.retain(|entry| entry != "none");
-    }
-    entries.join(", ")
-}
-
-pub(super) fn inbound(entries: &[&str]) -> String {
-    let (mut all, mut ports) = (Vec::new(), Vec::new());
-    for entry in entries.iter().flat_map(|entry| entry.split(';')) {
-        let mut clients = Vec::new();
-        for word in entry.split_ascii_whitespace().map(word) {
-            let is_from = word.len() < 6 && strsim::osa_distance(&word, "from") <= 1;
-            match word.split_once(':') {
-                _ if word == "from" || is_from && !ports.is_empty() && clients.is_empty() => {}
-                _ if matches!(word.as_str(), "watch" | "none") => all.push(word),
-                // As in `api:5432`, or in `8080:80`, which has the published port first.
-                Some((first, port)) if first != "net" && Ports::are_meant(port) => {
-                    ports.push(port.to_owned());
-                    clients.extend((!Ports::are_meant(first)).then(|| first.to_owned()));
-                }
-                _ if Ports::are_meant(&word) => ports.push(word),
-                _ => clients.push(word),
+/// Adds the entries for the words between two commas. `carried` are the ports of the texts before, which had no
+/// client. None unless each word has a certain place.
+fn add_inbound(text: &str, carried: &mut Vec<String>, all: &mut Vec<String>) -> Option<()> {
+    let (mut ports, mut clients, mut has_from) = (std::mem::take(carried), Vec::new(), false);
+    let words = Vec::from_iter(text.split_ascii_whitespace().map(word));
+    let mut end = |ports: &mut Vec<String>, clients: &mut Vec<String>| {
+        let [ports, clients] = [ports, clients].map(|it| std::mem::take(it).join(" "));
+        all.push(format!("{ports} from {clients}"));
+    };
+    for word in &words {
+        let is_near = word.len() < 6 && strsim::osa_distance(word, "from") <= 1;
+        let pair = word.split_once(':');
+        match pair.filter(|(first, port)| *first != "net" && Ports::are_meant(port)) {
+            _ if word == "from" || is_near && !ports.is_empty() && clients.is_empty() => {
+                // A word before `from` that is no port, such as `icmp`, was meant to narrow the entry.
+                has_from = (clients.is_empty() && !has_from).then_some(true)?;
             }
-        }
-        // In `80, 443 from any`, the first port belongs to the next entry.
-        if !clients.is_empty() {
-            all.push(format!("{} from {}", ports.join(" "), clients.join(" ")));
-            ports.clear();
+            _ if word == "watch" => {}
+            // `8080:80` has the published port first.
+            Some((first, port)) if Ports::are_meant(first) && clients.is_empty() => {
+                ports.push(port.to_owned());
+            }
+            Some((client, port)) if words.iter().all(|it| it.contains(':')) && ports.is_empty() => {
+                end(&mut vec![port.to_owned()], &mut vec![client.to_owned()]);
+            }
+            Some(_) => return None,
+            None if !Ports::are_meant(word) => clients.push(word.clone()),
+            None if clients.is_empty() && !has_from => ports.push(word.clone()),
+            // A comma is missing, as in `22 from lan 443 from any`.
+            None if has_from && !ports.is_empty() && !clients.is_empty() => {
+                end(&mut ports, &mut clients);
+                (ports, has_from) = (vec![word.clone()], false);
+            }
+            None if words.len() == 2 && ports.is_empty() && !has_from => ports.push(word.clone()),
+            None => return None,
         }
     }
-    all.extend((!ports.is_empty()).then(|| format!("{} from any", ports.join(" "))));
-    joined(all)
+    match (&ports[..], &clients[..]) {
+        (_, []) if has_from => return None,
+        // In `80, 443 from any`, the first port belongs to the next entry.
+        (_, []) => *carried = ports,
+        ([], [only]) if only == "none" => all.push(only.clone()),
+        // `ping anywhere` and `http all` name a kind of traffic.
+        ([], [_, _, ..]) if !has_from => return None,
+        _ => end(&mut ports, &mut clients),
+    }
+    all.extend(words.into_iter().find(|word| word == "watch"));
+    Some(())
 }
 
-pub(super) fn outbound(entries: &[&str]) -> String {
+pub(super) fn inbound(entries: &[&str]) -> Option<String> {
+    let (mut all, mut carried) = (Vec::new(), Vec::new());
+    for text in entries.iter().flat_map(|entry| entry.split(';')) {
+        add_inbound(text, &mut carried, &mut all)?;
+    }
+    carried.is_empty().then(|| all.join(", "))
+}
+
+pub(super) fn outbound(entries: &[&str]) -> Option<String> {
     // Each destination with its ports.
     let mut all: Vec<(String, Option<String>)> = Vec::new();
     let mut words = Vec::from_iter(entries.iter().flat_map(|entry| entry.split(';')));
@@ -78,6 +101,7 @@ pub(super) fn outbound(entries: &[&str]) -> String {
             words.swap(at - 2, at);
         }
     }
+    let mut has_loose_port = false;
     for entry in words {
         let entry = entry.trim_matches(['"', '\'']).to_ascii_lowercase();
         let (rest, usual) = match entry.split_once("://") {
@@ -87,6 +111,14 @@ pub(super) fn outbound(entries: &[&str]) -> String {
         };
         let (to, ports) = split_ports(rest.unwrap_or(&entry));
         let ports = ports.or(usual).map(word);
+        // `api.example.com :443` is the same as without the colon.
+        let to = ports
+            .as_deref()
+            .filter(|_| to.is_empty())
+            .unwrap_or(to)
+            .to_owned();
+        let to = to.as_str();
+        has_loose_port |= Ports::are_meant(to);
         match all.last_mut() {
             _ if matches!(to, "" | "to") => {}
             Some((_, own @ None)) if Ports::are_meant(to) => *own = Some(to.to_owned()),
@@ -95,17 +127,25 @@ pub(super) fn outbound(entries: &[&str]) -> String {
                 all.push(again);
             }
             // A guess must not open a port to everywhere.
-            None if Ports::are_meant(to) => return String::new(),
+            None if Ports::are_meant(to) => return None,
             _ if to.len() > 1 && to.starts_with(['.', '*']) => {
                 all.push((format!("*.{}", to.trim_start_matches(['.', '*'])), ports));
             }
             _ => all.push((word(to), ports)),
         }
     }
+    // In `443 to a.example b.example`, the port may be meant for both.
+    if has_loose_port
+        && all
+            .iter()
+            .any(|(to, ports)| ports.is_none() && to != "watch")
+    {
+        return None;
+    }
     let text = |(to, ports): (String, Option<String>)| match ports {
         Some(ports) if to.contains(':') => format!("[{to}]:{ports}"),
         Some(ports) => format!("{to}:{ports}"),
         None => to,
     };
-    joined(all.into_iter().map(text).collect())
+    Some(crate::listed(all.into_iter().map(text)))
 }

@@ -57,7 +57,7 @@ impl InList {
             ([first.clone(), wider.clone(), widest, Who::Any], traffic)
         };
         let seen = Vec::from_iter(seen.iter().map(words));
-        fitted(self, &seen, Traffic::Ping, |needs| {
+        let (mut list, fit) = fitted(self, &seen, Traffic::Ping, |needs| {
             let mut by_ports: BTreeMap<Vec<Ports>, Vec<Who>> = BTreeMap::new();
             for (who, ports) in needs {
                 let echo = || vec![Ports::one(Protocol::Tcp, ECHO_PORT)];
@@ -66,7 +66,10 @@ impl InList {
             }
             let all = by_ports.into_iter();
             all.map(|(ports, from)| InEntry { ports, from }).collect()
-        })
+        });
+        // Behind an entry with ports, one without any reads as if it had the same.
+        list.entries.sort_by_key(|entry| !entry.ports.is_empty());
+        (list, fit)
     }
 }
 
@@ -111,16 +114,13 @@ fn wildcard_above(domain: &Domain) -> Option<Where> {
 
 /// Takes the first attempt that gives a valid list. `write` gets the ports that each word needs: an empty list for
 /// all ports, and none if there was only the `incidental` traffic that any entry allows.
-fn fitted<W: Ord + Clone, E: Entry + Clone>(
+fn fitted<W: Ord + Clone, E: Entry>(
     list: &List<E>,
     seen: &[Seen<W>],
     incidental: Traffic,
     write: impl Fn(Vec<(W, Option<Vec<Ports>>)>) -> Vec<E>,
 ) -> (List<E>, Fit) {
-    let with = |more: Vec<E>| List {
-        entries: [list.entries.clone(), more].concat(),
-        watch: false,
-    };
+    let with = |more: Vec<E>| List::of([list.entries.clone(), more].concat());
     for (width, as_ranges) in ATTEMPTS {
         let mut all: BTreeMap<&W, BTreeSet<Traffic>> = BTreeMap::new();
         for (words, traffic) in seen {
@@ -131,7 +131,7 @@ fn fitted<W: Ord + Clone, E: Entry + Clone>(
             let ports = (!own.is_empty()).then(|| joined(&own, as_ranges));
             (word.clone(), ports)
         });
-        if let Ok(longer) = with(write(needs.collect())).to_string().parse() {
+        if let Ok(longer) = List::in_use(&with(write(needs.collect())).to_string()) {
             let is_exact = width == 0 && !as_ranges;
             return (longer, if is_exact { Fit::Exact } else { Fit::Widened });
         }
@@ -195,7 +195,7 @@ mod tests {
             (member("vpn"), Traffic::of(47, 0)),
             (member("vpn"), tcp(1723)),
         ];
-        let expected = "22 from lan, vpn, 7 from monitor, 5432 from api backup, \
+        let expected = "vpn, 22 from lan, 7 from monitor, 5432 from api backup, \
                         8000-8001 53/udp from web";
         assert_eq!(inbound("22 from lan, watch", &seen).0, expected);
     }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use ipnetwork::IpNetwork;
 
-use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
-use crate::{Alias, NetworkName, refused, serde_as_text};
+use super::{Entry, List, Ports, correct, doubts, looks_like_address, subnet, subnet_text};
+use crate::{Alias, NetworkName, refused};
 use netpipe_base::Result;
 
 const CLIENTS: &str =
@@ -90,12 +90,22 @@ impl Entry for InEntry {
         self.ports.len().max(1) * self.from.len()
     }
 
-    fn guess(list: &str) -> String {
+    fn guess(list: &str) -> Option<String> {
         correct::inbound(&Self::split(list))
     }
-}
 
-serde_as_text!(InList);
+    fn check_meaning(&self) -> Result<()> {
+        doubts::refuse_negation(self)
+    }
+
+    fn doubts(entries: &[Self]) -> Vec<String> {
+        doubts::all(entries)
+    }
+
+    fn common(&self, other: &Self) -> Vec<Self> {
+        super::narrow::inbound(self, other)
+    }
+}
 
 impl fmt::Display for InEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

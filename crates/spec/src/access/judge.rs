@@ -141,7 +141,10 @@ impl Destination {
 impl Who {
     /// The word for a container's name, unless a list would read it as something else, such as `lan` or a port.
     pub fn of_name(name: &str) -> Option<Self> {
-        let list: InList = name.parse().ok()?;
+        let list = name
+            .parse::<InList>()
+            .ok()
+            .filter(|it| it.doubts().is_empty())?;
         let who = list.entries.first()?.from.first()?.clone();
         matches!(&who, Self::Name(read) if read.as_str().eq_ignore_ascii_case(name)).then_some(who)
     }

@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
-use super::{InList, OutList};
-use crate::{LinkConfig, NetworkName, NetworkSpec, Target};
+use super::{InList, List, MOST_ENTRIES, OutEntry, OutList, Ports, Where};
+use crate::{LinkConfig, NetworkName, NetworkSpec, Protocol, Target};
 use netpipe_base::{Error, Result};
 
 /// An attachment's own lists, or a network's defaults.
@@ -22,13 +22,91 @@ impl Lists {
         self.inbound.is_none() && self.outbound.is_none()
     }
 
-    /// These lists, with those of `other` for the directions that have none.
+    /// These lists, with those of `other` for the directions that have none. A list that only narrows does so.
     #[must_use]
+    #[expect(clippy::needless_pass_by_value, reason = "as `Option::or`")]
     pub fn or(self, other: Self) -> Self {
         Self {
-            inbound: self.inbound.or(other.inbound),
-            outbound: self.outbound.or(other.outbound),
+            inbound: List::over(self.inbound.as_ref(), other.inbound.as_ref()),
+            outbound: List::over(self.outbound.as_ref(), other.outbound.as_ref()),
         }
+    }
+
+    /// The lists for a link that belongs to one of these starting containers. They only narrow.
+    ///
+    /// A client that `in` drops tries again, so it admits only those that all lists admit. `out` refuses at once, so it
+    /// allows what any list allows. netpipe answers no DNS yet, so a name stands for any address, and queries pass.
+    pub fn until_started(all: &[Self]) -> Self {
+        let inbound = all.iter().filter_map(|it| it.inbound.clone());
+        let inbound = inbound.map(|list| List {
+            only_narrows: true,
+            ..list
+        });
+        let inbound = inbound.fold(None, |both, one| List::over(Some(&one), both.as_ref()));
+        let each: Option<Vec<_>> = all
+            .iter()
+            .map(|it| it.outbound.as_ref().filter(|list| !list.watch))
+            .collect();
+        let outbound = each.filter(|all| !all.is_empty()).and_then(|all| {
+            let mut entries = Vec::new();
+            for OutEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
+                let queries = (!matches!(to, Where::Subnet(_)))
+                    .then(|| (Where::Any, Some(Ports::one(Protocol::Udp, 53))));
+                let to = if matches!(to, Where::Domain(_)) {
+                    Where::Any
+                } else {
+                    to
+                };
+                for entry in [(to, ports)]
+                    .into_iter()
+                    .chain(queries)
+                    .map(|(to, ports)| OutEntry { to, ports })
+                {
+                    entries.extend((!entries.contains(&entry)).then_some(entry));
+                }
+            }
+            (entries.len() <= MOST_ENTRIES).then(|| List {
+                only_narrows: true,
+                ..List::of(entries)
+            })
+        });
+        Self { inbound, outbound }
+    }
+
+    /// These lists without those that may come from an image.
+    #[must_use]
+    pub fn chosen(&self) -> Self {
+        Self {
+            inbound: self.inbound.clone().filter(|it| !it.only_narrows),
+            outbound: self.outbound.clone().filter(|it| !it.only_narrows),
+        }
+    }
+
+    /// These lists for a link in a network. An image's list does not keep a container from a network on which no list
+    /// holds.
+    #[must_use]
+    pub fn on(self, network: Option<&NetworkSpec>) -> Self {
+        match network.is_some_and(|it| it.why_unrouted().is_none()) {
+            true => self,
+            false => self.chosen(),
+        }
+    }
+
+    /// Refuses the lists of a new container if they allow what their words exclude.
+    pub fn if_meant(self) -> Result<Self> {
+        let checked = self
+            .chosen()
+            .inbound
+            .iter()
+            .try_for_each(InList::check_meaning);
+        checked.map(|()| self)
+    }
+
+    /// A warning for each way in which the lists may not do what their author thinks.
+    pub fn doubts(&self) -> Vec<String> {
+        let all = self.inbound.iter().flat_map(InList::doubts);
+        all.map(|doubt| format!("in the list `in`, {doubt}"))
+            .collect()
     }
 
     /// These lists as those of a target. The host has `in: none` unless it is given another, whatever its network's
@@ -78,7 +156,7 @@ impl Lists {
     }
 
     pub fn check(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
-        let lists = match (&self.inbound, &self.outbound) {
+        let lists = match (self.chosen().inbound, self.chosen().outbound) {
             (None, None) => return Ok(()),
             (Some(_), None) => "the list `in`",
             (None, Some(_)) => "the list `out`",

@@ -3,10 +3,12 @@
 //! A list only allows, and its entries have no order. docs/access.md describes the grammar.
 
 mod correct;
+mod doubts;
 mod extend;
 mod inbound;
 mod judge;
 mod lists;
+mod narrow;
 mod outbound;
 mod ports;
 
@@ -14,6 +16,7 @@ pub use extend::{ECHO_PORT, Fit};
 pub use inbound::{InEntry, InList, Who};
 pub use judge::{Client, Destination, Traffic};
 pub use lists::Lists;
+pub use narrow::recorded;
 pub use outbound::{Domain, OutEntry, OutList, Where};
 pub use ports::Ports;
 
@@ -21,6 +24,7 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{refused, shown};
 use netpipe_base::{Error, Result};
@@ -41,14 +45,21 @@ pub struct List<E> {
     pub entries: Vec<E>,
     /// Whether all other traffic passes too, and is only noted.
     pub watch: bool,
+    /// Whether it may come from the container's image. It then cannot allow more than the list that it replaces.
+    pub only_narrows: bool,
 }
 
 impl<E> List<E> {
     /// The list `none`.
-    pub const NONE: Self = Self {
-        entries: Vec::new(),
-        watch: false,
-    };
+    pub const NONE: Self = Self::of(Vec::new());
+
+    pub const fn of(entries: Vec<E>) -> Self {
+        Self {
+            entries,
+            watch: false,
+            only_narrows: false,
+        }
+    }
 }
 
 impl<E: Display> Display for List<E> {
@@ -63,7 +74,7 @@ impl<E: Display> Display for List<E> {
 }
 
 /// The grammar of one direction.
-trait Entry: Display + PartialEq + Sized {
+pub trait Entry: Display + PartialEq + Clone {
     /// The texts of a list's entries.
     fn split(list: &str) -> Vec<&str>;
 
@@ -74,24 +85,73 @@ trait Entry: Display + PartialEq + Sized {
     fn weight(&self) -> usize;
 
     /// The list that the user probably meant. It need not be valid.
-    fn guess(list: &str) -> String;
+    fn guess(list: &str) -> Option<String>;
+
+    /// Refuses a valid entry that allows what its words exclude.
+    fn check_meaning(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// The ways in which valid entries may not do what their author thinks.
+    fn doubts(_entries: &[Self]) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// The entries for the traffic that both entries are known to allow.
+    fn common(&self, other: &Self) -> Vec<Self>;
 }
 
 impl<E: Entry> FromStr for List<E> {
     type Err = Error;
 
-    /// The error has the corrected list, if the mistake is a common one.
+    /// Reads a list that somebody has just written.
     fn from_str(text: &str) -> Result<Self> {
+        let list = Self::in_use(text)?;
+        list.check_meaning().map(|()| list)
+    }
+}
+
+impl<E: Entry> List<E> {
+    /// Reads a list that may have been in force since an earlier release. The error has the corrected list, if the
+    /// mistake is a common one.
+    pub fn in_use(text: &str) -> Result<Self> {
         if text.len() > LONGEST {
             return Err(too_long());
         }
         read(text).map_err(|error| {
-            let corrected = read::<E>(&E::guess(text)).map(|list| list.to_string());
-            match corrected.ok().filter(|list| list.len() <= LONGEST_HINT) {
+            let corrected = E::guess(text).and_then(|it| read::<E>(&it).ok());
+            let corrected = corrected.filter(|it| it.doubts().is_empty());
+            let corrected = corrected.map(|list| list.to_string());
+            match corrected.filter(|list| list.len() <= LONGEST_HINT) {
                 Some(list) => error.hint(format!("did you mean `{list}`?")),
                 None => error,
             }
         })
+    }
+
+    fn check_meaning(&self) -> Result<()> {
+        self.entries.iter().try_for_each(E::check_meaning)
+    }
+
+    /// A warning for each way in which the list may not do what its author thinks.
+    pub fn doubts(&self) -> Vec<String> {
+        let misread = self.check_meaning().err().map(|error| error.to_string());
+        misread
+            .into_iter()
+            .chain(E::doubts(&self.entries))
+            .collect()
+    }
+}
+
+impl<E: Entry> Serialize for List<E> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_str(self)
+    }
+}
+
+impl<'de, E: Entry> Deserialize<'de> for List<E> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Self::in_use(&String::deserialize(input)?).map_err(serde::de::Error::custom)
     }
 }
 

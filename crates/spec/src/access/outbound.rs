@@ -5,7 +5,7 @@ use std::fmt;
 use ipnetwork::IpNetwork;
 
 use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
-use crate::{Alias, refused, serde_as_text};
+use crate::{Alias, refused};
 use netpipe_base::Result;
 
 const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
@@ -123,12 +123,14 @@ impl Entry for OutEntry {
         1
     }
 
-    fn guess(list: &str) -> String {
+    fn guess(list: &str) -> Option<String> {
         correct::outbound(&Self::split(list))
     }
-}
 
-serde_as_text!(OutList);
+    fn common(&self, other: &Self) -> Vec<Self> {
+        Vec::from_iter(super::narrow::outbound(self, other))
+    }
+}
 
 impl fmt::Display for OutEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -31,12 +31,13 @@ const INBOUND_MISTAKES: &str = "\
 api:5432 | 5432 from api
 8080:80 from lan | 80 from lan
 udp/53 from all | 53/udp from any
-443 | 443 from any
+22 from lan 443 from any | 22 from lan, 443 from any
+api:80 db:81 | 80 from api, 81 from db
+api 5432 | 5432 from api
 443 from interent | 443 from internet
 22 from 192.168.1.7/24 | 22 from 192.168.1.0/24
 80 from api watch | 80 from api, watch
 80 from api; 81 from localhost | 80 from api, 81 from host
-none, 80 from api | 80 from api
 \"80 from api\" | 80 from api";
 
 const OUTBOUND_MISTAKES: &str = "\
@@ -44,6 +45,7 @@ https://api.stripe.com/v1/charges | api.stripe.com:443
 api.stripe.com:80,443 | api.stripe.com:80, api.stripe.com:443
 443 to api.stripe.com, 25 to mail.example | api.stripe.com:443, mail.example:25
 to api.stripe.com 443 | api.stripe.com:443
+api.stripe.com :443 | api.stripe.com:443
 .amazonaws.com *github.com | *.amazonaws.com, *.github.com
 interent | internet
 * | any
@@ -204,7 +206,10 @@ fn each_entry_is_read_back_from_its_print() {
             from: [vec![who(draw)], draw.up_to(4, who)].concat(),
         }];
         let watch = draw.flag();
-        let list = InList { entries, watch };
+        let list = InList {
+            watch,
+            ..InList::of(entries)
+        };
         assert_eq!(list.to_string().parse::<InList>().unwrap(), list);
 
         let to = match draw.below(5) {
@@ -217,7 +222,221 @@ fn each_entry_is_read_back_from_its_print() {
         };
         let ports = draw.maybe(ports);
         let entries = vec![OutEntry { to, ports }];
-        let list = OutList { entries, watch };
+        let list = OutList {
+            watch,
+            ..OutList::of(entries)
+        };
         assert_eq!(list.to_string().parse::<OutList>().unwrap(), list);
     });
+}
+
+#[test]
+fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
+    for text in [
+        "80 from api not guest",
+        "net:shop EXCEPT guest",
+        "no internet",
+        "any, but db",
+    ] {
+        assert!(text.parse::<InList>().is_err(), "{text}");
+        let stored: InList = serde_json::from_value(text.into()).unwrap();
+        assert!(stored.doubts()[0].contains("excludes nobody"), "{text}");
+    }
+    for (text, doubt) in [
+        ("5432 from api, worker", "`worker` may connect to all ports"),
+        ("80 from api and web", "`and` is no keyword"),
+        ("false", "`false` is no keyword"),
+        ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
+        ("worker, 5432 from api block", ""),
+    ] {
+        let found = text.parse::<InList>().unwrap().doubts().concat();
+        assert!(
+            found.contains(doubt) && found.is_empty() == doubt.is_empty(),
+            "{text}: {found}"
+        );
+    }
+}
+
+fn suggested<E: Entry + Debug>(text: &str) -> Option<List<E>> {
+    let error = text.parse::<List<E>>().err()?;
+    let meant = error.hints().last()?.strip_prefix("did you mean `")?;
+    meant.strip_suffix("`?")?.parse().ok()
+}
+
+/// Whether each entry of `list` allows only traffic that one of `meant` allows.
+fn is_within<E: Entry>(list: &[E], meant: &[E]) -> bool {
+    let is_covered = |one: &E| meant.iter().any(|it| one.common(it).contains(one));
+    list.iter().all(is_covered)
+}
+
+/// Each entry is meant for the clients and ports that its text has. One that names other traffic, or excludes
+/// somebody, is meant for no port of a list.
+#[test]
+fn no_suggestion_for_in_allows_more_than_was_meant() {
+    const FORMS: [(&str, bool); 19] = [
+        ("P from C", true),
+        ("P form C", true),
+        ("P C", true),
+        ("C:P", true),
+        ("tcp/P from C", true),
+        ("8080:P from C", true),
+        ("\"P from C\"", true),
+        ("C P", true),
+        ("C on port P", true),
+        ("allow P from C", true),
+        ("P from", false),
+        ("icmp from C", false),
+        ("http from C", false),
+        ("deny C", false),
+        ("deny P from C", false),
+        ("block C", false),
+        ("not C", false),
+        ("P from nobody", false),
+        ("P from !C", false),
+    ];
+    let count = std::sync::atomic::AtomicUsize::new(0);
+    netpipe_fuzz::choices(20_000, &|draw| {
+        let (mut text, mut meant) = (String::new(), Vec::new());
+        for _ in 0..=draw.below(3) {
+            let (form, allows) = draw.pick(&FORMS);
+            let port = draw.pick(&["22", "443", "5432"]);
+            let (typed, client) = draw.pick(&[
+                ("api", "api"),
+                ("lan", "lan"),
+                ("any", "any"),
+                ("all", "any"),
+            ]);
+            // Without a separator, only whole entries can be told apart.
+            let is_whole = form == FORMS[0].0
+                && text
+                    .split([',', ';', '\n'])
+                    .next_back()
+                    .is_some_and(|it| it.contains("2 from a"));
+            let sign = draw.pick(&[", ", "; ", "\n", if is_whole { " " } else { "," }]);
+            text += &format!("{sign}{}", form.replace('P', port).replace('C', typed));
+            let entry: InList = format!("{port} from {client}").parse().unwrap();
+            meant.extend(entry.entries.into_iter().filter(|_| allows));
+        }
+        if let Some(list) = suggested::<InEntry>(&text) {
+            count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let each = list.entries.iter().flat_map(|it| {
+                it.from.iter().map(|who| InEntry {
+                    ports: it.ports.clone(),
+                    from: vec![who.clone()],
+                })
+            });
+            assert!(
+                !list.watch && is_within(&Vec::from_iter(each), &meant),
+                "`{text}` gets `{list}`"
+            );
+        }
+    });
+    assert!(count.into_inner() > 100);
+}
+
+#[test]
+fn no_suggestion_for_out_allows_more_than_was_meant() {
+    const FORMS: [(&str, bool); 13] = [
+        ("D:P", true),
+        ("D :P", true),
+        ("D: P", true),
+        ("D P", true),
+        ("D port P", true),
+        ("P to D", true),
+        ("P to D E", true),
+        ("D E P", true),
+        ("tcp://D:P", true),
+        ("https://D:P/path", true),
+        ("deny D", false),
+        ("not D:P", false),
+        ("!D", false),
+    ];
+    netpipe_fuzz::choices(20_000, &|draw| {
+        let (mut text, mut meant) = (Vec::new(), Vec::new());
+        for _ in 0..=draw.below(3) {
+            let (form, allows) = draw.pick(&FORMS);
+            let port = draw.pick(&["22", "443"]);
+            let (typed, to) = draw.pick(&[
+                ("a.example", "a.example"),
+                ("lan", "lan"),
+                ("all", "any"),
+                (".b.example", "*.b.example"),
+            ]);
+            text.push(
+                form.replace('P', port)
+                    .replace('D', typed)
+                    .replace('E', "e.example"),
+            );
+            let entries: OutList = format!("{to}:{port}, e.example:{port}").parse().unwrap();
+            meant.extend(entries.entries.into_iter().filter(|_| allows));
+        }
+        let text = text.join(", ");
+        if let Some(list) = suggested::<OutEntry>(&text) {
+            assert!(is_within(&list.entries, &meant), "`{text}` gets `{list}`");
+        }
+    });
+}
+
+#[test]
+fn a_list_of_an_image_allows_only_what_the_replaced_one_allows_too() {
+    fn narrowed<E: Entry>(own: &str, replaced: &str) -> String {
+        let own = List::<E> {
+            only_narrows: true,
+            ..own.parse().unwrap()
+        };
+        List::over(Some(&own), replaced.parse().ok().as_ref())
+            .unwrap()
+            .to_string()
+    }
+    for (own, replaced, both) in [
+        ("none", "", "none"),
+        ("any", "80 from proxy", "80 from proxy"),
+        ("watch", "none", "none"),
+        ("80 from api", "watch", "80 from api"),
+        ("80 from api", "proxy", "none"),
+        (
+            "1-90 from api 10.0.0.0/8",
+            "80-99 53/udp from api 10.1.0.0/16",
+            "80-90 from api 10.1.0.0/16",
+        ),
+        ("81 from any", "80 from any", "none"),
+    ] {
+        assert_eq!(narrowed::<InEntry>(own, replaced), both);
+    }
+    for (own, replaced, both) in [
+        ("any", "internet", "internet"),
+        (
+            "*.a.example, nas.example",
+            "internet:443",
+            "*.a.example:443",
+        ),
+        ("x.a.example:80, a.example", "*.a.example", "x.a.example:80"),
+    ] {
+        assert_eq!(narrowed::<OutEntry>(own, replaced), both);
+    }
+}
+
+#[test]
+fn containers_that_start_together_get_no_client_and_lose_no_destination() {
+    let lists = |inbound: &str, outbound: &str| Lists {
+        inbound: inbound.parse().ok(),
+        outbound: outbound.parse().ok(),
+    };
+    let text = |all: &[Lists]| {
+        let Lists { inbound, outbound } = Lists::until_started(all);
+        [
+            inbound.map(|it| it.to_string()),
+            outbound.map(|it| it.to_string()),
+        ]
+        .map(Option::unwrap_or_default)
+        .join(" | ")
+    };
+    let (db, api) = (
+        lists("5432 from api", "none"),
+        lists("80 from proxy", "a.example:443"),
+    );
+    assert_eq!(text(std::slice::from_ref(&db)), "5432 from api | none");
+    assert_eq!(text(&[db.clone(), api]), "none | any:443, any:53/udp");
+    assert_eq!(text(&[db, lists("", "")]), "5432 from api | ");
+    assert_eq!(text(&[]), " | ");
 }

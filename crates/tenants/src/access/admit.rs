@@ -15,6 +15,7 @@ pub fn admit(
         return Ok(());
     }
     lists.check_network(network)?;
+    lists.doubts().into_iter().for_each(|it| ctx.warn_once(it));
     refuse_outdated_agent(ctx, "access lists")?;
     // This host enforces the lists whatever the others run, so a failed read does not stop a container.
     for host in older_hosts(ctx).unwrap_or_default() {

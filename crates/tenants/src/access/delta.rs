@@ -14,6 +14,7 @@ use crate::served::Networks;
 use crate::{access, lookup, site};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
+use netpipe_exec::pretend;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{OpenTable, Pieces, SeenTable};
@@ -51,9 +52,39 @@ pub(crate) fn attachments(
         if has_table(ctx, tenant)? || need_table(ctx, &records, are_new)? {
             let _lock = ctx.lock_routes()?;
             changed |= update(ctx, tenant, &records)?;
+        } else {
+            forget_connections(ctx, tenant, &records)?;
         }
     }
     Ok(changed)
+}
+
+/// The next holder of an address would get its previous holder's answers. With lists, the table's patch sees to that.
+fn forget_connections(
+    ctx: &Context,
+    tenant: &TenantName,
+    records: &[&AttachmentRecord],
+) -> Result<()> {
+    let mut vacated = BTreeSet::new();
+    for record in records
+        .iter()
+        .filter(|it| it.detaching && !pretend::is_on())
+    {
+        let lost = ctx.registry()?.lost(record)?;
+        vacated.extend(
+            record
+                .addresses
+                .iter()
+                .map(|it| it.ip())
+                .filter(|ip| !lost.contains(ip)),
+        );
+    }
+    if !vacated.is_empty()
+        && let Some(router) = lookup::open_router(ctx, tenant)?
+    {
+        router.run(|| netpipe_exec::access::forget(&vacated))??;
+    }
+    Ok(())
 }
 
 /// Converges an attachment whose record has been changed or renamed, if its names or its owner differ.

@@ -10,5 +10,5 @@ mod whole;
 
 pub use delta::differs;
 pub(crate) use delta::{attachments, follow, renamed};
-pub use table::{denied, has_table, lan, learn, noted};
+pub use table::{denied, has_learnt, has_table, lan, learn, noted};
 pub(crate) use whole::{catch_up, host_addresses, plan};

@@ -6,7 +6,6 @@ use super::wanted::{self, Denied, LEARNT_FOR, Lan, Learnt, Noted, TABLE, noted_s
 use crate::patched::PatchedTable;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
-use netpipe_exec::access;
 use netpipe_plan::router::names;
 use netpipe_plan::router::stale::Stale;
 use netpipe_resolve::router::find;
@@ -20,7 +19,7 @@ pub(super) const LISTS: PatchedTable = PatchedTable {
     noun: "access list",
     layout: wanted::layout,
     describe: wanted::describe,
-    stale: |patch| Stale::Holders(wanted::stale(patch)),
+    stale: |patch| Stale::Holders(Box::new(wanted::stale(patch))),
 };
 
 pub fn has_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
@@ -42,15 +41,33 @@ fn with_subnet(address: &Address) -> IpNetwork {
     }
 }
 
-/// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone`. It takes no
-/// lock, and does nothing in a router without lists.
+/// Adds or renews learnt addresses in the router with this name, and deletes those that are `gone` and not in use. It
+/// takes no lock, and does nothing in a router without lists.
 pub fn learn(router: &str, new: &[Learnt], gone: &[Learnt]) -> Result<()> {
-    let [new, gone] = [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
-    LISTS.open(find(router)?.as_ref())?.map_or(Ok(()), |table| {
-        access::learn(table, &new, &gone, LEARNT_FOR).or_failed(|| {
-            format!("cannot write learnt addresses into the nftables table `{TABLE}`")
+    let [new, mut gone] =
+        [new, gone].map(|all| Vec::from_iter(all.iter().filter_map(Learnt::element)));
+    LISTS
+        .open(find(router)?.as_ref())?
+        .map_or(Ok(()), |mut table| {
+            gone.retain(|it| matches!(table.outlasts(it, LEARNT_FOR), Ok(false)));
+            let done = netpipe_exec::access::renew(table, &new, &gone, LEARNT_FOR);
+            done.or_failed(|| {
+                format!("cannot write learnt addresses into the nftables table `{TABLE}`")
+            })
         })
-    })
+}
+
+/// Those of these that the router with this name has learnt.
+pub fn has_learnt(router: &str, mut all: Vec<Learnt>) -> Result<Vec<Learnt>> {
+    let mut table = LISTS.open(find(router)?.as_ref())?;
+    all.retain(|one| {
+        let left = table
+            .as_mut()
+            .zip(one.element())
+            .map(|(table, it)| table.time_left(&it));
+        matches!(left, Some(Ok(Some(_))))
+    });
+    Ok(all)
 }
 
 /// The pairs that a tenant's lists have denied or watched on this host.

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::network::{self, in_subnet};
-use super::stale;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
@@ -146,7 +145,6 @@ impl<'a> Request<'a> {
         for _ in 0..TRIES {
             let pool = Pool {
                 beside: &beside,
-                avoided: &stale::addresses(ctx, self.name, self.spec),
                 from_top: ctx.records.awaits_hosts()?,
                 ..Pool::new(self.name, self.spec, &used)
             };

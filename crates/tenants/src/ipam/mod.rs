@@ -7,7 +7,6 @@ pub mod defaults;
 pub mod network;
 mod register;
 pub mod served;
-pub mod stale;
 mod stopped;
 pub mod tenant;
 

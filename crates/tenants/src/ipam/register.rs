@@ -85,6 +85,12 @@ pub(super) fn put(
         let old = Vec::from_iter(known.map(|one| (name.clone(), one)));
         follow_or_undo(ctx, &old, &written[..1], &siblings)?;
         exit::admit::warn(ctx, &record.spec);
+        let restricts = !record.spec.lists().is_empty() || record.spec.exit.is_some();
+        if let Some(tenant) = record.spec.tenant.as_ref().filter(|_| restricts)
+            && (before.is_some() || !siblings.is_empty())
+        {
+            crate::mesh::lagging::warn(ctx, tenant);
+        }
         return Ok(Put::Written(Box::new(record.spec)));
     }
     Err(Error::failed("other processes keep changing the networks").hint("try again"))

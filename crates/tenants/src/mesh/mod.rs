@@ -1,9 +1,11 @@
 //! Reads the other hosts of a fabric, and where their containers are.
 
 pub mod awaited;
+pub mod lagging;
 pub mod member;
 pub mod model;
 pub mod port_claims;
+pub mod reused;
 pub mod services;
 pub mod unreachable;
 
@@ -241,6 +243,17 @@ impl CopiedMesh {
         }
     }
 
+    /// The attachments of the other hosts.
+    pub fn of_other_hosts(&self, own: &str) -> SavedAttachments {
+        let (own, text) = (keys::attachments(own), |it| {
+            String::from_utf8_lossy(it).into_owned()
+        });
+        let others = each(&self.attachments).filter(|(key, _)| !key.starts_with(&own));
+        others
+            .map(|(key, value)| (text(key), text(value)))
+            .collect()
+    }
+
     /// Decodes what was copied, and adds the awaited hosts.
     pub fn finish(self, cache: &Cache, state_dir: &Path, own: &str) -> (Saved, Option<Awaited>) {
         let Saved { mut mesh, moment } = self.saved;
@@ -265,12 +278,29 @@ pub fn saved(state_dir: &Path) -> Option<Mesh> {
     Saved::read(state_dir).map(|saved| saved.mesh)
 }
 
-/// Keeps both for a boot without the store, and for a restore.
-pub fn save(state_dir: &Path, mesh: &Saved, awaited: Option<&Awaited>) -> Result<()> {
+/// The keys and values of the other hosts' attachments, from which DNS answers after a start without the store.
+pub type SavedAttachments = BTreeMap<String, String>;
+
+pub fn saved_attachments(state_dir: &Path) -> SavedAttachments {
+    File::Attachments
+        .json(state_dir)
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+/// Keeps them for a boot without the store, and for a restore.
+pub fn save(
+    state_dir: &Path,
+    mesh: &Saved,
+    attachments: &SavedAttachments,
+    awaited: Option<&Awaited>,
+) -> Result<()> {
     if !File::Membership.path(state_dir).exists() {
         return Ok(());
     }
     // Until this is saved, the awaited hosts follow from the earlier mesh.
     awaited.map_or(Ok(()), |awaited| awaited.write(state_dir))?;
+    File::Attachments.write(state_dir, encode(attachments)?)?;
     File::Mesh.write(state_dir, encode(mesh)?)
 }

@@ -3,6 +3,7 @@
 pub mod compare;
 pub mod forwarding;
 pub mod policy;
+pub mod rate;
 pub mod rules;
 pub mod tunnels;
 pub mod uplinks;

@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 
 use ipnetwork::IpNetwork;
 
-use super::tunnels;
+use super::{rate, tunnels};
 use crate::access;
 use crate::rules::{
     DSTNAT, FILTER, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge, chain,
@@ -34,7 +34,13 @@ impl Nat {
     pub fn table(&self, store: StoreId, opened: &Opened) -> NftTable {
         let [_, local] = link_local();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
-        let publish = published(&[loopback(), local]);
+        let mut publish = published(&[loopback(), local]);
+        let (limits, counted) = self.rates.as_ref().map(rate::Rates::parts).unzip();
+        // A chain of NAT sees only the first packet of each connection.
+        let limited = limits
+            .iter()
+            .map(|_| rule!("new connections" => link(Source, UPLINKS), Term::Jump(rate::CHAIN)));
+        publish.splice(..0, limited);
         // The kernel cannot send from ::1 to another link. Refused at once, a client tries 127.0.0.1.
         let publish_own = published(&[prefixed(Ipv6Addr::LOCALHOST.into(), 128), local]);
         let input = closed(UPLINKS, "the host's own services");
@@ -58,9 +64,14 @@ impl Nat {
             chain("leaving", At::Postrouting, LEAVING, leaving),
             guard,
         ];
-        chains.extend(between);
+        chains.extend(between.into_iter().chain(limits.into_iter().flatten()));
         NftTable {
-            sets: [PortMap::sets(), tunnels::sets()].concat(),
+            sets: [
+                PortMap::sets(),
+                tunnels::sets(),
+                counted.unwrap_or_default(),
+            ]
+            .concat(),
             ..table(NAT_TABLE, store, chains)
         }
     }

@@ -238,12 +238,12 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
         let table = every_host::table(ctx, own, netns, hosts.as_ref(), is_current)?;
         changes.extend(table);
     }
-    changes.extend(table(tenant, router, netns, &forwards)?);
+    changes.extend(table(ctx, tenant, router, netns, &forwards)?);
     Ok(changes)
 }
 
 /// An outdated agent restores a host's table that marks nothing, so its routers must ask for no mark.
-pub(crate) fn suit_agent(ctx: &Context, router: &mut Router) {
+fn suit_agent(ctx: &Context, router: &mut Router) {
     if !router.tunnels.is_empty() && agent::is_outdated(&ctx.state_dir) {
         router.trust_tunnels();
     }
@@ -305,9 +305,27 @@ fn published(
     Ok(Vec::new())
 }
 
+/// Compares only the table of a router. A missing router gets its elements when it is created.
+pub(crate) fn existing_table(
+    ctx: &Context,
+    served: &Networks,
+    tenant: &TenantName,
+    forwards: &Forwards,
+) -> Result<Option<Change>> {
+    let both = served
+        .router(tenant, ctx.store_id()?)
+        .zip(lookup::open_router(ctx, tenant)?);
+    let Some((mut router, netns)) = both else {
+        return Ok(None);
+    };
+    suit_agent(ctx, &mut router);
+    table(ctx, tenant, router, Some(&netns), forwards)
+}
+
 /// Compares a router's table, with the elements that attachments put into it. `netns` is none for a router
 /// that is yet to be created.
-pub(crate) fn table(
+fn table(
+    ctx: &Context,
     tenant: &TenantName,
     mut router: Router,
     netns: Option<&Netns>,
@@ -315,6 +333,12 @@ pub(crate) fn table(
 ) -> Result<Option<Change>> {
     let ports = forwards.routers.get(tenant).into_iter().flatten();
     router.table.elements.extend(ports.map(Forward::element));
+    if ctx.overlay().is_some() {
+        router
+            .table
+            .elements
+            .extend(mesh::reused::elements(ctx, tenant)?);
+    }
     let read = netns.map(|netns| netns.run(|| tables::read(ROUTER_TABLE, true))?);
     // A new router has no connections that began without NAT.
     let translated = netns.map_or(Vec::new(), |_| router.translated);

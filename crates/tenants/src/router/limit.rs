@@ -1,13 +1,16 @@
 //! The limit on a tenant's connections to the outside. Each of them takes an entry in the host's table of tracked
 //! connections, and one of the host's ports.
 
-use crate::rules::{branch, rule};
+use crate::nat::rate;
+use crate::rules::{NAT_TABLE, ROUTER_TABLE, branch, rule};
 use crate::served::Networks;
+use netpipe_plan::router::names;
 use netpipe_spec::TenantName;
-use netpipe_sys::firewall::{Group, NftChain, Set, Term, Transport, Type};
+use netpipe_sys::firewall::{Group, NftChain, Set, Stopping, Term, Type, stopping};
+use netpipe_sys::netns::Netns;
 
 /// The chain of a router's table whose rules drop the connections above the limit.
-pub const CHAIN: &str = "connections";
+const CHAIN: &str = "connections";
 
 /// A quarter of the ports that NAT has towards one server.
 const DEFAULT: u32 = 16_384;
@@ -29,15 +32,24 @@ impl Networks {
         let most = self.max_connections(tenant);
         let (set, (groups, each)) = (Set::dynamic("groups", Type::Number), groups(most));
         let too_many = Term::TooMany(set.name.clone(), Group::InTurn(groups), each);
-        let mut rules = vec![rule!("too many connections" => too_many, Term::Drop)];
-        // The count leaves out closed TCP connections, which stay in the table for two minutes.
-        if let Some(size) = self.table_size {
-            let burst = most.max(size / 8);
-            let (tcp, per_minute) = (Term::Protocol(Transport::Tcp as u8), burst.div_ceil(2));
-            let too_fast = Term::TooFast { per_minute, burst };
-            rules.push(rule!("too many new connections" => tcp, too_fast, Term::Drop));
-        }
+        let rules = vec![rule!("too many connections" => too_many, Term::Drop)];
         (branch(CHAIN, rules), set)
+    }
+}
+
+/// Whether a rule drops the connections of a tenant that is at a limit.
+pub fn is_limit(rule: &Stopping) -> bool {
+    matches!(
+        (rule.table.as_str(), rule.chain.as_str()),
+        (ROUTER_TABLE, CHAIN) | (NAT_TABLE, rate::SHARED)
+    )
+}
+
+/// Has `doctor` remember the drops of a router that is about to be removed.
+pub(crate) fn remember(router: &Netns, number: u16) {
+    let has_dropped = |all: Vec<Stopping>| all.iter().any(|it| is_limit(it) && it.packets > 0);
+    if matches!(router.run(|| stopping().map(has_dropped)), Ok(Ok(true))) {
+        let _ = rate::remember(&names::uplink(number));
     }
 }
 

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
+use crate::mesh::reused;
 use crate::ports::ingress;
 use crate::rules::{
     DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, chain, closed, link, link_local, other, rule, table,
@@ -57,6 +58,11 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         rule!("published ports" => from(), PortMap { family, by_address }.dnat())
     }));
     let mut forward = Vec::from_iter(overlay.and_then(transport::wanted::sent_by_tenant));
+    let mut sets = [PortMap::sets(), vec![groups]].concat();
+    if overlay.is_some() {
+        forward.push(rule!("reused addresses" => Term::Jump(reused::CHAIN)));
+        sets.extend(Family::ALL.into_iter().flat_map(reused::sets));
+    }
     forward.extend([
         rule!("answers" => Term::Established, Accept),
         rule!("no connection" => Term::Invalid, Drop),
@@ -86,7 +92,7 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
     translate.extend(help(to()));
     translate.extend(private.map(|ip| rule!("outbound access" => to(), Term::Snat(ip))));
     translate.push(rule!("way out" => to(), Masquerade));
-    let chains = vec![
+    let mut chains = vec![
         chain("source", At::Prerouting, RAW, source),
         chain("publish", At::Prerouting, DSTNAT, ports),
         chain("input", At::Input, FILTER, closed(UPLINK, "no way in")),
@@ -94,8 +100,9 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
     ];
+    chains.extend(overlay.map(|_| reused::chain()));
     NftTable {
-        sets: [PortMap::sets(), vec![groups]].concat(),
+        sets,
         ..table(ROUTER_TABLE, store, chains)
     }
 }

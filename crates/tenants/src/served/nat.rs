@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use ipnetwork::IpNetwork;
 
 use super::{Networks, gateways};
+use crate::nat::rate::Rates;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName};
 use netpipe_sys::firewall::{Direction, NatFlow};
@@ -20,6 +21,8 @@ pub struct Nat {
     pub open: BTreeSet<IpNetwork>,
     /// The subnets of tenants that cross a bridge of the host.
     pub bridged: BTreeSet<(IfName, IpNetwork)>,
+    /// None without tenants, or if the size of the host's table is not known.
+    pub rates: Option<Rates>,
 }
 
 impl Networks {
@@ -47,6 +50,22 @@ impl Networks {
             nat.sources
                 .extend(uplinks.map(|all| (names::UPLINKS.to_owned(), all)));
         }
+        nat.rates = self
+            .table_size
+            .filter(|size| Rates::share(*size) > 0)
+            .map(|size| {
+                let larger = self
+                    .limits
+                    .iter()
+                    .filter(|(_, most)| **most > Rates::share(size));
+                let larger = larger.filter_map(|(name, most)| {
+                    Some((names::uplink(*self.tenants.get(name)?), *most))
+                });
+                Rates {
+                    size,
+                    larger: larger.collect(),
+                }
+            });
         nat
     }
 }

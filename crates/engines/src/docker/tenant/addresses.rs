@@ -22,7 +22,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Starting;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, overlap};
 use netpipe_sys::netns::Netns;
-use netpipe_tenants::ipam::stale;
 
 /// Chooses a container's addresses, given those that Docker has `offered`, after so many were `lost` to others.
 pub fn choose(
@@ -34,7 +33,7 @@ pub fn choose(
     lost: u32,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
-    let (mut chosen, avoided) = (Vec::new(), &stale::addresses(ctx, name, spec));
+    let mut chosen = Vec::new();
     for own in offered {
         let (ip, mut subnets) = (own.ip(), spec.subnets.iter());
         let around = subnets.clone().find(|subnet| subnet.contains(ip));
@@ -43,8 +42,7 @@ pub fn choose(
             continue;
         };
         let is_kept_off = pool::is_excluded(spec, ip);
-        let is_stale = avoided.contains(&ip) && !is_fixed(driver, ctx, name, ip);
-        if around.is_some() && !is_kept_off && !is_stale && !registry.is_taken(name, ip)? {
+        if around.is_some() && !is_kept_off && !registry.is_taken(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
             continue;
         }
@@ -59,7 +57,6 @@ pub fn choose(
         let pool = Pool {
             // The low addresses are left to the allocators of the hosts, and to fixed addresses.
             from_top: around.is_some() || ctx.records.awaits_hosts()?,
-            avoided,
             ..Pool::new(name, &spec, &[])
         };
         chosen.extend(pool.choose(&registry, lost)?);

@@ -11,6 +11,7 @@ use super::bridge::IFNAMSIZ;
 use super::rule::Family;
 use super::uapi::*;
 use crate::netlink::attribute::{Attributes, Writer, ip, octets};
+use netpipe_spec::Mac;
 
 /// The number of a concatenation has this many bits for each of its types.
 const TYPE_BITS: u32 = 6;
@@ -25,6 +26,7 @@ pub enum Type {
     Address(Family),
     Protocol,
     Port,
+    Mac,
     /// The name of an interface.
     Link,
     /// Four bytes in the host's order, which nft calls a mark.
@@ -37,7 +39,8 @@ pub enum Type {
 }
 
 impl Type {
-    const CONCATENABLE: [Self; 7] = [
+    const CONCATENABLE: [Self; 8] = [
+        Self::Mac,
         Self::Address(Family::V4),
         Self::Address(Family::V6),
         Self::Protocol,
@@ -54,6 +57,7 @@ impl Type {
             Self::Address(Family::V6) => (8, 16),
             Self::Protocol => (12, 1),
             Self::Port => (13, 2),
+            Self::Mac => (9, 6),
             Self::Link => (41, IFNAMSIZ),
             Self::Number => (19, 4),
             Self::Random => (4, 4),
@@ -271,6 +275,7 @@ pub enum Value {
     Address(IpAddr),
     Protocol(u8),
     Port(u16),
+    Mac(Mac),
     Link(String),
     Number(u32),
     Verdict(Verdict),
@@ -285,6 +290,7 @@ pub(super) fn write_values(values: &[Value], data: &mut Writer) {
             Value::Address(address) => bytes.extend(octets(*address)),
             Value::Protocol(number) => bytes.push(*number),
             Value::Port(port) => bytes.extend(port.to_be_bytes()),
+            Value::Mac(mac) => bytes.extend(mac.0),
             Value::Link(name) => bytes.extend(name.bytes().chain([0; IFNAMSIZ]).take(IFNAMSIZ)),
             Value::Number(number) => bytes.extend(number.to_ne_bytes()),
             Value::RangeEnd => {}
@@ -310,6 +316,7 @@ fn read_values(parts: &[Type], data: Attributes<'_>) -> Option<Vec<Value>> {
             Type::Address(_) => Value::Address(ip(bytes()?)?),
             Type::Protocol => Value::Protocol(*bytes()?.first()?),
             Type::Port => Value::Port(u16::from_be_bytes(bytes()?.try_into().ok()?)),
+            Type::Mac => Value::Mac(Mac(bytes()?.try_into().ok()?)),
             Type::Link => {
                 let name = bytes()?.split(|byte| *byte == 0).next()?;
                 Value::Link(String::from_utf8(name.to_vec()).ok()?)
@@ -375,7 +382,7 @@ mod tests {
         assert_eq!(layout(&parts), (number, 12));
         assert_eq!(layout(&[Type::Port]), (13, 2));
         assert_eq!(types(number), Some(parts.into()));
-        assert_eq!(types(number << TYPE_BITS | 9), None);
+        assert_eq!(types(number << TYPE_BITS | 10), None);
 
         let address = Value::Address([10, 0, 0, 2].into());
         let values = [address, Value::Protocol(17), Value::Port(0x1f90)];

@@ -22,7 +22,10 @@ impl SeenTable {
         let mut chains = wanted.chains.iter().filter(|it| !it.rules.is_empty());
         let has_rules = chains.clone().count() == self.chains.len()
             && chains.all(|chain| self.has_chain(wanted, chain.name, &chain.rules));
-        let sets = wanted.sets.iter().filter(|set| !set.is_dynamic);
+        let sets = wanted
+            .sets
+            .iter()
+            .filter(|set| !set.is_dynamic && !set.expires);
         if self.is_dormant || !has_rules || *self.sets.as_ref()? != sets.cloned().collect() {
             return Some(Difference::Definition);
         }

@@ -13,7 +13,7 @@ use crate::netlink::attribute::{Attributes, Writer};
 /// An element gets this much more time than was asked for, so that it is renewed at most so often.
 const SPARE: Duration = Duration::from_secs(60);
 
-/// An element that a rule has added.
+/// An element with a timeout. It has packets only if a rule has added it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Counted {
     pub key: Vec<Value>,
@@ -32,7 +32,10 @@ impl OpenTable {
         let mut all = self.reader().elements(&set.name, &|element| {
             Some(Counted {
                 key: set.read_element(element)?.key,
-                packets: packets(element.inside(NFTA_SET_ELEM_EXPR)?)?,
+                packets: element
+                    .inside(NFTA_SET_ELEM_EXPR)
+                    .and_then(packets)
+                    .unwrap_or(0),
                 left: left(element)?,
             })
         })?;
@@ -40,6 +43,17 @@ impl OpenTable {
         all.sort_by(|one, other| one.key.cmp(&other.key));
         all.dedup_by(|one, other| one.key == other.key);
         Ok(all)
+    }
+
+    /// The time until an element expires; none if it is missing.
+    pub fn time_left(&mut self, element: &Element) -> KernelResult<Option<Duration>> {
+        let key = |data: &mut Writer| write_values(&element.key, data);
+        self.reader().element(&element.set, key, &left)
+    }
+
+    /// Whether an element has more time than [`Self::renew`] gives for `time`, because a rule has renewed it.
+    pub fn outlasts(&mut self, element: &Element, time: Duration) -> KernelResult<bool> {
+        Ok(self.time_left(element)? > Some(time + SPARE))
     }
 
     /// Keeps `new` for at least `time` from now, and deletes `gone`, in one batch.
@@ -51,8 +65,7 @@ impl OpenTable {
         let (timeout, mut deletes) = (Some(time + SPARE), false);
         for element in gone.iter().chain(new) {
             let is_wanted = new.contains(element);
-            let key = |data: &mut Writer| write_values(&element.key, data);
-            let left = self.reader().element(&element.set, key, &left)?;
+            let left = self.time_left(element)?;
             if is_wanted && left.is_some_and(|left| left >= time) {
                 continue;
             }

@@ -26,9 +26,9 @@ const OPTIONAL: [NeedsFeature; 4] = [
     Term::rejects,
 ];
 
-/// Whether an error may mean that the kernel lacks a feature. A patched table fails on `EPERM`.
-fn may_be_lack(errno: i32, is_patched: bool) -> bool {
-    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && !is_patched
+/// Whether an error may mean that the kernel lacks a feature. It refuses rewrites with `EPERM`.
+fn may_be_lack(errno: i32, rewrites: bool) -> bool {
+    matches!(errno, libc::ENOENT | libc::EOPNOTSUPP) || errno == libc::EPERM && rewrites
 }
 
 impl Patch {
@@ -49,8 +49,10 @@ impl Patch {
             let lacking = Vec::from_iter(chosen.map(|bit| used[bit]));
             self.apply_without(&lacking).is_ok()
         };
-        let works = may_be_lack(error.errno, self.table.is_patched)
-            && (1..1 << used.len()).any(works_without);
+        let works = may_be_lack(
+            error.errno,
+            !self.table.is_patched || is_used(&(Term::rewrites as NeedsFeature)),
+        ) && (1..1 << used.len()).any(works_without);
         works.then_some(()).ok_or(error)
     }
 
@@ -162,9 +164,9 @@ mod tests {
     use super::may_be_lack;
 
     #[test]
-    fn only_a_small_table_does_without_a_forbidden_rule() {
-        let of = |errno| [false, true].map(|is_patched| may_be_lack(errno, is_patched));
-        assert_eq!(of(libc::EPERM), [true, false]);
+    fn only_a_rewrite_is_left_out_because_it_is_forbidden() {
+        let of = |errno| [false, true].map(|rewrites| may_be_lack(errno, rewrites));
+        assert_eq!(of(libc::EPERM), [false, true]);
         assert_eq!(of(libc::ENOENT), [true, true]);
         assert_eq!(of(libc::ENOMEM), [false, false]);
     }

@@ -28,8 +28,8 @@ pub enum Connection {
     Within(End, IpNetwork),
     /// That peer is of the subnet's family, and not in it.
     Outside(End, IpNetwork),
-    /// The server's port is between these, both included.
-    Ports(u16, u16),
+    /// That peer's port is between these, both included.
+    Ports(End, u16, u16),
     HasMark(u32),
     SetMark(u32),
     /// Its mark has one of these bits.
@@ -49,13 +49,13 @@ impl Connection {
             }
             Self::Within(end, subnet) => compare_peer(list, end, NFT_CMP_EQ, subnet),
             Self::Outside(end, subnet) => compare_peer(list, end, NFT_CMP_NEQ, subnet),
-            Self::Ports(first, last) if first == last => {
-                load_port(list, 0);
+            Self::Ports(end, first, last) if first == last => {
+                load_port(list, end, 0);
                 compare(list, NFT_CMP_EQ, &first.to_be_bytes());
             }
-            Self::Ports(first, last) => {
+            Self::Ports(end, first, last) => {
                 for (operation, bound) in [(NFT_CMP_GTE, first), (NFT_CMP_LTE, last)] {
-                    load_port(list, 0);
+                    load_port(list, end, 0);
                     compare(list, operation, &bound.to_be_bytes());
                 }
             }
@@ -119,8 +119,8 @@ pub(super) fn load_destination(list: &mut Writer, family: Family) {
     load(list, key, Some(ORIGINAL), 0);
 }
 
-pub(super) fn load_port(list: &mut Writer, register: u32) {
-    load(list, NFT_CT_PROTO_SRC, Some(REPLY), register);
+pub(super) fn load_port(list: &mut Writer, end: End, register: u32) {
+    load(list, NFT_CT_PROTO_SRC, Some(direction(end)), register);
 }
 
 fn compare_peer(list: &mut Writer, end: End, operation: u32, subnet: IpNetwork) {

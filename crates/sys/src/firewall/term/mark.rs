@@ -14,7 +14,7 @@ const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 
 /// The offset of the sender's MAC in an Ethernet header.
-const SENDER: u32 = 6;
+pub(super) const SENDER: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mark {

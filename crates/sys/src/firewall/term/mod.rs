@@ -60,6 +60,10 @@ pub enum Field {
     Peer(Family, End),
     /// That server's port. nft reads it back only behind [`Term::Protocol`].
     ServerPort,
+    /// The sender of its frame. The rule then matches only packets that came by Ethernet.
+    SenderMac,
+    /// The gateway of its route.
+    NextHop(Family),
     /// A constant.
     Number(u32),
     /// A random number below this one.
@@ -78,7 +82,10 @@ impl Field {
 
     pub fn key_type(self) -> Type {
         match self {
-            Self::Address(family, _) | Self::Peer(family, _) => Type::Address(family),
+            Self::SenderMac => Type::Mac,
+            Self::Address(family, _) | Self::Peer(family, _) | Self::NextHop(family) => {
+                Type::Address(family)
+            }
             Self::Number(_) | Self::Mark => Type::Number,
             Self::Random(_) => Type::Random,
             Self::Protocol => Type::Protocol,
@@ -129,11 +136,14 @@ pub enum Term {
     /// Keeps this key in the named [set](super::Set::timed) for so many seconds from now, and counts its packets.
     /// It matches unless the set is full.
     Note(String, Vec<Field>, u32),
-    /// Keeps this key in such a set, and matches if it comes more often than once a minute, after a burst.
+    /// The same without counting.
+    Renew(String, Vec<Field>, u32),
+    /// Keeps this key in such a set, and matches if it comes more often than so many times a minute, after a burst.
     TooOften {
         set: String,
         key: Vec<Field>,
         seconds: u32,
+        per_minute: u32,
         burst: u32,
     },
     Connection(Connection),

@@ -95,17 +95,22 @@ impl Term {
                     data.nest(NFTA_DYNSET_EXPR, |it| it.string(NFTA_EXPR_NAME, "counter"));
                 });
             }
+            Self::Renew(ref set, ref key, seconds) => {
+                load_key(list, key);
+                update(list, set, seconds, |_| {});
+            }
             Self::TooOften {
                 ref set,
                 ref key,
                 seconds,
+                per_minute,
                 burst,
             } => {
                 load_key(list, key);
                 update(list, set, seconds, |data| {
                     data.nest(NFTA_DYNSET_EXPR, |inner| {
                         inner.string(NFTA_EXPR_NAME, "limit");
-                        inner.nest(NFTA_EXPR_DATA, |limit| over_rate(limit, 1, burst));
+                        inner.nest(NFTA_EXPR_DATA, |limit| over_rate(limit, per_minute, burst));
                     });
                 });
             }
@@ -248,15 +253,32 @@ fn load_number(list: &mut Writer, number: u32, register: u32) {
 }
 
 fn load_key(list: &mut Writer, key: &[Field]) {
+    if key.contains(&Field::SenderMac) {
+        load_meta(list, NFT_META_IIFTYPE, 0);
+        compare(list, NFT_CMP_EQ, &libc::ARPHRD_ETHER.to_ne_bytes());
+    }
     let mut register = 0;
     for field in key {
         match *field {
+            Field::SenderMac => expression(list, "payload", |data| {
+                data.be32(NFTA_PAYLOAD_DREG, NFT_REG32_00 + register);
+                place(data, NFT_PAYLOAD_LL_HEADER, super::mark::SENDER, 6);
+            }),
+            Field::NextHop(family) => expression(list, "rt", |data| {
+                let key = if family == Family::V4 {
+                    NFT_RT_NEXTHOP4
+                } else {
+                    NFT_RT_NEXTHOP6
+                };
+                data.be32(NFTA_RT_DREG, NFT_REG32_00 + register);
+                data.be32(NFTA_RT_KEY, key);
+            }),
             Field::Address(family, end) => load_address(list, family, end, register),
             Field::Protocol => load_meta(list, NFT_META_L4PROTO, register),
             Field::Port(end) => load_transport(list, 2 * end as u32, 2, register),
             Field::Link(end) => load_link(list, end, register),
             Field::Peer(family, end) => connection::load_peer(list, family, end, register),
-            Field::ServerPort => connection::load_port(list, register),
+            Field::ServerPort => connection::load_port(list, End::Destination, register),
             Field::Number(number) => load_number(list, number, register),
             Field::Random(below) => generate(list, NFT_NG_RANDOM, below, register),
             Field::Mark => load_meta(list, NFT_META_MARK, register),

@@ -4,10 +4,11 @@
 use ipnetwork::IpNetwork;
 
 use super::lan::{Lan, host_set, lan_set};
-use super::lists::{chain_name, compile, learnt_set, list_map, selves_set};
+use super::learnt::learnt_set;
+use super::lists::{chain_name, compile, list_map, selves_set};
 use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
-use super::{Direction, TABLE, first_syn, goto, icmp};
+use super::{Direction, TABLE, crossing, first_syn, goto, icmp};
 use crate::ports::ingress;
 use crate::rules::{FILTER, chain, link, rule, table};
 use crate::served::Networks;
@@ -49,7 +50,11 @@ pub fn frame_sets() -> impl Iterator<Item = Set> {
 
 /// The number of chains and sets in a table without any list.
 pub fn bare_size() -> usize {
-    [BASE, LEAVING].len() + ending_chains().len() + noting_chains().len() + sets().len()
+    [BASE, LEAVING].len()
+        + crossing::CHAINS
+        + ending_chains().len()
+        + noting_chains().len()
+        + sets().len()
 }
 
 /// All that an attachment's lists depend on to stop a packet. The chains of the `kept` subnets exist, and only get
@@ -78,7 +83,12 @@ pub fn frame(
             }
         }
     }
-    for &(direction, subnet) in defaults.iter().chain(kept) {
+    defaults.extend(kept);
+    let guarded = defaults.iter().filter(|it| it.0 == Direction::In);
+    pieces
+        .chains
+        .extend(crossing::chains(guarded.map(|it| it.1)));
+    for (direction, subnet) in defaults {
         let within = Term::Connection(Connection::Within(direction.guarded(), subnet));
         let default = rule!("a network's list" => within, goto(chain_name(direction, subnet)));
         match direction {
@@ -105,6 +115,7 @@ fn sorting() -> Vec<NftRule> {
     let answer = Term::Connection(Connection::SentBy(Destination));
     let (far, [tcp, syn]) = (link(Source, overlay.as_str()), first_syn());
     rules.push(rule!("simultaneous open" => answer, far, tcp, syn, Term::Drop));
+    rules.extend(crossing::sorting());
     for (why, name, verdict) in [
         ("leaves the tenant", names::UPLINK, goto(LEAVING.into())),
         ("the server's host decides", overlay.as_str(), Term::Accept),

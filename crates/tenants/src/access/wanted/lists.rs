@@ -1,55 +1,25 @@
 //! The chain of a list: a rule for each entry, for one address or one subnet.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 
 use super::lan::{LOOPBACK, host_set, lan_set, uplinks};
+use super::learnt::domain_rules;
 use super::members::is_named;
 use super::notes::Ending;
-use super::{Digest, Direction, goto, icmp};
+use super::{Direction, crossing, goto, icmp};
 use crate::ports::ingress;
 use crate::ports::wanted::transport;
 use crate::rules::rule;
 use crate::served::{Networks, ServedTenant};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::{Domain, InList, OutList, Ports, Where, Who};
+use netpipe_spec::access::{InList, OutList, Ports, Where, Who};
+use netpipe_spec::{NetworkSpec, Protocol};
 use netpipe_sys::firewall::End::{self, Destination, Source};
 use netpipe_sys::firewall::{
     Connection, Element, Family, Field, NftRule, Pieces, SeenTable, Set, Term, Type, Value, Verdict,
 };
-
-/// How long an address is kept after an answer of DNS. Clients use answers long after their TTL.
-pub const LEARNT_FOR: Duration = Duration::from_secs(60 * 60);
-
-/// Set in the marks of connections that a DNS name has allowed. The lower marks are free for other uses.
-const BY_NAME: u32 = 1 << 31;
-
-/// An address that DNS has given a container for a name in its list `out`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Learnt {
-    pub domain: Domain,
-    pub client: IpAddr,
-    pub address: IpAddr,
-}
-
-impl Learnt {
-    /// None if the two addresses are of different families.
-    pub fn element(&self) -> Option<Element> {
-        let family = Family::of(self.client);
-        let ends = [self.client, self.address].map(Value::Address);
-        let key = [Digest::of(&self.domain.to_string()).values(), ends].concat();
-        (family == Family::of(self.address))
-            .then(|| Element::new(learnt_set(family).name, &key, &[]))
-    }
-}
-
-pub(super) fn learnt_set(family: Family) -> Set {
-    let address = Type::Address(family);
-    let key = [Type::Number, Type::Number, address, address];
-    Set::timed(Set::name_for("learnt", family), &key, None)
-}
 
 /// The map from a guarded address to its chain.
 pub(super) fn list_map(direction: Direction, family: Family) -> Set {
@@ -97,10 +67,13 @@ pub fn add_lists(pieces: &mut Pieces, served: &Networks, record: &AttachmentReco
         .network
         .as_ref()
         .and_then(|name| served.networks.get(name));
-    let network = network.filter(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
+    let is_outside = network.is_some_and(|spec| !spec.subnets.iter().any(|it| it.contains(ip)));
+    let lists = record
+        .lists()
+        .or(network.map(NetworkSpec::lists).unwrap_or_default());
     let lists = (
-        network.map_or(record.inbound.as_ref(), |spec| record.inbound_list(spec)),
-        network.map_or(record.outbound.as_ref(), |spec| record.outbound_list(spec)),
+        (lists.inbound.as_ref()).filter(|_| is_outside || record.inbound.is_some()),
+        (lists.outbound.as_ref()).filter(|_| is_outside || record.outbound.is_some()),
     );
     let family = Family::of(ip);
     if record.backend.is_some() {
@@ -150,11 +123,11 @@ pub(super) fn compile(
     family: Family,
 ) -> Vec<(Direction, Vec<NftRule>)> {
     let inbound = inbound.map(|list| {
-        (
-            Direction::In,
-            list.watch,
+        let rules = [
+            reversed_rules(tenant, list, family),
             inbound_rules(tenant, list, family),
-        )
+        ];
+        (Direction::In, list.watch, rules.concat())
     });
     let outbound = outbound.map(|list| (Direction::Out, list.watch, outbound_rules(list, family)));
     let ended = |(direction, is_watched, mut rules): (Direction, bool, Vec<NftRule>)| {
@@ -174,10 +147,10 @@ fn allow(why: &'static str, parts: &[&[Term]]) -> NftRule {
     NftRule { why, terms }
 }
 
-fn to_ports(ports: Ports) -> Vec<Term> {
+fn to_ports(ports: Ports, server: End) -> Vec<Term> {
     vec![
         Term::Protocol(transport(ports.protocol) as u8),
-        Term::Connection(Connection::Ports(ports.first, ports.last)),
+        Term::Connection(Connection::Ports(server, ports.first, ports.last)),
     ]
 }
 
@@ -192,16 +165,19 @@ fn in_lan(family: Family, end: End) -> Term {
     Term::In(lan_set(family).name, vec![Field::Peer(family, end)])
 }
 
-fn not_in_lan(family: Family, end: End) -> Term {
+pub(super) fn not_in_lan(family: Family, end: End) -> Term {
     Term::NotIn(lan_set(family).name, vec![Field::Peer(family, end)])
 }
 
-/// The ways in which a client can match.
-fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family) -> Vec<Vec<Term>> {
+/// The ways in which a client can match, which is that `end` of the connection.
+fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family, end: End) -> Vec<Vec<Term>> {
     let outside = |subnet| Term::Connection(Connection::Outside(Source, subnet));
     let published = |terms: &[Term]| [&[ingress::is_from_outside()][..], terms].concat();
     match who {
         Who::Any => vec![Vec::new()],
+        // A client at a published port never crosses.
+        Who::Lan | Who::Internet if end == Destination => Vec::new(),
+        Who::Host if end == Destination => vec![vec![is_named(family, end, "host")]],
         Who::Lan => vec![published(&[
             in_lan(family, Source),
             outside(uplinks(family)),
@@ -221,19 +197,50 @@ fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family) -> Vec<Vec<Term>
             let own = Term::In(host_set(family).name, vec![Field::Peer(family, Source)]);
             // Through another host's port, the containers of all tenants have this host's address too.
             let directly = Term::Connection(Connection::HasMark(ingress::OUTSIDE));
-            vec![vec![directly, own], vec![is_named(family, "host")]]
+            vec![vec![directly, own], vec![is_named(family, end, "host")]]
         }
-        Who::Subnet(subnet) => Vec::from_iter(within(family, Source, *subnet)),
+        Who::Subnet(subnet) => Vec::from_iter(within(family, end, *subnet)),
         Who::Network(name) => {
             let spec = tenant.served.networks.get(name);
             let spec = spec.filter(|spec| spec.tenant.as_ref() == Some(tenant.name));
             let subnets = spec.into_iter().flat_map(|spec| &spec.subnets);
-            subnets
-                .filter_map(|it| within(family, Source, *it))
-                .collect()
+            subnets.filter_map(|it| within(family, end, *it)).collect()
         }
-        Who::Name(name) => vec![vec![is_named(family, name.as_str())]],
+        Who::Name(name) => vec![vec![is_named(family, end, name.as_str())]],
     }
+}
+
+/// The rules for a connection whose two ends may [both be clients](crossing).
+fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
+    let admit = |ports: &[Term], client: &[Term]| {
+        allow(
+            "both send first",
+            &[
+                &[crossing::is_reversed()],
+                ports,
+                client,
+                &[crossing::unmark()],
+            ],
+        )
+    };
+    if list.watch {
+        return vec![admit(&[], &[])];
+    }
+    let mut rules = Vec::new();
+    for entry in &list.entries {
+        let udp = entry.ports.iter().filter(|it| it.protocol == Protocol::Udp);
+        let mut ports = Vec::from_iter(udp.map(|it| to_ports(*it, Source)));
+        ports.extend(entry.ports.is_empty().then(Vec::new));
+        for client in entry
+            .from
+            .iter()
+            .flat_map(|who| clients(tenant, who, family, Destination))
+        {
+            rules.extend(ports.iter().map(|ports| admit(ports, &client)));
+        }
+    }
+    rules.push(crossing::ending());
+    rules
 }
 
 fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
@@ -242,13 +249,13 @@ fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec
         for client in entry
             .from
             .iter()
-            .flat_map(|who| clients(tenant, who, family))
+            .flat_map(|who| clients(tenant, who, family, Source))
         {
             if entry.ports.is_empty() {
                 rules.push(allow("entry", &[&client]));
                 continue;
             }
-            let ports = entry.ports.iter().copied().map(to_ports);
+            let ports = entry.ports.iter().map(|it| to_ports(*it, Destination));
             rules.extend(ports.map(|ports| allow("entry", &[&ports, &client])));
             let ping = allow("ping", &[&[Term::Protocol(icmp(family))], &client]);
             if !pings.contains(&ping) {
@@ -263,7 +270,10 @@ fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec
 fn outbound_rules(list: &OutList, family: Family) -> Vec<NftRule> {
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let ports = entry.ports.map(to_ports).unwrap_or_default();
+        let ports = entry
+            .ports
+            .map(|it| to_ports(it, Destination))
+            .unwrap_or_default();
         let to = match &entry.to {
             Where::Any => Some(Vec::new()),
             Where::Lan => Some(vec![in_lan(family, Destination)]),
@@ -277,22 +287,4 @@ fn outbound_rules(list: &OutList, family: Family) -> Vec<NftRule> {
         rules.extend(to.map(|to| allow("entry", &[&ports, &to])));
     }
     rules
-}
-
-/// The mark keeps a connection when its learnt address expires.
-fn domain_rules(domain: &Domain, ports: &[Term], family: Family) -> [NftRule; 2] {
-    let digest = Digest::of(&domain.to_string());
-    let mark = digest.0[0] | BY_NAME;
-    // Whoever controls one name below the domain could point it at the LAN.
-    let public = Vec::from_iter(domain.is_wildcard.then(|| not_in_lan(family, Destination)));
-    let key = digest.key(&[Source, Destination].map(|end| Field::Peer(family, end)));
-    let marked = [Term::Connection(Connection::HasMark(mark))];
-    let learnt = [
-        Term::In(learnt_set(family).name, key),
-        Term::Connection(Connection::SetMark(mark)),
-    ];
-    [
-        allow("open connections to a DNS name", &[ports, &public, &marked]),
-        allow("addresses of a DNS name", &[ports, &public, &learnt]),
-    ]
 }

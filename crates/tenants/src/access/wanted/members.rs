@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::Digest;
 use super::notes::{NOTED_FOR, noted_sets};
+use super::{Digest, learnt_set};
 use crate::mesh::member::MeshMember;
 use netpipe_plan::router::stale::StaleHolders;
 use netpipe_registry::record::Owner;
@@ -64,9 +64,9 @@ pub fn index_key(ip: IpAddr, position: u32) -> (Set, Vec<Value>) {
     (index_set(Family::of(ip)), key)
 }
 
-/// Matches a client that has this name.
-pub(super) fn is_named(family: Family, name: &str) -> Term {
-    let key = Digest::of(name).key(&[Field::Peer(family, End::Source)]);
+/// Matches a connection whose `end` has this name.
+pub(super) fn is_named(family: Family, end: End, name: &str) -> Term {
+    let key = Digest::of(name).key(&[Field::Peer(family, end)]);
     Term::In(names_set(family).name, key)
 }
 
@@ -134,8 +134,17 @@ pub fn stale(patch: &Patch) -> StaleHolders {
         BTreeSet::from_iter(all.map(|(ip, it)| (ip, it.holder.port())))
     };
     let (gone, new) = (holders(&patch.edit.gone), holders(&patch.edit.new));
+    let vacated = BTreeSet::from_iter(gone.difference(&new).map(|it| it.0));
+    let local = Holding::read(&patch.edit.gone)
+        .into_iter()
+        .filter(|(_, it)| it.holder.is_local());
     StaleHolders {
-        vacated: gone.difference(&new).map(|it| it.0).collect(),
+        ended: local
+            .map(|(ip, _)| ip)
+            .filter(|ip| vacated.contains(ip))
+            .collect(),
+        learnt: Family::ALL.map(learnt_set).into(),
+        vacated,
         taken: new.difference(&gone).map(|it| it.0).collect(),
         notes: Vec::from_iter(noted_sets()),
         noted_for: NOTED_FOR,

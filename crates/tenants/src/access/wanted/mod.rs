@@ -2,8 +2,10 @@
 //!
 //! docs/design/access.md has the reasons.
 
+mod crossing;
 mod frame;
 mod lan;
+mod learnt;
 mod lists;
 mod members;
 mod notes;
@@ -11,7 +13,8 @@ mod whole;
 
 pub use frame::{bare_size, frame, frame_sets, layout};
 pub use lan::{LOOPBACK, Lan};
-pub use lists::{LEARNT_FOR, Learnt, add_lists, chains_of, keep_copies, list_keys};
+pub use learnt::{LEARNT_FOR, Learnt, Told, learnt_set};
+pub use lists::{add_lists, chains_of, keep_copies, list_keys};
 pub use members::{Holder, Holding, index_key, stale};
 pub use notes::{Denied, MOST_NOTED, NOTED_AT_ONCE, NOTED_FOR, Noted, noted_sets};
 pub use whole::{Facts, describe, has_lists};

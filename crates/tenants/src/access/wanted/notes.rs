@@ -126,6 +126,7 @@ impl Ending {
             }
             | if self.is_watched { WATCHED } else { 0 };
         let too_often = Term::TooOften {
+            per_minute: 1,
             set: quota_set(family).name,
             key: vec![
                 Field::Number(kind),

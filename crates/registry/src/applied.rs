@@ -1,0 +1,69 @@
+//! How far each host of a fabric has applied the changes in the store to its routers.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::record::{VERSION, decode};
+use crate::{host, keys};
+use netpipe_base::Result;
+use netpipe_store::{Kv, Revision};
+
+/// The revisions up to which a host's routers have all changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Applied {
+    version: u32,
+    /// Those of other hosts' names and backends. The host has also saved them for its next boot.
+    pub members: Revision,
+    /// Those of networks, with their lists, exits and limits.
+    pub networks: Revision,
+}
+
+impl Applied {
+    pub fn new(members: Revision, networks: Revision) -> Self {
+        Self {
+            version: VERSION,
+            members,
+            networks,
+        }
+    }
+}
+
+/// The progress of all hosts.
+pub struct Progress {
+    applied: BTreeMap<String, Applied>,
+    agents: BTreeMap<String, host::AgentRecord>,
+}
+
+impl Progress {
+    pub fn read(kv: &dyn Kv) -> Result<Self> {
+        let read = kv.prefix(&keys::marks())?.into_iter().filter_map(|pair| {
+            let (host, own) = (keys::parse_applied(&pair.key)?, pair.mod_revision);
+            let Applied {
+                members, networks, ..
+            } = decode(&pair.key, &pair.value).ok()?;
+            // A higher revision is one of the store before a restore.
+            Some((host, Applied::new(members, networks))).filter(|_| members.max(networks) < own)
+        });
+        Ok(Self {
+            applied: read.collect(),
+            agents: host::agents(kv)?,
+        })
+    }
+
+    /// An agent of an earlier release reports nothing, and counts as up to date while it runs.
+    pub fn of(&self, host: &str) -> Applied {
+        match self.agents.get(host) {
+            Some(agent) if !agent.confirms => Applied::new(Revision::MAX, Revision::MAX),
+            _ => self.reported_by(host),
+        }
+    }
+
+    pub fn reported_by(&self, host: &str) -> Applied {
+        self.applied.get(host).copied().unwrap_or_default()
+    }
+
+    pub fn has_agent(&self, host: &str) -> bool {
+        self.agents.contains_key(host)
+    }
+}

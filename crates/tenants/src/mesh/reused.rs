@@ -1,0 +1,301 @@
+//! Keeps the new holder of an address apart from the hosts that still know its previous one.
+//!
+//! Such a host would admit the new container under the old one's names, and send it the old one's clients. So this
+//! host's router blocks all packets between the address and that host until the host has applied the release.
+//! docs/design/access.md has the reasons.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crate::change::Plan;
+use crate::patched::by_tenant;
+use crate::rules::{branch, link, rule};
+use crate::{lookup, router, services};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::records::membership::File;
+use netpipe_exec::pretend;
+use netpipe_plan::router::names;
+use netpipe_registry::applied::Progress;
+use netpipe_registry::freed::Freed;
+use netpipe_registry::query::Having;
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode, encode};
+use netpipe_registry::{found, keys};
+use netpipe_spec::{TenantName, shown};
+use netpipe_store::Revision;
+use netpipe_sys::firewall::End::{Destination, Source};
+use netpipe_sys::firewall::{Element, Family, Field, NftChain, Set, Term, Type, Value};
+
+/// The contents of [`File::Blocked`], which outlast a boot without the store: for each address, the numbers of the hosts.
+type Blocked = BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, Since>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Since {
+    /// The store has a record of the release.
+    Release,
+    /// The address has changed hands during an outage, which tells nothing of its holders before that.
+    Outage,
+}
+
+/// The revision that each host has applied which has reported at all. A restore deletes the reports.
+const ANY: Revision = 1;
+
+fn read(ctx: &Context) -> Result<Blocked> {
+    Ok(File::Blocked.json(&ctx.state_dir)?.unwrap_or_default())
+}
+
+/// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
+pub(crate) fn sets(family: Family) -> [Set; 2] {
+    let own = Type::Address(family);
+    [("blocked-in", Type::Mac), ("blocked-out", own)]
+        .map(|(stem, host)| Set::new(Set::name_for(stem, family), &[host, own], &[]))
+}
+
+pub const CHAIN: &str = "reused";
+
+/// The chain that a router's `forward` jumps to before it accepts answers.
+pub(crate) fn chain() -> NftChain {
+    let overlay = |end| link(end, names::overlay().as_str());
+    // A packet that took a detour would seem to come from another host.
+    let mut all =
+        vec![rule!("the address has moved" => overlay(Source), overlay(Destination), Term::Drop)];
+    for family in Family::ALL {
+        let keys = [
+            (
+                Source,
+                [Field::SenderMac, Field::Address(family, Destination)],
+            ),
+            (
+                Destination,
+                [Field::NextHop(family), Field::Address(family, Source)],
+            ),
+        ];
+        for (set, (end, key)) in sets(family).into_iter().zip(keys) {
+            all.push(rule!("a reused address" => overlay(end), Term::In(set.name, key.into()), Term::Drop));
+        }
+    }
+    branch(CHAIN, all)
+}
+
+/// The elements that a tenant's router needs in those sets.
+pub(crate) fn elements(ctx: &Context, tenant: &TenantName) -> Result<Vec<Element>> {
+    let mut all = Vec::new();
+    for (ip, hosts) in read(ctx)?.remove(tenant).unwrap_or_default() {
+        for host in hosts.into_keys() {
+            let ends = [
+                Value::Mac(names::host_mac(host)),
+                Value::Address(names::next_hop(host, ip.is_ipv6())),
+            ];
+            let both = sets(Family::of(ip)).into_iter().zip(ends);
+            all.extend(
+                both.map(|(set, host)| Element::new(set.name, &[host, Value::Address(ip)], &[])),
+            );
+        }
+    }
+    Ok(all)
+}
+
+/// The previous holder of an address, and the revision at which a host has forgotten it.
+fn previous(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    tenant: &TenantName,
+    ip: IpAddr,
+) -> Result<Option<(Freed, Revision)>> {
+    if !ctx.records.is_offline() {
+        // A restored store may lack the release, and no host has applied anything of it at first.
+        let lost = ctx.records.awaits_hosts()?.then(|| (Freed::default(), ANY));
+        return Ok(ctx.registry()?.freed(tenant, ip)?.or(lost));
+    }
+    // No other host hears of what passes from one container to another during an outage.
+    let stored = |key: Vec<u8>| Some((ctx.records.before_outage(&key).ok()?.remove(&key)?, key));
+    let holder = || {
+        let (value, key) = stored(keys::address(record.network.as_ref()?, ip))?;
+        let (value, key) = stored(keys::attachment(
+            &decode::<AddressRecord>(&key, &value).ok()?.owner?,
+        ))?;
+        found::read(&key, &value).ok()
+    };
+    Ok(holder().map(|it| (Freed::of(&it), Revision::MAX)))
+}
+
+/// The other hosts that have not applied a revision: their names by their numbers.
+fn behind(ctx: &Context, progress: &Progress, revision: Revision) -> Result<BTreeMap<u16, String>> {
+    let hosts = super::hosts(ctx)?.0.into_iter();
+    let behind =
+        hosts.filter(|(name, _)| *name != ctx.host && progress.of(name).members < revision);
+    Ok(behind
+        .map(|(name, (node, _))| (node.number, name))
+        .collect())
+}
+
+fn told(ip: IpAddr, host: &str) -> String {
+    format!(
+        "{ip} is cut off from host `{}` until that host learns that the address has a new holder",
+        shown(host)
+    )
+}
+
+/// A host with an agent catches up in a moment.
+fn warn(ctx: &Context, ip: IpAddr, progress: &Progress, hosts: &BTreeMap<u16, String>) {
+    for host in hosts.values().filter(|it| !progress.has_agent(it)) {
+        ctx.warn_once(format!("{}; see `netpipe fabric status`", told(ip, host)));
+    }
+}
+
+/// The blocks of addresses that are in use on this host, in words.
+pub fn list(ctx: &Context) -> Result<Vec<String>> {
+    let (mut lines, hosts) = (Vec::new(), super::hosts(ctx)?.0);
+    for (tenant, blocked) in read(ctx)? {
+        for record in ctx.registry()?.select(&[Having::Tenant(&tenant)])? {
+            for (ip, numbers) in record
+                .addresses
+                .iter()
+                .filter_map(|it| blocked.get_key_value(&it.ip()))
+            {
+                let behind = hosts
+                    .iter()
+                    .filter(|(_, (node, _))| numbers.contains_key(&node.number));
+                lines.extend(
+                    behind.map(|(name, _)| format!("in tenant `{tenant}`, {}", told(*ip, name))),
+                );
+            }
+        }
+    }
+    Ok(lines)
+}
+
+/// Blocks the reused addresses of new attachments, before their links exist.
+pub(crate) fn block(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let mut new = Vec::new();
+    for record in records.iter().filter(|_| ctx.overlay().is_some()) {
+        let Some(tenant) = &record.tenant else {
+            continue;
+        };
+        let kept = Vec::from_iter(record.replaces.iter().flat_map(|it| &it.addresses));
+        for ip in record
+            .addresses
+            .iter()
+            .filter(|it| !kept.contains(it))
+            .map(|it| it.ip())
+        {
+            let previous = previous(ctx, record, tenant, ip)?;
+            let Some((holder, revision)) = previous.filter(|(it, _)| !it.is_back_as(record)) else {
+                continue;
+            };
+            let progress = Progress::read(ctx.records.kv()?)?;
+            if holder.host != ctx.host && progress.of(&ctx.host).members < revision {
+                services::converge_all(ctx)?;
+            }
+            let hosts = behind(ctx, &progress, revision)?;
+            // An engine has not told the container's names yet, so it may be the previous holder.
+            if !record.awaits_engine() {
+                warn(ctx, ip, &progress, &hosts);
+            }
+            new.extend(hosts.into_keys().map(|host| (tenant, ip, host)));
+        }
+    }
+    if new.is_empty() {
+        return Ok(false);
+    }
+    change(ctx, |all| {
+        for (tenant, ip, host) in new {
+            let hosts = all
+                .entry(tenant.clone())
+                .or_default()
+                .entry(ip)
+                .or_default();
+            hosts.entry(host).or_insert(if ctx.records.is_offline() {
+                Since::Outage
+            } else {
+                Since::Release
+            });
+        }
+        Ok(())
+    })
+    // A host may have caught up meanwhile, and the agent would not look again.
+    .and_then(|_| lift(ctx).map(|_| true))
+}
+
+/// Unblocks an address whose holder has turned out to be the previous one, once an engine has told its names.
+pub(crate) fn renamed(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let mut back = Vec::new();
+    for (tenant, _) in by_tenant(&[record]) {
+        let blocked = read(ctx)?.remove(tenant).unwrap_or_default();
+        for ip in record
+            .addresses
+            .iter()
+            .map(|it| it.ip())
+            .filter(|ip| blocked.contains_key(ip))
+        {
+            let previous = previous(ctx, record, tenant, ip)?;
+            match previous {
+                Some((holder, _)) if holder.is_back_as(record) => back.push((tenant, ip)),
+                Some((_, revision)) => {
+                    let progress = Progress::read(ctx.records.kv()?)?;
+                    warn(ctx, ip, &progress, &behind(ctx, &progress, revision)?);
+                }
+                None => {}
+            }
+        }
+    }
+    Ok(!back.is_empty()
+        && change(ctx, |all| {
+            for (tenant, ip) in back {
+                let hosts = all
+                    .entry(tenant.clone())
+                    .or_default()
+                    .entry(ip)
+                    .or_default();
+                hosts.retain(|_, since| ctx.records.is_offline() && *since == Since::Release);
+            }
+            Ok(())
+        })?)
+}
+
+/// Unblocks the hosts that have caught up or were removed.
+pub fn lift(ctx: &Context) -> Result<bool> {
+    if read(ctx)?.is_empty() {
+        return Ok(false);
+    }
+    let Some(current) = ctx.records.current()? else {
+        return Ok(false);
+    };
+    change(ctx, |all| {
+        let progress = Progress::read(ctx.records.kv()?)?;
+        for (tenant, addresses) in all {
+            for (ip, hosts) in addresses {
+                let revision = current.freed(tenant, *ip)?.map_or(ANY, |it| it.1);
+                let behind = behind(ctx, &progress, revision)?;
+                hosts.retain(|host, _| behind.contains_key(host));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Changes the file, and then the routers that differ from it.
+fn change(ctx: &Context, edit: impl FnOnce(&mut Blocked) -> Result<()>) -> Result<bool> {
+    let _lock = ctx.lock_routes()?;
+    let before = read(ctx)?;
+    let mut all = before.clone();
+    edit(&mut all)?;
+    all.retain(|_, addresses| {
+        addresses.retain(|_, hosts| !hosts.is_empty());
+        !addresses.is_empty()
+    });
+    if all == before || pretend::is_on() {
+        return Ok(false);
+    }
+    File::Blocked.write(&ctx.state_dir, encode(&all)?)?;
+    let served = lookup::networks(ctx)?;
+    let forwards = served.forwards(&ctx.registry()?.published()?);
+    let mut changes = Vec::new();
+    for tenant in BTreeSet::from_iter(before.keys().chain(all.keys())) {
+        changes.extend(router::compare::existing_table(
+            ctx, &served, tenant, &forwards,
+        )?);
+    }
+    Plan::from(changes).run(ctx, None).map(|_| true)
+}

@@ -1,0 +1,127 @@
+//! A new container inherits nothing from the previous holder of its address, whatever another host has missed.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+
+use super::hosts::is_stopped;
+use crate::fabric::outage::{cut_off, heal};
+use crate::fabric::scene::{FAILOVER, Guest, Scene};
+use crate::support::needs;
+use crate::support::poll::until_within;
+
+const AT_SIX: &str = "net:shop 10.1.0.6/24,fd00:10:1::6/64";
+
+/// `shop-6` is a backend that `shop-5` admits. `shop-7` is about to get its address, and runs on the same host.
+fn scene() -> (Scene, [Guest; 4]) {
+    let (near, far) = (1, 2);
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "shop", "");
+    let [api, mut heir] = [6, 7].map(|last| scene.guest(near, "shop", last));
+    let [db, open] = [5, 8].map(|last| scene.guest(far, "shop", last));
+    scene.does(near, "attach netns:shop-6 net:shop --service api");
+    scene.does(far, "attach netns:shop-5 net:shop --in shop-6");
+    api.reaches(&db);
+    until_within(FAILOVER, "the service", || {
+        open.asks(service()).ok_or("silence")
+    });
+    heir.ips.clone_from(&api.ips);
+    (scene, [api, heir, db, open])
+}
+
+fn service() -> std::net::IpAddr {
+    [10, 1, 0, 254].into()
+}
+
+/// Whether one of some datagrams arrives. It needs no way back.
+fn arrives(from: &Guest, at: SocketAddr, to: &Guest) -> bool {
+    let bind = |guest: &Guest, port| {
+        guest
+            .container
+            .place()
+            .run(|| UdpSocket::bind(("::", port)))
+            .unwrap()
+    };
+    let (sender, receiver) = (bind(from, 0), bind(to, at.port()));
+    receiver
+        .set_read_timeout(Some(Duration::from_millis(100)))
+        .unwrap();
+    (0..5).any(|_| sender.send_to(b"x", at).is_ok() && receiver.recv(&mut [0]).is_ok())
+}
+
+#[track_caller]
+fn inherits_nothing([_, heir, db, open]: &[Guest; 4]) {
+    is_stopped(heir, db);
+    assert!(!db.ips.iter().any(|ip| arrives(heir, (*ip, 9).into(), db)));
+    assert!(!arrives(open, (service(), 9).into(), heir));
+}
+
+#[track_caller]
+fn catches_up(scene: &Scene, all @ [_, heir, _, open]: &[Guest; 4]) {
+    heir.reaches(open);
+    inherits_nothing(all);
+    until_within(FAILOVER, "freed addresses stay in the store", || {
+        let left = scene.keys(1, "addresses/~freed/");
+        left.is_empty().then_some(()).ok_or(left)
+    });
+    (1..=2).for_each(|host| drop(scene.does(host, "check")));
+}
+
+#[test]
+fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
+    if !needs("nftables") {
+        return;
+    }
+    let (scene, all) = scene();
+    let [api, _, db, _] = &all;
+    scene.stop_agent(2, Signal::SIGTERM);
+    // The same container keeps its rights.
+    scene.does(1, "detach netns:shop-6");
+    let back = scene.does(1, &format!("attach netns:shop-6 {AT_SIX} --service api"));
+    assert!(!back.err.contains("cut off"), "{back:?}");
+    api.reaches(db);
+
+    scene.does(1, "detach netns:shop-6");
+    scene.does(1, "detach netns:shop-7");
+    let attached = scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    attached.stderr_has("10.1.0.6 is cut off from host `h2`");
+    scene
+        .netpipe(1, "doctor")
+        .stdout_has("10.1.0.6 is cut off from host `h2`");
+    inherits_nothing(&all);
+    // The block is repaired like the rest of the router, and nft can load its own listing of it.
+    let router = format!("ip netns exec {}", scene.router(1, "shop").unwrap());
+    scene.host(1).sh(&format!(
+        "{router} nft list table inet netpipe-router | grep -v meter | {router} nft -c -f -"
+    ));
+    scene
+        .host(1)
+        .sh(&format!("{router} nft delete table inet netpipe-router"));
+    scene.netpipe(1, "check --repair");
+    inherits_nothing(&all);
+
+    scene
+        .does(1, "network add shop --out none")
+        .stderr_has("host `h2` has not applied this change");
+    scene.start_agent(2);
+    catches_up(&scene, &all);
+    let closed = scene.does(1, "network add shop --in none");
+    assert!(!closed.err.contains("not applied"), "{closed:?}");
+    is_stopped(&all[1], &all[3]);
+}
+
+#[test]
+fn so_is_a_host_that_has_just_lost_the_store() {
+    if !needs("nftables") {
+        return;
+    }
+    let (scene, all) = scene();
+    cut_off(&scene, "7471-7473");
+    scene.does(1, "detach netns:shop-6");
+    scene.does(1, "detach netns:shop-7");
+    scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    inherits_nothing(&all);
+    heal(&scene);
+    catches_up(&scene, &all);
+}
