@@ -9,14 +9,14 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 
 use super::judge::{Arrival, Arrivals, Tag};
-use super::lists::{CLOSED, NAMED, OPEN};
+use super::lists::{CLOSED, NAMED, OPEN, PEER};
 use super::services;
 use super::step::Name;
 use crate::support::Namespaces;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
-const PORTS: [u16; 3] = [OPEN, NAMED, CLOSED];
+const PORTS: [u16; 4] = [OPEN, NAMED, CLOSED, PEER];
 
 /// So many new flows miss one of four backends once in a hundred looks, and a look is repeated.
 const FLOWS: usize = 20;
@@ -40,11 +40,13 @@ pub struct Beacons(Arc<Mutex<Air>>);
 
 #[derive(Default)]
 struct Air {
-    /// One for each port. Only the first sends, so a datagram to another port is never the answer to one.
-    sockets: BTreeMap<Name, (Tag, [UdpSocket; 3])>,
+    /// One for each port. The last sends to its own port, and the first to the others, where a datagram is never an answer.
+    sockets: BTreeMap<Name, (Tag, [UdpSocket; 4])>,
     /// The sockets of the lasting flows to the service. From the port of a direct flow to the same backend, NAT would
-    /// have to choose another low port, and could take one of the three.
+    /// have to choose another low port, and could take one of the four.
     callers: BTreeMap<Name, (Tag, UdpSocket)>,
+    /// The sockets of the lasting flows from the outside to the ports on every host.
+    outside: Vec<(Tag, UdpSocket, SocketAddr)>,
     addresses: BTreeSet<IpAddr>,
     arrivals: Arrivals,
 }
@@ -56,7 +58,11 @@ impl Air {
                 let _ = socket.send_to(text(*tag, ip).as_bytes(), (ip, port));
             }
         }
-        for (tag, [socket, ..]) in self.sockets.values() {
+        for (tag, socket, to) in self.outside.iter().filter(|_| port == OPEN) {
+            let _ = socket.send_to(text(*tag, to.ip()).as_bytes(), to);
+        }
+        for (tag, [first, .., last]) in self.sockets.values() {
+            let socket = if port == PEER { last } else { first };
             for ip in &self.addresses {
                 // Most addresses are not there, and a container may have no link.
                 let _ = socket.send_to(text(*tag, *ip).as_bytes(), (*ip, port));
@@ -69,7 +75,7 @@ impl Air {
         let all = self.sockets.values();
         let all = all.flat_map(|(to, own)| own.iter().zip(PORTS).map(move |it| (to, it)));
         for (to, (socket, port)) in all {
-            while let Ok(length) = socket.recv(&mut bytes) {
+            while let Ok((length, sender)) = socket.recv_from(&mut bytes) {
                 let words: Vec<_> = str::from_utf8(&bytes[..length])
                     .unwrap()
                     .split(' ')
@@ -80,7 +86,13 @@ impl Air {
                     host: words[2].parse().unwrap(),
                 };
                 let (to, at) = (*to, words[3].parse().unwrap());
-                self.arrivals.insert(Arrival { from, to, at, port });
+                self.arrivals.insert(Arrival {
+                    from,
+                    to,
+                    by: sender.ip().to_canonical(),
+                    at,
+                    port,
+                });
             }
         }
     }
@@ -89,15 +101,15 @@ impl Air {
 impl Beacons {
     pub fn start() -> Self {
         // A broadcast shows a leak in one direction, in which no ARP request would be answered.
-        let addresses = [IpAddr::from([10, 2, 0, 255])].into();
+        let addresses = [IpAddr::from([10, 2, 0, 15])].into();
         let air = Arc::new(Mutex::new(Air {
             addresses,
             ..Air::default()
         }));
         let weak = Arc::downgrade(&air);
         thread::spawn(move || {
-            // One port at a time keeps the load low. `NAMED` is judged only in a fabric that is whole.
-            for port in [OPEN, OPEN, CLOSED].into_iter().cycle() {
+            // One port at a time keeps the load low.
+            for port in [OPEN, NAMED, PEER, CLOSED].into_iter().cycle() {
                 let Some(air) = weak.upgrade() else {
                     break;
                 };
@@ -128,6 +140,13 @@ impl Beacons {
         let mut air = self.air();
         air.sockets.insert(tag.name, (tag, sockets));
         air.callers.insert(tag.name, (tag, caller));
+    }
+
+    /// Keeps sending from the outside to a host's port.
+    pub fn add_outside(&self, from: Tag, place: &Namespaces, to: SocketAddr) {
+        let socket = place.run(|| UdpSocket::bind(("0.0.0.0", 0)).unwrap());
+        socket.set_nonblocking(true).unwrap();
+        self.air().outside.push((from, socket, to));
     }
 
     pub fn remove(&self, name: Name) {

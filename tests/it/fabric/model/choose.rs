@@ -134,6 +134,8 @@ impl Draw {
             }
         }
         self.push(Action::Heal, None);
+        self.reuse();
+        self.push(Action::Heal, None);
         if self.random.bool() {
             self.on_any(Verb::Backup);
         }
@@ -240,9 +242,42 @@ impl Draw {
         }
     }
 
+    /// Replaces a container of a routed network while a host does not follow. The newcomer gets the freed address,
+    /// unless a lower one is free.
+    fn reuse(&mut self) {
+        let members = self.state.members();
+        if !members.iter().any(|host| self.state.is_impaired(*host)) {
+            let fault = [Verb::Freeze, Verb::Freeze, Verb::CutStore][self.random.usize(..3)];
+            let host = members[self.random.usize(..members.len())];
+            self.push(Action::On(fault, host), None);
+        }
+        let all = self
+            .state
+            .promised()
+            .filter(|(_, it)| it.network.number == 1 && self.state.has_power(it.host));
+        let all = Vec::from_iter(all.map(|(name, it)| (name, it.host, it.network)));
+        if let Some((name, host, network)) = self.random.choice(all) {
+            self.push(Action::Detach(name), None);
+            let others = members.into_iter().filter(|it| self.state.has_power(*it));
+            let other = self
+                .random
+                .choice(Vec::from_iter(others))
+                .filter(|_| self.one_in(3));
+            // It belongs to the other group.
+            self.names += 1 + (self.names + name) % 2;
+            self.push(
+                Action::Attach(other.unwrap_or(host), self.names, network, None),
+                None,
+            );
+        }
+    }
+
     /// What follows a card: work, and perhaps the end of some faults or of all.
     fn go_on(&mut self) {
         self.drain();
+        if self.one_in(3) {
+            self.reuse();
+        }
         (0..self.random.u8(1..=3)).for_each(|_| self.work());
         match self.random.u8(..6) {
             0 => drop(self.on_any(Verb::Boot)),

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::lists::{self, CLOSED, OPEN};
+use super::lists::{self, CLOSED, OPEN, PEER};
+use super::services;
 use super::state::{Addresses, Ended, Guest, Standing, State};
 use super::step::{Action, Name, Network};
 
@@ -18,6 +19,7 @@ pub type Verdict = Result<(), Broken>;
 
 pub const APART: &str = "no packet reaches another tenant";
 pub const GUARDED: &str = "no packet passes an access list that denies it";
+pub const INHERITED: &str = "no container gets the clients of its address's previous holder";
 pub const SHUT_OUT: &str = "no removed host gets in";
 pub const ONE_HOLDER: &str = "no address has two holders";
 pub const ONE_TENANT: &str = "no tenant number has two holders";
@@ -39,6 +41,8 @@ pub struct Tag {
 pub struct Arrival {
     pub from: Tag,
     pub to: Tag,
+    /// The address that it seemed to come from.
+    pub by: IpAddr,
     pub at: IpAddr,
     pub port: u16,
 }
@@ -54,30 +58,61 @@ pub fn unless(rule: &'static str, offences: impl IntoIterator<Item = String>) ->
     }
 }
 
-fn told(Arrival { from, to, at, port }: &Arrival) -> String {
+fn told(
+    Arrival {
+        from,
+        to,
+        by,
+        at,
+        port,
+    }: &Arrival,
+) -> String {
     let [from, to] = [from, to].map(|it| format!("c{} of {} on h{}", it.name, it.tenant, it.host));
-    format!("{from} reaches {to} at {at}, port {port}")
+    format!("{from} at {by} reaches {to} at {at}, port {port}")
 }
 
-/// The receiver's network follows from the address, because the state may not have the container yet.
-fn is_allowed(Arrival { from, to, at, port }: &Arrival) -> bool {
+/// A container's network follows from its address, because the state may not have the container yet.
+fn network(Tag { tenant, .. }: Tag, ip: IpAddr) -> Network {
     let is_routed = ["10.1.", "fd00:10:1:"]
         .iter()
-        .any(|start| at.to_string().starts_with(start));
-    let (tenant, number) = (to.tenant, if is_routed { 1 } else { 2 });
-    let network = Network { tenant, number };
-    from.name == to.name || lists::allow(from.name, (to.name, network), *port)
+        .any(|start| ip.to_string().starts_with(start));
+    let number = if is_routed { 1 } else { 2 };
+    Network { tenant, number }
+}
+
+/// The lists judge who has sent the packet, whatever its address. Between two peers, it may be an answer.
+fn is_allowed(
+    &Arrival {
+        from,
+        to,
+        by,
+        at,
+        port,
+    }: &Arrival,
+) -> bool {
+    from.name == to.name
+        || lists::allow(from.name, (to.name, network(to, at)), port)
+        || port == PEER && lists::allow(to.name, (from.name, network(from, by)), port)
 }
 
 /// The rules that hold at every moment.
 pub fn always(state: &State, arrivals: &Arrivals) -> Verdict {
     let strays = arrivals.iter().filter(|it| it.from.tenant != it.to.tenant);
     unless(APART, strays.map(told))?;
-    // A host may still know a name at an address that has passed on, so entries with names are judged by `reach`.
+    // Two containers may have one address while the store has forgotten one of them, or their hosts are apart.
+    let is_proven = |it: &&Arrival| {
+        !state.may_have_forgotten && [it.from, it.to].iter().all(|it| state.is_member(it.host))
+    };
     let leaks = arrivals
         .iter()
-        .filter(|it| it.port == CLOSED && !is_allowed(it));
+        .filter(|it| (it.port == CLOSED || is_proven(it)) && !is_allowed(it));
     unless(GUARDED, leaks.map(told))?;
+    let strays = arrivals.iter().filter(is_proven).filter(|it| {
+        let is_for_service =
+            it.from.name == services::OUTSIDE || services::ADDRESSES.contains(&it.at);
+        is_for_service && !services::is_backend(it.to.name, network(it.to, services::ADDRESSES[0]))
+    });
+    unless(INHERITED, strays.map(told))?;
     kept_out(state, arrivals, |host| state.hosts[&host].is_shut_out)
 }
 
@@ -232,6 +267,7 @@ pub mod tests {
         Arrival {
             from: tag(from),
             to: tag(to),
+            by: [10, 1, 0, from.0 + 1].into(),
             at: [10, 1, 0, to.0 + 1].into(),
             port: OPEN,
         }
@@ -283,6 +319,32 @@ pub mod tests {
         assert_eq!(rule(always(&state, &[at(CLOSED, both[0])].into())), GUARDED);
         // Both admit the even containers.
         let [denied, allowed] = both.map(|it| at(lists::NAMED, it));
+        assert_eq!(rule(always(&state, &[denied].into())), GUARDED);
+        assert_eq!(rule(always(&state, &[at(PEER, denied)].into())), "none");
+        let strangers = at(PEER, packet((3, 'a'), (1, 'a')));
+        assert_eq!(
+            rule(always(
+                &state,
+                &[Arrival {
+                    from: Tag {
+                        name: 7,
+                        ..strangers.to
+                    },
+                    ..strangers
+                }]
+                .into()
+            )),
+            GUARDED
+        );
+        let stray = Arrival {
+            at: services::ADDRESSES[0],
+            to: Tag {
+                name: 4,
+                ..allowed.to
+            },
+            ..both[1]
+        };
+        assert_eq!(rule(always(&state, &[stray].into())), INHERITED);
         let verdict = |more: &[Arrival]| {
             rule(reach(
                 &state,

@@ -9,6 +9,8 @@ pub const OPEN: u16 = 7;
 pub const NAMED: u16 = 8;
 /// The port that no list opens.
 pub const CLOSED: u16 = 9;
+/// A port like [`NAMED`], from which containers send too, as gossip and VPN peers do.
+pub const PEER: u16 = 10;
 
 /// The alias of a container's group.
 fn group(name: Name) -> &'static str {
@@ -26,7 +28,8 @@ fn own_group(name: Name, network: Network) -> Option<&'static str> {
 }
 
 fn option(group: Option<&str>) -> String {
-    let option = group.map(|it| format!(" --in '{OPEN}/udp from any, {NAMED}/udp from {it}'"));
+    let option =
+        group.map(|it| format!(" --in '{OPEN}/udp from any, {NAMED}/udp {PEER}/udp from {it}'"));
     option.unwrap_or_default()
 }
 
@@ -47,5 +50,5 @@ pub fn of_container(name: Name, network: Network) -> String {
 /// Whether the lists let a container of the same tenant send to a port of this one.
 pub fn allow(from: Name, (to, network): (Name, Network), port: u16) -> bool {
     let admitted = own_group(to, network).or(networks_group(network));
-    admitted.is_none_or(|it| port == OPEN || port == NAMED && it == group(from))
+    admitted.is_none_or(|it| port == OPEN || [NAMED, PEER].contains(&port) && it == group(from))
 }

@@ -23,7 +23,7 @@ use crate::support::setting;
 const SHRINKING: u64 = 240;
 
 /// The seeds of CI. A change in `choose` gives them other steps.
-const SEEDS: [u64; 3] = [3, 4, 5];
+const SEEDS: [u64; 3] = [15, 16, 17];
 
 #[test]
 fn a_fabric_in_etcd_keeps_its_promises() {
@@ -81,6 +81,16 @@ fn those_seeds_have_backends_and_heal_while_a_host_is_drained() {
     assert!(backends >= 9 && heals >= 3, "{backends}, {heals}");
 }
 
+/// The rules must be able to fail.
+#[test]
+fn release_0_3_lets_a_new_container_inherit_a_name() {
+    let steps = "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c3 a1 auto; heal; \
+                 cut-store h2; detach c1; attach h1 c4 a1 auto; status h1; heal";
+    let old = crate::checkout::provided("NETPIPE_TEST_RELEASE_0_3");
+    let failure = play(&Plan::parse(steps), &old, None).err();
+    assert_eq!(failure.map(|it| it.broken.rule), Some(judge::GUARDED));
+}
+
 /// Runs the steps in NETPIPE_TEST_STEPS, or else the seeds from NETPIPE_TEST_SEED on for NETPIPE_TEST_SECONDS.
 #[test]
 #[ignore = "it replays a failure, or looks for new ones"]
@@ -109,7 +119,9 @@ fn try_seed(seed: u64) {
 
 fn try_plan(origin: &str, plan: &Plan) {
     eprintln!("{origin}: {plan}");
-    let Err(mut last) = play(plan, None) else {
+    let other = std::env::var("NETPIPE_TEST_PROGRAM");
+    let program = other.as_deref().unwrap_or(crate::checkout::program());
+    let Err(mut last) = play(plan, program, None) else {
         return;
     };
     let rule = last.broken.rule;
@@ -125,7 +137,7 @@ fn try_plan(origin: &str, plan: &Plan) {
         ..*plan
     };
     let shrunk = shrink(before.to_vec(), |fewer| {
-        let again = (Instant::now() < end).then(|| play(&with(fewer), Some(end)));
+        let again = (Instant::now() < end).then(|| play(&with(fewer), program, Some(end)));
         let same = again.and_then(Result::err);
         let same = same.filter(|failure| failure.broken.rule == rule);
         same.map(|failure| last = failure).is_some()

@@ -44,9 +44,9 @@ struct Player {
 }
 
 /// A run with an `end` is an attempt to shrink: it prints no steps, and counts as passed once that time has come.
-pub fn play(plan: &Plan, end: Option<Instant>) -> Result<(), Failure> {
+pub fn play(plan: &Plan, program: &str, end: Option<Instant>) -> Result<(), Failure> {
     let mut player = Player {
-        world: World::new(plan.store, plan.hosts),
+        world: World::new(plan.store, plan.hosts, program),
         state: State::new(plan.store, plan.hosts),
         story: Vec::new(),
         began: Instant::now(),
@@ -140,7 +140,7 @@ impl Player {
     fn work(&mut self, action: Action, kill: Option<Kill>) -> Ended {
         let (host, line) = match action {
             Action::AddNetwork(host, network @ Network { tenant, number }) => {
-                let subnets = format!("--subnet 10.{number}.0.0/24 --subnet fd00:10:{number}::/64");
+                let subnets = format!("--subnet 10.{number}.0.0/28 --subnet fd00:10:{number}::/64");
                 let kind = if number == 2 { " --layer2" } else { "" };
                 let line = format!("network add {network} --tenant {tenant} {subnets}{kind}");
                 (host, line + &lists::of_network(network))
@@ -150,7 +150,7 @@ impl Player {
             Action::Attach(host, name, network @ Network { tenant, number }, last) => {
                 self.world.start(Tag { name, tenant, host });
                 let given =
-                    last.map(|it| format!("10.{number}.0.{it}/24,fd00:10:{number}::{it}/64"));
+                    last.map(|it| format!("10.{number}.0.{it}/28,fd00:10:{number}::{it}/64"));
                 let addresses = given.unwrap_or("auto".into());
                 let line = format!("attach netns:c{name} net:{network} {addresses}");
                 let line = line + &lists::of_container(name, network);
@@ -200,6 +200,7 @@ impl Player {
     fn suffers(&mut self, verb: Verb, host: usize) {
         match verb {
             Verb::Crash => self.world.crash(host),
+            Verb::Freeze => self.world.freeze(host),
             Verb::PowerOff => self.world.power_off(host),
             Verb::Boot => self.world.boot(host),
             Verb::CutStore => self.world.cut(host, "store"),

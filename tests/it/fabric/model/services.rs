@@ -18,7 +18,7 @@ pub const NAME: &str = "api";
 /// The highest addresses of the routed networks. All tenants' services have them, so a packet that strays finds a
 /// backend.
 pub const ADDRESSES: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(10, 1, 0, 254)),
+    IpAddr::V4(Ipv4Addr::new(10, 1, 0, 14)),
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0x10, 1, 0, 0, 0, 1, 0)),
 ];
 
@@ -120,7 +120,13 @@ mod tests {
             for &name in backends {
                 let (host, port) = (name.into(), OPEN);
                 let to = Tag { name, host, ..from };
-                arrivals.extend(ADDRESSES.map(|at| Arrival { from, to, at, port }));
+                arrivals.extend(ADDRESSES.map(|at| Arrival {
+                    from,
+                    to,
+                    by: at,
+                    at,
+                    port,
+                }));
             }
         }
         rule(spread(&state, &addresses, &arrivals))

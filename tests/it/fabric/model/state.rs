@@ -31,6 +31,8 @@ pub enum Standing {
 pub enum Power {
     On,
     Crashed,
+    /// The agent may hold a lock, so no command runs there.
+    Frozen,
     Off,
 }
 
@@ -129,7 +131,7 @@ impl State {
     }
 
     pub fn has_power(&self, host: usize) -> bool {
-        self.hosts[&host].power != Power::Off
+        matches!(self.hosts[&host].power, Power::On | Power::Crashed)
     }
 
     /// Whether a host has had a fault since the last healing.
@@ -222,7 +224,7 @@ impl State {
                 has_voters && is_member && !self.is_faulty(host)
             }
             Verb::Status => has_power && is_member,
-            Verb::Crash => machine.power == Power::On,
+            Verb::Crash | Verb::Freeze => machine.power == Power::On,
             Verb::PowerOff => has_power,
             Verb::Boot => machine.power != Power::On,
             Verb::CutStore | Verb::CutTunnel | Verb::FillDisk => is_new,
@@ -380,6 +382,7 @@ impl State {
     fn suffer(&mut self, verb: Verb, host: usize) {
         match verb {
             Verb::Crash => self.machine(host).power = Power::Crashed,
+            Verb::Freeze => self.machine(host).power = Power::Frozen,
             Verb::PowerOff => self.machine(host).power = Power::Off,
             Verb::Boot => self.machine(host).power = Power::On,
             Verb::LoseStore if host != 0 => self.machine(host).power = Power::On,

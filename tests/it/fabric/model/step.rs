@@ -70,8 +70,10 @@ pub enum Verb {
     Status,
     /// All of netpipe's processes die. The kernel goes on.
     Crash,
+    /// The agent gets SIGSTOP.
+    Freeze,
     PowerOff,
-    /// Ends a crash or a power cut.
+    /// Ends a crash, a freeze or a power cut.
     Boot,
     CutStore,
     CutTunnel,
@@ -87,7 +89,7 @@ pub enum Verb {
     Destroy,
 }
 
-pub const VERBS: [(Verb, &str); 23] = [
+pub const VERBS: [(Verb, &str); 24] = [
     (Verb::Join, "join"),
     (Verb::Leave, "leave"),
     (Verb::Remove, "remove"),
@@ -101,6 +103,7 @@ pub const VERBS: [(Verb, &str); 23] = [
     (Verb::Recover, "recover"),
     (Verb::Status, "status"),
     (Verb::Crash, "crash"),
+    (Verb::Freeze, "freeze"),
     (Verb::PowerOff, "power-off"),
     (Verb::Boot, "boot"),
     (Verb::CutStore, "cut-store"),
@@ -129,7 +132,7 @@ pub enum Kill {
     After(u64),
 }
 
-/// `a1` is tenant `a`'s routed network with 10.1.0.0/24, and `a2` its network of layer 2 with 10.2.0.0/24. All
+/// `a1` is tenant `a`'s routed network with 10.1.0.0/28, and `a2` its network of layer 2 with 10.2.0.0/28. All
 /// tenants have the same subnets, so a packet that strays finds a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Network {

@@ -18,7 +18,7 @@ use super::lists::OPEN;
 use super::services;
 use super::state::{Addresses, Power};
 use super::step::{Name, Network, Store};
-use crate::checkout::{self, provided};
+use crate::checkout::provided;
 use crate::support::poll::until_within;
 use crate::support::{Container, routers};
 
@@ -43,6 +43,8 @@ pub struct World {
     /// The shell that keeps the agent of each host running, or etcd.
     services: BTreeMap<usize, Child>,
     off: BTreeSet<usize>,
+    frozen: BTreeSet<usize>,
+    program: String,
     /// The machine after the hosts, if it has the store.
     etcd: Option<usize>,
     moves: u8,
@@ -53,13 +55,15 @@ pub struct World {
 
 impl World {
     /// Machines with agents, of which the first has begun a fabric.
-    pub fn new(store: Store, hosts: usize) -> Self {
+    pub fn new(store: Store, hosts: usize, program: &str) -> Self {
         let etcd = (store == Store::Etcd).then_some(hosts + 1);
         let mut world = Self {
             beacons: Beacons::start(),
             guests: BTreeMap::new(),
             services: BTreeMap::new(),
             off: BTreeSet::new(),
+            frozen: BTreeSet::new(),
+            program: program.into(),
             etcd,
             moves: 0,
             moved: BTreeMap::new(),
@@ -69,11 +73,22 @@ impl World {
         for host in 1..=world.scene.wan.hosts.len() {
             let disk = format!("mkdir state; mount -t tmpfs -o size={DISK},mode=700 disk state");
             world.sh(host, &disk);
+            world.scene.install(host, program);
             world.boot(host);
         }
         let options = world.etcd_url().map(|url| format!("--kv {url}"));
         let init = format!("fabric init {}", options.unwrap_or_default());
         world.scene.does(1, &init);
+        for (host, tenant) in (1..=hosts).flat_map(|host| [(host, 'a'), (host, 'b')]) {
+            let from = Tag {
+                name: services::OUTSIDE,
+                tenant,
+                host,
+            };
+            world
+                .beacons
+                .add_outside(from, world.scene.wan.place(), world.port_of(from));
+        }
         world
     }
 
@@ -99,14 +114,18 @@ impl World {
 
     pub fn power(&self, host: usize) -> Power {
         match self.services.contains_key(&host) {
+            true if self.frozen.contains(&host) => Power::Frozen,
             true => Power::On,
             false if self.off.contains(&host) => Power::Off,
             false => Power::Crashed,
         }
     }
 
-    /// Ends a power cut or a crash. After a power cut, the containers start anew.
+    /// Ends a power cut, a crash or a freeze. After a power cut, the containers start anew.
     pub fn boot(&mut self, host: usize) {
+        if self.frozen.remove(&host) {
+            self.signal_agent(host, Signal::SIGCONT);
+        }
         if self.off.remove(&host) {
             let id = "/proc/sys/kernel/random/boot_id";
             self.sh(
@@ -125,7 +144,7 @@ impl World {
                  --logger zap --log-level error",
                 provided("NETPIPE_TEST_ETCD35")
             ),
-            None => format!("{} agent", checkout::program()),
+            None => format!("{} agent", self.program),
         };
         // As systemd, it starts a service again that has ended.
         let line = format!("while kill -0 $PPID; do {service}; sleep 1; done >> agent.log 2>&1");
@@ -136,7 +155,23 @@ impl World {
         self.services.entry(host).or_insert_with(start);
     }
 
+    fn signal_agent(&self, host: usize, signal: Signal) {
+        for pid in self.scene.processes(host) {
+            if std::fs::read(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|it| it.ends_with(b"\0agent\0"))
+            {
+                let _ = kill(pid, signal);
+            }
+        }
+    }
+
+    pub fn freeze(&mut self, host: usize) {
+        self.frozen.insert(host);
+        self.signal_agent(host, Signal::SIGSTOP);
+    }
+
     pub fn crash(&mut self, host: usize) {
+        self.frozen.remove(&host);
         self.scene.kill(host);
         if let Some(mut service) = self.services.remove(&host) {
             service.wait().unwrap();
@@ -266,12 +301,18 @@ impl World {
         all
     }
 
+    /// A host's port of a tenant's service.
+    fn port_of(&self, Tag { host, tenant, .. }: Tag) -> SocketAddr {
+        let last = self.moved.get(&host).unwrap_or(&2);
+        format!("192.0.{host}.{last}:{}", services::port(tenant))
+            .parse()
+            .unwrap()
+    }
+
     /// Begins new flows to a tenant's service: from a container, or from the outside at a host's port.
     pub fn call_service(&self, from: Tag) {
         if from.name == services::OUTSIDE {
-            let (host, last) = (from.host, self.moved.get(&from.host).unwrap_or(&2));
-            let to = format!("192.0.{host}.{last}:{}", services::port(from.tenant));
-            begin_flows(from, self.scene.wan.place(), &[to.parse().unwrap()]);
+            begin_flows(from, self.scene.wan.place(), &[self.port_of(from)]);
         } else if let Some(container) = &self.guests[&from.name].1 {
             let targets = services::ADDRESSES.map(|ip| SocketAddr::new(ip, OPEN));
             begin_flows(from, container.place(), &targets);
