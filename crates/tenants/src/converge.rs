@@ -13,10 +13,10 @@ use std::slice::from_ref;
 
 use crate::change::{Change, Focus, Plan};
 use crate::mesh::model::MeshChange;
-use crate::mesh::reused;
 use crate::nat::uplinks;
 use crate::ports::every_host;
 use crate::ports::wanted::has_elements;
+use crate::reused;
 use crate::router::compare::Leeway;
 use crate::router::leg;
 use crate::served::{Named, Networks};

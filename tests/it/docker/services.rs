@@ -106,7 +106,7 @@ fn only_healthy_backends_get_connections() {
 
     // Events arrive in order, so the pause shows that these signals have been seen.
     does(&site, "kill -s HUP one");
-    does(&site, "kill -s TERM one");
+    does(&site, "kill -s USR1 one");
     // Other containers that stop hold this lock while their ports are removed.
     let routes = crate::support::lock::take(&site.host, "routes", "all");
     does(&site, "pause two");

@@ -46,8 +46,8 @@ fails 'did you mean `out`' --network shop:egress=none
 fails 'no tenant' --network home -l $out
 fails 'another container' --network container:db --annotation $out
 
-podman root import --change 'LABEL netpipe.out=none' image.tar local/own
-podman root run --rm --network shop local/own nc -w 20 192.168.7.9 444 -e true
+podman root import --change "LABEL $out" image.tar local/own
+only 443 run --rm --network shop local/own
 
 podman root import --change 'CMD ["/bin/sleep", "1000"]' image.tar local/infra
 podman root pod create --infra-image local/infra --network shop -l $out guarded

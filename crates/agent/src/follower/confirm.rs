@@ -21,7 +21,8 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh::awaited::Awaited;
-use netpipe_tenants::mesh::{self, CopiedMesh, lagging, reused};
+use netpipe_tenants::mesh::{self, CopiedMesh};
+use netpipe_tenants::{lagging, reused};
 
 /// The least time between two saves of the mesh for which no other host waits.
 const SAVE: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_sys::conntrack::{self, Usage};
 use netpipe_tenants::lookup;
-use netpipe_tenants::nat::rate;
+use netpipe_tenants::rate;
 use netpipe_tenants::served::Networks;
 
 const NAME: &str = "connections";

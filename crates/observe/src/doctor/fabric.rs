@@ -5,7 +5,7 @@ use crate::fabric::{self, Fault};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::shown;
-use netpipe_tenants::{access, mesh};
+use netpipe_tenants::{access, reused};
 
 const NAME: &str = "fabric";
 const STATUS: &str = "netpipe fabric status";
@@ -30,7 +30,7 @@ pub fn examine(ctx: &Context, has_store: bool, reopen: impl Fn() -> Result<Conte
         );
         checks.push(Check::warn(NAME, detail).fix("upgrade netpipe on that host"));
     }
-    let blocks = mesh::reused::list(ctx).unwrap_or_default().into_iter();
+    let blocks = reused::list(ctx).unwrap_or_default().into_iter();
     checks.extend(blocks.map(|it| Check::warn(NAME, it).fix("on that host: netpipe doctor")));
     checks
 }

@@ -13,7 +13,7 @@ use netpipe_spec::{Target, TenantName};
 use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_sys::conntrack;
 use netpipe_tenants::lookup::{self, needs_router, open_router};
-use netpipe_tenants::nat::rate;
+use netpipe_tenants::rate;
 
 struct Tenant<'a> {
     networks: usize,

@@ -280,7 +280,7 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
             format!("tenant `{tenant}` has reached its limit on outbound connections"),
             connections::raise_limit(tenant),
         ),
-        _ if rule.table == ROUTER_TABLE && rule.chain == netpipe_tenants::mesh::reused::CHAIN => (
+        _ if rule.table == ROUTER_TABLE && rule.chain == netpipe_tenants::mesh::blocked::CHAIN => (
             "the address has a new holder, and the other host has not learnt that yet".to_owned(),
             "netpipe fabric status".to_owned(),
         ),

@@ -89,7 +89,7 @@ pub(super) fn put(
         if let Some(tenant) = record.spec.tenant.as_ref().filter(|_| restricts)
             && (before.is_some() || !siblings.is_empty())
         {
-            crate::mesh::lagging::warn(ctx, tenant);
+            crate::lagging::warn(ctx, tenant);
         }
         return Ok(Put::Written(Box::new(record.spec)));
     }

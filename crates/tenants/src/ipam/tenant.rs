@@ -98,7 +98,7 @@ pub fn set_limit(ctx: &Context, name: &TenantName, most: Option<u32>) -> Result<
         let before = write_limit(ctx, name, most)?;
         let part = Part::Router(name.clone());
         let Err(error) = crate::converge(ctx, Scope::Part(&part)) else {
-            crate::mesh::lagging::warn(ctx, name);
+            crate::lagging::warn(ctx, name);
             return Ok(());
         };
         let ctx = ctx.uninterruptible();

@@ -1,11 +1,10 @@
 //! Reads the other hosts of a fabric, and where their containers are.
 
 pub mod awaited;
-pub mod lagging;
+pub mod blocked;
 pub mod member;
 pub mod model;
 pub mod port_claims;
-pub mod reused;
 pub mod services;
 pub mod unreachable;
 

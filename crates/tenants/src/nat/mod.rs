@@ -3,7 +3,6 @@
 pub mod compare;
 pub mod forwarding;
 pub mod policy;
-pub mod rate;
 pub mod rules;
 pub mod tunnels;
 pub mod uplinks;

@@ -5,13 +5,13 @@ use std::net::Ipv6Addr;
 
 use ipnetwork::IpNetwork;
 
-use super::{rate, tunnels};
-use crate::access;
+use super::tunnels;
 use crate::rules::{
     DSTNAT, FILTER, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge, chain,
     closed, ipv6, link, link_local, loopback, other, published, rule, table,
 };
 use crate::served::nat::Nat;
+use crate::{access, rate};
 use netpipe_plan::router::PortMap;
 use netpipe_plan::router::names::{UPLINKS, prefixed};
 use netpipe_spec::{IfName, StoreId};

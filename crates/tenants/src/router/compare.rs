@@ -337,7 +337,7 @@ fn table(
         router
             .table
             .elements
-            .extend(mesh::reused::elements(ctx, tenant)?);
+            .extend(mesh::blocked::elements(ctx, tenant)?);
     }
     let read = netns.map(|netns| netns.run(|| tables::read(ROUTER_TABLE, true))?);
     // A new router has no connections that began without NAT.

@@ -1,7 +1,7 @@
 //! The limit on a tenant's connections to the outside. Each of them takes an entry in the host's table of tracked
 //! connections, and one of the host's ports.
 
-use crate::nat::rate;
+use crate::rate;
 use crate::rules::{NAT_TABLE, ROUTER_TABLE, branch, rule};
 use crate::served::Networks;
 use netpipe_plan::router::names;

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use crate::mesh::reused;
+use crate::mesh::blocked;
 use crate::ports::ingress;
 use crate::rules::{
     DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, chain, closed, link, link_local, other, rule, table,
@@ -60,8 +60,8 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
     let mut forward = Vec::from_iter(overlay.and_then(transport::wanted::sent_by_tenant));
     let mut sets = [PortMap::sets(), vec![groups]].concat();
     if overlay.is_some() {
-        forward.push(rule!("reused addresses" => Term::Jump(reused::CHAIN)));
-        sets.extend(Family::ALL.into_iter().flat_map(reused::sets));
+        forward.push(rule!("reused addresses" => Term::Jump(blocked::CHAIN)));
+        sets.extend(Family::ALL.into_iter().flat_map(blocked::sets));
     }
     forward.extend([
         rule!("answers" => Term::Established, Accept),
@@ -100,7 +100,7 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
     ];
-    chains.extend(overlay.map(|_| reused::chain()));
+    chains.extend(overlay.map(|_| blocked::chain()));
     NftTable {
         sets,
         ..table(ROUTER_TABLE, store, chains)

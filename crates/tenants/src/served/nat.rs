@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ipnetwork::IpNetwork;
 
 use super::{Networks, gateways};
-use crate::nat::rate::Rates;
+use crate::rate::Rates;
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, NetworkName};
 use netpipe_sys::firewall::{Direction, NatFlow};

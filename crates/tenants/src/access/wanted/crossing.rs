@@ -7,8 +7,7 @@
 
 use ipnetwork::IpNetwork;
 
-use super::lists::{chain_name, list_map};
-use super::{Direction, goto, icmp};
+use super::{Direction, chain_name, goto, icmp, list_map};
 use crate::rules::{link, rule};
 use netpipe_plan::router::names;
 use netpipe_sys::firewall::End::{Destination, Source};

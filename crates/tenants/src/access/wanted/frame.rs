@@ -5,10 +5,10 @@ use ipnetwork::IpNetwork;
 
 use super::lan::{Lan, host_set, lan_set};
 use super::learnt::learnt_set;
-use super::lists::{chain_name, compile, list_map, selves_set};
+use super::lists::{compile, selves_set};
 use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
-use super::{Direction, TABLE, crossing, first_syn, goto, icmp};
+use super::{Direction, TABLE, chain_name, crossing, first_syn, goto, icmp, list_map};
 use crate::ports::ingress;
 use crate::rules::{FILTER, chain, link, rule, table};
 use crate::served::Networks;

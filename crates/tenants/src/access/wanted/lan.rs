@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 
 use netpipe_plan::router::names::{self, prefixed};
 use netpipe_spec::access::Who;
-use netpipe_sys::firewall::{Element, Family, Set, Type, Value};
+use netpipe_sys::firewall::{Element, End, Family, Field, Set, Term, Type, Value};
 
 /// The address under which a container sees the host's loopback at a published port. No uplink has it, because
 /// the numbers of tenants begin at 1.
@@ -130,4 +130,12 @@ fn bits(ip: IpAddr) -> u128 {
         IpAddr::V4(ip) => ip.to_bits().into(),
         IpAddr::V6(ip) => ip.to_bits(),
     }
+}
+
+pub(super) fn in_lan(family: Family, end: End) -> Term {
+    Term::In(lan_set(family).name, vec![Field::Peer(family, end)])
+}
+
+pub(super) fn not_in_lan(family: Family, end: End) -> Term {
+    Term::NotIn(lan_set(family).name, vec![Field::Peer(family, end)])
 }

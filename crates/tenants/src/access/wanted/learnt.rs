@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::Digest;
-use super::lists::not_in_lan;
+use super::lan::not_in_lan;
 use netpipe_spec::access::Domain;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::{Connection, Element, Family, Field, NftRule, Set, Term, Type, Value};

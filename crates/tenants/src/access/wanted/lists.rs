@@ -4,11 +4,11 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::lan::{LOOPBACK, host_set, lan_set, uplinks};
+use super::lan::{LOOPBACK, host_set, in_lan, not_in_lan, uplinks};
 use super::learnt::domain_rules;
 use super::members::is_named;
 use super::notes::Ending;
-use super::{Direction, crossing, goto, icmp};
+use super::{Direction, chain_name, crossing, goto, icmp, list_map};
 use crate::ports::ingress;
 use crate::ports::wanted::transport;
 use crate::rules::rule;
@@ -21,12 +21,6 @@ use netpipe_sys::firewall::{
     Connection, Element, Family, Field, NftRule, Pieces, SeenTable, Set, Term, Type, Value, Verdict,
 };
 
-/// The map from a guarded address to its chain.
-pub(super) fn list_map(direction: Direction, family: Family) -> Set {
-    let name = Set::name_for(&format!("lists-{}", direction.word()), family);
-    Set::new(name, &[Type::Address(family)], &[Type::Verdict])
-}
-
 /// The set of the local backends, each as client and server. nftables cannot compare two fields of a packet.
 pub(super) fn selves_set(family: Family) -> Set {
     let key = [Type::Address(family); 2];
@@ -38,11 +32,6 @@ pub fn list_keys(ip: IpAddr) -> [(Set, Vec<Value>); 3] {
     let (family, key) = (Family::of(ip), |parts| vec![Value::Address(ip); parts]);
     let [inbound, outbound] = Direction::BOTH.map(|it| (list_map(it, family), key(1)));
     [inbound, outbound, (selves_set(family), key(2))]
-}
-
-/// The chain for an address or a subnet. nft reads no colon in a name.
-pub(super) fn chain_name(direction: Direction, guarded: impl std::fmt::Display) -> String {
-    format!("{}-{guarded}", direction.word()).replace(':', "_")
 }
 
 /// The direction of a list's chain, and its address or subnet as text.
@@ -159,14 +148,6 @@ fn within(family: Family, end: End, subnet: IpNetwork) -> Option<Vec<Term>> {
     let is_all = subnet.prefix() == 0;
     let term = (!is_all).then_some(Term::Connection(Connection::Within(end, subnet)));
     (Family::of(subnet.ip()) == family).then(|| Vec::from_iter(term))
-}
-
-fn in_lan(family: Family, end: End) -> Term {
-    Term::In(lan_set(family).name, vec![Field::Peer(family, end)])
-}
-
-pub(super) fn not_in_lan(family: Family, end: End) -> Term {
-    Term::NotIn(lan_set(family).name, vec![Field::Peer(family, end)])
 }
 
 /// The ways in which a client can match, which is that `end` of the connection.

@@ -21,7 +21,7 @@ pub use whole::{Facts, describe, has_lists};
 
 use sha2::{Digest as _, Sha256};
 
-use netpipe_sys::firewall::{End, Family, Field, Term, Value, Verdict};
+use netpipe_sys::firewall::{End, Family, Field, Set, Term, Type, Value, Verdict};
 
 pub const TABLE: &str = "netpipe-access";
 
@@ -72,6 +72,17 @@ impl Digest {
     fn key(self, rest: &[Field]) -> Vec<Field> {
         [&self.0.map(Field::Number)[..], rest].concat()
     }
+}
+
+/// The map from a guarded address to its chain.
+fn list_map(direction: Direction, family: Family) -> Set {
+    let name = Set::name_for(&format!("lists-{}", direction.word()), family);
+    Set::new(name, &[Type::Address(family)], &[Type::Verdict])
+}
+
+/// The chain for an address or a subnet. nft reads no colon in a name.
+fn chain_name(direction: Direction, guarded: impl std::fmt::Display) -> String {
+    format!("{}-{guarded}", direction.word()).replace(':', "_")
 }
 
 fn goto(chain: String) -> Term {

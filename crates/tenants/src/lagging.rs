@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::change::Change;
-use crate::{Part, access, lookup, plan, services, site};
+use crate::{Part, access, lookup, mesh, plan, services, site};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -72,7 +72,7 @@ fn behind(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
         let pair = ctx.records.kv()?.get(&keys::network(name))?;
         revision = pair.map_or(revision, |it| it.mod_revision.max(revision));
     }
-    let places = super::read(ctx, &names)?.mesh.places.into_values();
+    let places = mesh::read(ctx, &names)?.mesh.places.into_values();
     let hosts = places.flat_map(|it| it.into_values()).collect();
     ctx.records.await_hosts(hosts, revision, &ctx.interrupt)
 }

@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::change::Plan;
+use crate::mesh::blocked::{Blocked, Since, read};
 use crate::patched::by_tenant;
-use crate::rules::{branch, link, rule};
-use crate::{lookup, router, services};
+use crate::{lookup, mesh, router, services};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::File;
 use netpipe_exec::pretend;
-use netpipe_plan::router::names;
 use netpipe_registry::applied::Progress;
 use netpipe_registry::freed::Freed;
 use netpipe_registry::query::Having;
@@ -23,78 +22,9 @@ use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode, encode};
 use netpipe_registry::{found, keys};
 use netpipe_spec::{TenantName, shown};
 use netpipe_store::Revision;
-use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::{Element, Family, Field, NftChain, Set, Term, Type, Value};
-
-/// The contents of [`File::Blocked`], which outlast a boot without the store: for each address, the numbers of the hosts.
-type Blocked = BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, Since>>>;
-
-#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Since {
-    /// The store has a record of the release.
-    Release,
-    /// The address has changed hands during an outage, which tells nothing of its holders before that.
-    Outage,
-}
 
 /// The revision that each host has applied which has reported at all. A restore deletes the reports.
 const ANY: Revision = 1;
-
-fn read(ctx: &Context) -> Result<Blocked> {
-    Ok(File::Blocked.json(&ctx.state_dir)?.unwrap_or_default())
-}
-
-/// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
-pub(crate) fn sets(family: Family) -> [Set; 2] {
-    let own = Type::Address(family);
-    [("blocked-in", Type::Mac), ("blocked-out", own)]
-        .map(|(stem, host)| Set::new(Set::name_for(stem, family), &[host, own], &[]))
-}
-
-pub const CHAIN: &str = "reused";
-
-/// The chain that a router's `forward` jumps to before it accepts answers.
-pub(crate) fn chain() -> NftChain {
-    let overlay = |end| link(end, names::overlay().as_str());
-    // A packet that took a detour would seem to come from another host.
-    let mut all =
-        vec![rule!("the address has moved" => overlay(Source), overlay(Destination), Term::Drop)];
-    for family in Family::ALL {
-        let keys = [
-            (
-                Source,
-                [Field::SenderMac, Field::Address(family, Destination)],
-            ),
-            (
-                Destination,
-                [Field::NextHop(family), Field::Address(family, Source)],
-            ),
-        ];
-        for (set, (end, key)) in sets(family).into_iter().zip(keys) {
-            all.push(rule!("a reused address" => overlay(end), Term::In(set.name, key.into()), Term::Drop));
-        }
-    }
-    branch(CHAIN, all)
-}
-
-/// The elements that a tenant's router needs in those sets.
-pub(crate) fn elements(ctx: &Context, tenant: &TenantName) -> Result<Vec<Element>> {
-    let mut all = Vec::new();
-    for (ip, hosts) in read(ctx)?.remove(tenant).unwrap_or_default() {
-        for host in hosts.into_keys() {
-            let ends = [
-                Value::Mac(names::host_mac(host)),
-                Value::Address(names::next_hop(host, ip.is_ipv6())),
-            ];
-            let both = sets(Family::of(ip)).into_iter().zip(ends);
-            all.extend(
-                both.map(|(set, host)| Element::new(set.name, &[host, Value::Address(ip)], &[])),
-            );
-        }
-    }
-    Ok(all)
-}
 
 /// The previous holder of an address, and the revision at which a host has forgotten it.
 fn previous(
@@ -122,7 +52,7 @@ fn previous(
 
 /// The other hosts that have not applied a revision: their names by their numbers.
 fn behind(ctx: &Context, progress: &Progress, revision: Revision) -> Result<BTreeMap<u16, String>> {
-    let hosts = super::hosts(ctx)?.0.into_iter();
+    let hosts = mesh::hosts(ctx)?.0.into_iter();
     let behind =
         hosts.filter(|(name, _)| *name != ctx.host && progress.of(name).members < revision);
     Ok(behind
@@ -146,7 +76,7 @@ fn warn(ctx: &Context, ip: IpAddr, progress: &Progress, hosts: &BTreeMap<u16, St
 
 /// The blocks of addresses that are in use on this host, in words.
 pub fn list(ctx: &Context) -> Result<Vec<String>> {
-    let (mut lines, hosts) = (Vec::new(), super::hosts(ctx)?.0);
+    let (mut lines, hosts) = (Vec::new(), mesh::hosts(ctx)?.0);
     for (tenant, blocked) in read(ctx)? {
         for record in ctx.registry()?.select(&[Having::Tenant(&tenant)])? {
             for (ip, numbers) in record

@@ -1,0 +1,80 @@
+//! The reused addresses that this host keeps apart from other hosts, and the routers' rules for them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use crate::rules::{branch, link, rule};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::records::membership::File;
+use netpipe_plan::router::names;
+use netpipe_spec::TenantName;
+use netpipe_sys::firewall::End::{Destination, Source};
+use netpipe_sys::firewall::{Element, Family, Field, NftChain, Set, Term, Type, Value};
+
+/// The contents of [`File::Blocked`], which outlast a boot without the store: for each address, the numbers of the hosts.
+pub(crate) type Blocked = BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, Since>>>;
+
+#[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Since {
+    /// The store has a record of the release.
+    Release,
+    /// The address has changed hands during an outage, which tells nothing of its holders before that.
+    Outage,
+}
+
+pub(crate) fn read(ctx: &Context) -> Result<Blocked> {
+    Ok(File::Blocked.json(&ctx.state_dir)?.unwrap_or_default())
+}
+
+/// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
+pub(crate) fn sets(family: Family) -> [Set; 2] {
+    let own = Type::Address(family);
+    [("blocked-in", Type::Mac), ("blocked-out", own)]
+        .map(|(stem, host)| Set::new(Set::name_for(stem, family), &[host, own], &[]))
+}
+
+pub const CHAIN: &str = "reused";
+
+/// The chain that a router's `forward` jumps to before it accepts answers.
+pub(crate) fn chain() -> NftChain {
+    let overlay = |end| link(end, names::overlay().as_str());
+    // A packet that took a detour would seem to come from another host.
+    let mut all =
+        vec![rule!("the address has moved" => overlay(Source), overlay(Destination), Term::Drop)];
+    for family in Family::ALL {
+        let keys = [
+            (
+                Source,
+                [Field::SenderMac, Field::Address(family, Destination)],
+            ),
+            (
+                Destination,
+                [Field::NextHop(family), Field::Address(family, Source)],
+            ),
+        ];
+        for (set, (end, key)) in sets(family).into_iter().zip(keys) {
+            all.push(rule!("a reused address" => overlay(end), Term::In(set.name, key.into()), Term::Drop));
+        }
+    }
+    branch(CHAIN, all)
+}
+
+/// The elements that a tenant's router needs in those sets.
+pub(crate) fn elements(ctx: &Context, tenant: &TenantName) -> Result<Vec<Element>> {
+    let mut all = Vec::new();
+    for (ip, hosts) in read(ctx)?.remove(tenant).unwrap_or_default() {
+        for host in hosts.into_keys() {
+            let ends = [
+                Value::Mac(names::host_mac(host)),
+                Value::Address(names::next_hop(host, ip.is_ipv6())),
+            ];
+            let both = sets(Family::of(ip)).into_iter().zip(ends);
+            all.extend(
+                both.map(|(set, host)| Element::new(set.name, &[host, Value::Address(ip)], &[])),
+            );
+        }
+    }
+    Ok(all)
+}
