@@ -17,7 +17,7 @@ use netpipe_plan::{RouterStep, Side, Within};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, birth_group};
 use netpipe_sys::conntrack::{self, Flow};
-use netpipe_sys::firewall::{self, Edit, Element, Layer, NftTable, Transport};
+use netpipe_sys::firewall::{self, Edit, Element, Family, Layer, NftTable, Transport};
 use netpipe_sys::link::{self, NewVeth};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -53,7 +53,10 @@ impl Executor<'_> {
         };
         let done = match step {
             RouterStep::AddTunnel(tunnel) => overlay::add(self.host, tunnel, netns).map(|()| true),
-            _ => netns.run(|| run(netlink, step, peer))?,
+            _ => netns.run(|| {
+                let changed = run(netlink, step, peer)?;
+                forget_rerouted(step).map(|()| changed)
+            })?,
         };
         done.map_err(|error| error.while_doing(&format!("in router `{name}`")))
     }
@@ -178,6 +181,25 @@ fn forget_flows(stale: &StaleFlows) -> Result<()> {
             .or_failed(|| "cannot delete stale entries of connection tracking".into())?;
     }
     Ok(())
+}
+
+/// Deletes the outbound UDP flows to a subnet that the tenant has just got, in the namespace of this thread. A flow
+/// keeps the translation of its first packet for as long as its client sends.
+fn forget_rerouted(step: &RouterStep) -> Result<()> {
+    let RouterStep::Add(Item::Route(route)) = step else {
+        return Ok(());
+    };
+    let subnet = route.to;
+    // The search takes milliseconds, which neither a container's route nor a new router may cost.
+    let is_subnet = subnet.prefix() > 0 && subnet != subnet.ip().into();
+    if !is_subnet || conntrack::usage().is_none_or(|it| it.entries == 0) {
+        return Ok(());
+    }
+    let is_stale =
+        |flow: &Flow| flow.is_source_translated && subnet.contains(flow.destination.ip());
+    conntrack::forget_udp(Family::of(subnet.ip()), is_stale)
+        .map(drop)
+        .or_failed(|| "cannot delete stale entries of connection tracking".into())
 }
 
 fn no_table(name: &str, error: KernelError) -> Error {

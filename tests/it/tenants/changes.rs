@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::site::{Site, published};
+use super::site::{Site, TRY, published};
+use super::sockets::{Client, Protocol, twins};
 use crate::commands::gc_races::await_waiting;
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
@@ -147,4 +148,23 @@ fn a_removal_that_fails_leaves_stopped_containers_their_addresses() {
         assert_eq!(host.store(), before, "{line}");
     }
     host.netpipe("network del shop").status(0);
+}
+
+/// Each datagram renews the flow's first translation, so a stale one would last for ever.
+#[test]
+fn a_client_that_keeps_sending_follows_a_subnet_into_the_tenant() {
+    let mut site = site();
+    let web = site.host.known("web");
+    let open = |ip| Client::open(web.place(), Protocol::Udp, None, (ip, 80).into(), TRY).unwrap();
+    let clients = Vec::from_iter(twins("203.0.113.1").into_iter().map(open));
+    let ask = |client: &Client| until("an answer", || client.ask("who"));
+    assert!(clients.iter().all(|it| ask(it).0 == "far"));
+
+    let gateways = "--gateway 203.0.113.9 --gateway fd00:203:0:113::9";
+    let options = format!("--tenant acme {gateways}");
+    site.network("late", "203.0.113.0", &options);
+    site.attach("inside", "late", "203.0.113.1", "");
+    for (client, own) in clients.iter().zip(twins("10.1.0.5")) {
+        assert_eq!(ask(client), ("inside".into(), own));
+    }
 }
