@@ -17,7 +17,7 @@ fn back_up(scene: &Scene, number: usize) -> String {
     file
 }
 
-fn daily(scene: &Scene, number: usize) -> Vec<PathBuf> {
+pub(super) fn daily(scene: &Scene, number: usize) -> Vec<PathBuf> {
     let all = fs::read_dir(scene.host(number).state_dir().join("backups"));
     let all = all
         .into_iter()

@@ -208,3 +208,32 @@ fn certificates_that_have_expired_are_renewed_by_the_known_key() {
             .all(|(number, name, text)| read(*number, name) != *text)
     );
 }
+
+#[test]
+fn a_wrong_clock_is_named_and_its_backup_is_not_the_latest() {
+    let scene = Scene::joined(2, 2, "");
+    scene.settles(2, "h1");
+    for offset in ["+400d", "-400d"] {
+        let program = crate::checkout::program();
+        let line = format!("--exclude-monotonic -f {offset} {program} fabric status");
+        let call = scene.host(2).call_as("faketime", line);
+        let run = call.env("NETPIPE_HOST", "h2").run().status(1);
+        let told = format!("{}{}", run.out, run.err);
+        assert!(
+            told.contains("clock") && !told.contains("--recover"),
+            "{told}"
+        );
+    }
+
+    let future = scene.host(1).state_dir().join("backups/2999-01-01.backup");
+    until_within(FAILOVER, "a daily backup", || {
+        super::backups::daily(&scene, 1).pop().ok_or("none")
+    });
+    scene.kill(1);
+    scene
+        .host(1)
+        .sh(&format!("touch -d '400 days' {}", future.display()));
+    let run = scene.netpipe(1, "fabric status").status(1);
+    let told = format!("{}{}", run.out, run.err);
+    assert!(told.contains(".backup") && !told.contains("2999"), "{told}");
+}

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -86,12 +86,14 @@ pub fn backups(state_dir: &Path) -> PathBuf {
     state_dir.join("backups")
 }
 
-/// The daily backups, oldest first.
+/// The daily backups, oldest first. One from the future was made by a wrong clock, and counts as older than all others.
 pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(backups(state_dir)).into_iter().flatten();
     let mut all: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     all.retain(|path| path.extension().is_some_and(|ending| ending == "backup"));
-    all.sort_unstable();
+    let tomorrow = SystemTime::now() + Duration::from_hours(24);
+    let made = |path: &Path| path.metadata().and_then(|it| it.modified());
+    all.sort_by_cached_key(|path| (made(path).is_ok_and(|at| at < tomorrow), path.clone()));
     all
 }
 

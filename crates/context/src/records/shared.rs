@@ -202,6 +202,7 @@ impl Records {
         tracing::info!(%outage, "working on the local copy");
         let members = remote.members();
         let _ = self.unreachable.set(members.clone());
+        let _ = self.cause.set(outage.to_string());
         Ok(Box::new(OfflineStore {
             copy: kv,
             state_dir: self.config.state_dir.clone(),

@@ -103,6 +103,11 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
     }
     if ctx.records.is_removed() {
         add(REMOVED, REJOIN);
+    } else if ctx.records.suspects_clock() {
+        add(
+            "the store's certificate is not valid by this host's clock",
+            "compare `date` here and on the managers, and set the wrong clock: timedatectl set-ntp true",
+        );
     } else if ctx.records.is_offline() {
         add(
             "the store does not answer; existing traffic continues, but no new addresses can be \
