@@ -269,6 +269,16 @@ impl Scene<'_> {
         before.is_unchanged_after("a second `fabric add`");
     }
 
+    /// A power cut during its join also leaves a host in a fabric that has removed it.
+    fn a_removed_host_is_added_again(&self) {
+        let h1 = &self.hosts[0];
+        h1.sh("netpipe host del h3 --force");
+        h1.until("netpipe fabric status");
+        let added = h1.run("netpipe fabric add h3").status(0);
+        added.stdout_has("added: h3");
+        self.hosts[2].until("netpipe fabric status");
+    }
+
     fn a_service_answers_on_all_hosts(&self) {
         let [h1, h2, h3] = self.hosts;
         h3.until("docker run --rm --network own busybox ping -c 1 -W 2 resident");
@@ -321,5 +331,6 @@ fn users_with_sudo_add_hosts_from_release_files() {
         scene.users_add_hosts_and_show_no_secret();
         scene.repeating_changes_nothing();
         scene.a_service_answers_on_all_hosts();
+        scene.a_removed_host_is_added_again();
     });
 }

@@ -41,6 +41,13 @@ fn backups(options: &HostOptions) -> BTreeSet<PathBuf> {
     paths.filter(|path| path.exists()).collect()
 }
 
+/// Leaves the fabric without waiting for connections to end.
+pub fn leave(options: &HostOptions, force: bool) -> Result<()> {
+    let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
+    let wait = Wait { timeout, progress };
+    netpipe_fabric::leave(options, force, wait, &Interrupt::default()).map(drop)
+}
+
 impl Baseline {
     pub fn take(options: &HostOptions) -> Result<Self> {
         let options = options.completed()?;
@@ -77,15 +84,12 @@ impl Baseline {
         let (options, interrupt) = (&self.options, Interrupt::default());
         let (mut outcome, mut _suspended) = (Ok(()), None);
         if !self.was_in_fabric && membership::directory(&options.directory()).exists() {
-            let leave = |force| {
-                let (timeout, progress) = (Duration::ZERO, &|_: &str| ());
-                netpipe_fabric::leave(options, force, Wait { timeout, progress }, &interrupt)
-            };
+            let leave = |force| leave(options, force);
             outcome = match leave(false) {
-                Ok(_) => self.remove_new_backups(),
-                Err(_) if self.was_unused => leave(true).and_then(|_| self.remove_new_backups()),
+                Ok(()) => self.remove_new_backups(),
+                Err(_) if self.was_unused => leave(true).and_then(|()| self.remove_new_backups()),
                 // The copy that is set aside may have records that this host had before.
-                Err(_) => leave(true).map(drop),
+                Err(_) => leave(true),
             };
         }
         if self.was_unused && options.directory().exists() {

@@ -41,17 +41,12 @@ impl Known {
         }
         match facts.fabric {
             Some(_) if self.contains(facts) => return Ok(false),
-            Some((id, _)) if Some(id) == self.id => {
-                return Err(Error::conflict(
-                    "it was removed from this fabric, but has not left it",
-                )
-                .hint("run `netpipe fabric leave` there first"));
-            }
-            Some(_) => {
+            Some((id, _)) if Some(id) != self.id => {
                 return Err(Error::conflict("it is in another fabric")
                     .hint("run `netpipe fabric leave` there first"));
             }
-            None => {}
+            // The installer leaves this fabric first: a power cut during a join has left the host in it, for example.
+            _ => {}
         }
         if facts.name == self.name {
             let why = format!("it has the same host name as this host, `{name}`");
@@ -166,6 +161,7 @@ mod tests {
         let first = host("h3", "m3", None);
         let decide = |facts: &Facts| known().must_join(facts, &[("first", &first)]);
         assert!(decide(&host("h4", "m4", None)).unwrap());
+        assert!(decide(&host("h4", "m4", Some((ID, 7)))).unwrap());
         assert!(!decide(&host("h2", "m2", Some((ID, 2)))).unwrap());
         let mut without_engine = host("h4", "m4", None);
         without_engine.has_engine = false;
@@ -175,7 +171,7 @@ mod tests {
             (host("h1", "m4", None), "same host name as this host"),
             (host("h3", "m4", None), "the list already has"),
             (host("h2", "m4", None), "the fabric already has"),
-            (host("h2", "m4", Some((ID, 7))), "was removed"),
+            (host("h2", "m4", Some((ID, 7))), "the fabric already has"),
             (
                 host("h2", "m4", Some((Hex32([2; 32]), 2))),
                 "another fabric",

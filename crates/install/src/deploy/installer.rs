@@ -10,11 +10,12 @@ use std::process::{Command, Stdio};
 
 use nix::fcntl::{Flock, FlockArg};
 
-use super::baseline::Baseline;
+use super::baseline::{self, Baseline};
 use super::facts::{Facts, is_outdated};
 use super::programs::{Method, Programs};
 use super::protocol::{Lines, MARK, Reply, Request};
 use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::records::membership::File;
 use netpipe_context::{HostOptions, Purpose, agent};
 use netpipe_host::setup::{systemd, units};
 use netpipe_sys::signal::Interrupt;
@@ -136,6 +137,11 @@ impl Installer<'_> {
         advertise: Option<IpAddr>,
     ) -> Result<()> {
         let _lock = Lock::take()?;
+        let state_dir = self.options.completed()?.directory();
+        if token.is_some() && File::Membership.path(&state_dir).exists() {
+            self.progress("leaving the fabric, which has removed it");
+            baseline::leave(self.options, false)?;
+        }
         let (baseline, programs) = (Baseline::take(self.options)?, Programs::default());
         if !matches!(method, Method::Keep(_)) {
             self.progress("installing the programs");
@@ -147,7 +153,6 @@ impl Installer<'_> {
         });
         pending.programs.install(method)?;
         let program = method.program();
-        let state_dir = self.options.completed()?.directory();
         if let Some(pid) = agent::process(&state_dir) {
             self.progress("restarting the services");
             // The package has done its own setup, which leaves disabled services alone.

@@ -378,7 +378,8 @@ impl Session {
             Ok(None) => undone.into(),
             Ok(Some(why)) => format!("not all changes on `{label}` were undone: {why}"),
             Err(_) => format!(
-                "`{label}` undoes the changes automatically when the connection ends, but has not confirmed it; run the same command again in a minute"
+                "`{label}` has not confirmed the undo: it undoes the changes when the connection ends, but after a power cut \
+                 it keeps them; run the same command again in a minute"
             ),
         })
     }
