@@ -7,15 +7,19 @@ use crate::support::{Call, needs};
 
 const RECORDS: &str = "--listen-address=127.0.0.2 --local=/#/ \
     --srv-host=_http._tcp.deb.test,mirror.cdn.test,8080 --host-record=deb.test,203.0.113.2 \
-    --host-record=mirror.cdn.test,edge.cdn.test,203.0.113.1 --cname=pypi.test,edge.cdn.test \
+    --host-record=mirror.cdn.test,edge.cdn.test,203.0.113.1 --cname=pypi.test,npm.test,backend.test,edge.cdn.test \
     --host-record=git.test,api.test,other.test,203.0.113.2";
 
 /// A repository for each program, which static files can serve.
 const FILES: &str = "set -e; mkdir -p www/apt www/simple/demo lists/partial
     touch www/apt/Packages; echo '<a href=\"demo-1.0.tar.gz\">demo</a>' >www/simple/demo/index.html
+    echo '{\"name\":\"demo\",\"dist-tags\":{\"latest\":\"1.0.0\"},\"versions\":{\"1.0.0\":{\"version\":\"1.0.0\"}}}' >www/demo
+    echo \"user root; pid $PWD/nginx.pid; events {} http { access_log off; server { listen 8000;
+        location / { proxy_pass http://backend.test:8080; } }
+        $(for kind in client_body proxy fastcgi uwsgi scgi; do echo ${kind}_temp_path $PWD/temp\\;; done) }\" >nginx.conf
     git init -q --bare www/demo.git; git -C www/demo.git update-server-info
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout key -out cert \
-        -addext subjectAltName=DNS:pypi.test,DNS:git.test,DNS:api.test,DNS:other.test 2>/dev/null
+        -addext subjectAltName=DNS:pypi.test,DNS:npm.test,DNS:git.test,DNS:api.test,DNS:other.test 2>/dev/null
     echo 'deb [trusted=yes] http://deb.test/apt ./' >sources
     echo \"Dir::Etc { parts /dev/null; sourceparts /dev/null; sourcelist \\\"$PWD/sources\\\"; };
         Dir::State::lists \\\"$PWD/lists\\\"; Dir::Cache \\\"$PWD\\\"; APT::Sandbox::User root;\" >apt.conf
@@ -32,10 +36,13 @@ print('serving', file=__import__('sys').stderr, flush=True); secure.serve_foreve
 const PROGRAMS: &str = "APT_CONFIG=apt.conf apt-get update --error-on=any
     /usr/bin/python3 -m pip --isolated index versions demo --cert cert --index-url https://pypi.test/simple
     GIT_SSL_CAINFO=cert git ls-remote https://git.test/demo.git
-    curl -fsS --cacert cert https://api.test/";
+    npm view demo version --registry https://npm.test --cafile cert --cache $(mktemp -d -p .) --no-update-notifier
+    curl -fsS --cacert cert https://api.test/
+    ip link set lo up; nginx -e stderr -c $PWD/nginx.conf; trap 'kill $(cat nginx.pid)' EXIT
+    curl -fsS http://127.0.0.1:8000/demo";
 
 #[test]
-fn apt_pip_git_and_curl_run_with_the_suggested_list() {
+fn apt_pip_npm_git_curl_and_nginx_run_with_the_suggested_list() {
     if !needs("nftables") {
         return;
     }
@@ -61,7 +68,7 @@ fn apt_pip_git_and_curl_run_with_the_suggested_list() {
             "--mount",
             "env",
             "-i",
-            "PATH=/usr/bin:/usr/local/bin",
+            "PATH=/usr/bin:/usr/sbin:/usr/local/bin",
             "sh",
             "-ec",
             &lines,

@@ -89,6 +89,8 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
     scene
         .netpipe(1, "doctor")
         .stdout_has("10.1.0.6 is cut off from host `h2`");
+    let traced = scene.netpipe(1, "trace netns:shop-7 10.1.0.8").status(1);
+    traced.stdout_has("the address has a new holder");
     inherits_nothing(&all);
     // The block is repaired like the rest of the router, and nft can load its own listing of it.
     let router = format!("ip netns exec {}", scene.router(1, "shop").unwrap());

@@ -422,3 +422,44 @@ networks: {default: {driver: netpipe, driver_opts: {tenant: acme}, ipam: {config
     machine.reaches("shop-web-1", "web");
     is_published();
 }
+
+#[test]
+fn an_address_that_changes_hands_during_an_outage_inherits_no_name() {
+    needs_docker_28();
+    let [one, two] = fabric();
+    let shop = one.call("network add shop --tenant acme --subnet 10.1.0.0/24");
+    shop.run().status(0);
+    let start = |machine: &Machine, name: &str, options: &str| {
+        until_within(PATIENCE, "shop", || {
+            machine.engine.client("network inspect shop").succeeded()
+        });
+        let line = format!("run -d --name {name} --network shop {options} local/busybox");
+        machine.docker(&line);
+        let agent = machine.agent.as_ref().unwrap();
+        agent.awaits(&format!("attached: {name} "));
+    };
+    start(&one, "db", "--ip 10.1.0.200 -l netpipe.in=api");
+    start(&one, "open", "--ip 10.1.0.201");
+    start(&two, "near", "--ip 10.1.0.202");
+    start(&two, "api", "--ip 10.1.0.50");
+    two.reaches("api", "10.1.0.200");
+
+    two.host.sh(
+        "nft 'add table inet cut; add chain inet cut store { type filter hook output priority 0; };
+        add rule inet cut store tcp dport 7471-7473 reject with tcp reset'",
+    );
+    two.agent.as_ref().unwrap().awaits("does not answer");
+    two.docker("rm -f api");
+    start(&two, "heir", "--ip 10.1.0.50");
+    let is_kept_out = || {
+        let ping = "exec heir ping -c 2 -W 1 10.1.0.200";
+        two.engine.client(ping).status(1);
+    };
+    two.reaches("heir", "10.1.0.202");
+    is_kept_out();
+    two.host.sh("nft delete table inet cut");
+    two.reaches("heir", "10.1.0.201");
+    is_kept_out();
+    one.docker("rm -f db open");
+    two.docker("rm -f near heir");
+}

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::access::{clear, docker, netpipe, set_up_devices};
 use super::compose::project::Project;
 use super::network::Site;
-use super::tenants::{add, ports, site, world};
+use super::tenants::{add, ports, site, site_with, world};
 use crate::checkout::{provided, root};
 use crate::support::poll::until;
 use crate::support::{Call, Namespaces, Run, needs};
@@ -367,4 +367,33 @@ fn the_compose_example_spreads_connections_over_its_replicas() {
         BTreeSet::from_iter(names),
         wanted.split_whitespace().collect()
     );
+}
+
+/// snapd lets no mount out of a snap, so the files of Docker's namespaces are empty on the host.
+#[test]
+fn replicas_share_a_port_and_labels_are_checked_with_dockers_snap() {
+    use std::os::unix::fs::PermissionsExt as _;
+    if !needs("nftables") {
+        return;
+    }
+    let snap = tempfile::tempdir().unwrap();
+    let others = std::env::var("NETPIPE_ENGINE_PATH").unwrap_or_default();
+    let (dockerd, path) = (snap.path().join("dockerd"), "${PATH#*:}");
+    let script = format!(
+        "#!/bin/sh\nPATH={others}:{path} exec unshare --mount --propagation slave dockerd \"$@\"\n"
+    );
+    fs::write(&dockerd, script).unwrap();
+    fs::set_permissions(dockerd, fs::Permissions::from_mode(0o755)).unwrap();
+    let site = site_with(Some(snap.path().display().to_string()));
+    let world = world(&site);
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    for name in ["one", "two"] {
+        start(&site, name, &format!("--network shop {API} -p 8080:80"));
+        becomes(&site, name, "shop:healthy");
+    }
+    site.host
+        .sh("for file in /run/docker/netns/*; do if mountpoint -q $file; then exit 1; fi; done");
+    serve_at(&world, 8080, "one two");
+    try_start(&site, "typo", "--network shop -l 'netpipe.in=80 form web'").status(125);
+    clear(&site);
 }

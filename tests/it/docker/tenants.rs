@@ -17,7 +17,12 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A host that shares the engine's mounts, among which are the namespaces of its containers.
 pub(super) fn site() -> Site {
-    Site::within(None, |engine| {
+    site_with(None)
+}
+
+/// The same with other programs of Docker.
+pub(super) fn site_with(programs: Option<String>) -> Site {
+    Site::within(programs, |engine| {
         let keeper = engine.url["unix://".len()..].replace("docker.sock", "keeper");
         let keeper = std::fs::read_to_string(keeper).unwrap();
         Host::within(Namespaces::of_process(keeper.trim()))

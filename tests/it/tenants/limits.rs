@@ -6,7 +6,9 @@ use std::ops::Range;
 
 use super::site::{Site, TRY};
 use super::sockets::{Client, PATIENCE, Protocol};
+use crate::fabric::scene::{FAILOVER, Scene};
 use crate::support::Namespaces;
+use crate::support::poll::until_within;
 
 fn tracked(site: &Site, name: &str) -> u32 {
     let value = site
@@ -97,6 +99,24 @@ fn a_busy_tenant_leaves_ports_and_entries_to_the_others() {
             .netpipe(format!("tenant set {line}"))
             .status(status);
     }
+}
+
+#[test]
+fn doctor_remembers_the_drops_of_a_router_that_was_removed() {
+    let scene = Scene::joined(1, 1, "");
+    // Another router keeps the host's table of NAT.
+    let [job, _other] = ["busy", "quiet"].map(|tenant| {
+        scene.tenant(1, tenant, "");
+        scene.guest(1, tenant, 5)
+    });
+    scene.does(1, "tenant set busy --max-connections 20");
+    flows(job.container.place(), 1024..1100);
+    scene.does(1, "detach netns:busy-5");
+    until_within(FAILOVER, "the idle router stays", || {
+        scene.router(1, "busy").map_or(Ok(()), Err)
+    });
+    let doctor = scene.netpipe(1, "doctor");
+    doctor.stdout_has("tenant `busy` has reached its limit of 20 connections in the last day");
 }
 
 #[test]
