@@ -136,3 +136,18 @@ fn a_tenants_vlan_is_on_the_bridges_of_all_hosts() {
     assert!(all[1].container.comes_to_reach("192.0.1.1"), "no way out");
     scene.does(2, "check");
 }
+
+#[test]
+fn a_container_joins_a_new_network_before_the_agent_has_heard_of_it() {
+    let scene = Scene::joined(2, 2, "");
+    scene.tenant(1, "acme", "");
+    let _old = scene.guest(2, "acme", 5);
+    scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
+    for (name, last, kind) in [("flat", 2, "--layer2"), ("back", 3, "")] {
+        let options = format!("--tenant acme --subnet 10.{last}.0.0/24 {kind}");
+        scene.does(1, &format!("network add {name} {options}"));
+        let new = scene.host(2).container(name);
+        scene.does(2, &format!("attach netns:{name} net:{name}"));
+        assert!(new.comes_to_reach("10.1.0.5"), "{name}");
+    }
+}

@@ -24,7 +24,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::{addr, netns_file, static_route};
 
-/// Whether a router has its links to the host, and its table, which is made last.
+/// Whether a router has its links to the host, its bridges, and its table, which is made last.
 pub(crate) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
     let Some(wanted) = served.router(tenant, ctx.store_id()?) else {
         return Ok(false);
@@ -36,6 +36,15 @@ pub(crate) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName)
     let legs = wanted.legs.iter().map(|leg| &leg.pair);
     for pair in wanted.uplink.iter().chain(legs) {
         if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
+            return Ok(false);
+        }
+    }
+    // The agent may not have added a network yet that another host has just created.
+    for item in &wanted.inside {
+        if let Item::Bridge(name) = item
+            && let Some(mut open) = OpenRouter::open(&wanted.netns)?
+            && links::find(&mut open.netlink, name)?.is_none()
+        {
             return Ok(false);
         }
     }
