@@ -11,6 +11,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_observe::list::link_of;
 use netpipe_registry::lease::{FOREVER, now};
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::access::NARROWED;
 use netpipe_spec::{IfName, TargetArg, commas};
 
 /// Show the details of a container's attachments, and any differences from the records
@@ -127,8 +128,13 @@ fn print(one: &Checked, around: &Surroundings, out: &Output) {
     }
     let state = around.services.state(&record.owner);
     field("backend", commas(state.map(|it| toned_state(it, out))));
-    for (key, text) in record.lists().texts() {
-        field(key, commas(text));
+    let in_force = record.lists().or(around.network_lists(record)).texts();
+    for ((key, own), (_, now)) in record.lists().texts().into_iter().zip(in_force) {
+        let narrowed = now.filter(|now| own.as_ref().is_some_and(|own| own != now));
+        field(
+            key,
+            narrowed.map_or_else(|| commas(own), |now| format!("{now} ({NARROWED})")),
+        );
     }
     for (key, text) in around.defaults(record) {
         field(key, format!("{text} (the network's default)"));

@@ -145,13 +145,18 @@ impl Surroundings {
         Ok(Self { networks, services })
     }
 
-    /// The key and text of each list that applies to an attachment because it has none of its own.
-    pub fn defaults(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
+    /// The default lists of an attachment's network.
+    pub fn network_lists(&self, record: &AttachmentRecord) -> netpipe_spec::Lists {
         let network = record
             .network
             .as_ref()
             .and_then(|name| self.networks.get(name));
-        let defaults = network.map(NetworkSpec::lists).unwrap_or_default().texts();
+        network.map(NetworkSpec::lists).unwrap_or_default()
+    }
+
+    /// The key and text of each list that applies to an attachment because it has none of its own.
+    pub fn defaults(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
+        let defaults = self.network_lists(record).texts();
         let both = defaults.into_iter().zip(record.lists().texts());
         let lacking = both.filter(|(_, (_, own))| own.is_none());
         lacking

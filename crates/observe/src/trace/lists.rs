@@ -20,8 +20,8 @@ use netpipe_host::dns::server::agent_answers;
 use netpipe_plan::router::names;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::access::{Destination, Ports, Traffic};
-use netpipe_spec::{Alias, Protocol, listed, shown};
+use netpipe_spec::access::{Destination, NARROWED, Ports, Traffic};
+use netpipe_spec::{Alias, Lists, Protocol, listed, shown};
 use netpipe_sys::reach;
 use netpipe_tenants::access::wanted::{Direction, LOOPBACK, Lan};
 use netpipe_tenants::{access, mesh};
@@ -59,12 +59,17 @@ impl Gate<'_> {
 
     fn list(&self) -> String {
         let (member, direction) = (self.member, self.peer.direction());
-        let is_own = match direction {
-            Direction::In => member.record.inbound.is_some(),
-            Direction::Out => member.record.outbound.is_some(),
+        let record = &member.record;
+        let (inbound, outbound) = (member.inbound.clone(), member.outbound.clone());
+        let (own, now) = (record.lists().texts(), Lists { inbound, outbound }.texts());
+        let (is_own, is_in_force) = match direction {
+            Direction::In => (record.inbound.is_some(), own[0] == now[0]),
+            Direction::Out => (record.outbound.is_some(), own[1] == now[1]),
         };
-        let network = member.record.network.as_ref().filter(|_| !is_own);
-        let default = network.map(|name| format!(" (the default of network `{name}`)"));
+        let default = match record.network.as_ref().filter(|_| !is_in_force) {
+            Some(_) if is_own => Some(format!(" ({NARROWED})")),
+            network => network.map(|name| format!(" (the default of network `{name}`)")),
+        };
         format!(
             "the list `{}` of `{}` on host `{}`{}",
             direction.word(),

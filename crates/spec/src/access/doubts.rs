@@ -19,6 +19,21 @@ fn is_one_of(words: &str, who: &Who) -> bool {
     matches!(who, Who::Name(name) if words.split(' ').any(|word| word == name.as_str()))
 }
 
+/// Whether a word was meant to exclude what follows it.
+pub(super) fn is_negation(word: &str) -> bool {
+    NEGATIONS
+        .split(' ')
+        .chain(VERBS.split(' '))
+        .any(|it| it == word)
+}
+
+/// Whether a valid name is meant as a range of addresses.
+pub(super) fn is_range(name: &str) -> bool {
+    name.split_once('-').is_some_and(|(first, last)| {
+        first.parse::<IpAddr>().is_ok() && last.bytes().all(|it| it == b'.' || it.is_ascii_digit())
+    })
+}
+
 pub(super) fn refuse_negation(entry: &InEntry) -> Result<()> {
     let mut before_others = entry.from.iter().rev().skip(1);
     let found = entry.from.iter().find(|who| is_one_of(NEGATIONS, who));
@@ -37,10 +52,6 @@ pub(super) fn all(entries: &[InEntry]) -> Vec<String> {
         .filter_map(|entry| refuse_negation(entry).err());
     let mut all = Vec::from_iter(negations.map(|error| error.to_string()));
     for who in entries.iter().flat_map(|entry| &entry.from) {
-        let is_range = |name: &str| {
-            name.split_once('-')
-                .is_some_and(|(first, _)| first.parse::<IpAddr>().is_ok())
-        };
         if is_one_of(FOREIGN, who) {
             all.push(format!(
                 "`{who}` is no keyword, and counts as a container's name"

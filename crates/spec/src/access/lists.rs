@@ -92,20 +92,20 @@ impl Lists {
         }
     }
 
-    /// Refuses the lists of a new container if they allow what their words exclude.
+    /// Refuses the lists of a new container if they do not mean what they say.
     pub fn if_meant(self) -> Result<Self> {
-        let checked = self
-            .chosen()
-            .inbound
-            .iter()
-            .try_for_each(InList::check_meaning);
-        checked.map(|()| self)
+        let Self { inbound, outbound } = self.chosen();
+        inbound.iter().try_for_each(InList::check_meaning)?;
+        outbound.iter().try_for_each(OutList::check_meaning)?;
+        Ok(self)
     }
 
     /// A warning for each way in which the lists may not do what their author thinks.
     pub fn doubts(&self) -> Vec<String> {
         let all = self.inbound.iter().flat_map(InList::doubts);
-        all.map(|doubt| format!("in the list `in`, {doubt}"))
+        let all = all.map(|doubt| format!("in the list `in`, {doubt}"));
+        let outbound = self.outbound.iter().flat_map(OutList::doubts);
+        all.chain(outbound.map(|doubt| format!("in the list `out`, {doubt}")))
             .collect()
     }
 

@@ -32,6 +32,10 @@ use netpipe_base::{Error, Result};
 /// The most entries of a list. A packet may pass one rule for each.
 pub const MOST_ENTRIES: usize = 64;
 
+/// Why a container's list allows less than its label says.
+pub const NARROWED: &str =
+    "its image has the same label, which can only narrow the network's default";
+
 /// The most bytes of a list.
 const LONGEST: usize = 4096;
 
@@ -87,7 +91,7 @@ pub trait Entry: Display + PartialEq + Clone {
     /// The list that the user probably meant. It need not be valid.
     fn guess(list: &str) -> Option<String>;
 
-    /// Refuses a valid entry that allows what its words exclude.
+    /// Refuses a valid entry that does not mean what it says.
     fn check_meaning(&self) -> Result<()> {
         Ok(())
     }
@@ -172,7 +176,7 @@ fn read<E: Entry>(text: &str) -> Result<List<E>> {
     let count: usize = list.entries.iter().map(E::weight).sum();
     if has_none && count > 0 {
         return Err(Error::usage("`none` cannot be combined with other entries")
-            .hint("leave it out: a list denies everything that it does not allow"));
+            .hint("write `none` alone to allow nothing; any other list denies all that it does not allow"));
     }
     if !has_none && !list.watch && count == 0 {
         // An unset variable in a Compose file must not open a container.

@@ -4,9 +4,9 @@ use std::fmt;
 
 use ipnetwork::IpNetwork;
 
-use super::{Entry, List, Ports, correct, looks_like_address, subnet, subnet_text};
+use super::{Entry, List, Ports, correct, doubts, looks_like_address, subnet, subnet_text};
 use crate::{Alias, refused};
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 
 const DESTINATIONS: &str = "write a DNS name, *.DOMAIN, an address, a subnet, lan, internet or any, \
                             with :PORT for one port";
@@ -67,6 +67,11 @@ impl Where {
             _ if Ports::are_meant(word) || correct::keyword(word).is_some() => {
                 return refuse(DESTINATIONS);
             }
+            _ if doubts::is_negation(word) => {
+                return refuse(
+                    "list only the destinations to allow, or write `none`; all others are denied",
+                );
+            }
             _ => {}
         }
         let name = word.strip_suffix('.').unwrap_or(word);
@@ -125,6 +130,18 @@ impl Entry for OutEntry {
 
     fn guess(list: &str) -> Option<String> {
         correct::outbound(&Self::split(list))
+    }
+
+    fn check_meaning(&self) -> Result<()> {
+        match &self.to {
+            Where::Domain(Domain { name, .. }) if doubts::is_range(name.as_str()) => {
+                Err(Error::usage(format!(
+                    "`{name}` allows no address: it counts as a DNS name"
+                ))
+                .hint("write a subnet, or each address"))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn common(&self, other: &Self) -> Vec<Self> {

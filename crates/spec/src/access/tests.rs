@@ -84,6 +84,14 @@ fn a_mistake_is_answered_with_the_corrected_list() {
     for inside in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
         assert!(hints::<OutList>(inside).contains("`in`"), "{inside}");
     }
+    for negated in ["no internet", "internet except lan", "none internet"] {
+        assert!(hints::<OutList>(negated).contains("`none`"), "{negated}");
+    }
+    for range in ["192.0.2.4-192.0.2.9", "192.0.2.4-9:443"] {
+        assert!(hints::<OutList>(range).contains("subnet"), "{range}");
+        assert!(OutList::in_use(range).is_ok());
+    }
+    assert!("192.0.2.4-web.example".parse::<OutList>().is_ok());
     for bad in [
         "",
         " , ",
