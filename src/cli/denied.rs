@@ -59,7 +59,8 @@ impl Run for Denied {
         }
         if self.suggest {
             let all = survey.suggestions(target);
-            out.json(&json!({ "suggestions": all, "gaps": survey.gaps }));
+            let changed = Vec::from_iter(all.iter().filter(|it| !it.is_repeated));
+            out.json(&json!({ "suggestions": changed, "gaps": survey.gaps }));
             let gaps = survey.gaps.iter();
             gaps.for_each(|gap| out.line(&format!("# incomplete: {}", gap.why)));
             yaml(&all).iter().for_each(|line| out.line(line));
@@ -183,6 +184,7 @@ mod tests {
             outbound: "*.example.com:443".parse().ok(),
             command: None,
             notes: Vec::new(),
+            is_repeated: false,
         };
         let labels = "    labels:\n      netpipe.out: \"*.example.com:443\"";
         let expected = format!(

@@ -54,8 +54,10 @@ impl<K: Ord + Clone, V> Newest<K, V> {
         Some(value)
     }
 
+    /// The entries, the newest first.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.entries.iter().map(|(key, (_, value))| (key, value))
+        let keys = self.by_age.values().rev();
+        keys.filter_map(|key| Some((key, self.get(key)?)))
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::container::{Container, Containers, Link};
+use crate::history::Newest;
 use crate::index::Edit;
 use crate::sandbox::Sandbox;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
@@ -17,6 +18,9 @@ use netpipe_sys::netns::Netns;
 
 /// How long a container's start waits for the DNS server.
 const BEGINS: Duration = Duration::from_secs(5);
+
+/// The most containers that are remembered after their end.
+pub(crate) const ENDED: usize = 256;
 
 /// Tells the DNS server that a container has changed.
 pub struct Notice {
@@ -34,6 +38,8 @@ struct Endpoint {
 #[derive(Default)]
 struct State {
     endpoints: BTreeMap<String, Endpoint>,
+    /// The cookies of the last endpoints that have left.
+    left: Newest<String, u64>,
     containers: Containers,
     server: Option<UnboundedSender<Notice>>,
 }
@@ -101,6 +107,7 @@ impl Sandboxes {
             && let Some(link) = joined.link
         {
             let cookie = joined.sandbox.cookie;
+            state.left.insert(endpoint.into(), cookie, ENDED);
             state.containers.edit_link(Edit::Remove, cookie, link);
             state.notify(cookie, None);
         }
@@ -108,6 +115,13 @@ impl Sandboxes {
 
     pub(super) fn cookie(&self, endpoint: &str) -> Option<u64> {
         Some(locked(&self.0).endpoints.get(endpoint)?.sandbox.cookie)
+    }
+
+    /// The cookie of a container that has ended. Its record lacks that if Docker had not reported the start yet.
+    pub(super) fn last_cookie(&self, record: &AttachmentRecord) -> u64 {
+        let joined = record.engine_network.as_ref();
+        let left = joined.and_then(|it| locked(&self.0).left.get(&it.container).copied());
+        left.unwrap_or(record.netns_cookie)
     }
 
     /// A container with its recorded links and with those that Docker has joined.

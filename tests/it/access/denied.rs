@@ -258,7 +258,13 @@ fn the_suggested_labels_allow_the_traffic_seen_and_nothing_else() {
         }
     }
     denied(&scene, "").stdout_has("nothing was denied");
-    denied(&scene, "--suggest").stdout_has("# nothing to suggest");
+    assert_eq!(
+        denied(&scene, "--suggest --json").json()["suggestions"],
+        serde_json::json!([])
+    );
+    denied(&scene, "--suggest db").stdout_has("# nothing to suggest");
+    // A second override file must not take a service's lists away.
+    denied(&scene, "--suggest shop").stdout_has(&format!("netpipe.in: \"{}\"", lists[0]));
     scene.holds(&format!(
         "{seen} shop-api-1 db:80/tcp yes
          world host:8080/tcp no

@@ -151,12 +151,13 @@ fn labels_hold_before_the_first_instruction() {
     )
     .status(0);
     add(&site, "back --out none");
-    script(
-        &site,
-        "run --rm --network back local/wide",
-        "no 192.0.2.2 444",
-    )
-    .status(0);
+    let run = "run -d --name wide --network back local/wide";
+    script(&site, run, &format!("no 192.0.2.2 444; {SERVE}")).status(0);
+    listens(&site, "wide");
+    site.agent.awaits("attached: wide ");
+    for line in ["show wide", "trace wide 192.0.2.2:444"] {
+        netpipe(&site, line).stdout_has("can only narrow the network's default");
+    }
     netpipe(&site, "check").status(0);
     mistakes_fail_the_start(&site);
     the_hook_and_attach_obey(&site);
@@ -257,6 +258,37 @@ networks: {{default: {{name: shop, external: true}}}}
             && labels.contains("proxy")
             && !labels.contains("proxy-1")
     });
+}
+
+#[test]
+fn a_job_that_ends_at_once_gets_a_suggestion_with_its_names() {
+    needs_docker_28();
+    let site = site();
+    let (_world, _servers) = shop(&site);
+    add(&site, "shop --out none");
+    let text = |labels: &str| {
+        format!(
+            "services:
+  fetch: {{image: local/busybox, labels: {{{labels}}},
+    command: [sh, -c, 'nc 192.0.2.2 443 -e true; timeout 1 nslookup -type=a files.example; true']}}
+networks: {{default: {{name: shop, external: true}}}}
+"
+        )
+    };
+    let project = Project::new(&site.engine, &site.host, &text(""));
+    let suggests = || {
+        until("the job's labels", || {
+            let run = netpipe(&site, &format!("denied --suggest {}", project.name));
+            let words = ["\n  fetch:\n", "192.0.2.2:443", "files.example"];
+            let is_whole = words.iter().all(|it| run.out.contains(it));
+            is_whole.then_some(()).ok_or(run)
+        });
+    };
+    project.does("up");
+    suggests();
+    project.write(&text("netpipe.out: '192.0.2.2:443, files.example'"));
+    project.does("up");
+    suggests();
 }
 
 #[test]

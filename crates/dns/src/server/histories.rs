@@ -61,7 +61,7 @@ fn ended<'k>(known: &'k Known, (tenant, clients): &Key) -> Option<&'k Attachment
 fn is_current(known: &Known, key: &Key, cookie: Option<u64>) -> bool {
     match cookie {
         _ if ended(known, key)
-            .is_some_and(|it| cookie.is_none_or(|own| own == it.netns_cookie)) =>
+            .is_some_and(|it| cookie.is_none_or(|own| own == known.joined.last_cookie(it))) =>
         {
             true
         }

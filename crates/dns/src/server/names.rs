@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
+use crate::joined::ENDED;
 use crate::sandbox::Sandbox;
 use crate::{
     Account, Container, Containers, Directory, Edit, Liveness, Names, Newest, Policy, Sandboxes,
@@ -36,9 +37,6 @@ const STRANGERS: Duration = Duration::from_millis(50);
 
 /// The minimum interval of reads of the local copy for known clients.
 const COPY: Duration = Duration::from_millis(200);
-
-/// The most addresses whose last holders are remembered.
-const ENDED: usize = 256;
 
 pub struct CurrentNames {
     names: Arc<RwLock<Known>>,

@@ -69,8 +69,12 @@ pub(super) fn join(
         return Ok(None);
     }
     // Docker's start event replaces these names, so a container that is renamed later does not keep them.
+    let names = names(ctx, &found, record, network, responds);
+    let service = found.container.service.clone();
     let dns = ContainerDns {
-        names: names(ctx, &found, record, network, responds),
+        service: service.filter(|name| names.contains(name)),
+        compose: super::dns::compose(&found.labels),
+        names,
         ..ContainerDns::default()
     };
     let has_lists = !lists.is_empty();

@@ -2,6 +2,7 @@
 //! Docker embeds its own in each container. The agent therefore answers at that server's address, and forwards
 //! unknown names to it. Where the kernel does not allow that, the agent lists itself first in resolv.conf.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,7 +20,7 @@ use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::connected::{Endpoint, Endpoints};
 use netpipe_resolve::{Starting, created};
-use netpipe_spec::{NetworkSpec, Target};
+use netpipe_spec::{ComposeName, NetworkSpec, Target};
 use netpipe_sys::netns::Netns;
 
 /// What the record of a running container's link says about its DNS.
@@ -29,22 +30,26 @@ pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
     names.dedup();
     let service = found.labels.get("com.docker.compose.service");
     let service = service.filter(|name| link.aliases.contains(name));
-    let label = |name| {
-        found
-            .labels
-            .get(&format!("com.docker.compose.{name}"))?
-            .parse()
-            .ok()
-    };
     ContainerDns {
         names,
         service: service.and_then(|name| name.parse().ok()),
-        compose: label("project").zip(label("service")),
+        compose: compose(&found.labels),
         servers: found.dns.clone(),
         refused: is_refused(&found.labels),
         priority: link.priority,
         process: None,
     }
+}
+
+/// The Compose project and service that a container's labels name.
+pub(super) fn compose(labels: &BTreeMap<String, String>) -> Option<(ComposeName, ComposeName)> {
+    let label = |name| {
+        labels
+            .get(&format!("com.docker.compose.{name}"))?
+            .parse()
+            .ok()
+    };
+    label("project").zip(label("service"))
 }
 
 /// Whether a server is in a subnet of an attachment.

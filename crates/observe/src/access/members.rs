@@ -122,6 +122,10 @@ impl AccessSubject {
         self.inbound.is_some() || self.outbound.is_some()
     }
 
+    pub fn has_compose_labels(&self) -> bool {
+        self.compose().is_some() && !self.record.lists().chosen().is_empty()
+    }
+
     pub fn is_called(&self, target: &Target) -> bool {
         let Target::Container(name) = target else {
             return self.record.owner.target == *target;
@@ -154,7 +158,10 @@ impl AccessSubject {
         let (record, all) = (&self.record, self.record.names());
         let service = record.compose_service();
         let backed = record.services().map(|it| it.name.as_str());
-        let preferred = service.into_iter().chain(backed).chain(record.own_name());
+        let preferred = service
+            .into_iter()
+            .chain(backed)
+            .chain(container_name(record));
         let aliases = record.aliases.iter().map(|name| name.as_str());
         let names = preferred
             .chain(aliases)
@@ -200,6 +207,13 @@ impl AccessSubject {
     }
 }
 
+/// A job may end before Docker has reported it. Its record then has its short id and its name among the DNS names.
+fn container_name(record: &AttachmentRecord) -> Option<&str> {
+    let joined = record.dns.as_ref().filter(|_| record.awaits_engine());
+    let name = joined.and_then(|dns| dns.names.get(1));
+    record.own_name().or(name.map(|it| it.as_str()))
+}
+
 #[derive(Default)]
 pub struct Members {
     pub all: Vec<AccessSubject>,
@@ -237,7 +251,7 @@ impl Members {
         }
         let service = record.compose_service();
         let alias = record.aliases.first().map(|name| name.as_str());
-        let name = service.or(record.own_name()).or(alias);
+        let name = service.or(container_name(&record)).or(alias);
         self.all.push(AccessSubject {
             tenant,
             label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
@@ -247,7 +261,7 @@ impl Members {
         });
     }
 
-    /// Adds the last holders of free addresses. One of a service that runs again is judged by the service's lists.
+    /// Adds the last holders of free addresses, the latest first. Each is judged by its service's latest lists.
     pub fn add_ended<'r>(&mut self, all: impl Iterator<Item = &'r AttachmentRecord>) {
         let count = self.all.len();
         for record in all {
@@ -261,9 +275,10 @@ impl Members {
                 self.add(record.clone());
             }
         }
-        let (running, ended) = self.all.split_at_mut(count);
-        for one in ended {
-            if let Some(now) = running
+        for nth in count..self.all.len() {
+            let (later, rest) = self.all.split_at_mut(nth);
+            let one = &mut rest[0];
+            if let Some(now) = later
                 .iter()
                 .find(|it| it.tenant == one.tenant && it.unit() == one.unit())
             {

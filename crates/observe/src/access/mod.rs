@@ -112,7 +112,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Adds the containers that have ended, if a pair has their address.
+    /// Adds the containers that have ended, if a pair has their address or a suggestion has to repeat their labels.
     fn add_ended(&mut self) {
         let pairs = self.notes.values().flat_map(|it| &it.pairs);
         let mut noted = BTreeSet::new();
@@ -128,7 +128,8 @@ impl Survey {
                 .addresses
                 .iter()
                 .filter_map(|it| Some((record.tenant.as_ref()?, it.ip())));
-            own.any(|it| noted.contains(&it))
+            let is_composed = record.dns.as_ref().is_some_and(|it| it.compose.is_some());
+            own.any(|it| noted.contains(&it)) || is_composed && !record.lists().is_empty()
         }));
     }
 

@@ -32,10 +32,14 @@ pub struct Suggestion {
     pub command: Option<String>,
     /// The things to review before the lists are applied.
     pub notes: Vec<String>,
+    /// Whether it only repeats a Compose service's lists, which a new override file would otherwise take away.
+    #[serde(skip)]
+    pub is_repeated: bool,
 }
 
 impl Survey {
-    /// A suggestion for each service whose lists have `watch`, or have denied something.
+    /// A suggestion for each service whose lists have `watch` or have denied something, and for each Compose service
+    /// with lists of its own.
     pub fn suggestions(&self, target: Option<&Target>) -> Vec<Suggestion> {
         let mut units: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
         for member in &self.members.all {
@@ -71,7 +75,8 @@ fn suggestion(
     let outbound = united(members.iter().filter_map(|it| it.outbound.as_ref()));
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
-    if !is_watched && seen.is_empty() {
+    let is_repeated = !is_watched && seen.is_empty();
+    if is_repeated && !members.iter().any(|it| it.has_compose_labels()) {
         return None;
     }
     let (mut clients, mut destinations) = (Vec::new(), Vec::new());
@@ -112,6 +117,7 @@ fn suggestion(
         outbound: outbound.filter(|_| host.is_none()),
         command,
         notes,
+        is_repeated,
     })
 }
 
