@@ -128,13 +128,12 @@ fn print(one: &Checked, around: &Surroundings, out: &Output) {
     }
     let state = around.services.state(&record.owner);
     field("backend", commas(state.map(|it| toned_state(it, out))));
-    let in_force = record.lists().or(around.network_lists(record)).texts();
-    for ((key, own), (_, now)) in record.lists().texts().into_iter().zip(in_force) {
-        let narrowed = now.filter(|now| own.as_ref().is_some_and(|own| own != now));
-        field(
-            key,
-            narrowed.map_or_else(|| commas(own), |now| format!("{now} ({NARROWED})")),
-        );
+    let narrowed = record.lists().narrowed_by(around.network_lists(record));
+    for (key, own) in record.lists().texts() {
+        match narrowed.iter().find(|it| it.0 == key) {
+            Some((_, now)) => field(key, format!("{now} ({NARROWED})")),
+            None => field(key, commas(own)),
+        }
     }
     for (key, text) in around.defaults(record) {
         field(key, format!("{text} (the network's default)"));

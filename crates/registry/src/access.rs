@@ -1,9 +1,10 @@
 //! The access lists that apply to an attachment, and the names by which the lists of others know it.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use crate::record::AttachmentRecord;
-use netpipe_spec::{HOST_WORD, IfName, InList, Lists, NetworkSpec, OutList, Target};
+use netpipe_spec::{HOST_WORD, IfName, InList, Lists, NetworkSpec, OutList, Target, TenantName};
 
 impl AttachmentRecord {
     /// The far end of a link in a tenant's network: its port in the router, or on the bridge of its VLAN.
@@ -39,6 +40,12 @@ impl AttachmentRecord {
             Target::Cgroup(path) => path.rsplit('/').next(),
             Target::Pid(_) | Target::Path(_) | Target::Host => None,
         }
+    }
+
+    /// Its addresses, each with the tenant in which it has them; none outside a tenant.
+    pub fn in_tenant(&self) -> impl Iterator<Item = (&TenantName, IpAddr)> {
+        let all = self.addresses.iter();
+        all.filter_map(|it| Some((self.tenant.as_ref()?, it.ip())))
     }
 
     /// Its Compose service, by whichever way it was connected.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::change::Change;
 use crate::{Part, access, lookup, mesh, plan, services, site};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -26,17 +25,10 @@ pub fn has_members(ctx: &Context) -> Result<bool> {
 
 /// Whether this host has the networks of these tenants in force. What it cannot plan is another fault.
 pub fn has_networks(ctx: &Context, tenants: &BTreeSet<TenantName>) -> Result<bool> {
-    let routers = Vec::from_iter(
-        (tenants & &lookup::routers(ctx)?)
-            .into_iter()
-            .map(Part::Router),
-    );
+    let present = tenants & &lookup::routers(ctx)?;
+    let routers = Vec::from_iter(present.into_iter().map(Part::Router));
     for part in routers.iter().chain(routers.first().map(|_| &Part::Nat)) {
-        if plan(ctx, part)?
-            .changes
-            .iter()
-            .any(|it: &Change| it.steps.is_ok())
-        {
+        if plan(ctx, part)?.changes.iter().any(|it| it.steps.is_ok()) {
             return Ok(false);
         }
     }

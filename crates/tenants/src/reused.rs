@@ -9,7 +9,6 @@ use std::net::IpAddr;
 
 use crate::change::Plan;
 use crate::mesh::blocked::{Blocked, Since, read};
-use crate::patched::by_tenant;
 use crate::{lookup, mesh, router, services};
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -79,17 +78,12 @@ pub fn list(ctx: &Context) -> Result<Vec<String>> {
     let (mut lines, hosts) = (Vec::new(), mesh::hosts(ctx)?.0);
     for (tenant, blocked) in read(ctx)? {
         for record in ctx.registry()?.select(&[Having::Tenant(&tenant)])? {
-            for (ip, numbers) in record
-                .addresses
-                .iter()
-                .filter_map(|it| blocked.get_key_value(&it.ip()))
-            {
-                let behind = hosts
-                    .iter()
-                    .filter(|(_, (node, _))| numbers.contains_key(&node.number));
-                lines.extend(
-                    behind.map(|(name, _)| format!("in tenant `{tenant}`, {}", told(*ip, name))),
-                );
+            let own = record.in_tenant();
+            for (ip, numbers) in own.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
+                for (name, (node, _)) in &hosts {
+                    let line = || format!("in tenant `{tenant}`, {}", told(*ip, name));
+                    lines.extend(numbers.contains_key(&node.number).then(line));
+                }
             }
         }
     }
@@ -100,16 +94,8 @@ pub fn list(ctx: &Context) -> Result<Vec<String>> {
 pub(crate) fn block(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut new = Vec::new();
     for record in records.iter().filter(|_| ctx.overlay().is_some()) {
-        let Some(tenant) = &record.tenant else {
-            continue;
-        };
-        let kept = Vec::from_iter(record.replaces.iter().flat_map(|it| &it.addresses));
-        for ip in record
-            .addresses
-            .iter()
-            .filter(|it| !kept.contains(it))
-            .map(|it| it.ip())
-        {
+        let kept = Vec::from_iter(record.replaces.iter().flat_map(|it| it.in_tenant()));
+        for (tenant, ip) in record.in_tenant().filter(|it| !kept.contains(it)) {
             let previous = previous(ctx, record, tenant, ip)?;
             let Some((holder, revision)) = previous.filter(|(it, _)| !it.is_back_as(record)) else {
                 continue;
@@ -129,59 +115,53 @@ pub(crate) fn block(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool
     if new.is_empty() {
         return Ok(false);
     }
+    let since = match ctx.records.is_offline() {
+        true => Since::Outage,
+        false => Since::Release,
+    };
     change(ctx, |all| {
         for (tenant, ip, host) in new {
-            let hosts = all
-                .entry(tenant.clone())
-                .or_default()
-                .entry(ip)
-                .or_default();
-            hosts.entry(host).or_insert(if ctx.records.is_offline() {
-                Since::Outage
-            } else {
-                Since::Release
-            });
+            hosts_of(all, tenant, ip).entry(host).or_insert(since);
         }
         Ok(())
-    })
+    })?;
     // A host may have caught up meanwhile, and the agent would not look again.
-    .and_then(|_| lift(ctx).map(|_| true))
+    lift(ctx).map(|_| true)
+}
+
+fn hosts_of<'b>(
+    all: &'b mut Blocked,
+    tenant: &TenantName,
+    ip: IpAddr,
+) -> &'b mut BTreeMap<u16, Since> {
+    let addresses = all.entry(tenant.clone()).or_default();
+    addresses.entry(ip).or_default()
 }
 
 /// Unblocks an address whose holder has turned out to be the previous one, once an engine has told its names.
 pub(crate) fn renamed(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let mut back = Vec::new();
-    for (tenant, _) in by_tenant(&[record]) {
-        let blocked = read(ctx)?.remove(tenant).unwrap_or_default();
-        for ip in record
-            .addresses
-            .iter()
-            .map(|it| it.ip())
-            .filter(|ip| blocked.contains_key(ip))
-        {
-            let previous = previous(ctx, record, tenant, ip)?;
-            match previous {
-                Some((holder, _)) if holder.is_back_as(record) => back.push((tenant, ip)),
-                Some((_, revision)) => {
-                    let progress = Progress::read(ctx.records.kv()?)?;
-                    warn(ctx, ip, &progress, &behind(ctx, &progress, revision)?);
-                }
-                None => {}
+    let (blocked, mut back) = (read(ctx)?, Vec::new());
+    for (tenant, ip) in record.in_tenant() {
+        if !blocked.get(tenant).is_some_and(|it| it.contains_key(&ip)) {
+            continue;
+        }
+        match previous(ctx, record, tenant, ip)? {
+            Some((holder, _)) if holder.is_back_as(record) => back.push((tenant, ip)),
+            Some((_, revision)) => {
+                let progress = Progress::read(ctx.records.kv()?)?;
+                warn(ctx, ip, &progress, &behind(ctx, &progress, revision)?);
             }
+            None => {}
         }
     }
-    Ok(!back.is_empty()
-        && change(ctx, |all| {
-            for (tenant, ip) in back {
-                let hosts = all
-                    .entry(tenant.clone())
-                    .or_default()
-                    .entry(ip)
-                    .or_default();
-                hosts.retain(|_, since| ctx.records.is_offline() && *since == Since::Release);
-            }
-            Ok(())
-        })?)
+    let stays = |since: Since| ctx.records.is_offline() && since == Since::Release;
+    let unblock = |all: &mut Blocked| {
+        for (tenant, ip) in &back {
+            hosts_of(all, tenant, *ip).retain(|_, since| stays(*since));
+        }
+        Ok(())
+    };
+    Ok(!back.is_empty() && change(ctx, unblock)?)
 }
 
 /// Unblocks the hosts that have caught up or were removed.

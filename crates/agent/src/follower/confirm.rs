@@ -113,10 +113,8 @@ impl Confirmer {
             return Ok(cache.is_current());
         }
         let revision = cache.read(netpipe_store::Contents::revision);
-        let (freed, networks) = (
-            cache.prefix(&keys::all_freed())?,
-            cache.prefix(&keys::networks())?,
-        );
+        let freed = cache.prefix(&keys::all_freed())?;
+        let networks = cache.prefix(&keys::networks())?;
         let before = Progress::read(&*cache)?.reported_by(&ctx.host);
         let is_new = |pair: &KeyValue, applied: Revision| pair.mod_revision > applied;
         let networks = Vec::from_iter(networks.iter().filter(|it| is_new(it, before.networks)));
@@ -166,21 +164,13 @@ impl Confirmer {
 
     /// Deletes the records of freed addresses that all hosts have applied. The first host that reports does that.
     fn forget(&self, ctx: &Context, mut freed: Vec<KeyValue>) -> Result<()> {
-        let (progress, hosts) = (Progress::read(&*self.cache)?, Hosts::read(&*self.cache)?);
-        if hosts
-            .0
-            .keys()
-            .find(|it| progress.reported_by(it).members > 0)
-            != Some(&ctx.host)
-        {
+        let progress = Progress::read(&*self.cache)?;
+        let hosts = Vec::from_iter(Hosts::read(&*self.cache)?.0.into_keys());
+        if hosts.iter().find(|it| progress.reported_by(it).members > 0) != Some(&ctx.host) {
             return Ok(());
         }
-        freed.retain(|it| {
-            hosts
-                .0
-                .keys()
-                .all(|host| progress.of(host).members >= it.mod_revision)
-        });
+        let least = hosts.iter().map(|host| progress.of(host).members).min();
+        freed.retain(|it| Some(it.mod_revision) <= least);
         for part in freed.chunks(MAX_TXN_OPS / 2) {
             let same = part
                 .iter()

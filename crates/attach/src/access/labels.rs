@@ -161,17 +161,11 @@ fn gaps(container: &Labelled, lists: &Lists, links: &[AttachmentRecord]) -> Vec<
 fn narrowed(ctx: &Context, lists: &Lists, links: &[AttachmentRecord]) -> Result<Option<String>> {
     for name in links.iter().filter_map(|link| link.network.as_ref()) {
         let default = ctx.registry()?.network(name)?.unwrap_or_default().lists();
-        let both = lists
-            .texts()
-            .into_iter()
-            .zip(lists.clone().or(default).texts());
-        for ((key, given), (_, now)) in both {
-            if let Some((_, now)) = given.zip(now).filter(|(given, now)| given != now) {
-                return Ok(Some(format!(
-                    "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
+        if let Some((key, now)) = lists.narrowed_by(default).pop() {
+            return Ok(Some(format!(
+                "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
                      `{name}`, to `{now}`; to replace the default, write the label differently, such as with a comma at its end"
-                )));
-            }
+            )));
         }
     }
     Ok(None)

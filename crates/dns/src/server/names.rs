@@ -143,11 +143,7 @@ impl Known {
         for (edit, record) in edits(record) {
             self.names.edit(edit, record, &self.host);
             let is_here = record.owner.host == self.host && record.boot_id == self.boot;
-            for key in record
-                .tenant
-                .iter()
-                .flat_map(|it| record.addresses.iter().map(|own| (it.clone(), own.ip())))
-            {
+            for key in record.in_tenant().map(|(tenant, ip)| (tenant.clone(), ip)) {
                 match edit {
                     Edit::Remove if is_here && self.names.lacks(Some(&key.0), key.1) => {
                         self.ended.insert(key, record.clone(), ENDED);

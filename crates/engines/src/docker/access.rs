@@ -95,30 +95,19 @@ pub(super) fn join(
 /// With Docker before 28, gives a link the lists of the containers that are starting, until Docker reports whose it is.
 /// Returns whether Docker is that old.
 fn guess(driver: &Driver, ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let (daemon, mut known) = (
-        driver.daemon.load(Ordering::Relaxed),
-        locked(&driver.data_root),
-    );
+    let daemon = driver.daemon.load(Ordering::Relaxed);
+    let mut known = locked(&driver.data_root);
     if known.as_ref().is_none_or(|(of, _)| *of != daemon) {
         *known = ctx.engine().ok().and_then(|mut engine| {
             let is_old = !engine.creates_before_connecting(&ctx.interrupt).ok()?;
-            Some((
-                daemon,
-                engine
-                    .abilities(&ctx.interrupt)
-                    .ok()?
-                    .data_root()
-                    .filter(|_| is_old),
-            ))
+            let root = engine.abilities(&ctx.interrupt).ok()?.data_root();
+            Some((daemon, root.filter(|_| is_old)))
         });
     }
-    let Some(all) = known
-        .as_ref()
-        .and_then(|it| it.1.as_deref())
-        .map(about_to_start)
-    else {
+    let Some((_, Some(root))) = &*known else {
         return Ok(false);
     };
+    let all = about_to_start(root);
     drop(known);
     let each = all
         .iter()

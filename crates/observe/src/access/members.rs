@@ -265,13 +265,7 @@ impl Members {
     pub fn add_ended<'r>(&mut self, all: impl Iterator<Item = &'r AttachmentRecord>) {
         let count = self.all.len();
         for record in all {
-            let is_held = |ip| {
-                record
-                    .tenant
-                    .as_ref()
-                    .is_some_and(|it| self.at(it, ip).is_some())
-            };
-            if !record.addresses.iter().any(|it| is_held(it.ip())) {
+            if record.in_tenant().all(|(it, ip)| self.at(it, ip).is_none()) {
                 self.add(record.clone());
             }
         }

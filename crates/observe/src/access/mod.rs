@@ -124,12 +124,9 @@ impl Survey {
         }
         let ended = self.notes.values().flat_map(|it| &it.ended);
         self.members.add_ended(ended.filter(|record| {
-            let mut own = record
-                .addresses
-                .iter()
-                .filter_map(|it| Some((record.tenant.as_ref()?, it.ip())));
             let is_composed = record.dns.as_ref().is_some_and(|it| it.compose.is_some());
-            own.any(|it| noted.contains(&it)) || is_composed && !record.lists().is_empty()
+            let is_noted = record.in_tenant().any(|it| noted.contains(&it));
+            is_noted || is_composed && !record.lists().is_empty()
         }));
     }
 

@@ -123,14 +123,11 @@ impl Notes {
             );
         }
         for record in lookups::ended(&ctx.state_dir) {
-            let is_guarded = record
-                .tenant
-                .as_ref()
-                .map(|it| access::has_table(ctx, it))
-                .transpose()?;
-            notes
-                .ended
-                .extend((is_guarded == Some(true) || ctx.overlay().is_some()).then_some(record));
+            if let Some(tenant) = &record.tenant
+                && (ctx.overlay().is_some() || access::has_table(ctx, tenant)?)
+            {
+                notes.ended.push(record);
+            }
         }
         Ok(notes)
     }

@@ -20,11 +20,8 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
     for (tenant, number) in &served.tenants {
         let router = lookup::open_router(ctx, tenant).ok().flatten();
         let counts = router.as_ref().and_then(Counts::of);
-        if let Some(usage) = counts
-            .as_ref()
-            .and_then(|it| it.usage)
-            .filter(|usage| usage.is_full())
-        {
+        let usage = counts.as_ref().and_then(|it| it.usage);
+        if let Some(usage) = usage.filter(|usage| usage.is_full()) {
             let detail = format!("in the router of tenant `{tenant}`, {}", full(usage));
             all.push(Check::warn(NAME, detail).fix(enlarge(usage)));
         }

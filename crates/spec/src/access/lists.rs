@@ -50,18 +50,13 @@ impl Lists {
         let outbound = each.filter(|all| !all.is_empty()).and_then(|all| {
             let mut entries = Vec::new();
             for OutEntry { to, ports } in all.iter().flat_map(|list| list.entries.clone()) {
-                let queries = (!matches!(to, Where::Subnet(_)))
-                    .then(|| (Where::Any, Some(Ports::one(Protocol::Udp, 53))));
-                let to = if matches!(to, Where::Domain(_)) {
-                    Where::Any
-                } else {
-                    to
+                let queries = (Where::Any, Some(Ports::one(Protocol::Udp, 53)));
+                let wider = match to {
+                    Where::Subnet(_) => vec![(to, ports)],
+                    Where::Domain(_) => vec![(Where::Any, ports), queries],
+                    _ => vec![(to, ports), queries],
                 };
-                for entry in [(to, ports)]
-                    .into_iter()
-                    .chain(queries)
-                    .map(|(to, ports)| OutEntry { to, ports })
-                {
+                for entry in wider.into_iter().map(|(to, ports)| OutEntry { to, ports }) {
                     entries.extend((!entries.contains(&entry)).then_some(entry));
                 }
             }
@@ -71,6 +66,14 @@ impl Lists {
             })
         });
         Self { inbound, outbound }
+    }
+
+    /// The key of each of these lists that allows less beside a network's default, with the text of the list in force.
+    pub fn narrowed_by(&self, default: Self) -> Vec<(&'static str, String)> {
+        let in_force = self.clone().or(default).texts();
+        let both = self.texts().into_iter().zip(in_force);
+        let changed = both.filter(|(own, now)| own.1.is_some() && own != now);
+        Vec::from_iter(changed.filter_map(|(_, (key, now))| Some((key, now?))))
     }
 
     /// These lists without those that may come from an image.

@@ -50,22 +50,14 @@ impl Networks {
             nat.sources
                 .extend(uplinks.map(|all| (names::UPLINKS.to_owned(), all)));
         }
-        nat.rates = self
-            .table_size
-            .filter(|size| Rates::share(*size) > 0)
-            .map(|size| {
-                let larger = self
-                    .limits
-                    .iter()
-                    .filter(|(_, most)| **most > Rates::share(size));
-                let larger = larger.filter_map(|(name, most)| {
-                    Some((names::uplink(*self.tenants.get(name)?), *most))
-                });
-                Rates {
-                    size,
-                    larger: larger.collect(),
-                }
+        if let Some(size) = self.table_size.filter(|size| Rates::share(*size) > 0) {
+            let larger = self.tenants.iter().filter_map(|(name, number)| {
+                let most = *self.limits.get(name)?;
+                (most > Rates::share(size)).then(|| (names::uplink(*number), most))
             });
+            let larger = larger.collect();
+            nat.rates = Some(Rates { size, larger });
+        }
         nat
     }
 }
