@@ -155,7 +155,8 @@ impl Add<'_> {
             }
         };
         for (destination, (session, method)) in self.destinations.iter().zip(&mut hosts) {
-            if method.is_some() {
+            // A removed host has passed this check before, and still holds the fabric's ports.
+            if method.is_some() && session.facts.fabric.is_none() {
                 let request = Request::Check(requirements.clone());
                 session.ask(&request).map_err(cannot(destination))?;
             }
