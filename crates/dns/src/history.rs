@@ -1,9 +1,10 @@
 //! The agent's bounded memory of the names that one link has looked up.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use crate::newest::Newest;
 use crate::policy::host_of;
 use netpipe_spec::{Alias, OutList};
 
@@ -14,52 +15,6 @@ const RESOLVED: usize = 1024;
 /// The names of the last queries that are kept, and for how long, to recognise a resolver's search list.
 const RECENT: usize = 16;
 const SEARCH: Duration = Duration::from_secs(2);
-
-/// A map that drops the entries which were written longest ago.
-#[derive(Debug)]
-pub struct Newest<K, V> {
-    entries: BTreeMap<K, (u64, V)>,
-    by_age: BTreeMap<u64, K>,
-}
-
-impl<K, V> Default for Newest<K, V> {
-    fn default() -> Self {
-        Self {
-            entries: BTreeMap::new(),
-            by_age: BTreeMap::new(),
-        }
-    }
-}
-
-impl<K: Ord + Clone, V> Newest<K, V> {
-    /// Writes an entry, and returns the key that had to go to keep `most` entries.
-    pub fn insert(&mut self, key: K, value: V, most: usize) -> Option<K> {
-        self.remove(&key);
-        let turn = self.by_age.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.by_age.insert(turn, key.clone());
-        self.entries.insert(key, (turn, value));
-        let oldest = self.by_age.first_key_value();
-        let oldest = oldest.filter(|_| self.entries.len() > most)?.1.clone();
-        self.remove(&oldest);
-        Some(oldest)
-    }
-
-    pub fn get(&self, key: &K) -> Option<&V> {
-        self.entries.get(key).map(|(_, value)| value)
-    }
-
-    pub fn remove(&mut self, key: &K) -> Option<V> {
-        let (turn, value) = self.entries.remove(key)?;
-        self.by_age.remove(&turn);
-        Some(value)
-    }
-
-    /// The entries, the newest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let keys = self.by_age.values().rev();
-        keys.filter_map(|key| Some((key, self.get(key)?)))
-    }
-}
 
 #[derive(Debug, Default)]
 pub struct History {
@@ -147,13 +102,6 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_entry_that_was_written_longest_ago_goes() {
-        let mut all = Newest::default();
-        let gone = ["a", "b", "a", "c", "d"].map(|key| all.insert(key, (), 2));
-        assert_eq!(gone, [None, None, None, Some("b"), Some("a")]);
-    }
 
     #[test]
     fn only_names_that_a_list_could_have_are_kept() {

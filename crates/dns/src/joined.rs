@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::container::{Container, Containers, Link};
-use crate::history::Newest;
 use crate::index::Edit;
+use crate::newest::Newest;
 use crate::sandbox::Sandbox;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_sys::lock::locked;

@@ -15,6 +15,7 @@ pub mod lookups;
 mod message;
 mod named;
 mod names;
+mod newest;
 mod policy;
 pub mod quota;
 mod rationed;
@@ -33,7 +34,7 @@ pub use netpipe_host::dns::server::{ANSWERS, is_served, needs_agent, server_for,
 use std::net::IpAddr;
 
 use container::{Container, Containers};
-use history::{History, Newest};
+use history::History;
 use hosts::Hosts;
 use index::Edit;
 use joined::Notice;
@@ -44,6 +45,7 @@ use netpipe_host::dns::server::asks_itself;
 use netpipe_host::dns::upstream::Upstream;
 use netpipe_sys::netlink::attribute::octets;
 use netpipe_sys::procfile;
+use newest::Newest;
 use policy::{Policy, Resolves};
 use rationed::Rationed;
 use view::View;
