@@ -37,6 +37,19 @@ def goal(text: str, reached: float, sign: str, bound: float, key: str = "reached
     return {"goal": text, key: reached, "bound": f"{sign} {bound:g}", "pass": holds}
 
 
+def ratio_of(row: str, samples: dict[str, list[float]], bound: tuple[str, float]) -> Result:
+    """The ratio is the median of each round's own, because the machine's speed drifts."""
+    ratios = sorted(own / peer for own, peer in zip(*samples.values(), strict=True))
+    ratio = statistics.median(ratios)
+    medians = "  ".join(f"{one:<7} {statistics.median(samples[one]):8.1f}" for one in samples)
+    line = (
+        f"{row:<28} {medians}  {ratio:.2f} "
+        f"({ratios[0]:.2f} to {ratios[-1]:.2f}; goal {bound[0]} {bound[1]:.2f})"
+    )
+    print(f"measured: {row}", file=sys.stderr)
+    return [line], [goal(f"{row}: {' ÷ '.join(samples)}", ratio, *bound)]
+
+
 def publish(text: str, out: str, path: str | Path, told: object) -> None:
     """Prints the text and writes it to `out`, and what it was made of to `path`."""
     Path(path).write_text(json.dumps(told, indent=1, ensure_ascii=False), encoding="utf-8")

@@ -1,14 +1,17 @@
 """Whole processes, timed with as little in between as there can be."""
 
+import contextlib
 import ctypes
 import http.client
 import json
 import os
 import socket
+import statistics
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,6 +24,14 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 def fail(what: str) -> NoReturn:
     """Ends the program: something that was to be measured did not happen."""
     sys.exit(f"bench: {what}")
+
+
+def sh(script: str) -> str:
+    """The output of a script that has to succeed."""
+    done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, check=False)
+    if done.returncode:
+        fail(f"{script}: {done.stderr}")
+    return done.stdout
 
 
 def timed(
@@ -85,6 +96,26 @@ def in_turn(rounds: int, rows: Mapping[str, Callable[[int], float]]) -> dict[str
             if nth:
                 samples[name].append(spent)
     return samples
+
+
+def medians(rounds: int, rows: Mapping[str, Callable[[int], float]]) -> list[float]:
+    return [statistics.median(values) for values in in_turn(rounds, rows).values()]
+
+
+@contextlib.contextmanager
+def within(name: str) -> Iterator[None]:
+    """This process, and those that it starts, are in a named network namespace meanwhile."""
+    with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{name}") as there:
+        enter(there.fileno())
+        try:
+            yield
+        finally:
+            enter(home.fileno())
+
+
+def enter(netns: int) -> None:
+    if LIBC.setns(netns, CLONE_NEWNET):
+        fail("cannot enter a network namespace")
 
 
 def new_netns(ipv6: bool = True) -> int:

@@ -9,8 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from hand import sh
-from run import fail, named_netns
+from run import fail, named_netns, sh
 
 PATIENCE = 180  # seconds for the store to change its voters, and the like
 

@@ -5,8 +5,8 @@ import os
 import subprocess
 from collections.abc import Iterator
 
-from hand import sh
 from hosts import until
+from run import sh
 
 
 class Machine:
@@ -18,6 +18,7 @@ class Machine:
             scripts/boot lan {name} \
               ip link add uplink master lan up type veth peer m{number} netns {os.getpid()}
             ip address add 198.18.{number}.1/24 dev m{number}; ip link set m{number} up""")
+        self.pid = int(sh(f"scripts/boot pid {name}"))
         self.run(f"""ip address replace 198.18.{number}.10/24 dev eth0; ip link set eth0 up
             ip route replace default via 198.18.{number}.1; images docker""")
 

@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 
 from agent import field
-from hand import sh
 from hosts import Host, fabric, until
 from report import Result, goal
+from run import sh
 
 MOST_BYTES = 4000  # from the store for a start on another host
 MOST_MEMORY = 50  # MB of the agent

@@ -2,18 +2,24 @@
 
 import contextlib
 import functools
-import statistics
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from hosts import PATIENCE
 from machines import Machine, machine
 from report import Result, goal
-from run import fail, in_turn
+from run import fail, medians
 
-SLOWEST_START = 0.5  # times Swarm's
-SLOWEST_JOIN = 1
+SLOWEST_START = 0.25  # times Swarm's
+SLOWEST_JOIN = 0.5
+SWARM, OWN = "swarm", "shop"  # the networks
+# Each join of netpipe's is a host's first, and so does the whole setup.
+LEAVES = {
+    SWARM: "docker swarm leave",
+    OWN: f"netpipe fabric leave; netpipe network del {OWN}; netpipe setup --undo",
+}
 # A lost packet costs a second, as it does in TCP.
 ASK = "lost=0; until ping -c 1 -W 1 db-$0 >/dev/null 2>&1; do lost=1; done; echo $lost"
 
@@ -35,59 +41,77 @@ def first_answer(host: Machine, before: str, network: str) -> tuple[float, bool]
     return spent, said == "1"
 
 
-def beside_swarm(program: str, rounds: int) -> Result:
-    """The third machine joins and leaves. It has no other container, so each start makes the
-    network on it too."""
-    programs = [program, str(Path(program).with_name("netpipe-member"))]
-    with contextlib.ExitStack() as stack:
-        h1, h2, h3 = (stack.enter_context(machine(number, programs)) for number in (1, 2, 3))
-        h1.run("docker swarm init --advertise-addr 198.18.1.10")
+class Site:
+    """Three machines with one build. The third joins and leaves. It has no other container, so each
+    start makes the network on it too."""
+
+    def __init__(self, stack: contextlib.ExitStack, first: int, program: str) -> None:
+        programs = [program, str(Path(program).with_name("netpipe-member"))]
+        h1, h2, h3 = (stack.enter_context(machine(first + nth, programs)) for nth in range(3))
+        self.manager, self.newcomer = h1, h3
+        h1.run(f"docker swarm init --advertise-addr 198.18.{first}.10")
         secret = h1.run("docker swarm join-token -q worker")
-        joins = {
-            "swarm": f"docker swarm join --token {secret} 198.18.1.10:2377",
-            "shop": h1.run("netpipe fabric init --port 4790").splitlines()[-1],
+        self.joins = {
+            SWARM: f"docker swarm join --token {secret} 198.18.{first}.10:2377",
+            OWN: h1.run("netpipe fabric init --port 4790").splitlines()[-1],
         }
-        # Each join of netpipe's is a host's first, and so does the whole setup.
-        undo = "netpipe fabric leave; netpipe network del shop; netpipe setup --undo"
-        leaves = {"swarm": "docker swarm leave", "shop": undo}
-        h1.run("docker network create -d overlay --attachable swarm")
-        h1.run("netpipe network add shop --tenant acme --subnet 10.1.0.0/24")
-        for network, line in joins.items():
+        self.lost = dict.fromkeys(self.joins, 0)
+        h1.run(f"docker network create -d overlay --attachable {SWARM}")
+        h1.run(f"netpipe network add {OWN} --tenant acme --subnet 10.1.0.0/24")
+        for network, line in self.joins.items():
             h2.run(line)
-            h2.run(f"docker rm -f db-{network}; docker run -dit --name db-{network} "
-                   f"--network {network} busybox")  # fmt: skip
-        lost = dict.fromkeys(joins, 0)
+            h2.run(f"""docker rm -f db-{network}
+                docker run -dit --name db-{network} --network {network} busybox""")
 
-        def settle() -> None:
-            h1.run("netpipe fabric status | grep -c ' voter ' | grep -x $(netpipe fabric status"
-                   " | grep -c running | tr 2 1)")  # fmt: skip
+    def settle(self) -> None:
+        running = "$(netpipe fabric status | grep -c running | tr 2 1)"
+        self.manager.run(f"netpipe fabric status | grep -c ' voter ' | grep -x {running}")
 
-        def joined(network: str, _: int) -> float:
-            spent, _lost = first_answer(h3, f"{joins[network]} >/dev/null", network)
-            settle()
-            h3.run(leaves[network])
-            settle()
-            return spent
+    def joined(self, network: str, _: int) -> float:
+        spent, _lost = first_answer(self.newcomer, f"{self.joins[network]} >/dev/null", network)
+        self.settle()
+        self.newcomer.run(LEAVES[network])
+        self.settle()
+        return spent
 
-        def started(network: str, nth: int) -> float:
-            spent, is_lost = first_answer(h3, ":", network)
-            lost[network] += is_lost and nth > 0
-            return spent
+    def stay(self) -> None:
+        for line in self.joins.values():
+            self.newcomer.run(line)
+        self.settle()
 
-        join = in_turn(rounds // 3 or 1, {one: functools.partial(joined, one) for one in joins})
-        for line in joins.values():
-            h3.run(line)
-        settle()
-        start = in_turn(rounds, {one: functools.partial(started, one) for one in joins})
+    def started(self, network: str, nth: int) -> float:
+        spent, is_lost = first_answer(self.newcomer, ":", network)
+        self.lost[network] += is_lost and nth > 0
+        return spent
+
+
+def medians_of(
+    sites: dict[str, Site], rounds: int, measure: Callable[[Site, str, int], float]
+) -> dict[str, float]:
+    rows = {"Swarm": functools.partial(measure, sites["netpipe"], SWARM)}
+    rows |= {build: functools.partial(measure, site, OWN) for build, site in sites.items()}
+    return dict(zip(rows, medians(rounds, rows), strict=True))
+
+
+def beside_swarm(program: str, older: str | None, rounds: int) -> Result:
+    with contextlib.ExitStack() as stack:
+        sites = {"netpipe": Site(stack, 1, program)}
+        if older:
+            sites["older"] = Site(stack, 4, older)
+        join = medians_of(sites, rounds // 2 or 1, Site.joined)
+        for site in sites.values():
+            site.stay()
+        start = medians_of(sites, rounds, Site.started)
     lines, goals = [], []
-    for what, samples, bound in (("run", start, SLOWEST_START), ("join", join, SLOWEST_JOIN)):
-        swarm, own = (statistics.median(samples[one]) for one in joins)
+    for what, times, bound in (("run", start, SLOWEST_START), ("join", join, SLOWEST_JOIN)):
+        swarm = times.pop("Swarm")
+        builds = "; ".join(f"{name} {ms:.0f} ms: {ms / swarm:.2f}" for name, ms in times.items())
         lines.append(
-            f"from `{what}` to another host's first answer: Swarm {swarm:.0f} ms, "
-            f"netpipe {own:.0f} ms: {own / swarm:.2f} (goal {bound})"
+            f"from `{what}` to another host's first answer (goal {bound}): "
+            f"Swarm {swarm:.0f} ms; {builds}"
         )
-        goals.append(goal(f"first answer after {what} ÷ Swarm's", own / swarm, "≤", bound))
-    lines.append(
-        f"first packets lost in {rounds} starts: Swarm {lost['swarm']}, netpipe {lost['shop']}"
-    )
-    return lines, [*goals, goal("first packets lost", lost["shop"], "≤", 0)]
+        ratio = times["netpipe"] / swarm
+        goals.append(goal(f"first answer after {what} ÷ Swarm's", ratio, "≤", bound))
+    lost = sites["netpipe"].lost
+    lines.append(f"first packets lost in {rounds} starts: Swarm {lost[SWARM]}, netpipe {lost[OWN]}")
+    return lines, [*goals, goal("first packets lost", lost[OWN], "≤", 0)]

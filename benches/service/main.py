@@ -1,4 +1,4 @@
-"""The cost of services: requests a second, and a change of backends. See scripts/bench."""
+"""The cost of services: a change of backends. See scripts/bench."""
 
 import argparse
 import contextlib
@@ -14,66 +14,21 @@ from dataclasses import dataclass
 from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-sys.path.insert(2, f"{sys.path[0]}/../tenants")
-sys.path.insert(3, f"{sys.path[0]}/../fabric")
-sys.path.insert(4, f"{sys.path[0]}/../access")
-from hand import sh
+sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from hosts import PATIENCE, Host, fabric
-from report import Result, asked, conclude, goal
-from run import fail, in_turn
-from traffic import within
-from web import CONNECTIONS, PINNED, await_answer, nginx, rate, ratio_of, running, unpack
+from report import Result, conclude, goal, ratio_of
+from run import fail, in_turn, sh, within
 
-LEAST_REQUESTS = {"direct": 0.95, "HAProxy": 1.0}  # a service's, divided by these
 SLOWEST_CHANGE = 100  # ms
 SLOWEST_WITH_MANY = 1.1  # times that with few services: the rest is noise
 FEW = 10
-CHANGES = 4  # for each round of requests, because single changes scatter more
 PAUSE = 0.001  # between two attempts to connect
-BACKEND, PROXY, CLIENT = "10.1.0.2", "10.1.0.3", "10.1.0.4"
-# Its mode for TCP does the same work as a service address, and is faster than that for HTTP.
-HAPROXY = f"""
-defaults
-  mode tcp
-  maxconn 1000
-  timeout connect 5s
-  timeout client 5s
-  timeout server 5s
-listen api
-  bind :80
-  server api {BACKEND}:80
-"""
+BACKEND, CLIENT = "10.1.0.2", "10.1.0.4"
 
 
 def service_address(host: Host) -> str:
     address: str = json.loads(host.netpipe("service show api --json"))["address"]
     return address
-
-
-def requests(program: str, directory: Path, root: str, rounds: int) -> list[Result]:
-    """All three ways lead to the same nginx. On one host, no tunnel's cost hides theirs."""
-    with fabric(program, directory, 1) as (host,):
-        host.attach("backend", BACKEND, "--service api")
-        host.attach("proxy", PROXY)
-        host.attach("client", CLIENT)
-        ways = {"service": service_address(host), "direct": BACKEND, "HAProxy": PROXY}
-        (directory / "haproxy.cfg").write_text(HAPROXY, encoding="utf-8")
-        proxy = f"nsenter --net=/run/netns/proxy {PINNED} haproxy -db -f {directory}/haproxy.cfg"
-
-        def measure(address: str, header: str, _: int) -> float:
-            return rate(root, "client", address, header)
-
-        results = []
-        with nginx(root, "backend"), running(proxy):
-            for address in ways.values():
-                await_answer(root, "client", address)
-            for kind, header in CONNECTIONS.items():
-                rows = {way: functools.partial(measure, to, header) for way, to in ways.items()}
-                rates = in_turn(rounds, rows)
-                for peer, least in LEAST_REQUESTS.items():
-                    pair = {way: rates[way] for way in ("service", peer)}
-                    results.append(ratio_of(f"requests/s, {kind}", pair, ("≥", least)))
-    return results
 
 
 @dataclass
@@ -161,17 +116,11 @@ def changes(program: str, directory: Path, rounds: int, count: int) -> list[Resu
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "image", "services", "out"):
+    for name in ("bin", "dir", "rounds", "services", "out"):
         parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("only", nargs="*")
     args = parser.parse_args()
-    directory, rounds, results = Path(args.dir, "service"), int(args.rounds), []
     sh("ip link set lo up; sysctl -qw net.ipv4.ip_forward=1")
-    if asked("requests", args.only):
-        unpack(args.image, f"{directory}-root")
-        results += requests(args.bin, directory, f"{directory}-root", rounds)
-    if asked("change", args.only):
-        results += changes(args.bin, directory, CHANGES * rounds, int(args.services))
+    results = changes(args.bin, Path(args.dir, "service"), int(args.rounds), int(args.services))
     conclude(results, args.out, f"{args.dir}/service.json")
 
 

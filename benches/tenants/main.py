@@ -1,4 +1,4 @@
-"""The cost of tenants: a container's start, throughput, and many of them. See scripts/bench."""
+"""The cost of tenants: a container's start, and many of them. See scripts/bench."""
 
 import argparse
 import dataclasses
@@ -13,13 +13,10 @@ from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent, field
-from hand import by_hand, sh
 from report import Result, asked, conclude, goal
-from run import Engine, named_netns, timed
-from traffic import carried, medians, within
+from run import Engine, medians, named_netns, sh, timed, within
 
 SLOWEST_START = 1.25  # times that on Docker's bridge
-LEAST_THROUGHPUT = 0.95  # of the same design by hand
 MOST_MEMORY = 1  # MB of the kernel's for a tenant
 SLOWEST_LAST = 1.25  # times the second tenant's: single commands scatter by so much
 EACH = 5  # containers of a tenant
@@ -66,39 +63,6 @@ def start(setting: Setting) -> Result:
     line = f"a start on Docker's bridge {plain:.1f} ms, on a tenant's network {own:.1f} ms"
     reached = goal("a start ÷ that on Docker's bridge", own / plain, "≤", SLOWEST_START)
     return [f"{line}: {own / plain:.2f} (goal {SLOWEST_START})"], [reached]
-
-
-def throughput(setting: Setting) -> Result:
-    """Each of the two designs has a host of its own, with a neighbour in its LAN."""
-    for host in ("own", "hand"):
-        containers = {f"{host}-a": "10.1.0.5", f"{host}-b": "10.1.0.6"}
-        for name in (host, f"{host}-far", *containers):
-            sh(f"ip netns add {name}; ip -n {name} link set lo up")
-        sh(f"""ip -n {host} link add eth0 up type veth peer name eth0 netns {host}-far
-            ip -n {host} address add 192.0.2.2/24 dev eth0
-            ip -n {host}-far address add 192.0.2.9/24 dev eth0
-            ip -n {host}-far link set eth0 up""")
-        if host == "hand":
-            by_hand(host, containers)
-            continue
-        netpipe = setting.netpipe("throughput")
-        with within(host):
-            setting.run(*netpipe, "network", "add", "shop", "--tenant", "acme", "--subnet", SUBNET)
-            for name, address in containers.items():
-                setting.run(*netpipe, "attach", f"netns:{name}", "net:shop", f"{address}/24")
-    lines, goals = [], []
-    for way, end, address in (("within a tenant", "b", "10.1.0.6"), ("out", "far", "192.0.2.9")):
-        rows = {
-            host: functools.partial(carried, f"{host}-a", f"{host}-{end}", address)
-            for host in ("own", "hand")
-        }
-        own, hand = medians(setting.rounds, dict(rows))
-        lines.append(
-            f"Gbit for a processor second, {way}: by hand {hand:.1f}, netpipe {own:.1f}: "
-            f"{own / hand:.2f} (goal {LEAST_THROUGHPUT})"
-        )
-        goals.append(goal(f"throughput {way} ÷ by hand", own / hand, "≥", LEAST_THROUGHPUT))
-    return lines, goals
 
 
 def kernel_memory() -> float:
@@ -155,7 +119,7 @@ def main() -> None:
     parser.add_argument("only", nargs="*")
     args = parser.parse_args()
     setting = Setting(args.bin, args.dir, int(args.rounds), int(args.tenants))
-    rows = {"start": start, "throughput": throughput, "many": many}
+    rows = {"start": start, "many": many}
     results = [row(setting) for name, row in rows.items() if asked(name, args.only)]
     conclude(results, args.out, f"{args.dir}/tenants.json")
 

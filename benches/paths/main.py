@@ -1,0 +1,83 @@
+"""The kernel's work for a tenant's packets, beside Docker's and Swarm's. See scripts/bench."""
+
+import argparse
+import os
+import subprocess
+import sys
+
+sys.path.insert(1, f"{sys.path[0]}/../attach")
+sys.path.insert(2, f"{sys.path[0]}/../fabric")
+from lab import BETWEEN, FAMILIES, ONE_HOST, OUTBOUND, PORT, Way, lab
+from report import Result, asked, conclude, goal
+from run import fail, sh
+from table import LEGEND, Costs, rate, table
+
+MODES = ("kept", "new", "bulk")
+EMPTY, POPULATED = "empty", "populated"
+# For kept connections over IPv4: of the peer's rate, or of the plain path's if the path has one.
+LEAST = {
+    (EMPTY, ONE_HOST, "netpipe"): 0.80,
+    (EMPTY, ONE_HOST, "netpipe, a list"): 0.97,
+    (EMPTY, ONE_HOST, "netpipe, a service"): 0.97,
+    (EMPTY, BETWEEN, "netpipe"): 0.85,
+    (EMPTY, PORT, "netpipe"): 0.86,
+    (EMPTY, OUTBOUND, "netpipe"): 0.86,
+    (POPULATED, PORT, "netpipe"): 1.0,
+    (POPULATED, OUTBOUND, "netpipe"): 1.0,
+}
+
+
+def exchanges(program: str, ways: list[Way], family: int, mode: str, rounds: int) -> Costs:
+    lines = [
+        f"{it.client.netns} {it.server.netns} {it.addresses[family]} {it.port} {it.server_port}"
+        for it in ways
+    ]
+    pinned = ["taskset", "-c", str(max(os.sched_getaffinity(0))), program, mode, str(rounds)]
+    done = subprocess.run(pinned, input="\n".join(lines), capture_output=True, text=True)
+    if done.returncode:
+        fail(done.stderr)
+    each_round = [[int(ns) / 1000 for ns in line.split()] for line in done.stdout.splitlines()]
+    return dict(zip(ways, zip(*each_round, strict=True), strict=True))
+
+
+def measure(program: str, ways: list[Way], state: str, family: int, rounds: int) -> Result:
+    row = ways[0].row
+    title = f"{row}, {FAMILIES[family]}, {state}"
+    columns = {mode: exchanges(program, ways, family, mode, rounds) for mode in MODES}
+    goals = [
+        goal(f"{title}: {way.label}", rate(columns["kept"], way, way.base), "≥", least)
+        for way in ways
+        if family == 0 and (least := LEAST.get((state, row, way.label)))
+    ]
+    print(f"measured: {title}", file=sys.stderr)
+    missed = [f"  missed: {it['goal']} {it['bound']}" for it in goals if not it["pass"]]
+    return [*table(title, columns), *missed], goals
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    for name in ("bin", "dir", "rounds", "out"):
+        parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("--beside")
+    parser.add_argument("only", nargs="*")
+    args = parser.parse_args()
+    program, rounds = f"{args.dir}/exchange", int(args.rounds)
+    sh(f"gcc -O2 -Wall -Wextra -o {program} benches/paths/exchange.c")
+    results: list[Result] = [(LEGEND, [])]
+    rows = {EMPTY: (ONE_HOST, BETWEEN, PORT, OUTBOUND), POPULATED: (ONE_HOST, PORT, OUTBOUND)}
+    with lab(args.bin, args.beside) as made:
+        for state, names in rows.items():
+            wanted = [
+                (made.row(name), family)
+                for name in names
+                for family in (0, 1)
+                if asked(f"{name}, {FAMILIES[family]}, {state}", args.only)
+            ]
+            if wanted and state == POPULATED:
+                made.populate()
+            results += [measure(program, ways, state, family, rounds) for ways, family in wanted]
+    conclude(results, args.out, f"{args.dir}/paths.json")
+
+
+if __name__ == "__main__":
+    main()
