@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 
-use super::scene::Scene;
+use super::scene::{Held, Scene};
 use crate::converge::agent::Agent;
 use crate::support::poll::until;
 use crate::support::{Call, needs};
@@ -66,6 +66,53 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
     kept[..3].iter().for_each(|it| it.goes_on());
     scene.holds("db web:80 no \n api db:80 yes");
     scene.host.netpipe("check").status(0);
+}
+
+#[test]
+fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("db", "shop", &["--in", "pool api"]);
+    scene.attach("api", "shop", &[]);
+    scene.attach("web", "shop", &["--alias", "pool"]);
+    scene.attach("other", "shop", &[]);
+    let nft = |scene: &Scene, line: &str| scene.in_router("acme", &format!("nft '{line}'"));
+    let [api, web] = ["api db:80", "web db:80"].map(|it| scene.hold(it));
+
+    // Another start keeps the generation, so a list that has lost its names stops only new connections.
+    scene.attach("late", "shop", &[]);
+    nft(
+        &scene,
+        &format!("flush set {TABLE} names4; flush set {TABLE} names6"),
+    );
+    scene.holds("api db:80 no");
+    [&api, &web].into_iter().for_each(Held::goes_on);
+    scene.host.netpipe("check --repair").status(0);
+
+    // A name goes, and its address stays.
+    scene
+        .host
+        .rewrite(|value| value.replace("\"pool\"", "\"idle\""));
+    scene.host.netpipe("check --repair").status(0);
+    web.has_ended();
+
+    // A repair that only adds elements ends what the damage has let in.
+    nft(
+        &scene,
+        &format!("flush map {TABLE} lists-in4; flush map {TABLE} lists-in6"),
+    );
+    let intruder = scene.hold("other db:80");
+    scene.host.netpipe("check --repair").status(0);
+    intruder.has_ended();
+
+    // Connections keep their marks when the table is lost, so a new table must not count from the start.
+    api.goes_on();
+    nft(&scene, &format!("delete table {TABLE}"));
+    scene.attach("db", "shop", &["--in", "none"]);
+    api.has_ended();
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::scene::{FAILOVER, Scene};
 use crate::checkout::{self, provided};
 use crate::support::poll::until_within;
 use crate::support::{Call, Namespaces, Run};
-use matrix::{Guest, NETWORKS, Site, Twins};
+use matrix::{Guest, Site, Twins};
 
 /// Two on each host, because an emulated machine is slow.
 const CONTAINERS: usize = 6;
@@ -49,20 +49,8 @@ impl Site for Scene {
     }
 
     fn start(&self, guest: &Guest) {
-        let Guest {
-            name,
-            ips: [four, six],
-            published: (outer, inner),
-            ..
-        } = guest;
-        self.wan.hosts[guest.host].host.container(name);
-        let line = format!(
-            "netpipe attach netns:{name} net:{} {four}/24,{six}/64 --alias {} \
-             --publish {outer}:{inner} --publish {outer}:{inner}/udp{}",
-            NETWORKS[guest.network],
-            guest.aliases.join(" --alias "),
-            guest.lists.options(|key| format!("--{key} ")),
-        );
+        self.wan.hosts[guest.host].host.container(&guest.name);
+        let line = guest.attaching();
         until_within(FAILOVER, &line, || self.run(guest.host, &line).succeeded());
     }
 
@@ -84,7 +72,7 @@ impl Site for Scene {
     }
 }
 
-fn prove(containers: usize) {
+fn on_a_fabric(prove: impl FnOnce(&Scene)) {
     let scene = Scene::new(3);
     let data = TempDir::new().unwrap();
     let _etcd = start_etcd(&scene, data.path());
@@ -92,7 +80,7 @@ fn prove(containers: usize) {
     let token = init.json()["token"].as_str().unwrap().to_owned();
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join(number, &token));
-    matrix::prove(&scene, containers);
+    prove(&scene);
 }
 
 /// It ends with the value.
@@ -120,13 +108,19 @@ fn start_etcd(scene: &Scene, data: &Path) -> Server {
 /// docs/design/testing.md has the command that runs this under Linux 6.1.
 #[test]
 fn packets_agree_with_the_model() {
-    prove(CONTAINERS);
+    on_a_fabric(|scene| matrix::prove(scene, CONTAINERS));
+}
+
+#[test]
+fn kept_connections_end_when_a_change_forbids_them() {
+    on_a_fabric(|scene| matrix::prove_kept(scene, CONTAINERS, 2));
 }
 
 #[test]
 #[ignore = "it tries NETPIPE_TEST_SEED with more containers"]
 fn explore() {
-    prove(12);
+    on_a_fabric(|scene| matrix::prove(scene, 12));
+    on_a_fabric(|scene| matrix::prove_kept(scene, 9, 10));
 }
 
 #[test]

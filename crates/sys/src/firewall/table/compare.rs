@@ -68,6 +68,8 @@ pub struct Patch {
     /// The sets of ranges that are emptied first. The kernel refuses bounds that overlap, even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub edit: Edit,
+    /// The mark of the connections that the table [allows from now on](super::remembering).
+    pub(super) generation: u32,
 }
 
 impl Patch {
@@ -114,6 +116,7 @@ impl Patch {
             deleted,
             refilled,
             edit,
+            generation: 0,
         }
     }
 

@@ -11,6 +11,7 @@
 
 mod batch;
 mod compare;
+mod generation;
 mod owned;
 mod read;
 mod timed;
@@ -27,6 +28,7 @@ use super::uapi::*;
 use crate::netlink::attribute::Writer;
 
 pub use compare::{Difference, Patch, Pieces};
+pub use generation::remembering;
 pub use owned::OwnTable;
 pub use read::{OpenTable, SeenTable};
 pub use timed::Counted;
@@ -95,6 +97,14 @@ pub struct NftChain {
 }
 
 impl NftChain {
+    /// A chain that is jumped to. Its rules give no reasons, as in an [`OwnTable`].
+    pub fn branch(name: &'static str, rules: Vec<Vec<Term>>) -> Self {
+        Self {
+            hook: None,
+            ..Self::base(name, At::Input, 0, rules)
+        }
+    }
+
     /// A base chain that filters. Its rules give no reasons, as in an [`OwnTable`].
     pub fn base(name: &'static str, at: At, priority: i32, rules: Vec<Vec<Term>>) -> Self {
         let rule = |terms| NftRule { why: "", terms };
@@ -114,7 +124,7 @@ pub struct NftTable {
     /// The table's comment.
     pub owner: String,
     /// Whether the table is too large to be replaced at each change. Then this value is only its layout: the sets,
-    /// and the base chains without rules. [`Pieces`] have the rest.
+    /// and the base chains, which have no rules but those of [`remembering`]. [`Pieces`] have all rules.
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<Set>,

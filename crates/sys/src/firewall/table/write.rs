@@ -61,8 +61,14 @@ impl Patch {
     }
 
     fn apply_without(&self, lacking: &[NeedsFeature]) -> KernelResult<()> {
+        let mut nf = Nfnetlink::open_as(!self.is_anew)?;
+        let next = self.in_next_generation(&mut nf)?;
+        next.as_ref().unwrap_or(self).send(nf, lacking)
+    }
+
+    fn send(&self, mut nf: Nfnetlink, lacking: &[NeedsFeature]) -> KernelResult<()> {
         let is_idle = |rule: &NftRule| lacking.iter().any(|needs| rule.terms.iter().any(needs));
-        let (table, mut nf) = (&self.table, Nfnetlink::open_as(!self.is_anew)?);
+        let table = &self.table;
         let mut batch = TableBatch::new(table.layer, table.name);
         if self.is_anew {
             // After a deletion, closing the socket takes some 15 ms.
@@ -94,10 +100,10 @@ impl Patch {
         for (name, rules) in &self.written {
             for (rule, comment) in rules.iter().zip(table.comments(name, rules)) {
                 let terms = match is_idle(rule) {
-                    true => &[Term::Count],
-                    false => &rule.terms[..],
+                    true => vec![Term::Count],
+                    false => Vec::from_iter(rule.terms.iter().map(|it| self.with_generation(it))),
                 };
-                batch.new_rule(name, terms, Some(&comment));
+                batch.new_rule(name, &terms, Some(&comment));
             }
         }
         // An element's verdict may name a chain, so elements come after the new chains and before the deleted ones.

@@ -5,7 +5,9 @@
 use ipnetwork::IpNetwork;
 
 use super::End;
-use super::write::{RELATED, add_bits, compare, expression, immediate, keep_bits, tracked};
+use super::write::{
+    ESTABLISHED, RELATED, add_bits, compare, expression, immediate, keep_bits, tracked,
+};
 use crate::firewall::rule::Family;
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{Writer, octets};
@@ -20,6 +22,8 @@ const REPLY: u8 = 1;
 pub enum Connection {
     /// The packet is an error about another connection, or the first one that a helper has expected.
     Related,
+    /// The packet belongs to the connection itself, which has had an answer.
+    Answered,
     /// Connection tracking ignores the packet, as it does some types of ICMPv6.
     Untracked,
     /// The packet is sent by the client (`Source`) or by the server.
@@ -42,6 +46,7 @@ impl Connection {
     pub(super) fn write(self, list: &mut Writer) {
         match self {
             Self::Related => tracked(list, NFT_CT_STATE, RELATED),
+            Self::Answered => tracked(list, NFT_CT_STATE, ESTABLISHED),
             Self::Untracked => tracked(list, NFT_CT_STATE, UNTRACKED),
             Self::SentBy(end) => {
                 load(list, NFT_CT_DIRECTION, None, 0);

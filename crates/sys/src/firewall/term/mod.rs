@@ -113,6 +113,9 @@ pub enum Term {
     /// That link is of this kind, such as `bridge`.
     LinkKind(End, &'static str),
     Within(End, IpNetwork),
+    /// Matches each address of IPv4's loopback, and some packets of IPv6. The kernel tests this without a call of a
+    /// function (`nft_payload_fast_eval`), so it is the cheapest way to keep other packets from a rule.
+    MayBeLoopback(End),
     IsFamily(Family),
     /// Its connection has had an answer, or is related to one that has.
     Established,

@@ -19,7 +19,7 @@ const COMPARED: usize = 16;
 
 /// Bits of a connection's state and status (linux/netfilter/nf_conntrack_common.h).
 const INVALID: u32 = 1;
-const ESTABLISHED: u32 = 1 << 1;
+pub(super) const ESTABLISHED: u32 = 1 << 1;
 pub(super) const RELATED: u32 = 1 << 2;
 pub(in crate::firewall) const IPS_DST_NAT: u32 = 1 << 5;
 
@@ -45,6 +45,10 @@ impl Term {
             Self::Within(end, subnet) => {
                 Self::IsFamily(Family::of(subnet.ip())).write(list);
                 within(list, end, subnet);
+            }
+            Self::MayBeLoopback(end) => {
+                load(list, NFT_PAYLOAD_NETWORK_HEADER, end.offset(Family::V4), 1);
+                compare(list, NFT_CMP_EQ, &Ipv4Addr::LOCALHOST.octets()[..1]);
             }
             Self::IsFamily(family) => meta_is(list, NFT_META_NFPROTO, family.nfproto()),
             Self::Established => tracked(list, NFT_CT_STATE, ESTABLISHED | RELATED),

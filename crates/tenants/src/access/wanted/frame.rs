@@ -10,26 +10,35 @@ use super::members::{index_set, names_set};
 use super::notes::{ending_chains, noted_sets, noting_chains, quota_set};
 use super::{Direction, TABLE, chain_name, crossing, first_syn, goto, icmp, list_map};
 use crate::ports::ingress;
-use crate::rules::{FILTER, chain, link, rule, table};
+use crate::rules::{FILTER, chain, link, other, rule, table};
 use crate::served::Networks;
 use netpipe_plan::router::names;
 use netpipe_spec::{StoreId, TenantName};
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::{At, Connection, Family, Field, NftRule, NftTable, Pieces, Set, Term};
+use netpipe_sys::firewall::{
+    At, Connection, Family, Field, NftRule, NftTable, Pieces, Set, Term, remembering,
+};
 
 const BASE: &str = "forward";
+const JUDGE: &str = "judge";
 const LEAVING: &str = "leaving";
 
 /// Behind the router's `forward`, so that a packet which isolation stops is not noted.
 const PRIORITY: i32 = FILTER + 10;
 
 pub fn layout(store: StoreId) -> NftTable {
-    let base = chain(BASE, At::Forward, PRIORITY, Vec::new());
+    let base = chain(BASE, At::Forward, PRIORITY, base_rules());
     NftTable {
         is_patched: true,
         sets: sets(),
         ..table(TABLE, store, vec![base])
     }
+}
+
+/// Only a server's list `in` allows a whole connection. Its verdict follows from the addresses and the table, unless a
+/// new route leads the connection to the uplink, where the client's list `out` decides.
+fn base_rules() -> Vec<NftRule> {
+    remembering(JUDGE, other(Destination, names::UPLINK))
 }
 
 fn sets() -> Vec<Set> {
@@ -50,7 +59,7 @@ pub fn frame_sets() -> impl Iterator<Item = Set> {
 
 /// The number of chains and sets in a table without any list.
 pub fn bare_size() -> usize {
-    [BASE, LEAVING].len()
+    [BASE, JUDGE, LEAVING].len()
         + crossing::CHAINS
         + ending_chains().len()
         + noting_chains().len()
@@ -96,14 +105,16 @@ pub fn frame(
             Direction::Out => outbound.push(default),
         }
     }
+    outbound.push(rule!("no list" => Term::Accept));
+    let chains = [(BASE, base_rules()), (JUDGE, inbound), (LEAVING, outbound)];
     pieces
         .chains
-        .extend([(BASE.into(), inbound), (LEAVING.into(), outbound)]);
+        .extend(chains.map(|(name, rules)| (name.into(), rules)));
     pieces
 }
 
-/// Leaves only the connections whose server is behind this router. No rule accepts a packet because its connection
-/// is established, so a change of a list takes effect at once.
+/// Leaves only the connections whose server is behind this router. All other packets get their verdict here or in
+/// `leaving`, so their connections are judged at each packet.
 fn sorting() -> Vec<NftRule> {
     let related = || Term::Connection(Connection::Related);
     let errors = |family| rule!("errors" => related(), Term::Protocol(icmp(family)), Term::Accept);

@@ -130,9 +130,17 @@ pub(super) fn compile(
     inbound.into_iter().chain(outbound).map(ended).collect()
 }
 
+/// Allows one packet.
 fn allow(why: &'static str, parts: &[&[Term]]) -> NftRule {
     let mut terms = parts.concat();
     terms.push(Term::Accept);
+    NftRule { why, terms }
+}
+
+/// Allows the whole connection: the base chain [remembers](netpipe_sys::firewall::remembering) those that return.
+fn admit(why: &'static str, parts: &[&[Term]]) -> NftRule {
+    let mut terms = parts.concat();
+    terms.push(Term::Verdict(Verdict::Return));
     NftRule { why, terms }
 }
 
@@ -193,7 +201,7 @@ fn clients(tenant: ServedTenant<'_>, who: &Who, family: Family, end: End) -> Vec
 
 /// The rules for a connection whose two ends may [both be clients](crossing).
 fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec<NftRule> {
-    let admit = |ports: &[Term], client: &[Term]| {
+    let crossed = |ports: &[Term], client: &[Term]| {
         allow(
             "both send first",
             &[
@@ -205,7 +213,7 @@ fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Ve
         )
     };
     if list.watch {
-        return vec![admit(&[], &[])];
+        return vec![crossed(&[], &[])];
     }
     let mut rules = Vec::new();
     for entry in &list.entries {
@@ -217,7 +225,7 @@ fn reversed_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Ve
             .iter()
             .flat_map(|who| clients(tenant, who, family, Destination))
         {
-            rules.extend(ports.iter().map(|ports| admit(ports, &client)));
+            rules.extend(ports.iter().map(|ports| crossed(ports, &client)));
         }
     }
     rules.push(crossing::ending());
@@ -233,12 +241,12 @@ fn inbound_rules(tenant: ServedTenant<'_>, list: &InList, family: Family) -> Vec
             .flat_map(|who| clients(tenant, who, family, Source))
         {
             if entry.ports.is_empty() {
-                rules.push(allow("entry", &[&client]));
+                rules.push(admit("entry", &[&client]));
                 continue;
             }
             let ports = entry.ports.iter().map(|it| to_ports(*it, Destination));
-            rules.extend(ports.map(|ports| allow("entry", &[&ports, &client])));
-            let ping = allow("ping", &[&[Term::Protocol(icmp(family))], &client]);
+            rules.extend(ports.map(|ports| admit("entry", &[&ports, &client])));
+            let ping = admit("ping", &[&[Term::Protocol(icmp(family))], &client]);
             if !pings.contains(&ping) {
                 pings.push(ping);
             }

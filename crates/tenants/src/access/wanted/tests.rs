@@ -180,7 +180,7 @@ fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
     let jump = goto(names[0].into());
     assert!(
-        pieces.chains["forward"]
+        pieces.chains["judge"]
             .iter()
             .any(|it| it.terms.contains(&jump))
     );

@@ -71,6 +71,13 @@ pub fn subnets(network: usize) -> [String; 2] {
     ]
 }
 
+pub fn addresses(network: usize, last: usize) -> Twins {
+    twins([
+        format!("10.7.{network}.{last}"),
+        format!("fd00:7:{network}:7::{last}"),
+    ])
+}
+
 /// The addresses that the router between the hosts has besides those in the hosts' subnets: public and private ones.
 pub fn far_addresses() -> [Twins; 2] {
     [
@@ -78,6 +85,21 @@ pub fn far_addresses() -> [Twins; 2] {
         ["192.168.77.7", "fd77::7"],
     ]
     .map(|texts| twins(texts.map(String::from)))
+}
+
+impl Guest {
+    /// The command that attaches it as a namespace.
+    pub fn attaching(&self) -> String {
+        let ([four, six], (outer, inner)) = (self.ips, self.published);
+        format!(
+            "netpipe attach netns:{} net:{} {four}/24,{six}/64 --alias {} \
+             --publish {outer}:{inner} --publish {outer}:{inner}/udp{}",
+            self.name,
+            NETWORKS[self.network],
+            self.aliases.join(" --alias "),
+            self.lists.options(|key| format!("--{key} ")),
+        )
+    }
 }
 
 impl Tenant {
@@ -140,10 +162,7 @@ fn guest(nth: usize, random: &mut Rng) -> Guest {
         aliases: [role].into_iter().chain(others).collect(),
         host: nth % 3,
         network,
-        ips: twins([
-            format!("10.7.{network}.{last}"),
-            format!("fd00:7:{network}:7::{last}"),
-        ]),
+        ips: addresses(network, last),
         published: (8100 + u16::try_from(nth).unwrap(), PORTS[random.usize(..2)]),
         lists: Lists::default(),
     }

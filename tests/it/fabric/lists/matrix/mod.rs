@@ -4,6 +4,7 @@
 //! `tests/it` runs this with namespaces as containers, and `tests/boot` with Docker and Podman.
 
 mod draw;
+mod kept;
 mod model;
 mod probe;
 
@@ -15,6 +16,8 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 pub use draw::{Guest, NETWORKS, Twins};
+#[allow(unused_imports, reason = "tests/boot has no use for it")]
+pub use kept::prove_kept;
 
 use super::{Namespaces, Run, until_within};
 use draw::{Tenant, far_addresses, subnets};
@@ -70,19 +73,7 @@ struct Trial<'s> {
 
 /// Runs the whole test with so many containers.
 pub fn prove(site: &dyn Site, containers: usize) {
-    let seed = std::env::var("NETPIPE_TEST_SEED").map_or(SEED, |text| text.parse().unwrap());
-    eprintln!("NETPIPE_TEST_SEED={seed}");
-    // Each connection has a socket.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
-    let hosts = [0, 1, 2].map(|host| site.addresses(host));
-    let mut trial = Trial {
-        site,
-        seed,
-        tenant: Tenant::draw(seed, hosts, containers),
-        began: Instant::now(),
-    };
-    trial.build();
+    let mut trial = Trial::new(site, containers);
     trial.agrees("at first");
 
     trial.tenant.defaults = trial.tenant.later.clone();
@@ -103,7 +94,8 @@ pub fn prove(site: &dyn Site, containers: usize) {
     trial.agrees("after the routers' firewalls were flushed");
 
     site.on_router(CUT_STORE);
-    let [restarted, rebooted] = [1, 2].map(|step| (usize::try_from(seed % 3).unwrap() + step) % 3);
+    let [restarted, rebooted] =
+        [1, 2].map(|step| (usize::try_from(trial.seed % 3).unwrap() + step) % 3);
     site.kill_agent(restarted);
     site.start_agent(restarted);
     trial.agrees("without the store");
@@ -120,7 +112,33 @@ pub fn prove(site: &dyn Site, containers: usize) {
     trial.agrees("with the store again");
 }
 
-impl Trial<'_> {
+impl<'s> Trial<'s> {
+    fn new(site: &'s dyn Site, containers: usize) -> Self {
+        let seed = std::env::var("NETPIPE_TEST_SEED").map_or(SEED, |text| text.parse().unwrap());
+        eprintln!("NETPIPE_TEST_SEED={seed}");
+        // Each connection has a socket.
+        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
+        let hosts = [0, 1, 2].map(|host| site.addresses(host));
+        let mut trial = Self {
+            site,
+            seed,
+            tenant: Tenant::draw(seed, hosts, containers),
+            began: Instant::now(),
+        };
+        trial.build();
+        trial
+    }
+
+    fn places(&self) -> BTreeMap<Place, Namespaces> {
+        let site = self.site;
+        let mut places = BTreeMap::from([(Place::Outside, site.router())]);
+        places.extend((0..3).map(|host| (Place::Host(host), site.host(host))));
+        let guests = self.tenant.guests.iter().enumerate();
+        places.extend(guests.map(|(nth, guest)| (Place::Guest(nth), site.container(guest))));
+        places
+    }
+
     #[track_caller]
     fn until(&self, host: usize, line: &str) {
         let what = format!("NETPIPE_TEST_SEED={}: h{}# {line}", self.seed, host + 1);
@@ -196,11 +214,7 @@ impl Trial<'_> {
     /// Tries all connections once, and fails if a denied one passes. Returns the `awaited` ones that have not passed.
     #[track_caller]
     fn stops_the_denied(&self, when: &str, awaited: &BTreeSet<usize>) -> Vec<Connection> {
-        let (site, tenant) = (self.site, &self.tenant);
-        let mut places = BTreeMap::from([(Place::Outside, site.router())]);
-        places.extend((0..3).map(|host| (Place::Host(host), site.host(host))));
-        let guests = tenant.guests.iter().enumerate();
-        places.extend(guests.map(|(nth, guest)| (Place::Guest(nth), site.container(guest))));
+        let (places, tenant) = (self.places(), &self.tenant);
         let all = connections(tenant);
         let outcome = probe(&places, tenant.outside().as_flattened(), &all, awaited);
         let mut leaks = Vec::from_iter(outcome.heard.keys().map(|nth| all[*nth]));

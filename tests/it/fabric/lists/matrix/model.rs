@@ -14,7 +14,7 @@ pub enum Place {
     Outside,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Connection {
     pub client: Place,
     /// The client's address.

@@ -16,13 +16,13 @@ use super::draw::PORTS;
 use super::model::{Connection, Place};
 
 /// The time between two sweeps over all sockets. Limits count sweeps, so they grow on a slow machine.
-const PAUSE: Duration = Duration::from_millis(20);
+pub const PAUSE: Duration = Duration::from_millis(20);
 
 /// The sweeps after which a connection counts as stopped.
 const MOST_SWEEPS: usize = 75;
 
 /// The sweeps that denied packets get after the last allowed connection was answered.
-const GRACE: usize = 10;
+pub const GRACE: usize = 10;
 
 /// What a client sends: a number of this attempt, and the place of its connection among all.
 type Message = [u8; 8];
@@ -36,14 +36,14 @@ pub struct Outcome {
 }
 
 #[derive(Default)]
-struct Servers {
+pub struct Servers {
     listeners: Vec<(Place, TcpListener)>,
     accepted: Vec<(Place, TcpStream)>,
     datagrams: Vec<(Place, UdpSocket)>,
 }
 
 impl Servers {
-    fn listen(&mut self, place: Place, addresses: &[IpAddr]) {
+    pub fn listen(&mut self, place: Place, addresses: &[IpAddr]) {
         for ip in addresses {
             for port in PORTS {
                 let tcp = TcpListener::bind((*ip, port)).unwrap();
@@ -56,8 +56,8 @@ impl Servers {
         }
     }
 
-    /// Sends each message back, and returns them all.
-    fn answer(&mut self) -> Vec<(Place, Message)> {
+    /// Sends each message back, and returns them all. A TCP connection is handed over with its first one.
+    pub fn receive(&mut self) -> Vec<(Place, Message, Option<TcpStream>)> {
         let (mut all, mut message) = (Vec::new(), Message::default());
         for (place, listener) in &self.listeners {
             while let Ok((stream, _)) = listener.accept() {
@@ -65,17 +65,17 @@ impl Servers {
                 self.accepted.push((*place, stream));
             }
         }
-        self.accepted.retain_mut(|(place, stream)| {
-            let has_spoken = stream.read_exact(&mut message).is_ok();
-            if has_spoken {
-                all.push((*place, message));
+        for (place, mut stream) in std::mem::take(&mut self.accepted) {
+            if stream.read_exact(&mut message).is_ok() {
                 let _ = stream.write_all(&message);
+                all.push((place, message, Some(stream)));
+            } else {
+                self.accepted.push((place, stream));
             }
-            !has_spoken
-        });
+        }
         for (place, socket) in &self.datagrams {
             while let Ok((_, client)) = socket.recv_from(&mut message) {
-                all.push((*place, message));
+                all.push((*place, message, None));
                 let _ = socket.send_to(&message, client);
             }
         }
@@ -84,7 +84,7 @@ impl Servers {
 }
 
 /// A socket of the thread's namespace, which has begun to connect. Reading and writing are the same for UDP.
-fn dial(connection: &Connection) -> TcpStream {
+pub fn dial(connection: &Connection) -> TcpStream {
     let family = match connection.from {
         IpAddr::V4(_) => AddressFamily::Inet,
         IpAddr::V6(_) => AddressFamily::Inet6,
@@ -150,7 +150,7 @@ pub fn probe(
             outcome.answered.extend(is_answered.then_some(*nth));
             !is_answered
         });
-        for (place, message) in servers.answer() {
+        for (place, message, _) in servers.receive() {
             let message = u64::from_be_bytes(message);
             if message >> 32 == u64::from(attempt) {
                 let nth = usize::try_from(message & 0xffff_ffff).unwrap();
