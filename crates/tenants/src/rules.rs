@@ -104,11 +104,12 @@ pub(crate) fn link_local() -> [IpNetwork; 2] {
 
 /// Nothing that arrives by these links may begin a connection to this namespace.
 pub(crate) fn closed(links: &str, why: &'static str) -> Vec<NftRule> {
-    let from = || link(Source, links);
-    let discovery = |kind| rule!("neighbour discovery" => from(), Term::Icmp6(kind), Accept);
-    let mut rules = Vec::from(NEIGHBOURS.map(discovery));
-    rules.push(rule!("answers" => from(), Term::Established, Accept));
-    rules.push(rule!(why => from(), Drop));
+    let mut rules = vec![rule!("other links" => other(Source, links), Accept)];
+    rules.extend(NEIGHBOURS.map(|kind| rule!("neighbour discovery" => Term::Icmp6(kind), Accept)));
+    rules.extend([
+        rule!("answers" => Term::Established, Accept),
+        rule!(why => Drop),
+    ]);
     rules
 }
 

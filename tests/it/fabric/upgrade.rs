@@ -216,11 +216,11 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     // Since 0.3.0, these have got new rules.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
-            ["nat", "router", "access"]
+            ["nat", "router", "access", "fabric", "neighbours"]
                 .iter()
                 .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
         };
-        let tables = all.iter().flat_map(|it| it.split("table "));
+        let tables = all.iter().flat_map(|it| it.split("\ntable "));
         String::from_iter(tables.filter(|it| !is_changed(it)))
     };
     assert_eq!(kept(&read("--handle")), kept(&with_handles));

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::dns::port::{DNS, FIRST, LAST, OWN, with_port};
 use netpipe_base::{Context as _, Result};
 use netpipe_sys::firewall::{
-    At, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type,
+    At, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type, Verdict,
 };
 
 /// The address of Docker's embedded DNS server in each container's namespace.
@@ -89,9 +89,18 @@ pub fn create() -> Result<OwnTable> {
         let query = at(End::Destination, DNS);
         received.extend(with_port(&query, transport, End::Destination, OWN));
     }
+    // All packets of the container pass the base chains, and all these rules are about the loopback's addresses.
+    let only = |end, chain: &str| {
+        let goto = Term::Verdict(Verdict::Goto(chain.into()));
+        vec![Term::MayBeLoopback(end), goto]
+    };
+    let output = [End::Destination, End::Source].map(|end| only(end, "sent"));
+    let input = vec![only(End::Destination, "received")];
     let chains = [
-        NftChain::base("sent", At::Output, FIRST, sent),
-        NftChain::base("received", At::Input, LAST, received),
+        NftChain::branch("sent", sent),
+        NftChain::branch("received", received),
+        NftChain::base("output", At::Output, FIRST, output.into()),
+        NftChain::base("input", At::Input, LAST, input),
     ];
     let sets = [ASKED, TRUSTED].map(|name| Set::expiring(name, Type::Address(Family::V4)));
     OwnTable::create("resolver", &sets, &chains)

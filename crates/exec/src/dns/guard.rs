@@ -37,7 +37,8 @@ fn table(elements: BTreeSet<Element>) -> NftTable {
     ] {
         let rule = |why, rest: &[Term]| {
             let to_server = Term::Within(End::Destination, DOCKERS.into());
-            let terms = [&[to_server, Term::Protocol(transport as u8)], rest].concat();
+            let quickly = Term::MayBeLoopback(End::Destination);
+            let terms = [&[quickly, to_server, Term::Protocol(transport as u8)], rest].concat();
             NftRule { why, terms }
         };
         let to_agent = [Term::Port(transport, End::Destination, DNS), Term::Accept];

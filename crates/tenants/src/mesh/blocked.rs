@@ -10,7 +10,7 @@ use netpipe_context::records::membership::File;
 use netpipe_plan::router::names;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::End::{Destination, Source};
-use netpipe_sys::firewall::{Element, Family, Field, NftChain, Set, Term, Type, Value};
+use netpipe_sys::firewall::{Element, Family, Field, NftChain, NftRule, Set, Term, Type, Value};
 
 /// The contents of [`File::Blocked`], which outlast a boot without the store: for each address, the numbers of the hosts.
 pub(crate) type Blocked = BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, Since>>>;
@@ -35,30 +35,30 @@ pub(crate) fn sets(family: Family) -> [Set; 2] {
         .map(|(stem, host)| Set::new(Set::name_for(stem, family), &[host, own], &[]))
 }
 
-pub const CHAIN: &str = "reused";
+/// The chains for the packets from other hosts, and for those to them.
+pub const CHAINS: [&str; 2] = ["reused-in", "reused-out"];
 
-/// The chain that a router's `forward` jumps to before it accepts answers.
-pub(crate) fn chain() -> NftChain {
+/// The rules of a router's `forward` that come before it accepts answers, and the chains that they jump to.
+pub(crate) fn rules() -> ([NftRule; 2], [NftChain; 2]) {
     let overlay = |end| link(end, names::overlay().as_str());
     // A packet that took a detour would seem to come from another host.
-    let mut all =
-        vec![rule!("the address has moved" => overlay(Source), overlay(Destination), Term::Drop)];
+    let moved = rule!("the address has moved" => overlay(Destination), Term::Drop);
+    let mut chains = [
+        branch(CHAINS[0], vec![moved]),
+        branch(CHAINS[1], Vec::new()),
+    ];
     for family in Family::ALL {
         let keys = [
-            (
-                Source,
-                [Field::SenderMac, Field::Address(family, Destination)],
-            ),
-            (
-                Destination,
-                [Field::NextHop(family), Field::Address(family, Source)],
-            ),
+            [Field::SenderMac, Field::Address(family, Destination)],
+            [Field::NextHop(family), Field::Address(family, Source)],
         ];
-        for (set, (end, key)) in sets(family).into_iter().zip(keys) {
-            all.push(rule!("a reused address" => overlay(end), Term::In(set.name, key.into()), Term::Drop));
+        for ((set, key), chain) in sets(family).into_iter().zip(keys).zip(&mut chains) {
+            let blocked = rule!("a reused address" => Term::In(set.name, key.into()), Term::Drop);
+            chain.rules.push(blocked);
         }
     }
-    branch(CHAIN, all)
+    let jump = |end| rule!("reused addresses" => overlay(end), Term::Jump(CHAINS[end as usize]));
+    ([Source, Destination].map(jump), chains)
 }
 
 /// The elements that a tenant's router needs in those sets.

@@ -17,7 +17,7 @@ use netpipe_plan::router::names::{UPLINKS, prefixed};
 use netpipe_spec::{IfName, StoreId};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable};
+use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Transport};
 
 /// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
 const ENGINES: [&str; 2] = ["docker*", "podman*"];
@@ -45,7 +45,10 @@ impl Nat {
         let publish_own = published(&[prefixed(Ipv6Addr::LOCALHOST.into(), 128), local]);
         let input = closed(UPLINKS, "the host's own services");
         let guard = tunnels::chain();
-        let guarded = |name| rule!("tunnels" => link(Source, name), Term::Jump(guard.name));
+        let guarded = |name| {
+            let is_no_tcp = Term::NotProtocol(Transport::Tcp as u8);
+            rule!("tunnels" => is_no_tcp, link(Source, name), Term::Jump(guard.name))
+        };
         let mut leaving = Vec::from_iter(self.links().into_iter().map(guarded));
         let between = opened
             .all_ipv6_but
@@ -91,8 +94,10 @@ impl Nat {
         let mut rules = Vec::new();
         for end in [Source, Destination] {
             for name in self.links() {
-                let from = link(Source, name);
-                rules.push(rule!("the host's loopback" => from, Within(end, loopback()), Drop));
+                let (quickly, from) = (Term::MayBeLoopback(end), link(Source, name));
+                rules.push(
+                    rule!("the host's loopback" => quickly, from, Within(end, loopback()), Drop),
+                );
             }
             // With br_netfilter, the host would track and translate the frames of all tenants as one.
             for (bridge, subnet) in &self.bridged {

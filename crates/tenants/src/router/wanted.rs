@@ -143,7 +143,10 @@ impl Networks {
         if let Some(pair) = &uplink {
             self.uplink_items(pair, tenant, number, &translated, &mut inside, &mut outside);
         }
+        let specs = self.networks_of(tenant).map(|(_, spec)| spec);
+        let routed = Vec::from_iter(specs.filter(|spec| spec.is_routed() && !spec.layer2));
         let inputs = TableInputs {
+            routed: &routed,
             translated: &translated,
             internal: &internal,
             private: self.uplinks.private(number),
@@ -154,7 +157,7 @@ impl Networks {
         Some(Router {
             netns: names::netns(tenant, store),
             table: router_table(store, inputs),
-            guards: self.guards(tenant, store),
+            guards: self.guards(tenant, &routed, store),
             mark,
             uplink,
             legs,
@@ -194,10 +197,13 @@ impl Networks {
         outside.extend(route);
     }
 
-    fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
-        let specs = self.networks_of(tenant).map(|(_, spec)| spec);
-        let routed = specs.filter(|spec| spec.is_routed() && !spec.layer2);
-        let mut all = Vec::from(neighbours::tables(store, routed));
+    fn guards(
+        &self,
+        tenant: &TenantName,
+        routed: &[&NetworkSpec],
+        store: StoreId,
+    ) -> Vec<NftTable> {
+        let mut all = vec![neighbours::answers(store, routed)];
         let mut names = self.networks_of(tenant).map(|(name, _)| name);
         let is_stretched = names.any(|name| self.segments.contains_key(name));
         let overlay = self.overlay.as_ref().filter(|_| is_stretched);
@@ -251,6 +257,8 @@ fn settings(has_ipv6: bool) -> Vec<Item> {
     let disable_ipv6 = if has_ipv6 { "0" } else { "1" };
     let mut all = vec![
         Item::global("ipv4/ip_forward", "1"),
+        // The kernel would look for a socket of the router's own for each packet that only passes.
+        Item::global("ipv4/ip_early_demux", "0"),
         Item::global("ipv6/conf/all/disable_ipv6", disable_ipv6),
         Item::global("ipv6/conf/all/forwarding", "1"),
         // While no agent runs, a container asks its next DNS server as soon as it is told so.

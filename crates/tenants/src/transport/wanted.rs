@@ -144,21 +144,26 @@ pub fn host_table(
     let services = services(overlay, around);
     // NAT skips what is not tracked, so these packets never get the host's address.
     let untracked = fabric_rule(overlay, "each direction has other ports", &[Term::NoTrack]);
-    let arriving = fabric_rule(overlay, "the way back", &[Jump(forged.name)]);
-    let source = untracked.iter().cloned().chain(arriving).collect();
-    let mut leaving = Vec::from_iter(fabric_rule(overlay, "containers", &[Jump(routed.name)]));
-    let (mut forward, tenant) = (Vec::new(), || link(Source, UPLINKS));
+    let arriving = [Term::NoTrack, Jump(forged.name)];
+    let source = Vec::from_iter(fabric_rule(overlay, "the way back", &arriving));
+    let mut leaving = vec![
+        rule!("no transport" => Term::Protocol(Tcp as u8), Accept),
+        rule!("a router's own tunnel" => Term::LinkKind(Source, "vxlan"), Accept),
+    ];
+    leaving.extend(fabric_rule(overlay, "containers", &[Jump(routed.name)]));
+    let mut forward = vec![rule!("no tenant" => other(Source, UPLINKS), Accept)];
     for family in Family::ALL {
-        forward.push(rule!("other hosts" => tenant(), to_host(family), Jump(services.name)));
+        forward.push(rule!("other hosts" => to_host(family), Jump(services.name)));
         // From that port, a tenant would get the other host's packets as answers.
         let own = overlay.port.map(|port| Term::Port(Udp, Source, port));
         let why = "the transport's port";
-        leaving.extend(own.map(|own| rule!(why => tenant(), own, to_host(family), Drop)));
+        leaving
+            .extend(own.map(|own| rule!(why => link(Source, UPLINKS), own, to_host(family), Drop)));
     }
     for endpoint in &around.etcd {
         let to = Term::Within(Destination, endpoint.ip().into());
         let port = Term::Port(Tcp, Destination, endpoint.port());
-        forward.push(rule!("the fabric's store" => tenant(), to, port, Drop));
+        forward.push(rule!("the fabric's store" => to, port, Drop));
     }
     let mut sets = Vec::from(Family::ALL.map(|family| addresses("addresses", family)));
     let input = input(overlay, &senders, around, &mut sets);
@@ -225,9 +230,9 @@ fn input(
     let is_host = Term::In(senders.name.clone(), vec![Field::Address(family, Source)]);
     let admit = [is_host, Term::SetPriority(CHECKED), Accept];
     let transport = [
+        fabric_rule(overlay, "hosts of the fabric", &admit),
         // A term of connection tracking has the kernel join fragments before any rule, so that none hides the VNI.
         fabric_rule(overlay, "needs whole packets", &[Term::Invalid, Drop]),
-        fabric_rule(overlay, "hosts of the fabric", &admit),
         fabric_rule(overlay, "strangers", &[Drop]),
     ];
     let mut rules = Vec::from_iter(transport.into_iter().flatten());
