@@ -216,7 +216,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     // Since 0.3.0, these have got new rules.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
-            ["nat", "router", "access", "fabric", "neighbours"]
+            ["nat", "router", "access", "fabric"]
                 .iter()
                 .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
         };

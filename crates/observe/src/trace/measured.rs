@@ -13,7 +13,7 @@ use netpipe_sys::netns::Netns;
 use netpipe_sys::reach::{self, Connection};
 use netpipe_sys::{conntrack, counters, neigh, neighbour, sysctl};
 use netpipe_tenants::mesh::blocked;
-use netpipe_tenants::router::neighbours;
+use netpipe_tenants::router::neighbours::NEIGHBOURS_TABLE;
 use netpipe_tenants::rules::{NAT_TABLE, ROUTER_TABLE, TRANSPORT_TABLE};
 use netpipe_tenants::{access, exit};
 
@@ -297,7 +297,7 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
             ),
             "netpipe check --repair".to_owned(),
         ),
-        _ if rule.table == ROUTER_TABLE && rule.chain == neighbours::INSIDE => (
+        _ if rule.table == NEIGHBOURS_TABLE => (
             "their route leads through another container, which a routed network does not allow"
                 .to_owned(),
             "for a container as the gateway, add the network with --layer2".to_owned(),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use super::neighbours::NEIGHBOURS_TABLE;
 use super::wanted::{Pair, Router};
 use super::{leg, pair};
 use crate::change::{self, Change};
@@ -240,26 +239,15 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
     let forwards = served.forwards(&published(ctx, served.tenants.get(tenant), &router)?);
     let within = Within::Router(router.netns.clone());
     suit_agent(ctx, &mut router);
-    let guards = std::mem::take(&mut router.guards);
+    for guard in std::mem::take(&mut router.guards) {
+        changes.extend(tables::guard(&within, netns, guard)?);
+    }
     if served.overlay.is_some() || there.named(&names::overlay()).is_some() {
         let own = served.tenant(tenant);
         let table = every_host::table(ctx, own, netns, hosts.as_ref(), is_current)?;
         changes.extend(table);
     }
     changes.extend(table(ctx, tenant, router, netns, &forwards)?);
-    // The router's table takes the frames that the table of ARP asks for, so it comes first.
-    for guard in guards {
-        changes.extend(tables::guard(&within, netns, guard)?);
-    }
-    if let Some(netns) = netns
-        && netns
-            .run(|| tables::read(NEIGHBOURS_TABLE, false))??
-            .is_some()
-    {
-        let line = format!("the nftables table `{NEIGHBOURS_TABLE}` is of an earlier release");
-        let step = RouterStep::DelTable(NEIGHBOURS_TABLE, [].into());
-        changes.push(Change::step(line, &within, step));
-    }
     Ok(changes)
 }
 

@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
-use super::neighbours;
 use crate::mesh::blocked;
 use crate::ports::ingress;
 use crate::rules::{
@@ -13,7 +12,7 @@ use crate::rules::{
 use crate::transport;
 use netpipe_plan::router::names::{UPLINK, prefixed};
 use netpipe_plan::router::{Overlay, PortMap};
-use netpipe_spec::{NetworkSpec, StoreId};
+use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
 use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set};
@@ -22,8 +21,6 @@ pub(crate) struct TableInputs<'t> {
     /// The subnets with outbound access, and those without.
     pub translated: &'t [IpNetwork],
     pub internal: &'t [IpNetwork],
-    /// The networks whose containers each have a port.
-    pub routed: &'t [&'t NetworkSpec],
     /// The address to which the router translates, if that is not its uplink's own.
     pub private: Option<Ipv4Addr>,
     pub helpers: &'t [Helper],
@@ -37,16 +34,13 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
     let TableInputs {
         translated,
         internal,
-        routed,
         private,
         helpers,
         overlay,
         limit: (limit, groups),
     } = inputs;
     let (from, to) = (|| link(Source, UPLINK), || link(Destination, UPLINK));
-    let (frames, inside) = neighbours::frames(routed);
-    let mut source = vec![frames];
-    source.extend(overlay.and_then(transport::wanted::unchecked));
+    let mut source = Vec::from_iter(overlay.and_then(transport::wanted::unchecked));
     source.extend(overlay.map(|_| ingress::exemption()));
     source.push(rule!("nobody sends as another" => Term::WrongWay, other(Source, "lo"), Drop));
     // On most kernels, a translation adjusts TCP's sequence numbers only for a helper that was set before it.
@@ -106,7 +100,6 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         chain("forward", At::Forward, FILTER, forward),
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
-        inside,
     ];
     chains.extend(reused.into_iter().filter(|_| overlay.is_some()));
     NftTable {

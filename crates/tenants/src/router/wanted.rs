@@ -143,10 +143,7 @@ impl Networks {
         if let Some(pair) = &uplink {
             self.uplink_items(pair, tenant, number, &translated, &mut inside, &mut outside);
         }
-        let specs = self.networks_of(tenant).map(|(_, spec)| spec);
-        let routed = Vec::from_iter(specs.filter(|spec| spec.is_routed() && !spec.layer2));
         let inputs = TableInputs {
-            routed: &routed,
             translated: &translated,
             internal: &internal,
             private: self.uplinks.private(number),
@@ -157,7 +154,7 @@ impl Networks {
         Some(Router {
             netns: names::netns(tenant, store),
             table: router_table(store, inputs),
-            guards: self.guards(tenant, &routed, store),
+            guards: self.guards(tenant, store),
             mark,
             uplink,
             legs,
@@ -197,13 +194,10 @@ impl Networks {
         outside.extend(route);
     }
 
-    fn guards(
-        &self,
-        tenant: &TenantName,
-        routed: &[&NetworkSpec],
-        store: StoreId,
-    ) -> Vec<NftTable> {
-        let mut all = vec![neighbours::answers(store, routed)];
+    fn guards(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
+        let specs = self.networks_of(tenant).map(|(_, spec)| spec);
+        let routed = specs.filter(|spec| spec.is_routed() && !spec.layer2);
+        let mut all = Vec::from(neighbours::tables(store, routed));
         let mut names = self.networks_of(tenant).map(|(name, _)| name);
         let is_stretched = names.any(|name| self.segments.contains_key(name));
         let overlay = self.overlay.as_ref().filter(|_| is_stretched);

@@ -65,7 +65,7 @@ impl Patch {
             patch.flushed.insert(base.name.into());
             patch.written.push((base.name.into(), base.rules.clone()));
         }
-        // The kernel counts all batches for as long as the namespace and its connections exist, so no number returns.
+        // The kernel counts all batches for as long as the namespace and its connections exist, unlike the table.
         patch.generation = GENERATION | (nf.generation()? % GENERATION);
         Ok(Some(patch))
     }
