@@ -1,6 +1,5 @@
 """The cost of access lists for a container's start. See scripts/bench."""
 
-import argparse
 import functools
 import os
 import shutil
@@ -9,7 +8,7 @@ from dataclasses import dataclass
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent
-from report import Result, conclude, ratio_of
+from report import Result, arguments, conclude, ratio_of
 from run import Engine, in_turn, named_netns, sh, timed
 
 SLOWEST_START = 1.1  # times that without lists
@@ -66,14 +65,11 @@ def starts(host: Host, rounds: int) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "containers", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    args = parser.parse_args()
+    args = arguments("containers")
     host = Host(args.bin, f"{args.dir}/access-state")
     for tenant in (PLAIN, GUARDED):
         host.fill(tenant, int(args.containers))
-    conclude([starts(host, int(args.rounds))], args.out, f"{args.dir}/access.json")
+    conclude([starts(host, args.rounds)], args.out, f"{args.dir}/access.json")
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 
 import rows
-from report import NO_SLOWER, Goal, Summary, asked, goal, publish, summary
+from report import NO_SLOWER, Goal, Summary, arguments, asked, goal, publish, summary
 from run import PAUSE
 
 HEAVY = (rows.Many, rows.Apply, rows.Detach)  # seconds a round: every tenth round is enough
@@ -43,18 +43,6 @@ GOALS = [  # what it says, row, what divides it, at most or at least, bound
     ("apply of 1000, unchanged, ms", "netpipe apply of 1000, unchanged", "1 ms", "≤", 300),
     ("detach of 64, ms each", "netpipe detach of 64, each", "1 ms", "≤", 5),
 ]
-
-
-def arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--bin", required=True)
-    parser.add_argument("--beside")
-    parser.add_argument("--many", required=True)
-    parser.add_argument("--dir", required=True)
-    parser.add_argument("--rounds", type=int, required=True)
-    parser.add_argument("--out", required=True)
-    parser.add_argument("only", nargs="*")
-    return parser.parse_args()
 
 
 def prepare(args: argparse.Namespace) -> list[rows.Tool]:
@@ -132,7 +120,7 @@ def table(measured: dict[str, Summary], reached: Sequence[Goal]) -> str:
 
 
 def main() -> None:
-    args = arguments()
+    args = arguments("many")
     measured = measure(prepare(args), args.rounds)
     reached = list(goals(measured))
     told = {

@@ -1,5 +1,6 @@
 """What the programs have in common at both ends: the rows asked for, and what is told."""
 
+import argparse
 import json
 import statistics
 import sys
@@ -13,6 +14,17 @@ Summary = dict[str, float]
 Goal = dict[str, Any]
 # Lines for people, and the goals that decide the exit status.
 Result = tuple[list[str], list[Goal]]
+
+
+def arguments(*own: str) -> argparse.Namespace:
+    """The options that scripts/bench gives to every program, and a program's `own`."""
+    parser = argparse.ArgumentParser()
+    for name in ("bin", "dir", "out", *own):
+        parser.add_argument(f"--{name}", required=True)
+    parser.add_argument("--rounds", type=int, required=True)
+    parser.add_argument("--beside")
+    parser.add_argument("only", nargs="*")
+    return parser.parse_args()
 
 
 def asked(row: str, only: Sequence[str]) -> bool:

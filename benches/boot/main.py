@@ -1,7 +1,6 @@
 """The boot and the shutdown of a machine with netpipe, and of one with the same containers
 without it, in turn. See scripts/bench."""
 
-import argparse
 import contextlib
 import os
 import subprocess
@@ -11,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import asked, goal, publish, summary
+from report import arguments, asked, goal, publish, summary
 
 BOUND = 2  # seconds that netpipe may add
 PLAIN = "without netpipe"
@@ -46,20 +45,16 @@ def machine(name: str, programs: list[str], verbs: list[str]) -> Iterator[str]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("rows", nargs="*")
-    args = parser.parse_args()
+    args = arguments()
     programs = [args.bin, str(Path(args.bin).with_name("netpipe-member"))]
-    rows = [row for row in ROWS if row == PLAIN or asked(row, args.rows)]
+    rows = [row for row in ROWS if row == PLAIN or asked(row, args.only)]
     samples: dict[str, dict[str, list[float]]] = {row: {"boot": [], "shutdown": []} for row in rows}
     with contextlib.ExitStack() as stack:
         names = {
             row: stack.enter_context(machine(f"bench-{os.getpid()}-{nth}", programs, ROWS[row]))
             for nth, row in enumerate(rows)
         }
-        for _ in range(int(args.rounds)):
+        for _ in range(args.rounds):
             for row, name in names.items():
                 samples[row]["boot"].append(boot("start", name))
                 # A boot is quick if its containers do not start.

@@ -1,6 +1,5 @@
 """The kernel's work for a tenant's packets, beside Docker's and Swarm's. See scripts/bench."""
 
-import argparse
 import os
 import subprocess
 import sys
@@ -8,7 +7,7 @@ import sys
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from lab import BETWEEN, FAMILIES, ONE_HOST, OUTBOUND, PORT, Way, lab
-from report import Result, asked, conclude, goal
+from report import Result, arguments, asked, conclude, goal
 from run import fail, sh
 from table import LEGEND, Costs, rate, table
 
@@ -55,13 +54,8 @@ def measure(program: str, ways: list[Way], state: str, family: int, rounds: int)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("--beside")
-    parser.add_argument("only", nargs="*")
-    args = parser.parse_args()
-    program, rounds = f"{args.dir}/exchange", int(args.rounds)
+    args = arguments()
+    program, rounds = f"{args.dir}/exchange", args.rounds
     sh(f"gcc -O2 -Wall -Wextra -o {program} benches/paths/exchange.c")
     results: list[Result] = [(LEGEND, [])]
     rows = {EMPTY: (ONE_HOST, BETWEEN, PORT, OUTBOUND), POPULATED: (ONE_HOST, PORT, OUTBOUND)}

@@ -1,13 +1,12 @@
 """A container gets an interface on a bridge, an address and a gateway, by the script and by
 netpipe in its words, in turn. See scripts/bench."""
 
-import argparse
 import shutil
 import subprocess
 import sys
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import publish, summary
+from report import arguments, publish, summary
 from rows import BRIDGE, Bench
 from run import in_turn
 
@@ -46,10 +45,7 @@ class Netpipe:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "script", "dir", "rounds", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    args = parser.parse_args()
+    args = arguments("script")
     shutil.rmtree(f"{args.dir}/state", ignore_errors=True)
     quiet("ip", "link", "add", BRIDGE, "type", "bridge")
     quiet("ip", "link", "set", BRIDGE, "up")
@@ -66,7 +62,7 @@ def main() -> None:
         return [f"10.5.{nth // 250}.{2 + nth % 250}/16@10.5.0.1"]
 
     rows = {name: lambda nth, tool=tool: tool.go(words(nth)) for name, tool in tools.items()}
-    samples = in_turn(int(args.rounds), rows)
+    samples = in_turn(args.rounds, rows)
     measured = {name: summary(values) for name, values in samples.items()}
     script, own = (measured[name]["median"] for name in tools)
     arping = "with" if shutil.which("arping") else "without"

@@ -1,6 +1,5 @@
 """Requests to nginx and DNS queries, in tenants and on Docker's networks. See scripts/bench."""
 
-import argparse
 import contextlib
 import functools
 import os
@@ -14,7 +13,7 @@ sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 sys.path.insert(3, f"{sys.path[0]}/../paths")
 from lab import BETWEEN, ONE_HOST, OUTBOUND, PORT, End, Way, lab
-from report import Result, asked, conclude, ratio_of
+from report import Result, arguments, asked, conclude, ratio_of
 from run import fail, in_turn, sh
 from table import LEGEND, Costs, table
 
@@ -105,13 +104,8 @@ def lookups(root: str, ways: list[Way], rounds: int) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "image", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("--beside")
-    parser.add_argument("only", nargs="*")
-    args = parser.parse_args()
-    root, rounds = f"{args.dir}/requests-root", int(args.rounds)
+    args = arguments("image")
+    root, rounds = f"{args.dir}/requests-root", args.rounds
     # The programs run in a copy of the image that ends with this mount namespace.
     sh(f"""mount --mkdir -t tmpfs apps {root}; tar -C {root} -xf {args.image}
         cp -a /dev/null /dev/urandom {root}/dev""")

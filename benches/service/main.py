@@ -1,6 +1,5 @@
 """The cost of services: a change of backends. See scripts/bench."""
 
-import argparse
 import contextlib
 import functools
 import json
@@ -16,7 +15,7 @@ from pathlib import Path
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
 from hosts import PATIENCE, Host, fabric
-from report import Result, conclude, goal, ratio_of
+from report import Result, arguments, conclude, goal, ratio_of
 from run import fail, in_turn, sh, within
 
 SLOWEST_CHANGE = 100  # ms
@@ -115,12 +114,9 @@ def changes(program: str, directory: Path, rounds: int, count: int) -> list[Resu
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "services", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    args = parser.parse_args()
+    args = arguments("services")
     sh("ip link set lo up; sysctl -qw net.ipv4.ip_forward=1")
-    results = changes(args.bin, Path(args.dir, "service"), int(args.rounds), int(args.services))
+    results = changes(args.bin, Path(args.dir, "service"), args.rounds, int(args.services))
     conclude(results, args.out, f"{args.dir}/service.json")
 
 

@@ -1,7 +1,6 @@
 """Containers that start with netpipe's hook and without it, in turn; many at once; and the agent,
 at work and with nothing to do. See scripts/bench."""
 
-import argparse
 import contextlib
 import datetime
 import functools
@@ -14,7 +13,7 @@ sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent
 from host import ALONE, AT_ONCE, Site
 from networks import compared
-from report import NO_SLOWER, Goal, asked, goal, publish
+from report import NO_SLOWER, Result, arguments, asked, conclude, goal
 from run import in_turn, named_netns
 
 LONGEST_START = 10  # milliseconds that the hook may add
@@ -26,9 +25,6 @@ MOST_MEMORY = 15  # MB of an agent
 # The agent's thread that looked at the port ends 10 s after that.
 CALM = 28
 IDLE = 20  # seconds
-
-# Lines for people, and the goals that decide the exit status.
-Result = tuple[list[str], list[Goal]]
 
 
 def medians(samples: dict[str, list[float]]) -> list[float]:
@@ -131,20 +127,12 @@ def networks(sites: Sequence[Site], rounds: int) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("--beside")
-    parser.add_argument("only", nargs="*")
-    args = parser.parse_args()
+    args = arguments()
     programs = [args.bin, args.beside] if args.beside else [args.bin]
     sites = [Site(program, args.dir, nth) for nth, program in enumerate(programs)]
     rows = {"hook": hook, "many": many, "agent": agents, "networks": networks}
-    results = [row(sites, int(args.rounds)) for name, row in rows.items() if asked(name, args.only)]
-    text = "".join(f"{line}\n" for lines, _ in results for line in lines)
-    reached = [one for _, goals in results for one in goals]
-    publish(text, args.out, f"{args.dir}/start.json", reached)
-    sys.exit(not all(one["pass"] for one in reached))
+    results = [row(sites, args.rounds) for name, row in rows.items() if asked(name, args.only)]
+    conclude(results, args.out, f"{args.dir}/start.json")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """What it costs to look at many containers: once, by Prometheus, and each second on a screen. See
 scripts/bench."""
 
-import argparse
 import os
 import pathlib
 import shutil
@@ -12,7 +11,7 @@ import time
 import urllib.request
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
-from report import Goal, goal, publish, summary
+from report import Goal, arguments, goal, publish, summary
 
 PORTS = {"netpipe": 9282, "cAdvisor": 9281}
 SCRAPES = 5
@@ -62,10 +61,7 @@ def listed(engine: str) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "out", "containers"):
-        parser.add_argument(f"--{name}", required=True)
-    args = parser.parse_args()
+    args = arguments("containers")
     engine = os.environ["NETPIPE_TEST_ENGINE"]
     count = int(args.containers)
     started = []
@@ -91,9 +87,9 @@ def main() -> None:
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
         return (time.perf_counter() - begin) * 1000
 
-    first = summary(once(True) for _ in range(int(args.rounds)))["median"]
-    stats = summary(once(False) for _ in range(int(args.rounds)))["median"]
-    docker = summary(listed(engine) for _ in range(int(args.rounds)))["median"]
+    first = summary(once(True) for _ in range(args.rounds))["median"]
+    stats = summary(once(False) for _ in range(args.rounds))["median"]
+    docker = summary(listed(engine) for _ in range(args.rounds))["median"]
     print(f"{count} containers run; stats take {stats:.0f} ms", file=sys.stderr)
     address = f"127.0.0.1:{PORTS['netpipe']}"
     commands = {

@@ -1,6 +1,5 @@
 """The cost of tenants: a container's start, and many of them. See scripts/bench."""
 
-import argparse
 import dataclasses
 import functools
 import json
@@ -13,7 +12,7 @@ from pathlib import Path
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 from agent import Agent, field
-from report import Result, asked, conclude, goal
+from report import Result, arguments, asked, conclude, goal
 from run import Engine, medians, named_netns, sh, timed, within
 
 SLOWEST_START = 1.25  # times that on Docker's bridge
@@ -113,12 +112,8 @@ def many(setting: Setting) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    for name in ("bin", "dir", "rounds", "tenants", "out"):
-        parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("only", nargs="*")
-    args = parser.parse_args()
-    setting = Setting(args.bin, args.dir, int(args.rounds), int(args.tenants))
+    args = arguments("tenants")
+    setting = Setting(args.bin, args.dir, args.rounds, int(args.tenants))
     rows = {"start": start, "many": many}
     results = [row(setting) for name, row in rows.items() if asked(name, args.only)]
     conclude(results, args.out, f"{args.dir}/tenants.json")
