@@ -228,11 +228,13 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
 
     scene.host(1).sh("nft flush ruleset; for name in $(ls /run/netns | grep ^netpipe); do ip netns exec $name nft flush ruleset; done");
     scene.answered(1, "check --repair").status(0);
-    // The kernel lists chains and elements in the order of their creation, or of their hashes.
+    // The kernel lists chains and elements in the order of their creation, or of their hashes. Each new table has
+    // another generation of allowed connections.
     let parts = |text: &str| {
         let mut all = Vec::from_iter(
             text.split(['\n', ',', '{', '}'])
-                .map(|it| it.trim().to_owned()),
+                .map(|it| it.split_whitespace().filter(|it| !it.starts_with("0x08")))
+                .map(|words| Vec::from_iter(words).join(" ")),
         );
         all.retain(|it| !it.is_empty());
         all.sort();
