@@ -71,6 +71,8 @@ pub enum Key {
     Services(PathBuf),
     /// Whether the records still have backends or a drain of the host's last boot.
     Reboot,
+    /// The connections that access lists have allowed before the agent's start.
+    Connections,
     /// The lease under which other hosts see this one and its announced addresses.
     Presence,
     /// The answer to another host that asks about this one.

@@ -103,6 +103,7 @@ pub fn run(
     ready(docker);
     follow_engines(&work)?;
     inbox.add(Key::All, Duration::ZERO);
+    inbox.add(Key::Connections, Duration::ZERO);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().build();
     let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;

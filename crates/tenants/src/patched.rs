@@ -83,7 +83,13 @@ impl PatchedTable {
         Change::step(line, &within, RouterStep::DelTable(self.name, [].into()))
     }
 
-    fn change(&self, store: StoreId, tenant: &TenantName, line: String, patch: Patch) -> Change {
+    pub fn change(
+        &self,
+        store: StoreId,
+        tenant: &TenantName,
+        line: String,
+        patch: Patch,
+    ) -> Change {
         let within = Within::Router(names::netns(tenant, store));
         let stale = (self.stale)(&patch);
         Change::step(line, &within, RouterStep::PatchTable(patch, stale))

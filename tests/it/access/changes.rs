@@ -116,6 +116,41 @@ fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
 }
 
 #[test]
+fn a_starting_agent_ends_a_connection_that_an_older_one_has_left_open() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = Scene::new();
+    scene.network("shop", &[]);
+    scene.attach("db", "shop", &["--in", "pool api"]);
+    scene.attach("api", "shop", &[]);
+    scene.attach("web", "shop", &["--alias", "pool"]);
+    let [api, web] = ["api db:80", "web db:80"].map(|it| scene.hold(it));
+    scene
+        .host
+        .rewrite(|value| value.replace("\"pool\"", "\"idle\""));
+    scene.host.netpipe("check --repair").status(0);
+
+    // Release 0.3.0 removes the name alone, so both connections still have the table's generation.
+    let generation = || {
+        let read = format!("nft list chain {TABLE} forward | grep -o 'ct mark set 0x[0-9a-f]*'");
+        scene.in_router("acme", &read).trim().to_owned()
+    };
+    let before = generation();
+    let marks = format!("chain marks {{ type filter hook prerouting priority 0; {before}; }}");
+    scene.in_router("acme", &format!("nft 'table inet older {{ {marks}; }}'"));
+    web.goes_on();
+    scene.in_router("acme", "nft delete table inet older");
+    web.goes_on();
+
+    let agent = Agent::settled(&scene.host);
+    until("the generation stays", || generation() != before);
+    web.has_ended();
+    api.goes_on();
+    assert_eq!(agent.told("repaired", "netpipe-access").len(), 0);
+}
+
+#[test]
 fn the_table_lasts_as_long_as_a_list_and_an_address_passes_on_nothing() {
     if !needs("nftables") {
         return;

@@ -98,6 +98,7 @@ fn subject(key: &Key) -> Subject {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
         Key::Answer(_) => Subject::new("store", "answer to another host"),
         Key::Reboot => Subject::new("store", "backends of the last boot"),
+        Key::Connections => Subject::new("router", "open connections"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
             Subject::new(id.kind.word(), String::from_utf8_lossy(&id.key))
@@ -150,6 +151,7 @@ impl Work {
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
             Key::Reboot => reboot::correct(self),
+            Key::Connections => object::judge_again(self),
             Key::Presence => self.renew_presence(),
             Key::Answer(about) => Ok(self.answer(*about)),
         };

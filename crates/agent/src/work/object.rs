@@ -307,6 +307,11 @@ pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
     Outcome::Done
 }
 
+/// It changes no list, so a pause does not hold it up.
+pub(super) fn judge_again(work: &Work) -> Result<Outcome> {
+    access::judge_again(&work.reader(None)?).map(|()| Outcome::Done)
+}
+
 /// Removes a router that has had no container for a while. That is no repair, so it is not reported.
 pub(super) fn remove_idle(work: &Work, tenant: &TenantName) -> Result<Outcome> {
     if let Some(paused) = work.paused(&[tenant.to_string()])? {

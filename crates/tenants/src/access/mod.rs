@@ -11,4 +11,5 @@ mod whole;
 pub use delta::differs;
 pub(crate) use delta::{attachments, follow, renamed};
 pub use table::{denied, has_learnt, has_table, lan, learn, noted};
+pub use whole::judge_again;
 pub(crate) use whole::{catch_up, host_addresses, plan};

@@ -117,3 +117,16 @@ pub fn host_addresses(ctx: &Context) -> Result<bool> {
     }
     Ok(changed)
 }
+
+/// Has all routers judge their allowed connections again. An agent of release 0.3.0 removes names without that.
+pub fn judge_again(ctx: &Context) -> Result<()> {
+    for tenant in lookup::routers(ctx)? {
+        let (store, _lock) = (ctx.store_id()?, ctx.lock_routes()?);
+        if has_table(ctx, &tenant)? {
+            let patch = Patch::new_generation(access::wanted::layout(store));
+            let line = "open connections have not been judged since the agent's start".into();
+            Plan::from(vec![LISTS.change(store, &tenant, line, patch)]).run(ctx, None)?;
+        }
+    }
+    Ok(())
+}

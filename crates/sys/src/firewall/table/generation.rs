@@ -4,7 +4,7 @@
 //! connection rewrites that chain with a new generation, in the same batch, so no caller can forget it. The number is
 //! in the rules and not in a set: a packet passes the rules of one moment, but may meet the elements of a later one.
 
-use super::{NftRule, NftTable, Patch};
+use super::{NftRule, NftTable, Patch, Pieces, SeenTable};
 use crate::firewall::expr::stored_comment;
 use crate::firewall::nfsock::Nfnetlink;
 use crate::firewall::set::Value;
@@ -42,10 +42,16 @@ pub fn remembering(judge: &'static str, only: Term) -> Vec<NftRule> {
 }
 
 impl Patch {
+    /// Changes nothing but the generation, so that each connection is judged again.
+    pub fn new_generation(layout: NftTable) -> Self {
+        Self::between(layout, &SeenTable::default(), Pieces::default())
+    }
+
     /// A new key in a set must only ever allow more. Sets of ranges may forbid, and are emptied by each change.
     fn may_forbid(&self) -> bool {
         let mut values = self.edit.new.iter().flat_map(|it| &it.value);
-        self.deletes()
+        self.is_empty()
+            || self.deletes()
             || !self.written.is_empty()
             || values.any(|it| matches!(it, Value::Verdict(_)))
     }

@@ -63,7 +63,11 @@ impl Patch {
     fn apply_without(&self, lacking: &[NeedsFeature]) -> KernelResult<()> {
         let mut nf = Nfnetlink::open_as(!self.is_anew)?;
         let next = self.in_next_generation(&mut nf)?;
-        next.as_ref().unwrap_or(self).send(nf, lacking)
+        let patch = next.as_ref().unwrap_or(self);
+        if patch.is_empty() && !patch.is_anew {
+            return Ok(());
+        }
+        patch.send(nf, lacking)
     }
 
     fn send(&self, mut nf: Nfnetlink, lacking: &[NeedsFeature]) -> KernelResult<()> {
