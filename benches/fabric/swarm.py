@@ -4,6 +4,7 @@ import contextlib
 import functools
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -48,14 +49,14 @@ class Site:
     def __init__(self, stack: contextlib.ExitStack, first: int, program: str) -> None:
         programs = [program, str(Path(program).with_name("netpipe-member"))]
         h1, h2, h3 = (stack.enter_context(machine(first + nth, programs)) for nth in range(3))
-        self.manager, self.newcomer = h1, h3
+        self.first, self.second, self.newcomer = h1, h2, h3
         h1.run(f"docker swarm init --advertise-addr 198.18.{first}.10")
         secret = h1.run("docker swarm join-token -q worker")
         self.joins = {
             SWARM: f"docker swarm join --token {secret} 198.18.{first}.10:2377",
             OWN: h1.run("netpipe fabric init --port 4790").splitlines()[-1],
         }
-        self.lost = dict.fromkeys(self.joins, 0)
+        self.lost: Counter[tuple[str, str]] = Counter()
         h1.run(f"docker network create -d overlay --attachable {SWARM}")
         h1.run(f"netpipe network add {OWN} --tenant acme --subnet 10.1.0.0/24")
         for network, line in self.joins.items():
@@ -65,10 +66,15 @@ class Site:
 
     def settle(self) -> None:
         running = "$(netpipe fabric status | grep -c running | tr 2 1)"
-        self.manager.run(f"netpipe fabric status | grep -c ' voter ' | grep -x {running}")
+        self.first.run(f"netpipe fabric status | grep -c ' voter ' | grep -x {running}")
+        # After a leave, release 0.2.0 may keep the second host as its only manager.
+        ask = "netpipe fabric token 2>/dev/null || true"
+        token = (self.first.run(ask) or self.second.run(ask)).split()[-1]
+        self.joins[OWN] = f"netpipe fabric join {token}"
 
-    def joined(self, network: str, _: int) -> float:
-        spent, _lost = first_answer(self.newcomer, f"{self.joins[network]} >/dev/null", network)
+    def joined(self, network: str, nth: int) -> float:
+        spent, is_lost = first_answer(self.newcomer, f"{self.joins[network]} >/dev/null", network)
+        self.lost["join", network] += is_lost and nth > 0
         self.settle()
         self.newcomer.run(LEAVES[network])
         self.settle()
@@ -81,7 +87,7 @@ class Site:
 
     def started(self, network: str, nth: int) -> float:
         spent, is_lost = first_answer(self.newcomer, ":", network)
-        self.lost[network] += is_lost and nth > 0
+        self.lost["run", network] += is_lost and nth > 0
         return spent
 
 
@@ -98,11 +104,11 @@ def beside_swarm(program: str, older: str | None, rounds: int) -> Result:
         sites = {"netpipe": Site(stack, 1, program)}
         if older:
             sites["older"] = Site(stack, 4, older)
-        join = medians_of(sites, rounds // 2 or 1, Site.joined)
+        join = medians_of(sites, rounds, Site.joined)
         for site in sites.values():
             site.stay()
         start = medians_of(sites, rounds, Site.started)
-    lines, goals = [], []
+    lines, goals, lost = [], [], sites["netpipe"].lost
     for what, times, bound in (("run", start, SLOWEST_START), ("join", join, SLOWEST_JOIN)):
         swarm = times.pop("Swarm")
         builds = "; ".join(f"{name} {ms:.0f} ms: {ms / swarm:.2f}" for name, ms in times.items())
@@ -112,6 +118,8 @@ def beside_swarm(program: str, older: str | None, rounds: int) -> Result:
         )
         ratio = times["netpipe"] / swarm
         goals.append(goal(f"first answer after {what} ÷ Swarm's", ratio, "≤", bound))
-    lost = sites["netpipe"].lost
-    lines.append(f"first packets lost in {rounds} starts: Swarm {lost[SWARM]}, netpipe {lost[OWN]}")
-    return lines, [*goals, goal("first packets lost", lost[OWN], "≤", 0)]
+        # Swarm's median has a second more if it loses most of them, and so has two usual values.
+        counts = f"Swarm {lost[what, SWARM]}, netpipe {lost[what, OWN]}"
+        lines.append(f"  first packets lost in {rounds} rounds: {counts}")
+        goals.append(goal(f"first packets lost after {what}", lost[what, OWN], "≤", 0))
+    return lines, goals

@@ -1,6 +1,7 @@
 """The cost of services: a change of backends. See scripts/bench."""
 
 import contextlib
+import errno
 import functools
 import json
 import socket
@@ -45,7 +46,10 @@ class Service:
             client.settimeout(PATIENCE)
             try:
                 client.connect((self.address, 80))
-            except ConnectionRefusedError:
+            except OSError as error:
+                # A packet that meets the last backend's removal between two lookups finds no route.
+                if error.errno not in (errno.ECONNREFUSED, errno.EHOSTUNREACH):
+                    raise
                 return False
         self.server.accept()[0].close()
         return True
