@@ -236,7 +236,8 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
                 .map(|it| it.split_whitespace().filter(|it| !it.starts_with("0x08")))
                 .map(|words| Vec::from_iter(words).join(" ")),
         );
-        all.retain(|it| !it.is_empty());
+        // An upgrade keeps the sets of learnt addresses, which had no limit in 0.3.0.
+        all.retain(|it| !it.is_empty() && it != "size 1048576");
         all.sort();
         all
     };

@@ -60,9 +60,11 @@ fn a_start_with_lists_writes_no_more_and_gives_other_hosts_only_routes_and_names
         firewall(&scene).1.iter().any(|it| it.contains("10.1.0.5"))
     });
     follows(&scene, false);
-    let (before, (objects, elements)) = (kernel(&scene), firewall(&scene));
+    let (before, (_, elements)) = (kernel(&scene), firewall(&scene));
 
     let start = |lists: &[&str]| {
+        // The end of a container removes a name, and so writes the rules of a new generation.
+        let (objects, _) = firewall(&scene);
         let attach = [
             "attach",
             "netns:web",
