@@ -73,7 +73,8 @@ pub fn run(
     netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
-    if let Some(routers) = follower::start(&ctx, &settings, &cache, &inbox) {
+    let (routers, saver) = follower::start(&ctx, &settings, &cache, &inbox).unzip();
+    if let Some(routers) = routers {
         probes::start(&ctx, &cache, routers, reporter.clone())?;
     }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
@@ -114,6 +115,8 @@ pub fn run(
             () = stuck(&work) => Ok(()),
         }
     });
+    // The latest changes may be unsaved, and the next start may have no store to tell them.
+    let _ = saver.map(|it| it.save());
     work.leave();
     end
 }

@@ -68,10 +68,15 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
 
     // An agent that starts without the store has the services of its local copy.
     scene.does(2, "attach netns:acme-6 net:acme --alias www --replace");
+    // The agent saves changes at intervals, and the latest ones when it stops.
+    attach("early", "net:acme 10.1.0.13/24");
+    attach("late", "net:acme 10.1.0.14/24");
+    finds(far, "a late.", "10.1.0.14");
     scene.stop_agent(2, Signal::SIGTERM);
     cut_off(&scene, "7471-7473");
     scene.start_agent(2);
     finds(far, "a api.", "10.1.0.254");
+    finds(far, "a late.", "10.1.0.14");
     scene.does(1, "gc");
     finds(&clients[0].container, "a api.netpipe.internal.", "");
 }

@@ -1,4 +1,4 @@
-//! Saves the mesh for a boot without the store, and tells the other hosts how far this one has applied their changes.
+//! Has the mesh saved, and tells the other hosts how far this one has applied their changes.
 //!
 //! It has a thread of its own, because neither the disk nor the store may hold up a route.
 
@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use super::changes::Shared;
+use super::save::{SAVE, Saver};
 use super::{Task, context};
 use netpipe_base::Result;
 use netpipe_context::{Context, Purpose, Settings};
@@ -20,12 +21,7 @@ use netpipe_registry::record::{NetworkRecord, encode};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 use netpipe_sys::signal::Interrupt;
-use netpipe_tenants::mesh::awaited::Awaited;
-use netpipe_tenants::mesh::{self, CopiedMesh};
 use netpipe_tenants::{lagging, reused};
-
-/// The least time between two saves of the mesh for which no other host waits.
-const SAVE: Duration = Duration::from_secs(2);
 
 /// The pause before the next look at routers that lack a change doubles from the first to the last.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -36,21 +32,20 @@ pub(super) struct Confirmer {
     pub shared: Arc<Shared>,
     /// The threads that change names and backends.
     pub workers: [Sender<Task>; 2],
-    pub awaited: Option<Awaited>,
-    pub saved: Option<Instant>,
+    pub saver: Arc<Saver>,
 }
 
 impl Confirmer {
-    pub(super) fn run(mut self, wakes: &Receiver<()>) {
+    pub(super) fn run(self, wakes: &Receiver<()>) {
         let (mut retry, mut wait) = (RETRY.0, Duration::MAX);
         while wakes.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
             let began = Instant::now();
             let is_done = context(&self.settings, &self.cache).and_then(|ctx| {
-                let is_due = self.saved.is_none_or(|last| last.elapsed() >= SAVE);
+                let is_due = self.saver.is_due();
                 let confirmed = self.confirm(&ctx);
                 self.lift()?;
                 if is_due {
-                    self.save(&ctx)?;
+                    self.saver.save()?;
                 }
                 confirmed
             });
@@ -79,34 +74,8 @@ impl Confirmer {
         Ok(())
     }
 
-    /// Saves the mesh, if it has changed.
-    fn save(&mut self, ctx: &Context) -> Result<()> {
-        if !self.shared.is_unsaved.swap(false, SeqCst) {
-            return Ok(());
-        }
-        let (state_dir, host) = (&ctx.state_dir, &ctx.host);
-        let copied = self.cache.read(|all| {
-            let copied = CopiedMesh::of(all, state_dir, host, true);
-            let awaits = copied.awaited.as_ref().is_some_and(|it| !it.is_empty());
-            self.shared.awaits_hosts.store(awaits, SeqCst);
-            copied
-        });
-        let attachments = copied.of_other_hosts(host);
-        let (saved, awaited) = copied.finish(&self.cache, state_dir, host);
-        self.saved = Some(Instant::now());
-        if saved.mesh.hosts.0.contains_key(host) {
-            let new = awaited.as_ref().filter(|_| awaited != self.awaited);
-            mesh::save(state_dir, &saved, &attachments, new).inspect_err(|error| {
-                self.shared.is_unsaved.store(true, SeqCst);
-                tracing::warn!(target: "netpipe::agent::mesh", %error, "a boot without the store would not find the other hosts");
-            })?;
-            self.awaited = awaited;
-        }
-        Ok(())
-    }
-
     /// Returns whether the store has this host's progress, and no later change is waiting for it.
-    fn confirm(&mut self, ctx: &Context) -> Result<bool> {
+    fn confirm(&self, ctx: &Context) -> Result<bool> {
         let cache = RecordCache::clone(&self.cache);
         // A new list wakes this thread just before the cache counts as current.
         if !cache.is_current() || cache.get(&keys::vtep(&ctx.host))?.is_none() {
@@ -121,7 +90,7 @@ impl Confirmer {
         let has_freed = before.members == 0 || freed.iter().any(|it| is_new(it, before.members));
         let mut now = before;
         if has_freed && self.has_members(ctx)? {
-            self.save(ctx)?;
+            self.saver.save()?;
             now.members = revision;
         }
         let changed = networks

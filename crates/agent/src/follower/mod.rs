@@ -3,6 +3,7 @@
 
 mod changes;
 mod confirm;
+mod save;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use netpipe_spec::TenantName;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::mesh::model::MeshChange;
 use netpipe_tenants::{Scope, converge};
+use save::Saver;
 
 pub(crate) use changes::is_in_store;
 
@@ -43,14 +45,15 @@ pub(crate) enum Task {
     Finish(#[expect(dead_code, reason = "its end is the signal")] Sender<()>),
 }
 
-/// On a host of a fabric, returns the sender by which the probes have the services compared.
+/// On a host of a fabric, returns the sender by which the probes have the services compared, and what saves the mesh.
 pub(crate) fn start(
     ctx: &Context,
     settings: &Settings,
     cache: &RecordCache,
     inbox: &Arc<Inbox>,
-) -> Option<Sender<Task>> {
+) -> Option<(Sender<Task>, Arc<Saver>)> {
     let follower = Follower::new(ctx);
+    let saver = Arc::new(Saver::new(ctx, cache, &follower.shared));
     // Routes, names and backends have a thread each, because names and backends may each wait for another lock.
     let worker = |is_confirmed: bool, failed: fn(&Error, &Inbox)| {
         let shared = Arc::clone(&follower.shared);
@@ -87,8 +90,7 @@ pub(crate) fn start(
             cache: cache.clone(),
             shared: Arc::clone(&follower.shared),
             workers: [names.clone(), backends.clone()],
-            awaited: None,
-            saved: None,
+            saver: Arc::clone(&saver),
         };
         let (confirmer, wakes) = mpsc::sync_channel(1);
         std::thread::spawn(move || thread.run(&wakes));
@@ -127,7 +129,7 @@ pub(crate) fn start(
             }
         }
     });
-    probes
+    probes.zip(Some(saver))
 }
 
 /// The threads that only a host in a fabric has.
