@@ -68,16 +68,30 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
     scene.host.netpipe("check").status(0);
 }
 
-#[test]
-fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
-    if !needs("nftables") {
-        return;
-    }
+/// `db` allows `api` by its name, and `web` by its alias `pool`.
+fn with_pool() -> Scene {
     let mut scene = Scene::new();
     scene.network("shop", &[]);
     scene.attach("db", "shop", &["--in", "pool api"]);
     scene.attach("api", "shop", &[]);
     scene.attach("web", "shop", &["--alias", "pool"]);
+    scene
+}
+
+/// `web` loses that alias, and keeps its address.
+fn leave_pool(scene: &Scene) {
+    scene
+        .host
+        .rewrite(|value| value.replace("\"pool\"", "\"idle\""));
+    scene.host.netpipe("check --repair").status(0);
+}
+
+#[test]
+fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut scene = with_pool();
     scene.attach("other", "shop", &[]);
     let nft = |scene: &Scene, line: &str| scene.in_router("acme", &format!("nft '{line}'"));
     let [api, web] = ["api db:80", "web db:80"].map(|it| scene.hold(it));
@@ -92,11 +106,7 @@ fn an_allowed_connection_skips_its_list_until_a_change_could_forbid_it() {
     [&api, &web].into_iter().for_each(Held::goes_on);
     scene.host.netpipe("check --repair").status(0);
 
-    // A name goes, and its address stays.
-    scene
-        .host
-        .rewrite(|value| value.replace("\"pool\"", "\"idle\""));
-    scene.host.netpipe("check --repair").status(0);
+    leave_pool(&scene);
     web.has_ended();
 
     // A repair that only adds elements ends what the damage has let in.
@@ -120,16 +130,9 @@ fn a_starting_agent_ends_a_connection_that_an_older_one_has_left_open() {
     if !needs("nftables") {
         return;
     }
-    let mut scene = Scene::new();
-    scene.network("shop", &[]);
-    scene.attach("db", "shop", &["--in", "pool api"]);
-    scene.attach("api", "shop", &[]);
-    scene.attach("web", "shop", &["--alias", "pool"]);
+    let scene = with_pool();
     let [api, web] = ["api db:80", "web db:80"].map(|it| scene.hold(it));
-    scene
-        .host
-        .rewrite(|value| value.replace("\"pool\"", "\"idle\""));
-    scene.host.netpipe("check --repair").status(0);
+    leave_pool(&scene);
 
     // Release 0.3.0 removes the name alone, so both connections still have the table's generation.
     let generation = || {
