@@ -266,7 +266,7 @@ impl Admin {
                 .map(|(key, (_, value))| (key.clone(), value.clone()));
             let mut all = Vec::from_iter(merge(host, own, &values.collect())?);
             all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
-            for part in all.chunks(MAX_TXN_OPS / 2) {
+            for part in netpipe_store::batches(&all, MAX_TXN_OPS / 2, |(_, value)| value.len()) {
                 // Renumbering may give an index entry a new key, which was not read.
                 let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
                 let as_read = shared.map(|(key, _)| {

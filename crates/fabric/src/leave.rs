@@ -332,7 +332,7 @@ fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result
     let gone = before.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));
-    for part in ops.chunks(MAX_TXN_OPS) {
+    for part in netpipe_store::batches(&ops, MAX_TXN_OPS, Op::size) {
         kv.txn(&Txn::all(part.to_vec()))?;
     }
     netpipe_sys::host_note::write(host.state_dir(), name).or_else(|_| Ok(()))

@@ -42,7 +42,8 @@ pub fn restore(kv: &dyn Kv, known: &Known<'_>) -> Result<usize> {
             stored.extend(pairs.map(|pair| (pair.key.clone(), pair)));
         }
         let mut is_done = true;
-        for part in known.changes(&stored)?.chunks(MAX_TXN_OPS / 2) {
+        let changes = known.changes(&stored)?;
+        for part in netpipe_store::batches(&changes, MAX_TXN_OPS / 2, |(_, op)| op.size()) {
             let as_read = part.iter().map(|(key, _)| {
                 let revision = stored.get(key).map_or(0, |pair| pair.mod_revision);
                 Compare::mod_revision(key.clone(), revision)

@@ -6,6 +6,7 @@
 //! share it. [`Cache`] keeps ranges of either store in memory, by a [`watch`].
 
 pub mod access;
+mod batches;
 #[cfg(feature = "etcd")]
 pub mod bolt;
 mod cache;
@@ -28,6 +29,7 @@ mod url;
 pub mod watch;
 
 pub use access::Access;
+pub use batches::batches;
 pub use cache::{Cache, Change, Contents};
 pub use key_range::KeyRange;
 pub use local::LocalKv;

@@ -82,7 +82,7 @@ fn set(key: &[u8], value: Option<&[u8]>) -> Op {
 }
 
 fn write_in_parts(kv: &LocalKv, ops: &[Op]) -> Result<()> {
-    for part in ops.chunks(MAX_TXN_OPS) {
+    for part in netpipe_store::batches(ops, MAX_TXN_OPS, Op::size) {
         // No sync: the next command refreshes whatever a power failure loses.
         kv.txn_later(&Txn::all(part.to_vec()))?;
     }

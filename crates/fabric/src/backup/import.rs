@@ -17,9 +17,6 @@ use netpipe_spec::Hex32;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, Op, RangeRequest, Txn};
 
-/// The bytes after which a transaction is sent. etcd takes 1.5 MiB.
-const BATCH_SIZE: usize = 256 << 10;
-
 /// What the restored store gets.
 pub struct Contents<'b> {
     pub backup: &'b Backup,
@@ -113,18 +110,12 @@ impl Admin {
         })?;
         let there: BTreeSet<_> = there.kvs.into_iter().map(|pair| pair.key).collect();
         let is_rebuilt = |key: &[u8]| key == keys::fabric() || keys::parse_of_fabric(key).is_some();
-        let (mut batch, mut size) = (Vec::new(), 0);
-        for (key, value) in backup
-            .pairs()
-            .filter(|(key, _)| !is_rebuilt(key) && !there.contains(*key))
-        {
-            size += key.len() + value.len();
-            if !batch.is_empty() && (size > BATCH_SIZE || batch.len() == MAX_TXN_OPS / 2) {
-                self.kv.txn(&Txn::all(std::mem::take(&mut batch)))?;
-                size = key.len() + value.len();
-            }
-            batch.push(Op::put(key, value));
+        let missing = backup.pairs();
+        let missing = missing.filter(|(key, _)| !is_rebuilt(key) && !there.contains(*key));
+        let puts = Vec::from_iter(missing.map(|(key, value)| Op::put(key, value)));
+        for part in netpipe_store::batches(&puts, MAX_TXN_OPS / 2, Op::size) {
+            self.kv.txn(&Txn::all(part.to_vec()))?;
         }
-        Ok(self.kv.txn(&Txn::all(batch)).map(drop)?)
+        Ok(())
     }
 }
