@@ -20,7 +20,7 @@ use netpipe_spec::{TenantName, listed};
 /// Each tenant has its own records, which the agent serves only at the gateways of the tenant's
 /// networks. This command shows the records of all tenants, unless you pass --tenant. The name of a
 /// service resolves to the service's addresses, and takes precedence over containers and aliases
-/// with that name.
+/// with that name. `netpipe dns tasks.SERVICE` shows the service's healthy backends.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -49,7 +49,10 @@ impl Run for Dns {
             let missing = Error::not_found(format!("there is no tenant `{tenant}`"));
             return Err(missing.hint("list the tenants with: netpipe tenant list"));
         }
-        let found: Vec<_> = asked.iter().flat_map(|names| self.find(names)).collect();
+        let found: Vec<_> = asked
+            .iter()
+            .flat_map(|names| self.find(&all, names))
+            .collect();
         if let (Some(name), true) = (&self.name, found.is_empty()) {
             let name = netpipe_spec::shown(name);
             let missing = Error::not_found(format!("there is no DNS record for `{name}`"));
@@ -93,12 +96,15 @@ impl Run for Dns {
 }
 
 impl Dns {
-    fn find<'n>(&self, names: &'n Names) -> Vec<&'n Named> {
+    fn find<'n>(&self, all: &Directory, names: &'n Names) -> Vec<&'n Named> {
         match &self.name {
             None => names.all().collect(),
             Some(name) => match name.parse() {
                 Ok(ip) => names.of_address(ip).into_iter().collect(),
-                Err(_) => names.find(name, None).unwrap_or_default(),
+                Err(_) => {
+                    let tasks = || all.withheld.tasks(names, name);
+                    names.find(name, None).or_else(tasks).unwrap_or_default()
+                }
             },
         }
     }

@@ -10,7 +10,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
-use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait};
+use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait, close};
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
 use netpipe_spec::{near_miss, shown};
@@ -25,6 +25,9 @@ pub struct Drain {
     /// The maximum time to wait for open connections to close [default: 60]
     #[arg(long, value_name = "SECONDS", value_parser = seconds::<u64>(0..=31_536_000))]
     timeout: Option<u64>,
+    /// At the timeout, close the TCP connections that are still open, instead of failing
+    #[arg(long, conflicts_with_all = ["no_wait", "undo", "shutdown"])]
+    close: bool,
     /// Return immediately, without waiting for open connections to close
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
@@ -74,15 +77,34 @@ impl Drain {
         let stays = format!(
             "the host stays drained; repeat the command to wait again, or end the drain: {undo}"
         );
-        let left = wait.run(ctx, host, &impact.backends);
-        let left = left.map_err(|error| error.hint(&stays))?;
+        let left = wait.run(ctx, host, &impact.awaited);
+        let (mut left, mut closed) = (left.map_err(|error| error.hint(&stays))?, 0);
         refuse_undone(ctx, host)?;
-        out.json(&view(host, changed, &impact, &left));
+        if self.close && left.count() != Some(0) {
+            (closed, left) =
+                close(ctx, host, &impact.awaited).map_err(|error| error.hint(&stays))?;
+            let plural = if closed == 1 { "" } else { "s" };
+            Output::notice(&format!("closed: {closed} connection{plural}"));
+        }
+        let mut view = view(host, changed, &impact, &left);
+        view["closed"] = closed.into();
+        out.json(&view);
         if left.count() != Some(0) {
-            let (seconds, left) = (wait.timeout.as_secs(), left.describe());
+            let (seconds, open) = (wait.timeout.as_secs(), left.describe());
             let text =
-                format!("cannot finish the drain of host `{name}` within {seconds} s: {left}");
-            return Err(Error::failed(text).hint(stays));
+                format!("cannot finish the drain of host `{name}` within {seconds} s: {open}");
+            let remedy = match self.close {
+                true => "what is left is UDP, or has connected again to a container's own address"
+                    .into(),
+                false => format!(
+                    "to close such connections at the timeout: netpipe host drain {name} --close"
+                ),
+            };
+            let hints = left
+                .explain(ctx)
+                .into_iter()
+                .chain(left.count().map(|_| remedy));
+            return Err(hints.chain([stays]).fold(Error::failed(text), Error::hint));
         }
         out.line(&format!("drained: host {name}"));
         out.line(&format!("next: after the maintenance, run: {undo}"));
@@ -99,6 +121,7 @@ fn view(host: &str, changed: bool, impact: &Impact, left: &Left) -> serde_json::
         "changed": changed,
         "backends": impact.backends.len(),
         "connections": left.count(),
+        "closed": 0,
         "unserved": Vec::from_iter(unserved),
     })
 }
@@ -164,6 +187,6 @@ fn at_shutdown(ctx: &Context, out: &Output, wait: Wait<'_>) -> Result<()> {
 /// Asks the local copy, so that a host without backends does not wait for a store that has already shut down.
 fn may_have_backends(ctx: &Context) -> bool {
     let copy = ctx.records.copy();
-    let own = copy.and_then(|kv| Registry::new(&kv, &ctx.host).own_backends().ok());
+    let own = copy.and_then(|kv| Registry::new(&kv, &ctx.host).own_followed().ok());
     own.is_none_or(|all| !all.is_empty())
 }

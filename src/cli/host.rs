@@ -35,13 +35,14 @@ Examples:
     List,
     /// Drain a host for maintenance: stop sending new service connections to its backends
     ///
-    /// New connections go to the backends on other hosts, and the command waits for open
+    /// New connections go to the backends on other hosts, and the host's containers leave discovery
+    /// and the DNS names tasks.SERVICE. The command waits for proxies to notice, and for open
     /// connections to close. The containers keep running, and their own addresses still work. You
     /// can run the command on any host of the fabric. The host stays drained until you pass --undo,
     /// even across a reboot.
     ///
-    /// If connections are still open at the timeout, the command lists their backends and exits
-    /// with status 1. The host stays drained after a timeout or an interruption.
+    /// If connections are still open at the timeout, the command names their clients and exits with
+    /// status 1, unless you pass --close. The host stays drained after a timeout or an interruption.
     ///
     /// You do not need this command for a normal reboot, because netpipe-drain.service drains the
     /// host until it has booted again.
@@ -49,6 +50,7 @@ Examples:
 Examples:
   netpipe host drain
   netpipe host drain node3 --timeout 5m
+  netpipe host drain node3 --timeout 30 --close
   netpipe host drain node3 --undo")]
     Drain(Drain),
     /// Remove a host that will not return, and free its addresses

@@ -69,6 +69,10 @@ pub enum Key {
     UnusedPorts,
     /// The addresses that an engine's containers announce with `netpipe.service=NAME:PORT`.
     Services(PathBuf),
+    /// The containers of an engine that ask for discovery.
+    Askers(PathBuf),
+    /// What discovery knows during an outage, and of hosts without an agent.
+    Discovery,
     /// Whether the records still have backends or a drain of the host's last boot.
     Reboot,
     /// The connections that access lists have allowed before the agent's start.

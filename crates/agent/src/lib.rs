@@ -1,9 +1,10 @@
-//! The agent keeps the host as its records say, and serves metrics and Docker's calls. It must not know how a thing is
-//! compared or repaired: `netpipe_reconcile` does that.
+//! The agent keeps the host as its records say, and serves metrics, discovery and Docker's calls. It must not know
+//! how a thing is compared or repaired: `netpipe_reconcile` does that.
 //!
 //! It is level-triggered: `sources` only put keys into one `queue`, and the `work` behind a key
 //! compares the current record with the current host. Everything else works without the agent.
 
+mod discovery;
 mod follower;
 mod health;
 mod inbox;
@@ -24,6 +25,7 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
+use discovery::Discovery;
 use inbox::{GRACE, Inbox, Key};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::agent::{self, Event, What};
@@ -74,8 +76,10 @@ pub fn run(
     let cache = settings.start_cache()?;
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     let (routers, saver) = follower::start(&ctx, &settings, &cache, &inbox).unzip();
+    let discovery = Discovery::start(&ctx, &cache, &inbox)?;
+    discovery.follow_driver(docker);
     if let Some(routers) = routers {
-        probes::start(&ctx, &cache, routers, reporter.clone())?;
+        probes::start(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
     // A usual socket in the settings is the commands' choice: the other engine's containers count too.
     let engine = settings.engine.as_deref();
@@ -96,6 +100,7 @@ pub fn run(
         reporter,
         watches,
         docker: docker.clone(),
+        discovery,
         switches: Default::default(),
         memory: work::Memory::default(),
     });

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use crate::index::Edit;
 use crate::names::Names;
+use crate::tasks::Withheld;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
@@ -16,12 +17,15 @@ pub struct Directory {
     /// The names of the networks without a tenant.
     pub plain: Names,
     tenants: BTreeMap<TenantName, Names>,
+    pub withheld: Withheld,
 }
 
 impl Directory {
     /// Reads all networks, services and attachments of the store.
     pub fn read(ctx: &Context) -> Result<Self> {
         let (mut all, registry) = (Self::default(), ctx.registry()?);
+        all.withheld = Withheld::new(ctx);
+        all.withheld.drained.extend(registry.drains()?.into_keys());
         for (name, network) in registry.networks()? {
             all.edit_network(Edit::Add, name, network);
         }

@@ -22,11 +22,13 @@ mod rationed;
 pub mod sandbox;
 pub mod server;
 mod services;
+mod tasks;
 mod view;
 mod wire;
 
 pub use directory::Directory;
 pub use joined::Sandboxes;
+pub use liveness::Liveness;
 pub use named::Named;
 pub use names::Names;
 pub use netpipe_host::dns::server::{ANSWERS, is_served, needs_agent, server_for, servers};
@@ -38,7 +40,6 @@ use history::History;
 use hosts::Hosts;
 use index::Edit;
 use joined::Notice;
-use liveness::Liveness;
 use message::{DATAGRAM, Message, SMALLEST, Verdict};
 use names::Account;
 use netpipe_host::dns::server::asks_itself;
@@ -48,6 +49,7 @@ use netpipe_sys::procfile;
 use newest::Newest;
 use policy::{Policy, Resolves};
 use rationed::Rationed;
+use tasks::Withheld;
 use view::View;
 use wire::{
     Asker, Reply, Subject, addresses, answer, failure, for_ipv4, from_hosts, is_probe, name,

@@ -45,6 +45,13 @@ impl Liveness {
         }
     }
 
+    /// The time after which a host may count as dead although no key has changed.
+    pub fn next_verdict(&self, now: Instant) -> Option<Duration> {
+        let all = self.left.values().chain(&self.since);
+        all.filter_map(|since| (*since + GRACE).checked_duration_since(now))
+            .min()
+    }
+
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {
         let is_over = |since: &Instant| *since + GRACE <= now;
         self.since.as_ref().is_some_and(is_over)

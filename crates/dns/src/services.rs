@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crate::index::{Edit, Index};
-use crate::named::Named;
+use crate::named::{Interface, Named};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 
@@ -13,6 +13,8 @@ pub(super) struct Services {
     by_address: Index<IpAddr, Named>,
     /// The network of each backend, by the name of its service. Health does not count: the address stays.
     backends: Index<String, String>,
+    /// The addresses of the backends that their records call healthy, by the name of their service.
+    healthy: Index<String, Named>,
 }
 
 impl Services {
@@ -31,8 +33,31 @@ impl Services {
     pub(super) fn edit_backend(&mut self, edit: Edit, record: &AttachmentRecord) {
         for (service, network) in record.services().zip(record.network.iter().cycle()) {
             let network = network.as_str().to_ascii_lowercase();
-            self.backends.edit(edit, &service.name.to_string(), network);
+            let name = service.name.to_string();
+            for address in record
+                .addresses
+                .iter()
+                .filter(|_| record.is_healthy_backend())
+            {
+                let named = Named {
+                    name: format!("tasks.{name}"),
+                    network: Some(network.clone()),
+                    address: address.ip(),
+                    host: record.owner.host.clone(),
+                    tenant: record.tenant.clone(),
+                    alias_of: Some(record.owner.target.to_string()),
+                    is_service: false,
+                    interface: Interface::default(),
+                    written: None,
+                };
+                self.healthy.edit(edit, &name, named);
+            }
+            self.backends.edit(edit, &name, network);
         }
+    }
+
+    pub(super) fn healthy(&self, name: &str) -> impl Iterator<Item = &Named> + use<'_> {
+        self.healthy.0.get(name).into_iter().flatten()
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {

@@ -7,13 +7,14 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 
 use crate::container::{Container, Link};
-use crate::{Directory, Liveness, Named, Names};
+use crate::{Directory, Liveness, Named, Names, Withheld};
 
 pub struct View<'v> {
     /// In the order in which they are searched.
     scopes: Vec<Scope<'v>>,
     container: Option<&'v Container>,
     liveness: Option<&'v Liveness>,
+    withheld: Option<&'v Withheld>,
 }
 
 /// The names that a client has through one of its networks.
@@ -83,6 +84,7 @@ impl<'v> View<'v> {
             scopes: vec![Scope::at(names, near)],
             container: None,
             liveness: None,
+            withheld: None,
         }
     }
 
@@ -105,6 +107,7 @@ impl<'v> View<'v> {
             scopes,
             container: Some(container),
             liveness: None,
+            withheld: None,
         }
     }
 
@@ -113,6 +116,23 @@ impl<'v> View<'v> {
     pub fn without_dead(self, liveness: &'v Liveness) -> Self {
         let liveness = Some(liveness);
         Self { liveness, ..self }
+    }
+
+    /// Adds the names `tasks.SERVICE`.
+    #[must_use]
+    pub fn with_tasks(self, withheld: &'v Withheld) -> Self {
+        let withheld = Some(withheld);
+        Self { withheld, ..self }
+    }
+
+    /// The first of the client's tenants that has the service answers.
+    pub(super) fn tasks(&self, name: &str) -> Option<NameMatch<'v>> {
+        let mut scopes = self.scopes.iter();
+        Some(NameMatch {
+            all: scopes.find_map(|scope| self.withheld?.tasks(scope.names, name))?,
+            is_far: false,
+            is_dockers: false,
+        })
     }
 
     /// Whether all of the client's networks are internal.
@@ -242,6 +262,7 @@ mod tests {
             scopes: scopes.into(),
             container: None,
             liveness: Some(&liveness),
+            withheld: None,
         };
         assert_eq!(view.find("db").unwrap().all[0].host, "h2");
     }

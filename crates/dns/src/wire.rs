@@ -13,6 +13,9 @@ use netpipe_host::dns::server::{ITSELF, asks_itself};
 /// A short TTL in seconds, since a replaced container may get another address.
 const TTL: u32 = 5;
 
+/// That of `tasks.SERVICE`. A backend that stops goes on accepting connections only for a moment.
+const OF_TASKS: u32 = 1;
+
 /// The most records of an answer, which fit into a message by TCP.
 const MOST: usize = 2000;
 
@@ -90,17 +93,20 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     let found = find(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_other_server();
     // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
-    let Some(Records { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none()) else {
+    let Some(Records {
+        all, rivals, ttl, ..
+    }) = found.filter(|_| !is_dockers || short.is_none())
+    else {
         if may_forward {
             return Reply::Forward;
         }
         return Reply::Answer(match short.is_none() && view.has_tenant() {
             // The container may have outbound access that netpipe knows nothing of, and a next server there.
             true => query.response(code::REFUSED, 0, &[], &[]),
-            false => query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT)]),
+            false => query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT, TTL)]),
         });
     };
-    match told(query, &all, asker) {
+    match told(query, &all, asker, ttl.unwrap_or(TTL)) {
         Some(answer) if is_dockers => Reply::AfterDocker(answer),
         Some(answer) if short.is_none() && !rivals.is_empty() => {
             Reply::UnlessDocker(answer, rivals)
@@ -110,18 +116,18 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
 }
 
 /// The answer for a name that has these records.
-fn told(query: &Message<'_>, all: &[Data], asker: Asker) -> Option<Vec<u8>> {
+fn told(query: &Message<'_>, all: &[Data], asker: Asker, ttl: u32) -> Option<Vec<u8>> {
     let is_wanted = |(kind, _): &&Data| [*kind, ANY].contains(&query.kind());
     let wanted = all.iter().filter(is_wanted).take(MOST);
     let wanted: Vec<_> = wanted
-        .map(|(kind, data)| record(ASKED, *kind, data))
+        .map(|(kind, data)| record(ASKED, *kind, data, ttl))
         .collect();
     let respond = |answers: &[_], authority: &[_]| {
         query.response(code::NOERROR, flag::AUTHORITATIVE, answers, authority)
     };
     let whole = match (query.kind(), wanted.is_empty()) {
-        (SOA, _) => respond(&[soa(ASKED)], &[]),
-        (_, true) => respond(&[], &[soa(ASKED)]),
+        (SOA, _) => respond(&[soa(ASKED, ttl)], &[]),
+        (_, true) => respond(&[], &[soa(ASKED, ttl)]),
         (_, false) => respond(&wanted, &[]),
     };
     query.fitted(&whole, asker.by_tcp)
@@ -136,7 +142,7 @@ pub fn from_hosts(hosts: &Hosts, query: &Message<'_>, asker: Asker) -> Option<Ve
         PTR => vec![(PTR, message::encoded(hosts.name(reversed(&name)?)?)?)],
         _ => return None,
     };
-    told(query, &all, asker)
+    told(query, &all, asker, TTL)
 }
 
 /// A name without the agent's own domain; none if it is in another.
@@ -150,17 +156,17 @@ fn below_domain(name: &str) -> Option<&str> {
 /// The type and the data of a record.
 type Data = (u16, Vec<u8>);
 
-fn record(owner: &[u8], kind: u16, data: &[u8]) -> Vec<u8> {
+fn record(owner: &[u8], kind: u16, data: &[u8], ttl: u32) -> Vec<u8> {
     let (kind, class) = (kind.to_be_bytes(), IN.to_be_bytes());
     let length = u16::try_from(data.len()).unwrap_or_default().to_be_bytes();
-    [owner, &kind, &class, &TTL.to_be_bytes(), &length, data].concat()
+    [owner, &kind, &class, &ttl.to_be_bytes(), &length, data].concat()
 }
 
 /// Tells caches how long an empty answer holds (RFC 2308 section 3). Each name is a zone of its own.
-fn soa(zone: &[u8]) -> Vec<u8> {
+fn soa(zone: &[u8], ttl: u32) -> Vec<u8> {
     let server = message::encoded(ITSELF).unwrap_or_default();
-    let serial_and_times = [1, TTL, TTL, TTL, TTL].map(u32::to_be_bytes).concat();
-    record(zone, SOA, &[&server, ROOT, &serial_and_times].concat())
+    let serial_and_times = [1, ttl, ttl, ttl, ttl].map(u32::to_be_bytes).concat();
+    record(zone, SOA, &[&server, ROOT, &serial_and_times].concat(), ttl)
 }
 
 /// The same query with type A; none if it has that type.
@@ -220,7 +226,7 @@ pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
     } else {
         code::NXDOMAIN
     };
-    let mut response = query.response(code, 0, &[], &[soa(ROOT)]);
+    let mut response = query.response(code, 0, &[], &[soa(ROOT, TTL)]);
     if query.has_edns() {
         // The response ends with the length of its EDNS options.
         response.truncate(response.len() - 2);
@@ -243,6 +249,8 @@ struct Records {
     is_far: bool,
     /// See [`View::rivals`].
     rivals: Vec<IpNetwork>,
+    /// None for the usual one.
+    ttl: Option<u32>,
 }
 
 fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
@@ -259,7 +267,8 @@ fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
     if name.eq_ignore_ascii_case(ITSELF) && !asker.server.ip().is_loopback() {
         return only(vec![data(asker.server.ip())]);
     }
-    let mut found = view.find(name)?;
+    let tasks = || Some((view.tasks(name)?, Some(OF_TASKS)));
+    let (mut found, ttl) = view.find(name).map(|it| (it, None)).or_else(tasks)?;
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
     (found.all).sort_by_cached_key(|one| order.hash_one(one.address));
@@ -268,6 +277,7 @@ fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
         all: all.collect(),
         is_far: found.is_far,
         rivals: view.rivals(&found),
+        ttl,
     })
 }
 

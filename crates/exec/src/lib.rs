@@ -8,6 +8,7 @@ pub mod dns;
 pub mod access;
 mod announce;
 mod apply;
+pub mod connections;
 pub mod dhcp;
 mod exit;
 pub mod fault;

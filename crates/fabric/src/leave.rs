@@ -155,7 +155,7 @@ fn deregister(host: &Host<'_>, own: &Membership, ctx: &Context, wait: Wait<'_>) 
         return depart(host, &ctx, own, true).map(|()| true);
     }
     let impact = Impact::read(&ctx, &own.name)?;
-    let has_drained = !impact.backends.is_empty() && drain::begin(&ctx, &own.name, None)?;
+    let has_drained = !impact.awaited.is_empty() && drain::begin(&ctx, &own.name, None)?;
     let ready = await_connections(host, &ctx, &impact, wait).and_then(|()| hand_over(host, &ctx));
     let left = ready.and_then(|(ctx, own)| {
         // Ending the membership removes the tunnels, so first check that a manager is reachable.
@@ -184,7 +184,7 @@ fn await_connections(
     for text in impact.warnings() {
         (wait.progress)(&format!("warning: {text}"));
     }
-    let left = wait.run(ctx, &ctx.host, &impact.backends)?;
+    let left = wait.run(ctx, &ctx.host, &impact.awaited)?;
     if left.count() != Some(0) {
         let left = left.describe();
         host.alone.warn(format!("the drain has timed out: {left}"));

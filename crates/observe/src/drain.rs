@@ -1,11 +1,13 @@
 //! What a host's drain means for its services, and the wait for its connections.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::service::{self, Open};
-use netpipe_base::{Kind, Result};
+use crate::service::{self, Client, Open};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
+use netpipe_context::records::question::Subject;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, ServiceId, State};
 use netpipe_spec::{listed, shown};
@@ -17,6 +19,10 @@ pub const TIMEOUT: Duration = Duration::from_mins(1);
 /// The time between two counts. The first one waits as long, for the connections that were on their way.
 const INTERVAL: Duration = Duration::from_millis(500);
 
+/// The least time that a drain takes. Traefik sends requests for up to 2.6 s after an event, and others until they
+/// look `tasks.NAME` up again.
+const PROXIES: Duration = Duration::from_secs(4);
+
 /// The most backends that a message names.
 const NAMED: usize = 5;
 
@@ -24,11 +30,15 @@ const NAMED: usize = 5;
 #[derive(Debug, Default)]
 pub struct Impact {
     pub backends: BTreeSet<Owner>,
-    /// Those of which a service has a healthy backend on another host. Clients elsewhere may reach a host that this one
+    /// The backends, and the containers that discovery lists.
+    pub awaited: BTreeSet<Owner>,
+    /// Those of them that have a ready replica on another host. Clients elsewhere may reach a host that this one
     /// does not, so only the records count.
     pub replaced: BTreeSet<Owner>,
     /// The services whose only healthy backends are on that host.
     pub unserved: Vec<ServiceId>,
+    /// The listed containers without a replica.
+    unlisted: BTreeSet<String>,
 }
 
 impl Impact {
@@ -52,17 +62,44 @@ impl Impact {
             }
             impact.backends.extend(running);
         }
+        impact.awaited.clone_from(&impact.backends);
+        impact.add_listed(ctx.registry()?.listings()?, host, &catalog);
         Ok(impact)
     }
 
+    fn add_listed(&mut self, mut all: Vec<AttachmentRecord>, host: &str, catalog: &Catalog) {
+        all.retain(AttachmentRecord::is_listed);
+        let listed = all.iter().filter_map(|it| Some((it, it.listing.as_ref()?)));
+        let (own, mut others): (Vec<_>, Vec<_>) = listed.partition(|(it, _)| it.owner.host == host);
+        others.retain(|(it, _)| !catalog.drained.contains_key(&it.owner.host));
+        for (record, listing) in own.into_iter().filter(|(_, it)| !it.asks) {
+            self.awaited.insert(record.owner.clone());
+            let mut near = others.iter().filter(|(it, _)| it.network == record.network);
+            match near.any(|(_, it)| it.container.is_replica_of(&listing.container)) {
+                true => self.replaced.insert(record.owner.clone()),
+                false => self.unlisted.insert(shown(&listing.container.name)),
+            };
+        }
+    }
+
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.unserved.iter().map(|(tenant, service)| {
+        let unlisted = (!self.unlisted.is_empty()).then(|| {
+            let names = some_of(self.unlisted.iter().map(|name| format!("`{name}`")));
+            format!("discovery no longer lists these containers, which have no ready replica on another host: {names}")
+        });
+        let unserved = self.unserved.iter().map(|(tenant, service)| {
             format!(
                 "service `{service}` of tenant `{tenant}` has no healthy backend on another host, so it refuses \
                  new connections"
             )
-        })
+        });
+        unserved.chain(unlisted)
     }
+}
+
+fn some_of(all: impl ExactSizeIterator<Item = String>) -> String {
+    let more = (all.len() > NAMED).then(|| format!("{} more", all.len() - NAMED));
+    listed(all.take(NAMED).chain(more))
 }
 
 /// The backends that still have connections; none if the host does not answer.
@@ -78,15 +115,52 @@ impl Left {
         let (Some(all), Some(count)) = (&self.0, self.count()) else {
             return "the host's agent does not answer, so its connections are unknown".into();
         };
-        let named = all.iter().take(NAMED);
-        let named = named.map(|it| format!("{} to `{}`", it.open, it.owner.target));
-        let more = (all.len() > NAMED).then(|| format!("those of {} more", all.len() - NAMED));
+        let named = all
+            .iter()
+            .map(|it| format!("{} to `{}`", it.open, it.owner.target));
         let verb = if count == 1 {
             "connection is"
         } else {
             "connections are"
         };
-        format!("{count} {verb} open ({})", listed(named.chain(more)))
+        format!("{count} {verb} open ({})", some_of(named))
+    }
+
+    /// For the clients with the most connections, one sentence each: who it is, and why it has not let go.
+    pub fn explain(&self, ctx: &Context) -> Vec<String> {
+        let all = self.0.iter().flatten();
+        let mut all =
+            Vec::from_iter(all.flat_map(|it| it.clients.iter().map(|one| (&it.owner, one))));
+        all.sort_by_key(|(_, client)| Reverse(client.open));
+        let known = ctx.registry().and_then(|it| it.everything());
+        let known = known.map(|it| it.attachments.records).unwrap_or_default();
+        let sentence = |(owner, client): (&Owner, &Client)| {
+            let tenant = known
+                .iter()
+                .find(|it| it.owner == *owner)
+                .map(|it| &it.tenant);
+            let has_it = |it: &&AttachmentRecord| {
+                it.own_addresses()
+                    .iter()
+                    .any(|own| own.ip() == client.address)
+            };
+            let holder = known
+                .iter()
+                .filter(|it| Some(&it.tenant) == tenant)
+                .find(has_it);
+            let who = holder.map_or(client.address.to_string(), |it| {
+                format!("`{}` on host `{}`", it.owner.target, shown(&it.owner.host))
+            });
+            let why = match client.idle == client.open {
+                true => "idle, and kept for reuse; shorten the keep-alive time of that client",
+                false => {
+                    "in use; a client keeps its backend until it connects again, so point a proxy at \
+                    `tasks.SERVICE` or use discovery"
+                }
+            };
+            format!("{} from {who} to `{}`: {why}", client.open, owner.target)
+        };
+        all.into_iter().take(NAMED).map(sentence).collect()
     }
 }
 
@@ -112,19 +186,39 @@ impl Wait<'_> {
                 "warning: no agent answers on {names}, so new connections may still come from there"
             ));
         }
+        let earliest = Instant::now() + PROXIES;
         loop {
             ctx.interrupt.pause(INTERVAL)?;
-            let left = count(ctx, host, backends)?;
-            if left.count() == Some(0) || Instant::now() >= end {
-                return Ok(left);
-            }
-            let text = format!("waiting: {}", left.describe());
+            let (left, now) = (count(ctx, host, backends)?, Instant::now());
+            let text = match left.count() {
+                _ if now >= end => return Ok(left),
+                Some(0) if now >= earliest => return Ok(left),
+                Some(0) => "waiting: for proxies to notice the drain".to_owned(),
+                _ => format!("waiting: {}", left.describe()),
+            };
             if text != told {
                 (self.progress)(&text);
                 told = text;
             }
         }
     }
+}
+
+/// Has a drained host close the TCP connections that are left. Returns their number, and what is open a moment later.
+pub fn close(ctx: &Context, host: &str, backends: &BTreeSet<Owner>) -> Result<(usize, Left)> {
+    let report = service::report(ctx, Subject::Close, &BTreeSet::from([host.to_owned()]))?;
+    let cannot = |why: &str| {
+        let (host, why) = (shown(host), why.escape_debug());
+        Error::failed(format!(
+            "cannot close the connections of host `{host}`: {why}"
+        ))
+    };
+    let closed = report.into_values().next().and_then(|it| it.closed);
+    let closed =
+        closed.ok_or_else(|| cannot("its agent does not answer, or is of an earlier release"))?;
+    let closed = closed.map_err(|why| cannot(&why))?;
+    ctx.interrupt.pause(INTERVAL)?;
+    Ok((closed, count(ctx, host, backends)?))
 }
 
 /// The hosts that do not confirm the drain. An agent hears of changes in their order, so any answer confirms it.
@@ -134,19 +228,20 @@ fn unaware_hosts(ctx: &Context, drained: &str) -> Result<BTreeSet<String>> {
     }
     let mut others = BTreeSet::from_iter(mesh::hosts(ctx)?.0.into_keys());
     others.retain(|it| *it != ctx.host && it != drained);
-    let answers = service::report(ctx, &others)?;
+    let answers = service::report(ctx, Subject::Services, &others)?;
     others.retain(|it| !answers.contains_key(it));
     Ok(others)
 }
 
 fn count(ctx: &Context, host: &str, backends: &BTreeSet<Owner>) -> Result<Left> {
-    let report = match service::report(ctx, &BTreeSet::from([host.to_owned()])) {
+    let report = match service::report(ctx, Subject::Services, &BTreeSet::from([host.to_owned()])) {
         // The store may be electing a leader.
         Err(error) if error.kind() == Kind::Unreachable => None,
         reports => reports?.remove(host),
     };
     let is_awaited = |it: &Open| it.open > 0 && backends.contains(&it.owner);
-    let open = report.map(|it| it.connections.into_iter().filter(is_awaited).collect());
+    let open = report.map(|it| it.awaited.unwrap_or(it.connections));
+    let open = open.map(|all| all.into_iter().filter(is_awaited).collect());
     // No connection to a dead host will end by itself, and no request on it can succeed.
     let is_dead = || unreachable::read(&ctx.state_dir).contains(host);
     Ok(Left(open.or_else(|| is_dead().then(Vec::new))))

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::ends::{Home, PeerEnd, moved_mark};
 use crate::lease::Leasing;
 use crate::lifecycle::Phase;
+use crate::listing::Listing;
 use crate::on_nic::OnNic;
 use crate::record::{EngineNetwork, Owner, Side, State, VERSION, mark};
 use crate::service::Backend;
@@ -166,6 +167,9 @@ pub struct AttachmentRecord {
     /// The services that it is a backend of, and its health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backend: Option<Box<Backend>>,
+    /// What discovery shows of its container, while its network has an asker.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub listing: Option<Listing>,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The addresses that may be reservations, which it borrows and returns when it is detached.
@@ -281,6 +285,7 @@ impl AttachmentRecord {
             router_port: None,
             labelled_ports: Vec::new(),
             service: None,
+            listing: None,
             addresses: Vec::new(),
             leasing: Leasing::default(),
             rules: Vec::new(),

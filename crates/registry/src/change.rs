@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::de::DeserializeOwned;
 
 use crate::host::AgentRecord;
+use crate::query::may_have_listing;
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode};
 use crate::service::{ServiceId, ServiceRecord, may_be_backend};
 use crate::{found, keys};
@@ -134,5 +135,11 @@ impl Version<'_, AttachmentRecord> {
     pub fn backend(&self) -> Option<&AttachmentRecord> {
         self.bytes.filter(|it| may_be_backend(it))?;
         self.get().filter(|it| it.backend.is_some())
+    }
+
+    /// None unless it has a listing. Other attachments are not decoded.
+    pub fn listed(&self) -> Option<&AttachmentRecord> {
+        self.bytes.filter(|it| may_have_listing(it))?;
+        self.get().filter(|it| it.listing.is_some())
     }
 }

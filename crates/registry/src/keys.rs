@@ -77,6 +77,11 @@ pub fn report(host: &str) -> Vec<u8> {
     key(["marks", host, "report"])
 }
 
+/// A host's last answer to the request to close the connections of its drain.
+pub fn closed(host: &str) -> Vec<u8> {
+    key(["marks", host, "closed"])
+}
+
 /// How far a host has applied the changes in the store.
 pub fn applied(host: &str) -> Vec<u8> {
     key(["marks", host, "applied"])

@@ -22,6 +22,7 @@ pub mod host_address;
 pub mod keys;
 pub mod lease;
 pub mod lifecycle;
+pub mod listing;
 mod names;
 mod networks;
 pub mod note;

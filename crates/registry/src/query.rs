@@ -21,6 +21,9 @@ use netpipe_store::{KeyValue, RangeRequest};
 pub enum Having<'a> {
     /// It is a backend, or replaces one.
     Services,
+    /// It has a listing for discovery.
+    Listing,
+    Network(&'a NetworkName),
     PublishedPorts,
     /// Ports that every host of the fabric opens.
     FabricPorts,
@@ -55,6 +58,8 @@ impl Having<'_> {
                 let replaced = record.replaces.as_ref();
                 record.backend.is_some() || replaced.is_some_and(|it| self.accepts(it))
             }
+            Self::Listing => record.listing.is_some(),
+            Self::Network(name) => record.network.as_ref() == Some(name),
             Self::PublishedPorts => !record.publish.is_empty(),
             Self::FabricPorts => record.has_fabric_ports(),
             Self::InboundList => record.inbound.is_some(),
@@ -83,6 +88,8 @@ impl Having<'_> {
     fn word(self) -> Cow<'static, str> {
         match self {
             Self::Services => "\"backend\":{".into(),
+            Self::Listing => "\"listing\":{".into(),
+            Self::Network(name) => format!("\"network\":\"{}\"", escaped(name.as_str())).into(),
             Self::PublishedPorts => "\"publish\":".into(),
             Self::FabricPorts => "\"fabric:".into(),
             Self::InboundList => "\"in\":".into(),
@@ -121,6 +128,11 @@ fn contains(value: &[u8], word: &str) -> bool {
 /// Tells without decoding that most attachments are no backends.
 pub fn may_be_backend(value: &[u8]) -> bool {
     contains(value, &Having::Services.word())
+}
+
+/// The same for listings.
+pub fn may_have_listing(value: &[u8]) -> bool {
+    contains(value, &Having::Listing.word())
 }
 
 impl Registry<'_> {

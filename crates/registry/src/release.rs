@@ -47,7 +47,8 @@ impl Registry<'_> {
                 };
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
                 if !record.detaching {
-                    record.detaching = true;
+                    // So many listings would not fit into one transaction.
+                    (record.detaching, record.listing) = (true, None);
                     compares.push(Compare::mod_revision(pair.key.clone(), pair.mod_revision));
                     ops.push(Op::put(pair.key, encode(&record)?));
                 }

@@ -15,6 +15,7 @@ use crate::docker::{Container, bare};
 use crate::health::verdict;
 use netpipe_base::{Context, Result};
 use netpipe_spec::Health;
+use netpipe_spec::labels::DISCOVERY;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
@@ -41,6 +42,8 @@ pub enum Event {
     /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
     /// [`Event::Gone`].
     Connected,
+    /// A container with the label `netpipe.discovery` was created. The label may be its image's.
+    AskerCreated,
     Started {
         id: String,
         name: String,
@@ -230,6 +233,7 @@ impl Event {
                     was_paused,
                 });
             }
+            "create" if attributes.contains_key(DISCOVERY) => return Some(Self::AskerCreated),
             "die" | "died" => return Some(Self::Stopped { id }),
             "destroy" | "remove" => return Some(Self::Removed { id }),
             "rename" => return Some(Self::Changed { id }),

@@ -1,5 +1,6 @@
 //! A container's health, and the signals that stop it, as its engine reports them.
 
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
 use bollard::models::{ContainerInspectResponse, ContainerStateStatusEnum as Status};
@@ -9,8 +10,10 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 
 use crate::api::{Answer, Api, DEADLINE, filters, timestamp, within};
+use crate::described;
 use crate::docker::Engine;
 use netpipe_base::Result;
+use netpipe_registry::listing::Description;
 use netpipe_spec::Health;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
@@ -102,7 +105,10 @@ pub struct Vitals {
     pub signals: Signals,
     /// The cookie of its network namespace, if it runs.
     pub cookie: Option<u64>,
+    /// Its first process, if it runs.
+    pub process: Option<u32>,
     pub is_podmans: bool,
+    pub description: Arc<Description>,
 }
 
 impl Vitals {
@@ -136,7 +142,12 @@ impl Vitals {
                 .collect(),
             signals,
             cookie: state.pid.filter(|pid| *pid > 0).and_then(cookie),
+            process: state
+                .pid
+                .filter(|pid| *pid > 0)
+                .and_then(|pid| pid.try_into().ok()),
             is_podmans,
+            description: Arc::new(described::description(found)),
         }
     }
 }

@@ -100,7 +100,9 @@ impl LinkLabels {
         let mut all = self.merged.clone();
         // A container of Podman's `--rootfs` has no image.
         if !all.is_empty() && !self.image.is_empty() {
-            let of_image = engine()?.image_labels(&self.image, interrupt)?;
+            let of_image = engine()?
+                .image_labels(&self.image, interrupt)?
+                .unwrap_or_default();
             set_aside(&mut all, |name, value| {
                 of_image.get(name).is_some_and(|it| it == value)
             });

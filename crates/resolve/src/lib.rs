@@ -7,6 +7,7 @@ pub mod awake;
 pub mod cgroup;
 pub mod connected;
 pub mod created;
+mod described;
 pub mod docker;
 pub mod endpoint;
 pub mod events;

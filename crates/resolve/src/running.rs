@@ -99,19 +99,19 @@ impl Engine {
         &mut self,
         id: &str,
         interrupt: &Interrupt,
-    ) -> Result<BTreeMap<String, String>> {
+    ) -> Result<Option<BTreeMap<String, String>>> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == ':';
         if !id.chars().all(is_plain) {
-            return Ok(BTreeMap::new());
+            return Ok(None);
         }
         let image = self.ask("", interrupt, async |api| {
             api.get(async |client| client.inspect_image(id).await).await
         });
         let labels = match image {
-            Err(error) if error.kind() == Kind::NotFound => None,
+            Err(error) if error.kind() == Kind::NotFound => return Ok(None),
             image => image?.config.and_then(|config| config.labels),
         };
-        Ok(labels.into_iter().flatten().collect())
+        Ok(Some(labels.into_iter().flatten().collect()))
     }
 }
 

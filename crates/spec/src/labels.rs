@@ -15,12 +15,14 @@ pub const ATTACH: &str = "netpipe.attach";
 pub const ADDRESS: &str = "netpipe.address";
 pub const OPTIONAL: &str = "netpipe.optional";
 pub const DNS: &str = "netpipe.dns";
-const KNOWN: [&str; 8] = [
+pub const DISCOVERY: &str = "netpipe.discovery";
+const KNOWN: [&str; 9] = [
     ATTACH,
     ADDRESS,
     PUBLISH,
     OPTIONAL,
     DNS,
+    DISCOVERY,
     ServiceLabel::NAME,
     IN,
     OUT,
@@ -107,6 +109,16 @@ pub fn unknown(name: &str) -> Option<Error> {
 /// The value of a label that is true or false; none for other text.
 pub fn switch(text: &str) -> Option<bool> {
     text.trim().to_ascii_lowercase().parse().ok()
+}
+
+/// Whether a container's own labels ask for discovery.
+pub fn asks(all: &BTreeMap<String, String>) -> bool {
+    all.get(DISCOVERY).and_then(|text| switch(text)) == Some(true)
+}
+
+/// Whether discovery shows a label. The others tell of networks, ports and clients that an asker may not know.
+pub fn is_shown(name: &str) -> bool {
+    ![ATTACH, ADDRESS, PUBLISH].contains(&name) && !is_list(name)
 }
 
 /// Removes the labels that the container's image has too, because the builder of an image decides nothing on this

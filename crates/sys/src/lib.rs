@@ -4,6 +4,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "they are defined here")]
 
+pub mod accepted;
 pub mod addr;
 pub mod announce;
 pub mod boot;

@@ -17,17 +17,31 @@ use crate::netlink::attribute::{attribute, ip};
 use crate::netlink::{NetlinkSocket, Request};
 use crate::procfile;
 
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
+pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
 /// The lengths of `struct inet_diag_req_v2` and `struct inet_diag_msg`.
 const REQUEST: usize = 56;
-const ANSWER: usize = 72;
+pub(crate) const ANSWER: usize = 72;
 
 /// States of net/tcp_states.h. A UDP socket that is not connected counts as closed.
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
 /// Bound, and not listening yet. Kernels before 6.8 do not list these.
 const TCP_BOUND_INACTIVE: u32 = 13;
+
+/// The request for the sockets in these states.
+pub(crate) fn request_for(family: u8, transport: Transport, states: u32) -> [u8; REQUEST] {
+    let mut body = [0; REQUEST];
+    body[..2].copy_from_slice(&[family, transport as u8]);
+    body[4..8].copy_from_slice(&states.to_ne_bytes());
+    body
+}
+
+/// The address at an offset of an answer.
+pub(crate) fn address_at(head: &[u8; ANSWER], at: usize) -> Option<IpAddr> {
+    let is_ipv4 = i32::from(head[0]) == libc::AF_INET;
+    Some(ip(&head[at..at + if is_ipv4 { 4 } else { 16 }])?.to_canonical())
+}
 
 struct Listener {
     address: IpAddr,
@@ -39,12 +53,7 @@ struct Listener {
 impl Listener {
     fn read(body: &[u8]) -> Option<Self> {
         let (head, rest) = body.split_first_chunk::<ANSWER>()?;
-        let length = if i32::from(head[0]) == libc::AF_INET {
-            4
-        } else {
-            16
-        };
-        let address = ip(&head[8..8 + length])?.to_canonical();
+        let address = address_at(head, 8)?;
         let is_ipv6_only = attribute(rest, INET_DIAG_SKV6ONLY).is_some_and(|value| value != [0]);
         Some(Self {
             address,
@@ -93,9 +102,7 @@ fn list(transport: Transport) -> Vec<Listener> {
         return Vec::new();
     };
     let of_family = |family: i32| {
-        let mut body = [0; REQUEST];
-        body[..2].copy_from_slice(&[family as u8, transport as u8]);
-        body[4..8].copy_from_slice(&states.to_ne_bytes());
+        let body = request_for(family as u8, transport, states);
         let request = Request::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
         socket.ask(request, Listener::read).unwrap_or_default()
     };

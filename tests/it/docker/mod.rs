@@ -3,6 +3,7 @@
 
 mod access;
 mod agent;
+mod askers;
 mod attach;
 mod canned_engines;
 pub mod compose;

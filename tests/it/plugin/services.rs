@@ -48,15 +48,28 @@ podman root exec b touch /ok
 podman root healthcheck run b
 spread 'a b'
 
+# An asker sees the containers of the plugin and of the hook.
+podman root run -d --name asker --network shop -l netpipe.discovery=true --expose 90 $web
+listed() {
+  $netpipe exec asker -- busybox wget -qO- 127.0.0.11:2375/containers/json |
+    jq -r 'map(.Names[0] + (.Ports | map(":\(.PrivatePort)") | add)) | sort | join(" ")'
+}
+export -f listed
+export netpipe
+soon "listed | grep -x '/a /asker:90 /b'"
+
 # The server ignores SIGTERM, and Podman sends no event until it has ended.
 podman root stop -t 100 a &
 SECONDS=0
 spread b
+soon "listed | grep -x '/asker:90 /b'"
 test $SECONDS -lt 30
 podman root kill a
 wait $!
 podman root start a
 spread 'a b'
+soon "listed | grep -x '/a /asker:90 /b'"
+podman root rm -f -t 0 asker
 $netpipe list --json >list
 "#;
 

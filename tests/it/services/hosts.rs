@@ -164,6 +164,22 @@ fn a_drain_waits_for_connections_outlasts_a_boot_and_comes_before_a_leave() {
     let done = Run::wait(command, "host drain h2", FAILOVER);
     done.status(0).stdout_has("drained: host h2");
 
+    // A connection that stays is explained, and closed only on request.
+    scene.does(2, "host drain --undo");
+    let open = hold(&client, "shop-12");
+    let failed = scene.netpipe(1, "host drain h2 --timeout 1").status(1);
+    let why = "1 from `netns:shop-99` on host `h1` to `netns:shop-12`: ";
+    failed.stderr_has(why).stderr_has("--close");
+    open.ask("still there").unwrap();
+    let closed = scene
+        .does(1, "host drain h2 --timeout 1 --close --json")
+        .json();
+    assert_eq!(
+        (&closed["closed"], &closed["connections"]),
+        (&json!(1), &json!(0))
+    );
+    assert!(open.ask("still there").is_err());
+
     // The shutdown leaves the administrator's drain alone.
     scene.does(2, "host drain --shutdown").stdout_has("drained");
     scene.cut_power(2);

@@ -45,12 +45,20 @@ fn the_name_of_a_service_has_its_addresses_in_its_tenant_on_every_host() {
             ("a api.back.netpipe.internal.", "10.1.0.254"),
             ("ptr 254.0.1.10.in-addr.arpa.", "api.acme"),
             ("a one.", "10.1.0.11"),
+            ("a tasks.api.", "10.1.0.11 10.2.0.12"),
+            ("a Tasks.api.back.", "10.1.0.11 10.2.0.12"),
         ] {
             finds(&client.container, query, wanted);
         }
     }
     finds(&stranger.container, "a emca-5.", "10.1.0.5");
     finds(&stranger.container, "a api.netpipe.internal.", "");
+    finds(&stranger.container, "a tasks.api.netpipe.internal.", "");
+    for (drain, tasks) in [("--no-wait", ""), ("--undo", "10.1.0.11 10.2.0.12")] {
+        scene.does(1, &format!("host drain {drain}"));
+        finds(&clients[1].container, "a tasks.api.", tasks);
+    }
+    scene.does(2, "dns tasks.api").stdout_has("10.2.0.12");
     let listed = scene.does(2, "dns api").stdout_has("(service)");
     listed.stdout_has("10.1.0.254").stdout_lacks("10.1.0.10");
     assert_eq!(

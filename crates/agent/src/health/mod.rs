@@ -1,4 +1,4 @@
-//! Keeps the health in the records of this host's backends as their engines report it.
+//! Keeps the health of this host's backends, and the listings for discovery, as the engines report them.
 //!
 //! A stopping container still gets new connections until its record changes. So the writes have a queue of their own,
 //! and never wait for an engine, which may have locked the container. Questions to engines have a second queue.
@@ -13,25 +13,27 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
+use crate::inbox::Key;
 use crate::queue::{GATHER, Notice, Outcome, Priority, Ranked};
 use crate::run::{self, Message, Runner};
 use crate::work::Work;
-use netpipe_attach::services::backend;
+use netpipe_attach::amend;
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, What};
 use netpipe_registry::change::{CacheEvent, RecordChange};
+use netpipe_registry::listing::{Description, Listing};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::awake;
 use netpipe_resolve::created::SHORT;
 use netpipe_resolve::events::{Event, Sign};
-use netpipe_spec::Health;
+use netpipe_spec::{Health, shown};
 use netpipe_sys::lock::locked;
 use netpipe_tenants::{Scope, converge};
 use state::State;
 
-/// The interval at which all backends are compared, because Docker drops the events of a slow reader.
+/// The interval at which all followed containers are compared, because Docker drops the events of a slow reader.
 const REVIEW: Duration = Duration::from_mins(1);
 
 /// The pause before an engine that has not answered is asked again.
@@ -47,7 +49,7 @@ enum Job {
     /// Has the routers follow all records that have been written.
     Route,
     Ask(String),
-    /// Has the containers of all backends asked about.
+    /// Has all followed containers asked about.
     Review,
     /// Finds the containers that the Podman at this socket stops.
     Poll(PathBuf),
@@ -64,7 +66,7 @@ pub struct Follower {
     containers: Mutex<BTreeMap<String, State>>,
     /// The engines whose events arrive.
     connected: Mutex<BTreeSet<PathBuf>>,
-    /// The containers of backends that each Podman has.
+    /// The followed containers that each Podman has.
     polled: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
     /// The written records that the routers have yet to follow. One batch for each would make the last of many
     /// stopping replicas wait for all others.
@@ -96,6 +98,10 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
             }
         });
     });
+    let questions = follower.questions.clone();
+    let review =
+        move || drop(questions.send(Message::Add(Job::Review, Duration::ZERO, Priority::Engine)));
+    let _ = follower.work.discovery.review.set(Box::new(review));
     let weak = Arc::downgrade(&follower);
     follower.work.cache.subscribe(move |event, _| {
         let Some(follower) = weak.upgrade() else {
@@ -103,8 +109,11 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
         };
         match event {
             CacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                if let Some(backend) = record.now.backend() {
-                    follower.doubt(backend);
+                let discovery = &follower.work.discovery;
+                let may_be_listed = || record.now.get().filter(|it| discovery.lists(it));
+                let other = || discovery.is_used().then(may_be_listed).flatten();
+                if let Some(followed) = record.now.backend().or_else(other) {
+                    follower.doubt(followed);
                 }
             }
             CacheEvent::Listed | CacheEvent::Resumed => follower.add(Job::Review, Duration::ZERO),
@@ -128,7 +137,7 @@ impl Runner<Job> for Arc<Follower> {
     fn notice(&self, job: Job, (): (), notice: Notice) {
         let text = match (job, notice) {
             (Job::Write(id) | Job::Ask(id), Notice::Failed(why)) => {
-                format!("cannot record the health of container {id}: {why}")
+                format!("cannot follow container {id}: {why}")
             }
             (Job::Route, Notice::Failed(why)) => {
                 format!("cannot change the backends of a service: {why}")
@@ -143,6 +152,9 @@ impl Runner<Job> for Arc<Follower> {
 impl Follower {
     /// Takes in an event of the engine at a socket. It does not wait.
     pub fn hear(&self, socket: &Path, event: &Event) {
+        if let Event::Removed { id } = event {
+            self.work.discovery.remove_asker(id);
+        }
         match event {
             Event::Connected => {
                 locked(&self.containers)
@@ -183,22 +195,41 @@ impl Follower {
     /// Has the engine asked if another process has written a health that differs from the known one. That process may
     /// know of a start whose event is yet to come.
     fn doubt(&self, record: &AttachmentRecord) {
-        let recorded = record.health();
         if let Some(id) = record.short_id()
-            && self.health_of(record, &record.boot_id) != recorded
+            && self.as_reported(record, &record.boot_id).as_ref() != Some(record)
         {
             self.add(Job::Ask(id.into()), Duration::ZERO);
         }
     }
 
-    fn health_of(&self, record: &AttachmentRecord, boot_id: &str) -> Option<Health> {
+    /// The record with its container's health, and with the listing that it should have; none if too little is known.
+    fn as_reported(&self, record: &AttachmentRecord, boot_id: &str) -> Option<AttachmentRecord> {
+        let (discovery, mut after) = (&self.work.discovery, record.clone());
+        let (is_listed, asks) = (discovery.lists(record), discovery.asks(record));
+        if !is_listed && record.backend.is_none() {
+            after.listing = None;
+            return Some(after);
+        }
         // Docker has put its link into the container by the time that it answers.
         let is_in = |cookie| {
             record.boot_id == boot_id && (record.awaits_engine() || record.netns_cookie == cookie)
         };
         let containers = locked(&self.containers);
         let state = containers.get(record.short_id()?)?;
-        state.health(record.health()?, is_in)
+        let health = state.health(record.followed_health().unwrap_or(Health::Starting), is_in)?;
+        let recorded = record.listing.as_ref().map(|it| &it.container);
+        let described = state
+            .description
+            .as_ref()
+            .or(recorded)
+            .filter(|_| is_listed);
+        after.listing = described.cloned().map(|container| Listing {
+            container,
+            health,
+            asks,
+        });
+        after.set_health(health);
+        Some(after)
     }
 
     fn add(&self, job: Job, delay: Duration) {
@@ -226,10 +257,14 @@ impl Follower {
         })
     }
 
-    /// The backends of a container. One that has none is forgotten.
-    fn backends(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
+    fn follows(&self, record: &AttachmentRecord) -> bool {
+        record.followed_health().is_some() || self.work.discovery.lists(record)
+    }
+
+    /// The followed attachments of a container. One that has none is forgotten.
+    fn followed(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let mut all = ctx.registry()?.select(&[Having::ShortId(id)])?;
-        all.retain(|record| record.backend.is_some());
+        all.retain(|record| self.follows(record));
         if all.is_empty() {
             locked(&self.containers).remove(id);
             for ids in locked(&self.polled).values_mut() {
@@ -242,23 +277,33 @@ impl Follower {
     fn write(&self, id: &str) -> Result<Outcome> {
         let reader = self.work.reader(None)?;
         let mut outcome = Outcome::Done;
-        for record in self.backends(&reader, id)? {
-            let health = self.health_of(&record, reader.boot_id()?);
-            let recorded = record.health();
+        for record in self.followed(&reader, id)? {
+            let after = self.as_reported(&record, reader.boot_id()?);
             // The cache may still lack an earlier write. It then shows that write later, which causes a question.
-            let Some(health) = health.filter(|it| Some(*it) != recorded) else {
+            if after.is_none_or(|it| it == record) {
                 continue;
-            };
-            let ctx = self.work.context(None)?;
-            let written = backend::record_health(&ctx, &record.owner, health);
-            if let Ok(Some(record)) = &written {
-                locked(&self.unrouted).push(record.clone());
+            }
+            let (ctx, boot_id) = (self.work.context(None)?, reader.boot_id()?);
+            let written = amend::record_only(&ctx, &record.owner, |now| {
+                if let Some(after) = self.as_reported(now, boot_id) {
+                    warn_of_size(&ctx, now, &after);
+                    *now = after;
+                }
+            });
+            if let Ok(Some(now)) = &written
+                && now.backend.is_some()
+            {
+                locked(&self.unrouted).push(now.clone());
                 self.add(Job::Route, Duration::ZERO);
             }
             if self.work.finish(&ctx, written)?.is_none() {
                 // The record has just been renamed or removed.
                 outcome = Outcome::Again(GATHER);
             }
+        }
+        // The cache has no change during an outage.
+        if reader.records.is_offline() && self.work.discovery.is_used() {
+            self.work.inbox.add(Key::Discovery, Duration::ZERO);
         }
         Ok(outcome)
     }
@@ -272,8 +317,8 @@ impl Follower {
     }
 
     fn ask(&self, id: &str) -> Result<Outcome> {
-        let backends = self.backends(&self.work.reader(None)?, id)?;
-        let Some(record) = backends.first() else {
+        let followed = self.followed(&self.work.reader(None)?, id)?;
+        let Some(record) = followed.first() else {
             return Ok(Outcome::Done);
         };
         let mut engines = locked(&self.connected).clone();
@@ -293,12 +338,19 @@ impl Follower {
             if vitals.is_podmans {
                 self.watch(socket, id, vitals.health != Health::Stopped);
             }
+            let asker = vitals.process.filter(|_| self.work.discovery.asks(record));
+            let cookie = vitals.cookie;
             let mut containers = locked(&self.containers);
             let state = containers.get_mut(id);
             if !state.is_some_and(|state| state.learn(vitals, events)) {
                 self.add(Job::Ask(id.into()), Duration::ZERO);
             }
+            drop(containers);
             self.add(Job::Write(id.into()), Duration::ZERO);
+            if let Some(pid) = asker {
+                let path = format!("/proc/{pid}/ns/net");
+                self.work.discovery.open(id, path.as_ref(), asker, cookie)?;
+            }
             break;
         }
         Ok(Outcome::Done)
@@ -306,15 +358,36 @@ impl Follower {
 
     fn review(&self) -> Result<Outcome> {
         let reader = self.work.reader(None)?;
-        let all = reader.registry()?.select(&[Having::Services])?;
-        for id in all.iter().filter_map(AttachmentRecord::short_id) {
-            let message = Message::Add(Job::Ask(id.into()), Duration::ZERO, Priority::Background);
-            let _ = self.questions.send(message);
+        let again = self.work.discovery.next_removal().unwrap_or(REVIEW);
+        let all = match self.work.discovery.is_used() {
+            true => reader.registry()?.attachments()?.records,
+            false => reader.registry()?.own_followed()?,
+        };
+        for record in all.iter().filter(|it| self.follows(it)) {
+            let Some(id) = record.short_id() else {
+                continue;
+            };
+            let is_listed = self.work.discovery.lists(record);
+            // A listing is removed also while its engine is away.
+            if record.listing.is_some() && !is_listed {
+                self.add(Job::Write(id.into()), Duration::ZERO);
+            }
+            // An asker waits for its port and for the missing listings.
+            let is_awaited =
+                is_listed && record.listing.is_none() || self.work.discovery.asks(record);
+            let priority = if is_awaited {
+                Priority::Event
+            } else {
+                Priority::Background
+            };
+            let _ =
+                self.questions
+                    .send(Message::Add(Job::Ask(id.into()), Duration::ZERO, priority));
         }
-        Ok(Outcome::Again(REVIEW))
+        Ok(Outcome::Again(again))
     }
 
-    /// Podman is polled only while it runs a backend.
+    /// Podman is polled only while it runs a followed container.
     fn watch(&self, socket: PathBuf, id: &str, runs: bool) {
         let mut polled = locked(&self.polled);
         let ids = polled.entry(socket.clone()).or_default();
@@ -340,5 +413,16 @@ impl Follower {
         }
         self.add(Job::Poll(socket.into()), POLL);
         Outcome::Done
+    }
+}
+
+fn warn_of_size(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) {
+    let new = after.listing.as_ref().filter(|_| before.listing.is_none());
+    if let Some(large) = new.map(|it| &it.container).filter(|it| it.is_too_large) {
+        ctx.warn(format!(
+            "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",
+            shown(&large.name),
+            Description::LARGEST >> 10
+        ));
     }
 }

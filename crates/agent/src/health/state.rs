@@ -1,5 +1,8 @@
 //! Decides a container's health from its engine's events and answers.
 
+use std::sync::Arc;
+
+use netpipe_registry::listing::Description;
 use netpipe_resolve::events::Sign;
 use netpipe_resolve::health::{Signals, Vitals};
 use netpipe_spec::Health;
@@ -12,6 +15,7 @@ pub(super) struct State {
     stop_signals: Option<Vec<i32>>,
     signals: Signals,
     cookie: Option<u64>,
+    pub description: Option<Arc<Description>>,
     /// Counts the events, because an answer may be older than an event that came while it was awaited.
     pub events: u64,
 }
@@ -58,6 +62,7 @@ impl State {
         if events != self.events {
             return false;
         }
+        self.description = Some(vitals.description);
         (self.reported, self.cookie) = (Some(vitals.health), vitals.cookie);
         match vitals.signals.is_complete {
             true => self.signals = vitals.signals,
@@ -104,7 +109,9 @@ mod tests {
             stop_signals: vec![libc::SIGQUIT],
             signals,
             cookie: Some(7),
+            process: None,
             is_podmans: false,
+            description: Default::default(),
         }
     }
 

@@ -10,6 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::discovery::Discovery;
 use crate::follower::{Task, is_in_store};
 use crate::status::Reporter;
 use liveness::{Answer, Liveness};
@@ -21,6 +22,7 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::fabric::NodeRecord;
 use netpipe_registry::keys;
+use netpipe_registry::query::may_have_listing;
 use netpipe_registry::record::decode;
 use netpipe_resolve::router;
 use netpipe_sys::lock::locked;
@@ -32,7 +34,7 @@ use netpipe_tenants::mesh::unreachable;
 /// The length of a round of probes.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// The keys of the backends of each other host that has any.
+/// The keys of the backends and listed containers of each other host that has any.
 #[derive(Default)]
 struct Backends(BTreeMap<String, BTreeSet<Vec<u8>>>);
 
@@ -43,7 +45,12 @@ impl Backends {
         else {
             return;
         };
-        if record.now.backend().is_some() {
+        if record
+            .now
+            .backend()
+            .or_else(|| record.now.listed())
+            .is_some()
+        {
             self.0.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(all) = self.0.get_mut(&owner.host) {
             all.remove(key);
@@ -66,6 +73,7 @@ struct Prober {
     hub: String,
     cache: RecordCache,
     backends: Arc<Mutex<Backends>>,
+    discovery: Arc<Discovery>,
     reporter: Arc<Reporter>,
     probed: BTreeMap<String, Probed>,
     /// The unreachable hosts as the file has them.
@@ -76,6 +84,7 @@ pub fn start(
     ctx: &Context,
     cache: &RecordCache,
     routers: Sender<Task>,
+    discovery: &Arc<Discovery>,
     reporter: Arc<Reporter>,
 ) -> Result<()> {
     let (backends, (wake, woken)) = (Arc::<Mutex<Backends>>::default(), mpsc::sync_channel(1));
@@ -104,6 +113,7 @@ pub fn start(
         cache: cache.clone(),
         probed: saved(ctx, &written),
         backends,
+        discovery: Arc::clone(discovery),
         reporter,
         written,
     };
@@ -116,6 +126,11 @@ fn saved(ctx: &Context, unreachable: &BTreeSet<String>) -> BTreeMap<String, Prob
     let mesh = mesh::saved(&ctx.state_dir).unwrap_or_default();
     let mut names = BTreeSet::from_iter(mesh.services.backends.iter().map(|it| &it.owner.host));
     names.extend(unreachable);
+    let attachments = mesh::saved_if_listed(&ctx.state_dir).into_iter();
+    let listed = attachments.filter(|(_, value)| may_have_listing(value.as_bytes()));
+    let listed = listed.filter_map(|(key, _)| Some(keys::parse_attachment(key.as_bytes())?.host));
+    let listed = BTreeSet::from_iter(listed);
+    names.extend(&listed);
     let hosts = mesh.hosts.0.iter();
     let hosts = hosts.filter(|(name, _)| **name != ctx.host && names.contains(name));
     let probed = hosts.map(|(name, (node, _))| {
@@ -199,6 +214,7 @@ impl Prober {
         let out = self.probed.iter().filter(|(_, it)| it.liveness.is_out);
         let out = BTreeSet::from_iter(out.map(|(host, _)| host.clone()));
         if out != self.written {
+            self.discovery.set_unreachable(&out);
             unreachable::write(&self.state_dir, &out)?;
             self.written = out;
             let _ = routers.send(Task::CompareServices);

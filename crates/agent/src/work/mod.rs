@@ -1,6 +1,7 @@
 //! The work behind each key. It runs on a thread of its own, with a context of its own.
 
 mod boot;
+mod discovery;
 mod docker;
 mod leases;
 mod object;
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use crate::discovery::Discovery;
 use crate::inbox::{GRACE, Inbox, Key};
 use crate::queue::{Notice, Outcome};
 use crate::run::Runner;
@@ -55,6 +57,7 @@ pub struct Work {
     pub reporter: Arc<Reporter>,
     pub watches: Arc<Watches>,
     pub docker: Arc<Driver>,
+    pub discovery: Arc<Discovery>,
     pub switches: Switches,
     pub memory: Memory,
 }
@@ -72,6 +75,8 @@ pub struct Memory {
     gone: Mutex<BTreeMap<Id, Instant>>,
     boot: boot::Memory,
     docker: docker::State,
+    /// The containers whose label for discovery was reported as ignored, for each engine.
+    ignored_askers: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
     leases: leases::Memory,
     services: services::Memory,
     presence: presence::Presence,
@@ -98,6 +103,7 @@ fn subject(key: &Key) -> Subject {
         Key::All | Key::Kind(_) | Key::Store | Key::Presence => Subject::new("store", "store"),
         Key::Answer(_) => Subject::new("store", "answer to another host"),
         Key::Reboot => Subject::new("store", "backends of the last boot"),
+        Key::Discovery => Subject::new("store", "discovery"),
         Key::Connections => Subject::new("router", "open connections"),
         Key::Settings => Subject::new("settings", "settings"),
         Key::Object(id) | Key::Leases(id) => {
@@ -106,6 +112,7 @@ fn subject(key: &Key) -> Subject {
         Key::Engine(socket)
         | Key::Connected(socket)
         | Key::Services(socket)
+        | Key::Askers(socket)
         | Key::Labels(socket, _) => Subject::new("engine", format!("engine {}", socket.display())),
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
@@ -150,6 +157,8 @@ impl Work {
             Key::KeptNetworks => docker::kept_networks(self),
             Key::KeptNetwork(name) => docker::kept_network(self, name),
             Key::Services(socket) => services::list(self, socket),
+            Key::Askers(socket) => discovery::find_askers(self, socket),
+            Key::Discovery => discovery::refresh(self),
             Key::Reboot => reboot::correct(self),
             Key::Connections => object::judge_again(self),
             Key::Presence => self.renew_presence(),
@@ -174,10 +183,21 @@ impl Work {
         self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
         let kinds = Kind::ALL.map(Key::Kind);
         let engines = self.engines.iter();
-        let engines = engines.flat_map(|one| [Key::Engine(real(one)), Key::Services(one.clone())]);
+        let engines = engines.flat_map(|one| {
+            [
+                Key::Engine(real(one)),
+                Key::Services(one.clone()),
+                Key::Askers(one.clone()),
+            ]
+        });
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
-            .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
+            .chain([
+                Key::DeclaredNetworks,
+                Key::UnusedNetworks,
+                Key::Reboot,
+                Key::Discovery,
+            ])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);
@@ -189,9 +209,9 @@ impl Work {
 
     /// A failure is not retried: the host that asked has stopped waiting by then, and says so.
     fn answer(&self, about: question::Subject) -> Outcome {
-        let answer = match about {
-            question::Subject::Denied => access::answer,
-            question::Subject::Services => service::answer,
+        let answer = |ctx: &Context| match about {
+            question::Subject::Denied => access::answer(ctx),
+            question::Subject::Services | question::Subject::Close => service::answer(ctx, about),
         };
         let ctx = self.open(Purpose::Report, None);
         if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {

@@ -86,10 +86,12 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
     Ok(())
 }
 
-/// Marks a backend as stopped whose namespace has ended, so that other hosts send it nothing. Its engine may not
-/// report that, and a namespace has no engine.
+/// Marks a backend or a listed container as stopped whose namespace has ended, so that it is sent nothing. Its engine
+/// may not report that, and a namespace has no engine.
 fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) -> Result<()> {
-    if record.health().is_none_or(|it| it == Health::Stopped)
+    if record
+        .followed_health()
+        .is_none_or(|it| it == Health::Stopped)
         || record.awaits_engine()
         || record.is_unfinished()
         || work.watches.has_namespace(record.netns_cookie)

@@ -37,7 +37,7 @@ fn is_due(ctx: &Context) -> Result<bool> {
 
 fn run(ctx: &Context) -> Result<Outcome> {
     let boot = ctx.boot_id()?;
-    let all = readiness::backends(ctx)?;
+    let all = ctx.registry()?.own_followed()?;
     for seen in all.iter().filter(|it| readiness::is_outdated(it, boot)) {
         // Its container may be starting.
         let _lock = ctx.lock_target(&seen.owner.target)?;

@@ -57,8 +57,8 @@ impl Memory {
         if let Some(known) = locked(&self.of_images).get(id) {
             return Ok(known.clone());
         }
-        let mut labels = ctx.engine()?.image_labels(id, &ctx.interrupt)?;
-        let label = labels.remove(ServiceLabel::NAME);
+        let labels = ctx.engine()?.image_labels(id, &ctx.interrupt)?;
+        let label = labels.and_then(|mut all| all.remove(ServiceLabel::NAME));
         locked(&self.of_images).insert(id.to_owned(), label.clone());
         Ok(label)
     }

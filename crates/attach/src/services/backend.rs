@@ -68,17 +68,8 @@ pub fn set_health(
     owner: &Owner,
     health: Health,
 ) -> Result<Option<AttachmentRecord>> {
-    let after = record_health(ctx, owner, health)?;
+    let after = amend::record_only(ctx, owner, |record| record.set_health(health))?;
+    let after = after.filter(|record| record.backend.is_some());
     converge(ctx, Scope::Backends(&Vec::from_iter(&after)))?;
     Ok(after)
-}
-
-/// The same without the router, for a caller that has it follow several backends at once.
-pub fn record_health(
-    ctx: &Context,
-    owner: &Owner,
-    health: Health,
-) -> Result<Option<AttachmentRecord>> {
-    let after = amend::record_only(ctx, owner, |record| record.set_health(health))?;
-    Ok(after.filter(|record| record.backend.is_some()))
 }

@@ -35,6 +35,8 @@ pub enum Subject {
     Denied,
     /// The connections of the backends, and the ports that are taken.
     Services,
+    /// The same, after a drained host has closed the connections that its drain waits for.
+    Close,
 }
 
 impl Subject {
@@ -42,13 +44,14 @@ impl Subject {
         match self {
             Self::Denied => keys::answer(host),
             Self::Services => keys::report(host),
+            Self::Close => keys::closed(host),
         }
     }
 
     /// A list of services is of use without a host's answer, so it waits less.
     fn patience(self) -> Duration {
         match self {
-            Self::Denied => PATIENCE,
+            Self::Denied | Self::Close => PATIENCE,
             Self::Services => Duration::from_secs(2),
         }
     }

@@ -84,7 +84,8 @@ pub fn start(mut settings: Settings, joined: crate::Sandboxes) -> Result<Running
     let (changed, changes) = mpsc::channel(1);
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
-    let known = Known::new(ctx.host.clone(), ctx.boot_id()?.to_owned(), joined);
+    let (boot, withheld) = (ctx.boot_id()?.to_owned(), crate::Withheld::new(&ctx));
+    let known = Known::new(ctx.host, boot, joined, withheld);
     let cache = settings.start_cache()?;
     let names = CurrentNames::follow(cache, settings.clone(), known, changed.clone());
     std::thread::spawn(move || {

@@ -14,6 +14,7 @@ use crate::joined::ENDED;
 use crate::sandbox::Sandbox;
 use crate::{
     Account, Container, Containers, Directory, Edit, Liveness, Names, Newest, Policy, Sandboxes,
+    Withheld,
 };
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names::UPLINKS;
@@ -80,8 +81,11 @@ impl Deref for Known {
 }
 
 impl Known {
-    pub fn new(host: String, boot: String, joined: Sandboxes) -> Self {
+    pub fn new(host: String, boot: String, joined: Sandboxes, withheld: Withheld) -> Self {
+        let mut names = Directory::default();
+        names.withheld = withheld;
         Self {
+            names,
             liveness: Liveness::new(&host),
             joined,
             host,
@@ -131,6 +135,11 @@ impl Known {
                 for (edit, record) in edits(record) {
                     self.names.edit_service(edit, id, record);
                 }
+            }
+            RecordChange::Drain(host, drain) => {
+                let drained = &mut self.names.withheld.drained;
+                drained.remove(host);
+                drained.extend(drain.now.exists().then(|| host.clone()));
             }
             RecordChange::Agent(host, agent) => {
                 self.liveness.set(host, agent.now.exists(), Instant::now());
@@ -189,8 +198,10 @@ impl Known {
     fn set_all(shared: &RwLock<Self>, contents: &Contents) {
         let mut listed = {
             let known = read(shared);
-            Self::new(known.host.clone(), known.boot.clone(), Sandboxes::default())
+            let (host, boot) = (known.host.clone(), known.boot.clone());
+            Self::new(host, boot, Sandboxes::default(), known.withheld.clone())
         };
+        listed.names.withheld.drained.clear();
         listed.has_networks = true;
         for prefix in [
             keys::networks(),

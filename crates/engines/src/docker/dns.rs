@@ -20,7 +20,7 @@ use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::connected::{Endpoint, Endpoints};
 use netpipe_resolve::{Starting, created};
-use netpipe_spec::{ComposeName, NetworkSpec, Target};
+use netpipe_spec::{ComposeName, NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 
 /// What the record of a running container's link says about its DNS.
@@ -93,6 +93,13 @@ pub fn has_joined(
     let starting = Starting::in_namespace(&netns);
     if let Some(found) = &starting {
         unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
+        if let Some(serve) = driver
+            .serve_asker
+            .get()
+            .filter(|_| labels::asks(&found.labels))
+        {
+            serve(&found.container, sandbox);
+        }
     }
     let starting = starting.filter(|found| !is_refused(&found.labels) || needs_agent(ctx, record));
     let dns = starting.as_ref().map(|found| ContainerDns {

@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
 use hyper::StatusCode;
@@ -72,6 +72,8 @@ impl fmt::Display for Cleanup {
     }
 }
 
+type ServeAsker = Box<dyn Fn(&netpipe_resolve::Container, &std::path::Path) + Send + Sync>;
+
 /// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
 pub struct Driver {
     settings: Settings,
@@ -84,6 +86,8 @@ pub struct Driver {
     /// Whether this process has the plugin's socket. An agent without it still follows Docker's events.
     pub is_serving: bool,
     pub sandboxes: Sandboxes,
+    /// Gets a starting container with the label `netpipe.discovery`, and the file of its network namespace.
+    pub serve_asker: OnceLock<ServeAsker>,
     /// Whether Docker's API responds. A starting daemon accepts requests but answers none until its
     /// containers have restarted, and those need their addresses first.
     pub api_responds: AtomicBool,

@@ -109,6 +109,7 @@ pub fn start(
         warn: Box::new(warn),
         is_serving: found.is_some(),
         sandboxes: Default::default(),
+        serve_asker: Default::default(),
         api_responds: false.into(),
         daemon: Default::default(),
         data_root: Default::default(),

@@ -11,7 +11,9 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::is_own_label;
-use netpipe_spec::labels::{ADDRESS, ATTACH, DNS, OPTIONAL, PUBLISH, in_label, switch, unknown};
+use netpipe_spec::labels::{
+    ADDRESS, ATTACH, DISCOVERY, DNS, OPTIONAL, PUBLISH, in_label, switch, unknown,
+};
 use netpipe_spec::options::mistake;
 use netpipe_spec::{
     AddressSpec, AttachArgs, Attachment, ContainerLabels, LinkArg, LinkConfig, Lists, NetworkName,
@@ -44,7 +46,7 @@ impl<'l> Labels<'l> {
             }
         }
         let text = |name: &str| all.get(name).map_or("", |value| value.trim());
-        for name in [OPTIONAL, DNS] {
+        for name in [OPTIONAL, DNS, DISCOVERY] {
             if !text(name).is_empty() && switch(text(name)).is_none() {
                 let why = format!("label {name}: `{}` is not true or false", shown(text(name)));
                 return Err(Error::usage(why));

@@ -19,6 +19,9 @@ use netpipe_sys::firewall::{
 /// The address of Docker's embedded DNS server in each container's namespace.
 pub const DOCKERS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
+/// Where the agent answers Docker's API in a container with the label `netpipe.discovery`.
+pub const DISCOVERY: SocketAddr = SocketAddr::new(DOCKERS, 2375);
+
 /// The source from which the agent itself asks Docker's server.
 pub const FORWARDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 

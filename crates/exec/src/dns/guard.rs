@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::dns::divert::DOCKERS;
+use crate::dns::divert::{DISCOVERY, DOCKERS};
 use crate::dns::port::DNS;
 use crate::pretend;
 use netpipe_base::{Context as _, Result};
@@ -42,6 +42,10 @@ fn table(elements: BTreeSet<Element>) -> NftTable {
             NftRule { why, terms }
         };
         let to_agent = [Term::Port(transport, End::Destination, DNS), Term::Accept];
+        if transport == Transport::Tcp {
+            let to_api = Term::Port(transport, End::Destination, DISCOVERY.port());
+            rules.push(rule("requests for discovery", &[to_api, Term::Accept]));
+        }
         rules.extend([
             rule("queries for the agent", &to_agent),
             rule("Docker's server would pass the list out", &[refusal]),

@@ -1,9 +1,11 @@
 //! The services of all tenants, as this host sees them. All views use this model, and its field names are those of
 //! `--json`.
 
+mod clients;
 mod report;
 
-pub use report::{Open, Report, answer, report};
+pub use clients::Client;
+pub use report::{Closed, Open, Report, answer, report};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,6 +15,7 @@ use serde::Serialize;
 use crate::list::{self, Kernel};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_context::records::question::Subject;
 use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
@@ -179,7 +182,7 @@ impl Services {
             hosts.extend(host::agents(ctx.records.kv()?)?.into_keys());
             hosts.insert(ctx.host.clone());
         }
-        let mut reports = report(ctx, &hosts)?;
+        let mut reports = report(ctx, Subject::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
                 Some(report) => self.take(&host, report),

@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_base::{Context as _, Result};
+use super::clients::{self, Client};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
 use netpipe_registry::host;
 use netpipe_registry::record::{Owner, VERSION, decode, encode};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
+use netpipe_tenants::drain;
 use netpipe_tenants::lookup::open_router;
 use netpipe_tenants::ports::every_host::{self, Conflict};
 
@@ -23,20 +25,39 @@ pub struct Report {
     pub connections: Vec<Open>,
     /// The ports on every host that something else holds on this one.
     pub conflicts: Vec<Conflict>,
+    /// On a drained host, the containers whose connections hold up the drain.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub awaited: Option<Vec<Open>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub closed: Option<Closed>,
 }
+
+/// The number of connections that a host has closed, or why it could not.
+pub type Closed = std::result::Result<usize, String>;
 
 /// The inbound connections of a backend, whichever address they were made to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Open {
     pub owner: Owner,
     pub open: usize,
+    /// Only in [`Report::awaited`]: the clients with the most connections.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub clients: Vec<Client>,
 }
 
 impl Report {
-    fn read(ctx: &Context) -> Result<Self> {
+    fn read(ctx: &Context, subject: Subject) -> Result<Self> {
+        let is_drained = drain::all(ctx)?.contains_key(&ctx.host);
+        let closed = (is_drained && subject == Subject::Close).then(|| clients::close(ctx));
+        let in_words = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
+        let connections = connections(ctx)?;
+        let awaited = is_drained.then(|| clients::awaited(ctx, &connections));
         Ok(Self {
             version: VERSION,
-            connections: connections(ctx)?,
+            // On a kernel that lists no sockets, all tracked connections count.
+            awaited: awaited.and_then(Result::ok),
+            closed: closed.map(|it| it.map_err(in_words)),
+            connections,
             conflicts: every_host::conflicts(ctx)?,
         })
     }
@@ -57,6 +78,7 @@ pub(super) fn connections(ctx: &Context) -> Result<Vec<Open>> {
         all.push(Open {
             open: open.sum(),
             owner: record.owner.clone(),
+            clients: Vec::new(),
         });
     }
     Ok(all)
@@ -71,28 +93,32 @@ fn in_router(ctx: &Context, tenant: &TenantName) -> Result<BTreeMap<IpAddr, usiz
 }
 
 /// Writes this host's report to the store, for the hosts that have asked for it.
-pub fn answer(ctx: &Context) -> Result<()> {
-    let value = encode(&Report::read(ctx)?)?;
-    ctx.records.answer(Subject::Services, value)
+pub fn answer(ctx: &Context, subject: Subject) -> Result<()> {
+    let value = encode(&Report::read(ctx, subject)?)?;
+    ctx.records.answer(subject, value)
 }
 
 /// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
 /// agent is not asked, and one that does not answer in time is missing.
-pub fn report(ctx: &Context, hosts: &BTreeSet<String>) -> Result<BTreeMap<String, Report>> {
+pub fn report(
+    ctx: &Context,
+    subject: Subject,
+    hosts: &BTreeSet<String>,
+) -> Result<BTreeMap<String, Report>> {
     let (mut all, mut others) = (BTreeMap::new(), hosts.clone());
     if others.remove(&ctx.host) {
-        all.insert(ctx.host.clone(), Report::read(ctx)?);
+        all.insert(ctx.host.clone(), Report::read(ctx, subject)?);
     }
     if others.is_empty() {
         return Ok(all);
     }
     let agents = host::agents(ctx.records.kv()?)?;
     others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
-    let answers = ctx.records.ask(Subject::Services, &others, &ctx.interrupt);
+    let answers = ctx.records.ask(subject, &others, &ctx.interrupt);
     ctx.interrupt.check()?;
     let answers = answers.inspect_err(|error| tracing::info!(%error, "cannot ask other hosts"));
     for (host, value) in answers.unwrap_or_default() {
-        if let Ok(report) = decode(&Subject::Services.answer_key(&host), &value) {
+        if let Ok(report) = decode(&subject.answer_key(&host), &value) {
             all.insert(host, report);
         }
     }

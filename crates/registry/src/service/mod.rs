@@ -93,8 +93,11 @@ impl AttachmentRecord {
         self.backend.as_ref().map(|backend| backend.health)
     }
 
-    /// Has no effect unless it is a backend.
+    /// Has no effect unless it is a backend or has a listing.
     pub fn set_health(&mut self, health: Health) {
+        if let Some(listing) = &mut self.listing {
+            listing.health = health;
+        }
         if let Some(backend) = &mut self.backend {
             backend.health = health;
         }

@@ -288,6 +288,14 @@ pub fn saved_attachments(state_dir: &Path) -> SavedAttachments {
         .unwrap_or_default()
 }
 
+/// The same if one of them has a listing for discovery, and otherwise none, without the cost of parsing them.
+pub fn saved_if_listed(state_dir: &Path) -> SavedAttachments {
+    let text = File::Attachments.find(state_dir).ok().flatten();
+    let text = text.filter(|it| it.contains(r#"\"listing\":{"#));
+    text.and_then(|it| serde_json::from_str(&it).ok())
+        .unwrap_or_default()
+}
+
 /// Keeps them for a boot without the store, and for a restore.
 pub fn save(
     state_dir: &Path,

@@ -1,4 +1,4 @@
-//! Whether other hosts may trust the records of this host's backends.
+//! Whether other hosts may trust the records of this host's backends and listed containers.
 //!
 //! After a power cut, the store still calls them healthy. Until that is corrected, the hub says so in each answer to
 //! a probe. That is state of the kernel, so it needs no running agent and no store, and no reboot is too quick for it.
@@ -8,20 +8,15 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 
-/// Whether a record describes a healthy backend of an earlier boot.
+/// Whether a record describes a healthy backend or a listed container of an earlier boot.
 pub fn is_outdated(record: &AttachmentRecord, boot: &str) -> bool {
-    record.is_healthy_backend() && record.boot_id != boot
-}
-
-/// This host's backends.
-pub fn backends(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
-    ctx.registry()?.own_backends()
+    record.is_offered() && record.boot_id != boot
 }
 
 /// Whether each backend that the store calls healthy is so. During an outage the store cannot be corrected, but the
-/// backends may have returned as they were.
+/// backends may have returned as they were. Other listed containers need not, because many never restart.
 pub fn is_ready(ctx: &Context) -> Result<bool> {
-    let (now, boot) = (backends(ctx)?, ctx.boot_id()?);
+    let (now, boot) = (ctx.registry()?.own_followed()?, ctx.boot_id()?);
     let is_back = |old: &AttachmentRecord| {
         now.iter().any(|new| {
             new.is_healthy_backend()

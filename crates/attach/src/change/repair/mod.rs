@@ -367,6 +367,8 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
         pending.store = Some(ctx.store_id()?);
         // That process has ended. The servers are noted again with the next one.
         pending.dns.take_if(|dns| dns.process.is_some());
+        // The listing is of an earlier run, or of another container. The agent writes a new one.
+        pending.listing = None;
         health::begin(ctx, site.place, &mut pending);
     }
     Ok(pending)

@@ -1,0 +1,192 @@
+//! The objects of Docker's API, as the specification of version 1.47 has them. A field that would give something away
+//! is there and empty, because clients expect it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnetwork::IpNetwork;
+use serde_json::{Map, Value, json};
+use sha2::{Digest, Sha256};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::discovery::view::{Change, Container, Link, Step};
+use netpipe_spec::Health;
+
+pub const API_VERSION: &str = "1.47";
+pub const DRIVER: &str = "netpipe";
+pub const SCOPE: &str = "local";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+pub fn version() -> Value {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    json!({
+        "Platform": {"Name": "netpipe discovery"},
+        "Version": VERSION, "ApiVersion": API_VERSION, "MinAPIVersion": "1.24", "Os": "linux", "Arch": arch,
+    })
+}
+
+pub fn info(containers: usize) -> Value {
+    json!({
+        "ID": DRIVER, "Name": DRIVER, "ServerVersion": VERSION,
+        "OSType": "linux", "Architecture": std::env::consts::ARCH,
+        "Containers": containers, "ContainersRunning": containers, "ContainersPaused": 0, "ContainersStopped": 0,
+        "Images": 0, "Labels": [], "Plugins": {"Network": [DRIVER]},
+        "Swarm": {"NodeID": "", "NodeAddr": "", "LocalNodeState": "inactive", "ControlAvailable": false},
+    })
+}
+
+/// Docker's id of a network differs from host to host, and clients match networks by it.
+pub fn network_id(link: &Link) -> String {
+    let (tenant, name) = &link.network;
+    let tenant = tenant.as_ref().map_or("", |it| it.as_str());
+    format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
+}
+
+/// None if the container has no health check.
+pub fn check_result(container: &Container) -> Option<&'static str> {
+    container.about.has_check.then_some(match container.health {
+        Health::Healthy => "healthy",
+        Health::Starting => "starting",
+        _ => "unhealthy",
+    })
+}
+
+/// A container in a list. `now` is in seconds since 1970.
+pub fn summary(container: &Container, now: i64) -> Value {
+    let about = &container.about;
+    let ports = about.ports.iter();
+    let ports = ports.map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
+    let checked = check_result(container).map(|result| format!(" ({result})"));
+    let age = age(now.saturating_sub(about.started));
+    json!({
+        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": "", "Command": "",
+        "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
+        "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
+        "HostConfig": {"NetworkMode": container.links.keys().next()},
+        "NetworkSettings": {"Networks": endpoints(container)}, "Mounts": [],
+    })
+}
+
+pub fn inspected(container: &Container) -> Value {
+    let about = &container.about;
+    let ports = |value: Value| {
+        let all = about.ports.iter();
+        Map::from_iter(all.map(|(port, protocol)| (format!("{port}/{protocol}"), value.clone())))
+    };
+    let mut state = json!({
+        "Status": "running", "Running": true, "Paused": false, "Restarting": false, "OOMKilled": false, "Dead": false,
+        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": date(about.started), "FinishedAt": "0001-01-01T00:00:00Z",
+    });
+    if let Some(result) = check_result(container) {
+        state["Health"] = json!({"Status": result, "FailingStreak": 0, "Log": []});
+    }
+    json!({
+        "Id": about.id, "Name": format!("/{}", about.name), "Created": date(about.created),
+        "Path": "", "Args": [], "Image": "", "Platform": "linux", "State": state, "Mounts": [],
+        "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
+        "HostConfig": {"NetworkMode": container.links.keys().next()},
+        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": endpoints(container)},
+    })
+}
+
+fn endpoints(container: &Container) -> Map<String, Value> {
+    let endpoint = |(name, link): (&String, &Arc<Link>)| {
+        let [v4, v6] = addresses(link);
+        let [ip4, ip6] = [v4, v6].map(|it| text(it.map(|it| it.ip())));
+        let [length4, length6] = [v4, v6].map(|it| it.map_or(0, |it| it.prefix()));
+        let [gateway4, gateway6] = [v4, v6].map(|it| text(it.and_then(|it| gateway(link, it))));
+        let endpoint = json!({
+            "NetworkID": network_id(link), "EndpointID": "", "MacAddress": link.mac,
+            "IPAddress": ip4, "IPPrefixLen": length4, "Gateway": gateway4,
+            "GlobalIPv6Address": ip6, "GlobalIPv6PrefixLen": length6, "IPv6Gateway": gateway6,
+        });
+        (name.clone(), endpoint)
+    };
+    container.links.iter().map(endpoint).collect()
+}
+
+/// The network of one of the asker's links, with those of these containers that are in it.
+pub fn network(own: &Link, containers: &[Arc<Container>]) -> Value {
+    let subnets = addresses(own).into_iter().flatten().map(|address| {
+        let subnet = format!("{}/{}", address.network(), address.prefix());
+        json!({"Subnet": subnet, "Gateway": text(gateway(own, address))})
+    });
+    let members = containers.iter().filter_map(|container| {
+        let link = container.links.get(&own.name)?;
+        let [v4, v6] = addresses(link).map(text);
+        let member = json!({
+            "Name": container.about.name, "EndpointID": "", "MacAddress": link.mac,
+            "IPv4Address": v4, "IPv6Address": v6,
+        });
+        Some((container.about.id.clone(), member))
+    });
+    let [has_ipv4, has_ipv6] = addresses(own).map(|it| it.is_some());
+    json!({
+        "Name": own.name, "Id": network_id(own), "Created": date(0), "Scope": SCOPE, "Driver": DRIVER,
+        "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": DRIVER, "Config": Vec::from_iter(subnets)},
+        "Internal": own.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
+        "Containers": Map::from_iter(members), "Options": {}, "Labels": {},
+    })
+}
+
+/// Docker's actions for a change. A container that is not ready is in no list, so it comes and goes as a whole.
+pub fn actions(change: &Change) -> &'static [&'static str] {
+    match (change.step, change.container.about.has_check) {
+        (Step::Joined, false) => &["create", "start"],
+        (Step::Joined, true) => &["create", "start", "health_status: healthy"],
+        // All clients read their list again at this one.
+        (Step::Changed, _) => &["start"],
+        (Step::Left, _) => &["die", "stop", "destroy"],
+        (Step::Failed, _) => &["health_status: unhealthy", "die", "stop", "destroy"],
+    }
+}
+
+pub fn event(change: &Change, action: &str) -> Value {
+    let about = &change.container.about;
+    let mut attributes = about.labels.clone();
+    attributes.insert("name".into(), about.name.clone());
+    attributes.insert("image".into(), about.image.clone());
+    json!({
+        "Type": "container", "Action": action, "Actor": {"ID": about.id, "Attributes": attributes}, "scope": SCOPE,
+        "time": change.time.as_secs(), "timeNano": u64::try_from(change.time.as_nanos()).ok(),
+        "status": action, "id": about.id, "from": about.image,
+    })
+}
+
+/// The first of IPv4, and the first of IPv6.
+fn addresses(link: &Link) -> [Option<IpNetwork>; 2] {
+    [true, false].map(|v4| link.addresses.iter().copied().find(|it| it.is_ipv4() == v4))
+}
+
+fn gateway(link: &Link, address: IpNetwork) -> Option<IpAddr> {
+    let mut all = link.gateways.iter().copied();
+    all.find(|it| it.is_ipv4() == address.is_ipv4())
+}
+
+fn text(value: Option<impl ToString>) -> String {
+    value.map(|it| it.to_string()).unwrap_or_default()
+}
+
+fn date(seconds: i64) -> Option<String> {
+    let time = OffsetDateTime::from_unix_timestamp(seconds).ok()?;
+    time.format(&Rfc3339).ok()
+}
+
+/// In the largest unit of which there are two.
+fn age(seconds: i64) -> String {
+    let units = [
+        (86_400, "days"),
+        (3600, "hours"),
+        (60, "minutes"),
+        (1, "seconds"),
+    ];
+    let unit = units.iter().find(|(length, _)| seconds >= 2 * length);
+    unit.map_or("1 second".into(), |(length, name)| {
+        format!("{} {name}", seconds / length)
+    })
+}

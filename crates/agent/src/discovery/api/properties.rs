@@ -1,0 +1,127 @@
+//! Whatever an asker sends is refused in plain words, or is a request that can be answered.
+
+use std::time::Instant;
+
+use bollard::models::{ContainerInspectResponse, ContainerSummary, EventMessage, NetworkInspect};
+use bollard::models::{SystemInfo, SystemVersion};
+use hyper::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::request::{LONGEST, Refusal, Request};
+use super::{answers, find};
+use crate::discovery::tests::loaded;
+use crate::discovery::view::{Change, Step};
+
+const SAMPLES: [&str; 9] = [
+    "/_ping",
+    "/v1.24/version",
+    r#"/v1.44/containers/json?all=1&limit=2&filters={"name":{"^/b$":true},"label":["a=b"],"expose":["80-90/tcp"]}"#,
+    "/containers/json?filters=%7B%22network%22%3A%5B%22shop%22%5D%2C%22health%22%3A%5B%22none%22%5D%7D",
+    "/containers/bbbb/json?size=1",
+    r#"/networks?filters={"name":["(s|t)+h.{1,3}"],"id":["0"],"type":["custom"]}"#,
+    "/networks/shop",
+    r#"/events?since=1.5&until=4000000000.000000001&filters={"type":{"container":true},"event":["start"]}"#,
+    "/info",
+];
+
+#[test]
+fn requests() {
+    let mut index = loaded(&["h1 a shop healthy", "h2 b shop healthy"]);
+    let view = &*index.settle("aaaaaaaaaaaa", Instant::now()).unwrap();
+    assert!(
+        SAMPLES
+            .iter()
+            .all(|it| Request::parse(&Method::GET, it).is_ok())
+    );
+    netpipe_fuzz::texts(2000, &SAMPLES, &|target| {
+        for method in [Method::POST, Method::PUT, Method::DELETE, Method::CONNECT] {
+            assert!(Request::parse(&method, target).is_err());
+        }
+        let answered = Request::parse(&Method::GET, target).and_then(|request| {
+            match request {
+                Request::Container(name) => drop(find(view, &name)?),
+                Request::Containers { filters, .. }
+                | Request::Networks(filters)
+                | Request::Events { filters, .. } => {
+                    for container in view.listed.values() {
+                        filters.pass_container(container);
+                        filters.pass_event(container, "start");
+                        filters.pass_network(&container.links["shop"]);
+                    }
+                }
+                _ => {}
+            }
+            Ok(())
+        });
+        if let Err(Refusal(status, text)) = answered {
+            assert!(
+                status.is_client_error() && text.len() < 1024,
+                "{status} {text}"
+            );
+            assert!(!text.contains(char::is_control), "{text:?}");
+        }
+    });
+}
+
+#[test]
+fn each_limit_and_each_other_call_has_its_refusal() {
+    let filters = |values: Value| format!("/containers/json?filters={values}");
+    for (target, status, why) in [
+        ("/".repeat(LONGEST + 1), 414, "8192 bytes"),
+        (filters(json!({"id": vec!["a"; 33]})), 400, "more than 32"),
+        (filters(json!({"name": ["(a{99}){99}"]})), 400, "size limit"),
+        (
+            filters(json!({"volume": ["a"]})),
+            400,
+            "invalid filter 'volume'",
+        ),
+        (filters(json!({"name": ["()()()()"]})), 400, "3 groups"),
+        ("/events?since=yesterday".into(), 400, "not a Unix time"),
+        ("/containers/web/logs".into(), 404, "answers only"),
+        ("/containers/web/archive?path=/".into(), 404, "answers only"),
+        ("/v1.47/secrets".into(), 404, "answers only"),
+    ] {
+        let Refusal(found, text) = Request::parse(&Method::GET, &target).unwrap_err();
+        assert!(found == status && text.contains(why), "{found} {text}");
+    }
+}
+
+/// Claims that the specification, from which bollard's models are generated, has each field with that type.
+#[track_caller]
+fn is_specified<T: Serialize + DeserializeOwned>(answer: &Value) {
+    fn is_within(own: &Value, model: &Value) -> bool {
+        match own.as_object() {
+            Some(fields) => fields
+                .iter()
+                .all(|(name, own)| is_within(own, &model[name])),
+            None => own == model,
+        }
+    }
+    let model = json!(serde_json::from_value::<T>(answer.clone()).unwrap());
+    assert!(is_within(answer, &model), "{answer:#}\n{model:#}");
+}
+
+#[test]
+fn the_answers_are_those_of_the_specification() {
+    let mut index = loaded(&["h1 a shop healthy"]);
+    let all = index.settle("aaaaaaaaaaaa", Instant::now()).unwrap().list();
+    is_specified::<SystemVersion>(&answers::version());
+    is_specified::<SystemInfo>(&answers::info(1));
+    is_specified::<ContainerSummary>(&answers::summary(&all[0], 0));
+    is_specified::<ContainerInspectResponse>(&answers::inspected(&all[0]));
+    is_specified::<NetworkInspect>(&answers::network(&all[0].links["shop"], &all));
+    let change = Change {
+        time: std::time::Duration::from_secs(1),
+        step: Step::Joined,
+        container: all[0].clone(),
+    };
+    let mut event = answers::event(&change, "start");
+    // Version 1.52 has dropped these, which earlier clients read.
+    event
+        .as_object_mut()
+        .unwrap()
+        .retain(|name, _| !["status", "id", "from"].contains(&name.as_str()));
+    is_specified::<EventMessage>(&event);
+}

@@ -1,0 +1,113 @@
+//! The requests of Docker's API that discovery answers. The asker may be hostile, so this is all that parses its text.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::{Method, StatusCode};
+
+use super::filters::{self, Filters};
+use netpipe_spec::shown;
+
+/// The most bytes of a path with its query.
+pub const LONGEST: usize = 8 << 10;
+
+#[derive(Debug)]
+pub enum Request {
+    Ping,
+    Version,
+    Info,
+    Containers {
+        filters: Filters,
+        limit: usize,
+    },
+    /// By its id, the start of that, or its name.
+    Container(String),
+    Networks(Filters),
+    Network(String),
+    /// The times count from 1970.
+    Events {
+        filters: Filters,
+        since: Option<Duration>,
+        until: Option<Duration>,
+    },
+}
+
+/// An answer with an error, whose text Docker's clients print.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Refusal(pub StatusCode, pub String);
+
+impl Refusal {
+    pub fn bad(text: String) -> Self {
+        Self(StatusCode::BAD_REQUEST, text)
+    }
+}
+
+impl Request {
+    /// `target` is the path with its query.
+    pub fn parse(method: &Method, target: &str) -> Result<Self, Refusal> {
+        if target.len() > LONGEST {
+            let text = format!("the path and the query are longer than {LONGEST} bytes");
+            return Err(Refusal(StatusCode::URI_TOO_LONG, text));
+        }
+        if ![Method::GET, Method::HEAD].contains(method) {
+            let text = "netpipe's discovery is read-only: it answers only GET and HEAD";
+            return Err(Refusal(StatusCode::FORBIDDEN, text.into()));
+        }
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let query = BTreeMap::from_iter(form_urlencoded::parse(query.as_bytes()));
+        let value = |name| {
+            query
+                .get(name)
+                .map(AsRef::as_ref)
+                .filter(|it: &&str| !it.is_empty())
+        };
+        let filters = |known| Filters::parse(value("filters"), known);
+        let time = |name| value(name).map(|text| timestamp(name, text)).transpose();
+        let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
+        // The answers have the fields of all versions.
+        let is_version = |part: &&str| {
+            let number = part.strip_prefix('v').filter(|it| !it.is_empty());
+            number.is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'))
+        };
+        Ok(
+            match parts[usize::from(parts.first().is_some_and(is_version))..] {
+                ["_ping"] => Self::Ping,
+                ["version"] => Self::Version,
+                ["info"] => Self::Info,
+                ["containers", "json"] => Self::Containers {
+                    filters: filters(filters::OF_CONTAINERS)?,
+                    limit: value("limit").map_or(Ok(usize::MAX), limit)?,
+                },
+                ["containers", name, "json"] => Self::Container(name.into()),
+                ["networks"] => Self::Networks(filters(filters::OF_NETWORKS)?),
+                ["networks", name] => Self::Network(name.into()),
+                ["events"] => Self::Events {
+                    filters: filters(filters::OF_EVENTS)?,
+                    since: time("since")?,
+                    until: time("until")?,
+                },
+                _ => {
+                    let text = "netpipe's discovery answers only ping, version, info, events, and the list and \
+                    inspection of containers and networks";
+                    return Err(Refusal(StatusCode::NOT_FOUND, text.into()));
+                }
+            },
+        )
+    }
+}
+
+/// As in Docker, a limit below 1 is none.
+fn limit(text: &str) -> Result<usize, Refusal> {
+    let not_one = |_| Refusal::bad(format!("the limit `{}` is not a number", shown(text)));
+    let limit = usize::try_from(text.parse::<i64>().map_err(not_one)?);
+    Ok(limit.ok().filter(|it| *it > 0).unwrap_or(usize::MAX))
+}
+
+/// Reads `SECONDS[.FRACTION]`.
+fn timestamp(name: &str, text: &str) -> Result<Duration, Refusal> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let nanoseconds = format!("{fraction:0<9.9}").parse().ok();
+    let both = seconds.parse::<u32>().ok().zip(nanoseconds);
+    let time = both.map(|(seconds, nanoseconds)| Duration::new(seconds.into(), nanoseconds));
+    time.ok_or_else(|| Refusal::bad(format!("{name}: `{}` is not a Unix time", shown(text))))
+}

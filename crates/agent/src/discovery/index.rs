@@ -1,0 +1,324 @@
+//! The listings of all hosts, and the view of each asker on this one. It does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::view::{Container, ContainerId, Link, NetworkId, View};
+use crate::inbox::GRACE;
+use netpipe_registry::keys;
+use netpipe_registry::listing::Listing;
+use netpipe_registry::query::Having;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::created::SHORT;
+use netpipe_spec::Health;
+
+/// How long a new asker waits for the next of the descriptions that are missing. A host without an agent, or with
+/// an earlier release, never writes them.
+pub const PATIENCE: Duration = Duration::from_secs(3);
+
+/// An attachment that has a listing.
+#[derive(Debug)]
+struct Entry {
+    link: Arc<Link>,
+    listing: Listing,
+    /// As far as the record tells.
+    is_ready: bool,
+    /// Whether it is an asker of this host, in this boot.
+    asks_here: bool,
+}
+
+/// An attachment of a container whose host has yet to describe it.
+#[derive(Debug)]
+struct Awaited {
+    host: String,
+    network: NetworkId,
+    short_id: String,
+}
+
+/// Why an asker gets no list yet.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unknown {
+    /// The agent has no records.
+    Records,
+    /// The asker has no listing itself.
+    Asker,
+    /// These hosts have not described their containers.
+    Hosts(BTreeSet<String>),
+}
+
+#[derive(Debug, Default)]
+pub struct Index {
+    pub host: String,
+    boot: String,
+    pub in_fabric: bool,
+    /// Whether the records of the other hosts have been read, from the store or from the disk.
+    pub is_loaded: bool,
+    /// The entries of each container, by the keys of their records.
+    containers: BTreeMap<ContainerId, BTreeMap<Vec<u8>, Entry>>,
+    by_key: BTreeMap<Vec<u8>, ContainerId>,
+    /// The hosts that are drained or dead.
+    out: BTreeSet<String>,
+    /// The networks that have an asker, and those that had one until some moment.
+    asked: BTreeMap<NetworkId, Option<Instant>>,
+    /// Whether this host's listings have to follow a change of `asked`.
+    pub needs_review: bool,
+    /// By the short ids of the askers.
+    views: BTreeMap<String, View>,
+    /// Whether only [`Self::load`] can tell what a new view has to wait for.
+    pub needs_load: bool,
+    awaited: BTreeMap<Vec<u8>, Awaited>,
+    /// When `awaited` has last changed.
+    progress: Option<Instant>,
+}
+
+fn network_of(record: &AttachmentRecord) -> Option<NetworkId> {
+    Some((record.tenant.clone(), record.network.clone()?))
+}
+
+impl Index {
+    pub fn new(host: &str, boot: &str, in_fabric: bool) -> Self {
+        Self {
+            host: host.into(),
+            boot: boot.into(),
+            in_fabric,
+            ..Self::default()
+        }
+    }
+
+    /// Whether a change of the record with this key matters, although it gives the record no listing.
+    pub fn knows(&self, key: &[u8]) -> bool {
+        self.by_key.contains_key(key) || self.awaited.contains_key(key)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.containers.is_empty()
+    }
+
+    pub fn hosts(&self) -> BTreeSet<&String> {
+        self.containers.keys().map(|(host, _)| host).collect()
+    }
+
+    /// Whether an attachment's network has an asker. A proxy that is being replaced still counts.
+    pub fn is_asked(&self, record: &AttachmentRecord, now: Instant) -> bool {
+        let asked = network_of(record).and_then(|it| self.asked.get(&it));
+        asked.is_some_and(|until| until.is_none_or(|until| now < until + GRACE))
+    }
+
+    /// The time after which a network that has lost its askers no longer counts.
+    pub fn next_loss(&self, now: Instant) -> Option<Duration> {
+        let all = self.asked.values().flatten();
+        all.filter_map(|since| (*since + GRACE).checked_duration_since(now))
+            .min()
+    }
+
+    pub fn view(&mut self, short_id: &str) -> Option<&mut View> {
+        self.views.get_mut(short_id)
+    }
+
+    /// Takes in the change of a record. `listed` is that record if it has a listing.
+    pub fn set(&mut self, key: &[u8], listed: Option<&AttachmentRecord>, exists: bool) {
+        if (listed.is_some() || !exists) && self.awaited.remove(key).is_some() {
+            self.progress = Some(Instant::now());
+        }
+        let before = self.remove(key);
+        let now = listed.and_then(|record| self.insert(key, record));
+        let changed = Vec::from_iter(before.into_iter().chain(now));
+        if changed.iter().any(|(_, asks)| *asks) {
+            return self.follow_askers();
+        }
+        for (id, _) in &changed {
+            self.show(id);
+        }
+    }
+
+    /// Replaces the records of all hosts, except of those that `keeps` names. `pairs` gives all attachments.
+    pub fn load<'k, V: AsRef<[u8]>, I: Iterator<Item = (&'k [u8], V)>>(
+        &mut self,
+        pairs: impl Fn() -> I,
+        keeps: impl Fn(&str) -> bool,
+    ) {
+        let gone = self.by_key.iter().filter(|(_, (host, _))| !keeps(host));
+        for key in Vec::from_iter(gone.map(|(key, _)| key.clone())) {
+            self.remove(&key);
+        }
+        let records = pairs().filter_map(|(key, value)| Having::Listing.read(key, value.as_ref()));
+        for record in records.filter(|it| !keeps(&it.owner.host)) {
+            self.insert(&keys::attachment(&record.owner), &record);
+        }
+        self.follow_askers();
+        let mut wanted = Vec::new();
+        for (id, view) in self.views.iter().filter(|(_, view)| !view.is_settled) {
+            wanted.push(Having::ShortId(id));
+            wanted.extend(view.networks.keys().map(|(_, name)| Having::Network(name)));
+        }
+        let unlisted = |(key, value): (&[u8], V)| {
+            let mut any = wanted.iter().filter(|_| !self.by_key.contains_key(key));
+            let record = any.find_map(|having| having.read(key, value.as_ref()))?;
+            let awaited = Awaited {
+                network: network_of(&record).filter(|_| !record.is_unfinished())?,
+                short_id: record.short_id()?.to_owned(),
+                host: record.owner.host,
+            };
+            Some((key.to_vec(), awaited))
+        };
+        let all = (!wanted.is_empty()).then(pairs).into_iter().flatten();
+        self.awaited = all.filter_map(unlisted).collect();
+        (self.needs_load, self.progress) = (false, Some(Instant::now()));
+    }
+
+    pub fn set_out(&mut self, hosts: BTreeSet<String>) {
+        if std::mem::replace(&mut self.out, hosts) != self.out {
+            self.show_all();
+        }
+    }
+
+    /// The view of an asker, unless it may still lack containers.
+    pub fn settle(&mut self, short_id: &str, now: Instant) -> Result<&mut View, Unknown> {
+        if !self.is_loaded {
+            return Err(Unknown::Records);
+        }
+        let view = self.views.get_mut(short_id).ok_or(Unknown::Asker)?;
+        if !view.is_settled {
+            let awaited = self.awaited.values().filter(|it| {
+                let is_its = view.networks.contains_key(&it.network) || it.short_id == short_id;
+                is_its && !self.out.contains(&it.host)
+            });
+            let hosts = BTreeSet::from_iter(awaited.map(|it| it.host.clone()));
+            let has_others = view.listed.keys().any(|(_, id)| !id.starts_with(short_id));
+            let is_stalled = self.progress.is_none_or(|last| last + PATIENCE <= now);
+            if !(hosts.is_empty() || is_stalled && has_others) {
+                return Err(Unknown::Hosts(hosts));
+            }
+            view.is_settled = true;
+        }
+        Ok(view)
+    }
+
+    /// Returns the entry's container, and whether that is an asker.
+    fn remove(&mut self, key: &[u8]) -> Option<(ContainerId, bool)> {
+        let id = self.by_key.remove(key)?;
+        let entries = self.containers.get_mut(&id)?;
+        let entry = entries.remove(key)?;
+        if entries.is_empty() {
+            self.containers.remove(&id);
+        }
+        Some((id, entry.listing.asks))
+    }
+
+    fn insert(&mut self, key: &[u8], record: &AttachmentRecord) -> Option<(ContainerId, bool)> {
+        let (listing, network) = (record.listing.clone()?, network_of(record)?);
+        let engines = record.engine_network.as_ref();
+        let name = engines.and_then(|it| it.engine_and_name());
+        let link = Link {
+            name: name.map_or(network.1.as_str(), |(_, name)| name).to_owned(),
+            network,
+            is_internal: engines.is_some_and(|it| it.internal),
+            addresses: record.own_addresses(),
+            gateways: record.gateways.clone(),
+            mac: record.mac,
+        };
+        let is_own = record.owner.host == self.host;
+        // Only a fabric connects the routers of different hosts.
+        let is_reachable = match is_own {
+            true => record.boot_id == self.boot,
+            false => self.in_fabric || record.router_port.is_none(),
+        };
+        let id = (record.owner.host.clone(), listing.container.id.clone());
+        let asks = listing.asks;
+        let entry = Entry {
+            is_ready: is_reachable && record.is_listed() && !link.addresses.is_empty(),
+            asks_here: asks && is_own && is_reachable,
+            link: Arc::new(link),
+            listing,
+        };
+        self.by_key.insert(key.to_vec(), id.clone());
+        let entries = self.containers.entry(id.clone()).or_default();
+        entries.insert(key.to_vec(), entry);
+        Some((id, asks))
+    }
+
+    /// Finds the networks that have an asker, and gives each asker of this host its view.
+    fn follow_askers(&mut self) {
+        let (mut asked, mut here) = (BTreeSet::new(), BTreeMap::<_, Vec<_>>::new());
+        let entries = self.containers.values().flat_map(BTreeMap::values);
+        for entry in entries.filter(|it| it.listing.asks) {
+            asked.insert(entry.link.network.clone());
+            if let Some(id) = entry
+                .listing
+                .container
+                .id
+                .get(..SHORT)
+                .filter(|_| entry.asks_here)
+            {
+                here.entry(id.to_owned()).or_default().push(entry);
+            }
+        }
+        self.views.retain(|id, _| here.contains_key(id));
+        for (id, entries) in here {
+            let view = self.views.entry(id).or_default();
+            let links = entries.iter().map(|it| Arc::clone(&it.link));
+            let networks = BTreeMap::from_iter(links.map(|it| (it.network.clone(), it)));
+            self.needs_load |= !view.is_settled && networks != view.networks;
+            view.networks = networks;
+            view.own = seen(view, entries.into_iter()).map(Arc::new);
+        }
+        let now = Instant::now();
+        self.asked.retain(|network, until| {
+            if until.is_none() && !asked.contains(network) {
+                *until = Some(now);
+                self.needs_review = true;
+            }
+            until.is_none_or(|until| now < until + GRACE)
+        });
+        for network in asked {
+            self.needs_review |= self.asked.insert(network, None).is_none();
+        }
+        self.show_all();
+    }
+
+    fn show_all(&mut self) {
+        if self.views.is_empty() {
+            return;
+        }
+        let listed = self.views.values().flat_map(|view| view.listed.keys());
+        for id in BTreeSet::from_iter(listed.chain(self.containers.keys()).cloned()) {
+            self.show(&id);
+        }
+    }
+
+    /// Brings all views to the entries of one container.
+    fn show(&mut self, id: &ContainerId) {
+        let entries = || {
+            self.containers
+                .get(id)
+                .into_iter()
+                .flat_map(BTreeMap::values)
+        };
+        let is_unhealthy = entries().any(|it| it.listing.health == Health::Unhealthy);
+        for (asker, view) in &mut self.views {
+            // A drained proxy still serves, and its own labels often define what the routes of other hosts need.
+            let is_itself = id.0 == self.host && id.1.starts_with(asker);
+            let is_out = self.out.contains(&id.0) && !is_itself;
+            let ready = entries().filter(|it| it.is_ready && !is_out);
+            view.set(id, seen(view, ready), is_unhealthy);
+        }
+    }
+}
+
+/// A container with those of these entries that are in the networks of a view.
+fn seen<'e>(view: &View, entries: impl Iterator<Item = &'e Entry>) -> Option<Container> {
+    let mut container = None;
+    for Entry { link, listing, .. } in entries {
+        let Some(own) = view.networks.get(&link.network) else {
+            continue;
+        };
+        let container = container.get_or_insert_with(|| Container {
+            about: Arc::clone(&listing.container),
+            health: listing.health,
+            links: BTreeMap::new(),
+        });
+        container.links.insert(own.name.clone(), Arc::clone(link));
+    }
+    container
+}

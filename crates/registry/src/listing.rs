@@ -1,0 +1,152 @@
+//! What discovery shows of a container. It is a part of the attachment's record while the network has an asker, so it
+//! is saved, given back and deleted with that record. docs/design/discovery.md has the reasons.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::lifecycle::Phase;
+use crate::query::Having;
+use crate::record::{AttachmentRecord, encode};
+use crate::{Registry, keys};
+use netpipe_base::Result;
+use netpipe_spec::Health;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listing {
+    pub container: Arc<Description>,
+    pub health: Health,
+    /// Whether the container is an asker: it has the label `netpipe.discovery=true`.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub asks: bool,
+}
+
+/// All that leaves a container's engine. No other fact can reach the store or an asker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Description {
+    pub id: String,
+    pub name: String,
+    pub image: String,
+    /// Seconds since 1970.
+    pub created: i64,
+    pub started: i64,
+    pub has_check: bool,
+    pub labels: BTreeMap<String, String>,
+    /// The exposed ports, each with its protocol.
+    pub ports: BTreeSet<(u16, String)>,
+    /// Whether its labels and ports were left out for their size.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_too_large: bool,
+}
+
+impl Description {
+    /// The most bytes of its JSON.
+    pub const LARGEST: usize = 64 << 10;
+
+    /// A container that is too large keeps no label at all, because the missing one might be the one that guards it.
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        if encode(&self).is_ok_and(|text| text.len() <= Self::LARGEST) {
+            return self;
+        }
+        Self {
+            id: self.id,
+            name: self.name.chars().take(255).collect(),
+            is_too_large: true,
+            ..Self::default()
+        }
+    }
+
+    /// Whether both are likely to be replicas: of one Compose service, or else of one image in any version.
+    pub fn is_replica_of(&self, other: &Self) -> bool {
+        fn origin(of: &Description) -> (Option<&String>, &str) {
+            let label = |name| of.labels.get(&format!("com.docker.compose.{name}"));
+            let service = label("service").map_or(of.repository(), String::as_str);
+            (label("project"), service)
+        }
+        origin(self) == origin(other)
+    }
+
+    /// Its image without a tag or a digest.
+    pub fn repository(&self) -> &str {
+        let named = self.image.split('@').next().unwrap_or_default();
+        let parts = named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+        parts.map_or(named, |(repository, _)| repository)
+    }
+}
+
+impl AttachmentRecord {
+    /// The health of a backend or a listed container. Only theirs is followed.
+    pub fn followed_health(&self) -> Option<Health> {
+        let listed = self.listing.as_ref().map(|it| it.health);
+        self.health().or(listed)
+    }
+
+    /// Whether its record lets askers see it. Its host may still be drained or unreachable.
+    pub fn is_listed(&self) -> bool {
+        let is_ready = |it: &Listing| it.health == Health::Healthy && !it.container.is_too_large;
+        self.listing.as_ref().is_some_and(is_ready)
+            && matches!(self.phase(), Phase::Active | Phase::Extending)
+    }
+
+    /// Whether its record has routers or proxies send it new connections.
+    pub fn is_offered(&self) -> bool {
+        self.is_healthy_backend() || self.is_listed()
+    }
+}
+
+impl Registry<'_> {
+    /// This host's backends and listed containers.
+    pub fn own_followed(&self) -> Result<Vec<AttachmentRecord>> {
+        let mut all = self.select(&[Having::Services, Having::Listing])?;
+        all.retain(|record| record.followed_health().is_some());
+        Ok(all)
+    }
+
+    /// The attachments of all hosts that have a listing. Reading them costs as much as all attachments.
+    pub fn listings(&self) -> Result<Vec<AttachmentRecord>> {
+        let pairs = self.kv.prefix(&keys::all_attachments())?;
+        let all = pairs.iter();
+        Ok(Vec::from_iter(
+            all.filter_map(|it| Having::Listing.read(&it.key, &it.value)),
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Description;
+
+    fn of(image: &str, labels: &[(&str, &str)]) -> Description {
+        let label = |(name, value): &(&str, &str)| {
+            (format!("com.docker.compose.{name}"), (*value).to_owned())
+        };
+        Description {
+            image: image.into(),
+            labels: labels.iter().map(label).collect(),
+            ..Description::default()
+        }
+    }
+
+    #[test]
+    fn a_container_keeps_all_of_its_labels_or_none() {
+        let long = "x".repeat(Description::LARGEST / 2);
+        let fitting = of("web", &[("a", &long), ("b", "1")]);
+        assert_eq!(fitting.clone().bounded(), fitting);
+        let cut = of("web", &[("a", &long), ("b", &long), ("c", "1")]).bounded();
+        assert!(cut.is_too_large && cut.labels.is_empty());
+    }
+
+    #[test]
+    fn replicas_have_one_service_or_one_repository() {
+        let web = of("registry:5000/web:1", &[]);
+        assert!(web.is_replica_of(&of("registry:5000/web", &[])));
+        assert!(web.is_replica_of(&of("registry:5000/web:2@sha256:00", &[])));
+        assert!(!web.is_replica_of(&of("registry:5000/db:1", &[])));
+        let named = |image, service| of(image, &[("project", "shop"), ("service", service)]);
+        assert!(named("a", "web").is_replica_of(&named("b", "web")));
+        assert!(!named("a", "web").is_replica_of(&named("a", "worker")));
+    }
+}

@@ -1,0 +1,108 @@
+//! What discovery takes from an engine: the description of a container, and the containers that ask.
+
+use std::collections::BTreeMap;
+
+use bollard::models::ContainerInspectResponse;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use crate::docker::{Engine, bare, own_name};
+use crate::health::check_of;
+use netpipe_base::{Error, Result};
+use netpipe_registry::listing::Description;
+use netpipe_spec::labels::{DISCOVERY, is_shown, switch};
+use netpipe_spec::shown;
+use netpipe_sys::signal::Interrupt;
+
+pub(super) fn description(found: &ContainerInspectResponse) -> Description {
+    let (config, state) = (found.config.as_ref(), found.state.as_ref());
+    let seconds = |text: Option<&String>| {
+        let time = text.and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
+        time.map_or(0, |time| time.unix_timestamp().max(0))
+    };
+    let labels = config.iter().flat_map(|it| it.labels.iter().flatten());
+    let labels = labels.filter(|(name, _)| is_shown(name));
+    // Some releases of Podman have the exposed ports only in the second place.
+    let exposed = config
+        .iter()
+        .flat_map(|it| it.exposed_ports.iter().flatten());
+    let settings = found.network_settings.iter();
+    let mapped = settings.flat_map(|it| it.ports.iter().flat_map(|all| all.keys()));
+    let port = |text: &String| {
+        let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+        Some((number.parse().ok()?, protocol.to_owned()))
+    };
+    let description = Description {
+        id: found.id.clone().unwrap_or_default(),
+        name: bare(found.name.as_deref().unwrap_or_default()),
+        image: config.and_then(|it| it.image.clone()).unwrap_or_default(),
+        created: seconds(found.created.as_ref()),
+        started: seconds(state.and_then(|it| it.started_at.as_ref())),
+        has_check: check_of(found).is_some(),
+        labels: labels.map(|(a, b)| (a.clone(), b.clone())).collect(),
+        ports: exposed.chain(mapped).filter_map(port).collect(),
+        is_too_large: false,
+    };
+    description.bounded()
+}
+
+impl Engine {
+    /// The containers with the label `netpipe.discovery`, by their ids: whether each asks, or why its label has no effect.
+    pub fn askers(&mut self, interrupt: &Interrupt) -> Result<BTreeMap<String, Result<bool>>> {
+        let only = [("label", &[DISCOVERY][..])];
+        let rows = self.ask("", interrupt, async |api| api.containers(&only).await)?;
+        let mut all = BTreeMap::new();
+        for found in rows.into_iter().map(|row| row.summary) {
+            let value = found.labels.and_then(|mut all| all.remove(DISCOVERY));
+            let (Some(id), Some(value)) = (found.id, value) else {
+                continue;
+            };
+            // A container of Podman's `--rootfs` has no image.
+            let image = found.image_id.filter(|id| !id.is_empty());
+            let of_image = image.map(|id| self.image_labels(&id, interrupt));
+            let of_image = of_image.unwrap_or(Ok(Some(BTreeMap::new())))?;
+            let name = shown(&own_name(&found.names.unwrap_or_default()).unwrap_or_default());
+            let ignored = |why| {
+                let text = format!("the label {DISCOVERY} of container `{name}` is ignored: {why}");
+                Err(Error::usage(text))
+            };
+            let asks = match (switch(&value), of_image) {
+                (None, _) => ignored("its value is not true or false"),
+                (Some(true), None) => {
+                    ignored("it may come from the image, which is gone; recreate the container")
+                }
+                (Some(true), Some(all)) if all.get(DISCOVERY) == Some(&value) => {
+                    ignored("the image has the same label, and an image cannot turn discovery on")
+                }
+                (Some(asks), _) => Ok(asks),
+            };
+            all.insert(id, asks);
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_description_has_no_secret_and_no_other_network() {
+        let found = json!({
+            "Id": "4f", "Name": "/web", "Created": "2026-01-01T02:00:00.5+02:00", "Path": "secret", "Args": ["secret"],
+            "State": {"StartedAt": "0001-01-01T00:00:00Z", "Health": {"Status": "healthy", "Log": [{"Output": "secret"}]}},
+            "Mounts": [{"Source": "/secret"}],
+            "Config": {
+                "Image": "web:1", "Env": ["A=secret"], "Cmd": ["secret"], "ExposedPorts": {"80/tcp": {}},
+                "Labels": {"a": "b", "netpipe.attach": "net:secret", "netpipe.in": "80 from secret"},
+            },
+            "NetworkSettings": {"Ports": {"53/udp": [{"HostIp": "secret"}]}, "Networks": {"secret": {}}},
+        });
+        let described = super::description(&serde_json::from_value(found).unwrap());
+        let expected = json!({
+            "id": "4f", "name": "web", "image": "web:1", "created": 1_767_225_600, "started": 0, "has_check": true,
+            "labels": {"a": "b"}, "ports": [[53, "udp"], [80, "tcp"]],
+        });
+        assert_eq!(json!(described), expected);
+    }
+}
