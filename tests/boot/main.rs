@@ -36,6 +36,7 @@ mod managers;
 mod matrix;
 mod package;
 mod pages;
+mod proxies;
 mod readme;
 mod release;
 mod services;

@@ -13,13 +13,16 @@ pub const README: &str = include_str!("../../README.md");
 pub fn example(machine: &Machine, name: &str) -> Vec<String> {
     let root = checkout::ROOT;
     let text = fs::read_to_string(format!("{root}/examples/compose/{name}/compose.yaml")).unwrap();
-    let plugins = "/usr/local/lib/docker/cli-plugins";
-    let compose = provided("NETPIPE_TEST_COMPOSE");
-    machine.copy(compose, &format!("{plugins}/docker-compose"));
+    install_compose(machine);
     machine.write(&format!("/{name}/compose.yaml"), &text);
     machine.write(&format!("/{name}/.env"), "IMAGE=busybox\n");
     let lines = text.lines().filter_map(|line| line.strip_prefix("#   "));
     lines.map(str::to_owned).collect()
+}
+
+pub fn install_compose(machine: &Machine) {
+    let plugin = "/usr/local/lib/docker/cli-plugins/docker-compose";
+    machine.copy(provided("NETPIPE_TEST_COMPOSE"), plugin);
 }
 
 /// Runs a project's commands, and returns what the last one prints.

@@ -1,7 +1,7 @@
-//! Steady HTTP requests. Each has its own connection and thread, so one that hangs does not hold up the next.
+//! Steady HTTP requests. Each has its own thread, so one that hangs does not hold up the next.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -38,6 +38,8 @@ pub struct Client {
     pub root: String,
     /// A name or an address, with a port. Each request looks the name up again.
     pub server: String,
+    /// For a reverse proxy, the connections that await their next request. Without it, each request has its own.
+    pub kept: Option<Arc<Mutex<Vec<TcpStream>>>>,
 }
 
 #[derive(Debug, Clone)]
@@ -72,6 +74,33 @@ fn get(server: &str, patience: Duration) -> io::Result<String> {
     }
 }
 
+/// The name of the backend behind a proxy. The request takes a kept connection, if one is free.
+fn get_kept(server: &str, kept: &Mutex<Vec<TcpStream>>) -> io::Result<String> {
+    let free = kept.lock().unwrap().pop();
+    let mut stream = free.map_or_else(|| TcpStream::connect(server), Ok)?;
+    stream.set_read_timeout(Some(ANSWER))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.example.com\r\n\r\n")?;
+    let mut lines = BufReader::new(&stream).lines();
+    let head = lines
+        .by_ref()
+        .take_while(|it| !it.as_ref().is_ok_and(String::is_empty));
+    let head = head.collect::<io::Result<Vec<_>>>()?;
+    if !head
+        .first()
+        .is_some_and(|it| it.starts_with("HTTP/1.1 200"))
+    {
+        return Err(io::Error::other(format!("{head:?}")));
+    }
+    let body = lines.next().ok_or(io::ErrorKind::UnexpectedEof)??;
+    if !head
+        .iter()
+        .any(|it| it.eq_ignore_ascii_case("connection: close"))
+    {
+        kept.lock().unwrap().push(stream);
+    }
+    Ok(body.split(' ').next().unwrap().into())
+}
+
 impl Client {
     /// New threads inherit the namespace and the root.
     fn run(&self, patience: Duration, all: &Arc<Mutex<Vec<Request>>>, has_ended: &AtomicBool) {
@@ -87,8 +116,11 @@ impl Client {
                 outcome: None,
             });
             drop(requests);
+            let kept = self.kept.clone();
             thread::spawn(move || {
-                let outcome = get(&server, patience).map_err(|error| error.to_string());
+                let outcome =
+                    kept.map_or_else(|| get(&server, patience), |kept| get_kept(&server, &kept));
+                let outcome = outcome.map_err(|error| error.to_string());
                 all.lock().unwrap()[nth].outcome = Some(outcome);
             });
             thread::sleep(INTERVAL);

@@ -3,7 +3,7 @@
 //! The first two hosts have a backend each, from examples/compose/service, and the second has ufw. The third has only
 //! the client.
 
-mod load;
+pub mod load;
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::poll::until_within;
 use crate::readme::example;
 
 /// New requests are lost for at most this long after a power cut.
-const LONGEST_LOSS: Duration = Duration::from_secs(10);
+pub const LONGEST_LOSS: Duration = Duration::from_secs(10);
 
 /// The rolling update of the manual, for a project with three replicas.
-const UPDATE: &str = "\
+pub const UPDATE: &str = "\
 old=$(docker compose ps -q api)
 docker compose up -d --no-recreate --scale api=6 --wait
 docker stop $old && docker rm $old";
@@ -42,7 +42,7 @@ const UFW: &str =
 
 /// A stop signal must be known on all hosts within the second for which nginx still listens. Real hosts have their
 /// own processors for that, while these share two with other tests.
-const PRIORITY: &str = r#"
+pub const PRIORITY: &str = r#"
 for unit in netpipe-agent docker containerd; do
   for thread in $(cat /sys/fs/cgroup/system.slice/$unit.service/cgroup.threads); do
     renice -n -10 -p $thread >/dev/null || true
@@ -81,6 +81,7 @@ fn start_client(host: &Machine) -> Client {
         netns: format!("{process}/ns/net"),
         root: format!("{process}/root"),
         server: "api:8000".into(),
+        kept: None,
     }
 }
 
@@ -96,6 +97,7 @@ impl Scene {
             netns: format!("/proc/{}/ns/net", self.router),
             root: "/".into(),
             server: format!("198.18.{number}.10:443"),
+            kept: None,
         });
         outside.chain([self.container.clone()]).collect()
     }
