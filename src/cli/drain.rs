@@ -10,7 +10,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
-use netpipe_observe::drain::{Impact, Left, TIMEOUT, Wait, close};
+use netpipe_observe::drain::{Impact, Left, PROXIES, TIMEOUT, Wait, close};
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
 use netpipe_spec::{near_miss, shown};
@@ -46,8 +46,10 @@ impl Drain {
             shown(host),
             format!("netpipe host drain {} --undo", shown(host)),
         );
+        let timeout = self.timeout.map_or(TIMEOUT, Duration::from_secs);
         let wait = Wait {
-            timeout: self.timeout.map_or(TIMEOUT, Duration::from_secs),
+            // A proxy that has not noticed the drain would only connect again.
+            timeout: timeout.max(PROXIES * u32::from(self.close)),
             progress: &Output::notice,
         };
         if self.shutdown {
@@ -81,8 +83,8 @@ impl Drain {
         let (mut left, mut closed) = (left.map_err(|error| error.hint(&stays))?, 0);
         refuse_undone(ctx, host)?;
         if self.close && left.count() != Some(0) {
-            (closed, left) =
-                close(ctx, host, &impact.awaited).map_err(|error| error.hint(&stays))?;
+            let done = close(ctx, host, &impact.awaited);
+            (closed, left) = done.map_err(|error| error.hint(&stays))?;
             let plural = if closed == 1 { "" } else { "s" };
             Output::notice(&format!("closed: {closed} connection{plural}"));
         }
@@ -94,16 +96,11 @@ impl Drain {
             let text =
                 format!("cannot finish the drain of host `{name}` within {seconds} s: {open}");
             let remedy = match self.close {
-                true => "what is left is UDP, or has connected again to a container's own address"
-                    .into(),
-                false => format!(
-                    "to close such connections at the timeout: netpipe host drain {name} --close"
-                ),
+                true => "what is left is UDP, or has connected again to a container's own address",
+                false => "to close such connections at the timeout, pass --close",
             };
-            let hints = left
-                .explain(ctx)
-                .into_iter()
-                .chain(left.count().map(|_| remedy));
+            let remedy = left.count().map(|_| remedy.to_owned());
+            let hints = left.explain(ctx).into_iter().chain(remedy);
             return Err(hints.chain([stays]).fold(Error::failed(text), Error::hint));
         }
         out.line(&format!("drained: host {name}"));

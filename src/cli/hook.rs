@@ -36,7 +36,7 @@ Labels (Docker) or annotations (Podman) of the container:
   netpipe.dns       false: keep the container's DNS servers. Otherwise the agent becomes its first
                     DNS server, if the bridge has an address and no DNS servers were specified
   netpipe.discovery true: the agent answers the reading part of Docker's API at 127.0.0.11:2375, for
-                    the container's networks on all hosts; with Podman, this must be a label
+                    the container's networks on all hosts
 
 Examples:
   docker run --device netpipe/net=lan IMAGE

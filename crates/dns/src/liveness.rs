@@ -47,9 +47,8 @@ impl Liveness {
 
     /// The time after which a host may count as dead although no key has changed.
     pub fn next_verdict(&self, now: Instant) -> Option<Duration> {
-        let all = self.left.values().chain(&self.since);
-        all.filter_map(|since| (*since + GRACE).checked_duration_since(now))
-            .min()
+        let ends = self.left.values().chain(&self.since).map(|it| *it + GRACE);
+        ends.filter_map(|it| it.checked_duration_since(now)).min()
     }
 
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {

@@ -34,11 +34,8 @@ impl Services {
         for (service, network) in record.services().zip(record.network.iter().cycle()) {
             let network = network.as_str().to_ascii_lowercase();
             let name = service.name.to_string();
-            for address in record
-                .addresses
-                .iter()
-                .filter(|_| record.is_healthy_backend())
-            {
+            let is_healthy = record.is_healthy_backend();
+            for address in record.addresses.iter().filter(|_| is_healthy) {
                 let named = Named {
                     name: format!("tasks.{name}"),
                     network: Some(network.clone()),

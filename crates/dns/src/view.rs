@@ -111,18 +111,11 @@ impl<'v> View<'v> {
         }
     }
 
-    /// Leaves the replicas of dead hosts out.
+    /// Leaves the replicas of dead hosts out, and adds the names `tasks.SERVICE`.
     #[must_use]
-    pub fn without_dead(self, liveness: &'v Liveness) -> Self {
-        let liveness = Some(liveness);
-        Self { liveness, ..self }
-    }
-
-    /// Adds the names `tasks.SERVICE`.
-    #[must_use]
-    pub fn with_tasks(self, withheld: &'v Withheld) -> Self {
-        let withheld = Some(withheld);
-        Self { withheld, ..self }
+    pub fn with_hosts(mut self, liveness: &'v Liveness, withheld: &'v Withheld) -> Self {
+        (self.liveness, self.withheld) = (Some(liveness), Some(withheld));
+        self
     }
 
     /// The first of the client's tenants that has the service answers.

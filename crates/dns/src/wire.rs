@@ -93,10 +93,8 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     let found = find(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_other_server();
     // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
-    let Some(Records {
-        all, rivals, ttl, ..
-    }) = found.filter(|_| !is_dockers || short.is_none())
-    else {
+    let ttl = found.as_ref().and_then(|it| it.ttl).unwrap_or(TTL);
+    let Some(Records { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none()) else {
         if may_forward {
             return Reply::Forward;
         }
@@ -106,7 +104,7 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
             false => query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT, TTL)]),
         });
     };
-    match told(query, &all, asker, ttl.unwrap_or(TTL)) {
+    match told(query, &all, asker, ttl) {
         Some(answer) if is_dockers => Reply::AfterDocker(answer),
         Some(answer) if short.is_none() && !rivals.is_empty() => {
             Reply::UnlessDocker(answer, rivals)

@@ -1,6 +1,7 @@
 //! The protocols of container engines: each turns a call into a typed request, and returns the answer. It must not know
 //! the agent or the command line.
 
+mod asker;
 mod bridge;
 mod builtin;
 mod cni;

@@ -1,10 +1,9 @@
 //! What a host's drain means for its services, and the wait for its connections.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::service::{self, Client, Open};
+use crate::service::{self, Open};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
@@ -21,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The least time that a drain takes. Traefik sends requests for up to 2.6 s after an event, and others until they
 /// look `tasks.NAME` up again.
-const PROXIES: Duration = Duration::from_secs(4);
+pub const PROXIES: Duration = Duration::from_secs(4);
 
 /// The most backends that a message names.
 const NAMED: usize = 5;
@@ -115,52 +114,40 @@ impl Left {
         let (Some(all), Some(count)) = (&self.0, self.count()) else {
             return "the host's agent does not answer, so its connections are unknown".into();
         };
-        let named = all
-            .iter()
-            .map(|it| format!("{} to `{}`", it.open, it.owner.target));
+        let one = |it: &Open| format!("{} to `{}`", it.open, it.owner.target);
         let verb = if count == 1 {
             "connection is"
         } else {
             "connections are"
         };
-        format!("{count} {verb} open ({})", some_of(named))
+        format!("{count} {verb} open ({})", some_of(all.iter().map(one)))
     }
 
-    /// For the clients with the most connections, one sentence each: who it is, and why it has not let go.
+    /// For the first clients, one sentence each: who it is, and why it has not let go.
     pub fn explain(&self, ctx: &Context) -> Vec<String> {
-        let all = self.0.iter().flatten();
-        let mut all =
-            Vec::from_iter(all.flat_map(|it| it.clients.iter().map(|one| (&it.owner, one))));
-        all.sort_by_key(|(_, client)| Reverse(client.open));
         let known = ctx.registry().and_then(|it| it.everything());
         let known = known.map(|it| it.attachments.records).unwrap_or_default();
-        let sentence = |(owner, client): (&Owner, &Client)| {
-            let tenant = known
-                .iter()
-                .find(|it| it.owner == *owner)
-                .map(|it| &it.tenant);
-            let has_it = |it: &&AttachmentRecord| {
-                it.own_addresses()
-                    .iter()
-                    .any(|own| own.ip() == client.address)
-            };
-            let holder = known
-                .iter()
-                .filter(|it| Some(&it.tenant) == tenant)
-                .find(has_it);
-            let who = holder.map_or(client.address.to_string(), |it| {
-                format!("`{}` on host `{}`", it.owner.target, shown(&it.owner.host))
-            });
-            let why = match client.idle == client.open {
-                true => "idle, and kept for reuse; shorten the keep-alive time of that client",
-                false => {
-                    "in use; a client keeps its backend until it connects again, so point a proxy at \
-                    `tasks.SERVICE` or use discovery"
-                }
-            };
-            format!("{} from {who} to `{}`: {why}", client.open, owner.target)
-        };
-        all.into_iter().take(NAMED).map(sentence).collect()
+        let mut all = Vec::new();
+        for Open { owner, clients, .. } in self.0.iter().flatten() {
+            let server = known.iter().find(|it| it.owner == *owner);
+            let tenant = server.map(|it| &it.tenant);
+            let near = known.iter().filter(|it| Some(&it.tenant) == tenant);
+            for (ip, client) in clients {
+                let holder = near.clone().find(|it| it.holds(it.network.as_ref(), *ip));
+                let who = holder.map_or(ip.to_string(), |it| {
+                    format!("`{}` on host `{}`", it.owner.target, shown(&it.owner.host))
+                });
+                let open = client.open;
+                let why = match (client.idle == open, client.asks) {
+                    (true, _) => "idle, and kept for reuse; shorten that client's keep-alive time",
+                    (_, true) => "a request is running or has just ended; raise --timeout",
+                    _ => "in use; if that client is a proxy, point it at `tasks.SERVICE`",
+                };
+                all.push(format!("{open} from {who} to `{}`: {why}", owner.target));
+            }
+        }
+        all.truncate(NAMED);
+        all
     }
 }
 
@@ -207,16 +194,11 @@ impl Wait<'_> {
 /// Has a drained host close the TCP connections that are left. Returns their number, and what is open a moment later.
 pub fn close(ctx: &Context, host: &str, backends: &BTreeSet<Owner>) -> Result<(usize, Left)> {
     let report = service::report(ctx, Subject::Close, &BTreeSet::from([host.to_owned()]))?;
-    let cannot = |why: &str| {
-        let (host, why) = (shown(host), why.escape_debug());
-        Error::failed(format!(
-            "cannot close the connections of host `{host}`: {why}"
-        ))
-    };
     let closed = report.into_values().next().and_then(|it| it.closed);
-    let closed =
-        closed.ok_or_else(|| cannot("its agent does not answer, or is of an earlier release"))?;
-    let closed = closed.map_err(|why| cannot(&why))?;
+    let silent = || Err("the host's agent does not answer, or is of an earlier release".into());
+    let cannot = |why: String| format!("cannot close the connections: {}", why.escape_debug());
+    let closed = closed.unwrap_or_else(silent).map_err(cannot);
+    let closed = closed.map_err(Error::failed)?;
     ctx.interrupt.pause(INTERVAL)?;
     Ok((closed, count(ctx, host, backends)?))
 }

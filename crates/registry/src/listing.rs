@@ -84,6 +84,11 @@ impl AttachmentRecord {
         self.health().or(listed)
     }
 
+    /// Whether it connects an engine's container to a network.
+    pub fn may_be_listed(&self) -> bool {
+        self.network.is_some() && self.short_id().is_some()
+    }
+
     /// Whether its record lets askers see it. Its host may still be drained or unreachable.
     pub fn is_listed(&self) -> bool {
         let is_ready = |it: &Listing| it.health == Health::Healthy && !it.container.is_too_large;

@@ -8,7 +8,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::docker::{Engine, bare, own_name};
 use crate::health::check_of;
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 use netpipe_registry::listing::Description;
 use netpipe_spec::labels::{DISCOVERY, is_shown, switch};
 use netpipe_spec::shown;
@@ -23,9 +23,8 @@ pub(super) fn description(found: &ContainerInspectResponse) -> Description {
     let labels = config.iter().flat_map(|it| it.labels.iter().flatten());
     let labels = labels.filter(|(name, _)| is_shown(name));
     // Some releases of Podman have the exposed ports only in the second place.
-    let exposed = config
-        .iter()
-        .flat_map(|it| it.exposed_ports.iter().flatten());
+    let exposed = config.and_then(|it| it.exposed_ports.as_ref());
+    let exposed = exposed.into_iter().flatten();
     let settings = found.network_settings.iter();
     let mapped = settings.flat_map(|it| it.ports.iter().flat_map(|all| all.keys()));
     let port = |text: &String| {
@@ -46,9 +45,12 @@ pub(super) fn description(found: &ContainerInspectResponse) -> Description {
     description.bounded()
 }
 
+/// Whether a container asks, or the warning that its label is ignored.
+type Asks = std::result::Result<bool, String>;
+
 impl Engine {
-    /// The containers with the label `netpipe.discovery`, by their ids: whether each asks, or why its label has no effect.
-    pub fn askers(&mut self, interrupt: &Interrupt) -> Result<BTreeMap<String, Result<bool>>> {
+    /// The containers with the label `netpipe.discovery`, by their ids.
+    pub fn askers(&mut self, interrupt: &Interrupt) -> Result<BTreeMap<String, Asks>> {
         let only = [("label", &[DISCOVERY][..])];
         let rows = self.ask("", interrupt, async |api| api.containers(&only).await)?;
         let mut all = BTreeMap::new();
@@ -62,21 +64,16 @@ impl Engine {
             let of_image = image.map(|id| self.image_labels(&id, interrupt));
             let of_image = of_image.unwrap_or(Ok(Some(BTreeMap::new())))?;
             let name = shown(&own_name(&found.names.unwrap_or_default()).unwrap_or_default());
-            let ignored = |why| {
-                let text = format!("the label {DISCOVERY} of container `{name}` is ignored: {why}");
-                Err(Error::usage(text))
-            };
             let asks = match (switch(&value), of_image) {
-                (None, _) => ignored("its value is not true or false"),
-                (Some(true), None) => {
-                    ignored("it may come from the image, which is gone; recreate the container")
-                }
+                (None, _) => Err("its value is not true or false"),
+                (Some(true), None) => Err("its image is gone, and may have set it"),
                 (Some(true), Some(all)) if all.get(DISCOVERY) == Some(&value) => {
-                    ignored("the image has the same label, and an image cannot turn discovery on")
+                    Err("the image has the same label, and an image cannot turn discovery on")
                 }
                 (Some(asks), _) => Ok(asks),
             };
-            all.insert(id, asks);
+            let ignored = |why| format!("container `{name}`: {DISCOVERY} is ignored: {why}");
+            all.insert(id, asks.map_err(ignored));
         }
         Ok(all)
     }

@@ -112,7 +112,7 @@ pub fn switch(text: &str) -> Option<bool> {
 }
 
 /// Whether a container's own labels ask for discovery.
-pub fn asks(all: &BTreeMap<String, String>) -> bool {
+pub fn asks_for_discovery(all: &BTreeMap<String, String>) -> bool {
     all.get(DISCOVERY).and_then(|text| switch(text)) == Some(true)
 }
 

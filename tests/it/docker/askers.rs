@@ -227,7 +227,10 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
     let large = format!("-l large={}", "x".repeat(70_000));
     start(site, "large", &format!("--network shop {large}"));
     site.agent.awaits("does not list container `large`");
-    does(site, "rm -f pretender large");
+    netpipe(site, "doctor").stdout_has("discovery does not list `large`");
+    start(site, "outside", ASKS);
+    site.agent.awaits("has no discovery: it is in no network");
+    does(site, "rm -f pretender large outside");
 }
 
 #[test]

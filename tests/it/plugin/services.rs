@@ -49,6 +49,10 @@ podman root healthcheck run b
 spread 'a b'
 
 # An asker sees the containers of the plugin and of the hook.
+first='local/busybox wget -qO- 127.0.0.11:2375/containers/json'
+podman root run --rm --network shop --annotation netpipe.discovery=true $first | grep -F '"/b"'
+podman root "$hooks" run --rm --name once --network none --annotation 'netpipe.attach=net:shop auto' -l netpipe.discovery=true \
+  $first | grep -F '"/a"'
 podman root run -d --name asker --network shop -l netpipe.discovery=true --expose 90 $web
 listed() {
   $netpipe exec asker -- busybox wget -qO- 127.0.0.11:2375/containers/json |
@@ -70,6 +74,7 @@ podman root start a
 spread 'a b'
 soon "listed | grep -x '/a /asker:90 /b'"
 podman root rm -f -t 0 asker
+soon "! $netpipe list | grep once"
 $netpipe list --json >list
 "#;
 

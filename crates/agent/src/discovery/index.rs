@@ -11,7 +11,7 @@ use netpipe_registry::listing::Listing;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::created::SHORT;
-use netpipe_spec::Health;
+use netpipe_spec::{Health, shown};
 
 /// How long a new asker waits for the next of the descriptions that are missing. A host without an agent, or with
 /// an earlier release, never writes them.
@@ -26,25 +26,6 @@ struct Entry {
     is_ready: bool,
     /// Whether it is an asker of this host, in this boot.
     asks_here: bool,
-}
-
-/// An attachment of a container whose host has yet to describe it.
-#[derive(Debug)]
-struct Awaited {
-    host: String,
-    network: NetworkId,
-    short_id: String,
-}
-
-/// Why an asker gets no list yet.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Unknown {
-    /// The agent has no records.
-    Records,
-    /// The asker has no listing itself.
-    Asker,
-    /// These hosts have not described their containers.
-    Hosts(BTreeSet<String>),
 }
 
 #[derive(Debug, Default)]
@@ -67,9 +48,6 @@ pub struct Index {
     views: BTreeMap<String, View>,
     /// Whether only [`Self::load`] can tell what a new view has to wait for.
     pub needs_load: bool,
-    awaited: BTreeMap<Vec<u8>, Awaited>,
-    /// When `awaited` has last changed.
-    progress: Option<Instant>,
 }
 
 fn network_of(record: &AttachmentRecord) -> Option<NetworkId> {
@@ -84,11 +62,6 @@ impl Index {
             in_fabric,
             ..Self::default()
         }
-    }
-
-    /// Whether a change of the record with this key matters, although it gives the record no listing.
-    pub fn knows(&self, key: &[u8]) -> bool {
-        self.by_key.contains_key(key) || self.awaited.contains_key(key)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -107,9 +80,8 @@ impl Index {
 
     /// The time after which a network that has lost its askers no longer counts.
     pub fn next_loss(&self, now: Instant) -> Option<Duration> {
-        let all = self.asked.values().flatten();
-        all.filter_map(|since| (*since + GRACE).checked_duration_since(now))
-            .min()
+        let ends = self.asked.values().flatten().map(|it| *it + GRACE);
+        ends.filter_map(|it| it.checked_duration_since(now)).min()
     }
 
     pub fn view(&mut self, short_id: &str) -> Option<&mut View> {
@@ -118,8 +90,10 @@ impl Index {
 
     /// Takes in the change of a record. `listed` is that record if it has a listing.
     pub fn set(&mut self, key: &[u8], listed: Option<&AttachmentRecord>, exists: bool) {
-        if (listed.is_some() || !exists) && self.awaited.remove(key).is_some() {
-            self.progress = Some(Instant::now());
+        for view in self.views.values_mut() {
+            if (listed.is_some() || !exists) && view.awaited.remove(key).is_some() {
+                view.progress = Some(Instant::now());
+            }
         }
         let before = self.remove(key);
         let now = listed.and_then(|record| self.insert(key, record));
@@ -147,24 +121,18 @@ impl Index {
             self.insert(&keys::attachment(&record.owner), &record);
         }
         self.follow_askers();
-        let mut wanted = Vec::new();
-        for (id, view) in self.views.iter().filter(|(_, view)| !view.is_settled) {
-            wanted.push(Having::ShortId(id));
-            wanted.extend(view.networks.keys().map(|(_, name)| Having::Network(name)));
-        }
-        let unlisted = |(key, value): (&[u8], V)| {
-            let mut any = wanted.iter().filter(|_| !self.by_key.contains_key(key));
-            let record = any.find_map(|having| having.read(key, value.as_ref()))?;
-            let awaited = Awaited {
-                network: network_of(&record).filter(|_| !record.is_unfinished())?,
-                short_id: record.short_id()?.to_owned(),
-                host: record.owner.host,
+        for (id, view) in self.views.iter_mut().filter(|(_, it)| !it.is_settled) {
+            let networks = view.networks.keys().map(|(_, name)| Having::Network(name));
+            let wanted = Vec::from_iter(networks.chain([Having::ShortId(id)]));
+            let undescribed = |(key, value): (&[u8], V)| {
+                let record = wanted.iter().find_map(|it| it.read(key, value.as_ref()))?;
+                let is_due = record.may_be_listed() && !record.is_unfinished();
+                (is_due && !self.by_key.contains_key(key)).then(|| (key.into(), record.owner.host))
             };
-            Some((key.to_vec(), awaited))
-        };
-        let all = (!wanted.is_empty()).then(pairs).into_iter().flatten();
-        self.awaited = all.filter_map(unlisted).collect();
-        (self.needs_load, self.progress) = (false, Some(Instant::now()));
+            view.awaited = pairs().filter_map(undescribed).collect();
+            view.progress = Some(Instant::now());
+        }
+        self.needs_load = false;
     }
 
     pub fn set_out(&mut self, hosts: BTreeSet<String>) {
@@ -173,25 +141,24 @@ impl Index {
         }
     }
 
-    /// The view of an asker, unless it may still lack containers.
-    pub fn settle(&mut self, short_id: &str, now: Instant) -> Result<&mut View, Unknown> {
+    /// The view of an asker, or else why that may still lack containers.
+    pub fn settle(&mut self, short_id: &str, now: Instant) -> Result<&mut View, String> {
         if !self.is_loaded {
-            return Err(Unknown::Records);
+            return Err("the store is unreachable".into());
         }
-        let view = self.views.get_mut(short_id).ok_or(Unknown::Asker)?;
-        if !view.is_settled {
-            let awaited = self.awaited.values().filter(|it| {
-                let is_its = view.networks.contains_key(&it.network) || it.short_id == short_id;
-                is_its && !self.out.contains(&it.host)
-            });
-            let hosts = BTreeSet::from_iter(awaited.map(|it| it.host.clone()));
-            let has_others = view.listed.keys().any(|(_, id)| !id.starts_with(short_id));
-            let is_stalled = self.progress.is_none_or(|last| last + PATIENCE <= now);
-            if !(hosts.is_empty() || is_stalled && has_others) {
-                return Err(Unknown::Hosts(hosts));
-            }
-            view.is_settled = true;
+        let no_view = "this container is in no network of netpipe's, or has not started yet";
+        let view = self.views.get_mut(short_id).ok_or(no_view)?;
+        let awaited = view.awaited.values().find(|it| !self.out.contains(*it));
+        let has_others = || view.listed.keys().any(|(_, id)| !id.starts_with(short_id));
+        let is_stalled = view.progress.is_none_or(|last| last + PATIENCE <= now);
+        if let Some(host) = awaited.filter(|_| !(view.is_settled || is_stalled && has_others())) {
+            return Err(format!(
+                "host `{}` has not described its containers; it needs a running agent of this release, the store, and \
+                 for Podman also podman.socket",
+                shown(host)
+            ));
         }
+        view.is_settled = true;
         Ok(view)
     }
 
@@ -244,13 +211,8 @@ impl Index {
         let entries = self.containers.values().flat_map(BTreeMap::values);
         for entry in entries.filter(|it| it.listing.asks) {
             asked.insert(entry.link.network.clone());
-            if let Some(id) = entry
-                .listing
-                .container
-                .id
-                .get(..SHORT)
-                .filter(|_| entry.asks_here)
-            {
+            let id = entry.listing.container.id.get(..SHORT);
+            if let Some(id) = id.filter(|_| entry.asks_here) {
                 here.entry(id.to_owned()).or_default().push(entry);
             }
         }
@@ -278,23 +240,17 @@ impl Index {
     }
 
     fn show_all(&mut self) {
-        if self.views.is_empty() {
-            return;
-        }
         let listed = self.views.values().flat_map(|view| view.listed.keys());
-        for id in BTreeSet::from_iter(listed.chain(self.containers.keys()).cloned()) {
+        let known = self.containers.keys().filter(|_| !self.views.is_empty());
+        for id in BTreeSet::from_iter(listed.chain(known).cloned()) {
             self.show(&id);
         }
     }
 
     /// Brings all views to the entries of one container.
     fn show(&mut self, id: &ContainerId) {
-        let entries = || {
-            self.containers
-                .get(id)
-                .into_iter()
-                .flat_map(BTreeMap::values)
-        };
+        let own = self.containers.get(id);
+        let entries = || own.into_iter().flat_map(BTreeMap::values);
         let is_unhealthy = entries().any(|it| it.listing.health == Health::Unhealthy);
         for (asker, view) in &mut self.views {
             // A drained proxy still serves, and its own labels often define what the routes of other hosts need.

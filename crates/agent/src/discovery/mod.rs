@@ -19,15 +19,17 @@ use tokio::sync::watch;
 
 use crate::follower::is_in_store;
 use crate::inbox::{Inbox, Key};
+use api::Asker;
 use index::Index;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_dns::Liveness;
 use netpipe_engines::docker::Driver;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::change::{CacheEvent, RecordChange, Versions};
+use netpipe_registry::change::{CacheEvent, RecordChange, Version};
 use netpipe_registry::keys;
-use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_registry::listing::Listing;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::created::SHORT;
 use netpipe_spec::Target;
 use netpipe_store::{Contents, KeyValue, Kv as _};
@@ -76,20 +78,15 @@ impl State {
         let mut kept = BTreeSet::from_iter(hosts.filter(|host| self.distrusts(host, all)));
         self.is_ahead = !kept.is_empty();
         kept.extend(self.is_on_copy.then(|| self.index.host.clone()));
-        let (attachments, drains, agents) =
-            (keys::all_attachments(), keys::drains(), keys::agents());
-        self.index
-            .load(|| all.prefix(&attachments), |host| kept.contains(host));
-        self.index.is_loaded = true;
-        self.drained.retain(|host| kept.contains(host));
-        self.drained.extend(
-            all.prefix(&drains)
-                .filter_map(|(key, _)| keys::parse_drain(key)),
-        );
-        let agents = all
-            .prefix(&agents)
-            .filter_map(|(key, _)| keys::parse_agent(key));
-        self.liveness.set_all(&agents.collect(), Instant::now());
+        let (index, attachments) = (&mut self.index, keys::all_attachments());
+        index.load(|| all.prefix(&attachments), |host| kept.contains(host));
+        index.is_loaded = true;
+        let hosts = |prefix: Vec<u8>, parse: fn(&[u8]) -> Option<String>| {
+            BTreeSet::from_iter(all.prefix(&prefix).filter_map(|(key, _)| parse(key)))
+        };
+        self.drained = &(&self.drained & &kept) | &hosts(keys::drains(), keys::parse_drain);
+        let agents = hosts(keys::agents(), keys::parse_agent);
+        self.liveness.set_all(&agents, Instant::now());
         self.follow_hosts();
     }
 
@@ -102,22 +99,15 @@ impl State {
         self.index.set_out(out);
     }
 
-    fn follow_attachment(
-        &mut self,
-        key: &[u8],
-        record: &Versions<'_, AttachmentRecord>,
-        all: &Contents,
-    ) {
-        let (listed, exists) = (record.now.listed(), record.now.exists());
-        if listed.is_none() && !self.index.knows(key) {
-            return;
+    fn set(&mut self, key: &[u8], record: &Version<'_, AttachmentRecord>, all: &Contents) {
+        let owner = (!record.exists()).then(|| keys::parse_attachment(key));
+        match owner
+            .flatten()
+            .is_some_and(|it| self.distrusts(&it.host, all))
+        {
+            true => self.is_ahead |= !self.index.is_empty(),
+            false => self.index.set(key, record.listed(), record.exists()),
         }
-        let is_lost = |owner: &Owner| self.distrusts(&owner.host, all);
-        if !exists && keys::parse_attachment(key).as_ref().is_some_and(is_lost) {
-            self.is_ahead = true;
-            return;
-        }
-        self.index.set(key, listed, exists);
         if self.index.needs_load {
             self.load(all);
         }
@@ -179,20 +169,16 @@ impl Discovery {
                 self.inbox.add(Key::Discovery, Duration::ZERO);
             }
             RecordChange::OwnAttachment(record) => {
-                state.follow_attachment(key, record, all);
-                self.expect_start(record);
+                state.set(key, &record.now, all);
+                let _ = record.now.listed().map(|it| self.expect_start(it));
             }
-            RecordChange::OtherAttachment(record) => state.follow_attachment(key, record, all),
-            RecordChange::Drain(host, drain)
-                if !drain.now.exists() && state.distrusts(host, all) =>
-            {
-                state.is_ahead = true;
-            }
+            RecordChange::OtherAttachment(record) => state.set(key, &record.now, all),
             RecordChange::Drain(host, drain) => {
-                state.drained.remove(host);
-                state
-                    .drained
-                    .extend(drain.now.exists().then(|| host.clone()));
+                match drain.now.exists() {
+                    true => _ = state.drained.insert(host.clone()),
+                    false if state.distrusts(host, all) => state.is_ahead = true,
+                    false => _ = state.drained.remove(host),
+                }
                 state.follow_hosts();
             }
             RecordChange::Agent(..) | RecordChange::Fabric if state.is_ahead => state.load(all),
@@ -215,45 +201,33 @@ impl Discovery {
             // Opening a store that has returned gives it the changes of the outage.
             let ctx = open()?;
             let own = ctx.records.kv()?.prefix(&keys::attachments(&ctx.host))?;
-            match ctx.records.is_offline() || !self.cache.is_current() {
-                true => self.load_copy(&ctx.host, &own),
-                false => {
-                    self.cache.sync()?;
-                    self.cache.read(|all| {
-                        self.change(|state| {
-                            state.is_on_copy = false;
-                            state.load(all);
-                        });
-                    });
-                }
+            if ctx.records.is_offline() || !self.cache.is_current() {
+                self.load_copy(&ctx.host, &own);
+            } else {
+                self.cache.sync()?;
+                locked(&self.state).is_on_copy = false;
+                self.cache.read(|all| self.change(|state| state.load(all)));
             }
         }
         self.change(State::follow_hosts);
         let state = locked(&self.state);
-        let is_watched = !state.index.in_fabric && !state.index.is_empty();
-        Ok(state
-            .liveness
-            .next_verdict(Instant::now())
-            .filter(|_| is_watched))
+        let again = state.liveness.next_verdict(Instant::now());
+        Ok(again.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
     }
 
     /// Takes this host's records from `own`. Before the store's first answer, those of the others come from the disk.
     fn load_copy(&self, host: &str, own: &[KeyValue]) {
         let is_loaded = locked(&self.state).index.is_loaded;
         let saved = (!is_loaded).then(|| mesh::saved(&self.state_dir)).flatten();
-        let others = saved
-            .iter()
-            .flat_map(|_| mesh::saved_attachments(&self.state_dir));
-        let others = Vec::from_iter(others);
-        let pairs = || {
-            let others = others
-                .iter()
-                .map(|(key, value)| (key.as_bytes(), value.as_bytes()));
-            others.chain(own.iter().map(|it| (&it.key[..], &it.value[..])))
-        };
+        let others = (saved.as_ref()).map(|_| mesh::saved_attachments(&self.state_dir));
+        let others = others.iter().flatten();
+        let others = others.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+        let all = others.chain(own.iter().map(|it| (&it.key[..], &it.value[..])));
         self.change(|state| {
             let has_others = state.index.is_loaded;
-            state.index.load(pairs, |its| has_others && its != host);
+            state
+                .index
+                .load(|| all.clone(), |its| has_others && its != host);
             state.is_on_copy = true;
             if let Some(saved) = saved.filter(|_| !has_others) {
                 (state.drained, state.index.is_loaded) = (saved.services.drained, true);
@@ -270,20 +244,18 @@ impl Discovery {
 
     /// Notes that the container with this id asks.
     pub fn add_asker(&self, id: &str) {
-        let is_new = id
-            .get(..SHORT)
-            .is_some_and(|id| locked(&self.askers).insert(id.into()));
+        let is_new = locked(&self.askers).insert(short(id).into());
         if let Some(review) = self.review.get().filter(|_| is_new) {
             review();
         }
     }
 
     pub fn remove_asker(&self, id: &str) {
-        locked(&self.askers).remove(id.get(..SHORT).unwrap_or(id));
+        locked(&self.askers).remove(short(id));
     }
 
     pub fn is_asker(&self, id: &str) -> bool {
-        let id = id.get(..SHORT).unwrap_or(id);
+        let id = short(id);
         locked(&self.askers).contains(id) || locked(&self.state).index.view(id).is_some()
     }
 
@@ -295,12 +267,9 @@ impl Discovery {
 
     /// Whether an attachment of this host should have a listing.
     pub fn lists(&self, record: &AttachmentRecord) -> bool {
-        let is_asked = {
-            let index = &locked(&self.state).index;
-            index.is_asked(record, Instant::now()) || !index.is_loaded && record.listing.is_some()
-        };
-        let is_container = record.network.is_some() && record.short_id().is_some();
-        is_container && (is_asked || self.asks(record))
+        let (asks, index) = (self.asks(record), &locked(&self.state).index);
+        let is_kept = !index.is_loaded && record.listing.is_some();
+        record.may_be_listed() && (asks || is_kept || index.is_asked(record, Instant::now()))
     }
 
     /// The time after which listings may have to be removed.
@@ -323,26 +292,18 @@ impl Discovery {
         }));
     }
 
-    /// Opens the port of an asker that a hook or a plugin is connecting, before its program asks.
-    fn expect_start(self: &Arc<Self>, record: &Versions<'_, AttachmentRecord>) {
-        let is_new = |it: &&AttachmentRecord| it.listing.is_none() && !it.awaits_engine();
-        let Some(record) = (!locked(&self.askers).is_empty())
-            .then(|| record.now.get())
-            .flatten()
-            .filter(is_new)
-        else {
-            return;
-        };
-        let Some(id) = record.short_id().filter(|_| self.asks(record)) else {
-            return;
-        };
-        let (discovery, id, cookie) = (Arc::clone(self), id.to_owned(), record.netns_cookie);
+    /// Opens the port of an asker that a hook or a plugin has announced, and whose engine has yet to describe it.
+    fn expect_start(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
+        let is_announced = |it: &&Listing| it.asks && it.container.name.is_empty();
+        let id = &record.listing.as_ref().filter(is_announced)?.container.id;
+        let (discovery, id, cookie) = (Arc::clone(self), id.clone(), record.netns_cookie);
         let named = record.sandbox.as_ref().and_then(Target::path);
         // A failure is reported when the follower opens the port of the running container.
-        let _ = std::thread::Builder::new().spawn(move || {
+        let opening = std::thread::Builder::new().spawn(move || {
             let path = named.or_else(|| elsewhere::by_cookie().remove(&cookie))?;
             discovery.open(&id, &path, None, Some(cookie)).ok()
         });
+        opening.ok().map(drop)
     }
 
     /// Opens the port of an asker in the network namespace at `path`, if that has this `cookie`. The port stays open
@@ -354,8 +315,12 @@ impl Discovery {
         process: Option<u32>,
         cookie: Option<u64>,
     ) -> Result<()> {
-        let (discovery, id) = (Arc::clone(self), id.get(..SHORT).unwrap_or(id).to_owned());
-        let serve = move |listener| api::serve(listener, discovery, id);
+        let asker = Asker(Arc::clone(self), short(id).into());
+        let serve = async move |listener| asker.serve(listener).await;
         self.ports.open(path, process, cookie, serve)
     }
+}
+
+fn short(id: &str) -> &str {
+    id.get(..SHORT).unwrap_or(id)
 }

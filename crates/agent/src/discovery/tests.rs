@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::index::{Index, PATIENCE, Unknown};
+use super::index::{Index, PATIENCE};
 use super::view::Step;
 use crate::inbox::GRACE;
 use netpipe_registry::keys;
@@ -49,13 +49,22 @@ fn set(index: &mut Index, line: &str, exists: bool) {
 }
 
 /// Each listed container as `NAME:NETWORKS`.
-fn listed(index: &mut Index, later: Duration) -> Result<String, Unknown> {
+fn listed(index: &mut Index, later: Duration) -> Result<String, String> {
     let all = index.settle(ASKER, Instant::now() + later)?.listed.values();
     let each = all.map(|it| {
         let networks = Vec::from_iter(it.links.keys().map(String::as_str));
         format!("{}:{}", it.about.name, networks.join(","))
     });
     Ok(Vec::from_iter(each).join(" "))
+}
+
+#[track_caller]
+fn waits(index: &mut Index, later: Duration, why: &str) {
+    let found = listed(index, later);
+    assert!(
+        found.as_ref().is_err_and(|it| it.contains(why)),
+        "{found:?}"
+    );
 }
 
 fn now(index: &mut Index) -> String {
@@ -109,14 +118,9 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
         "h4 d back undescribed",
     ];
     let mut index = loaded(&lines);
-    let lacks = |hosts: &[&str]| {
-        Err(Unknown::Hosts(
-            hosts.iter().map(ToString::to_string).collect(),
-        ))
-    };
-    assert_eq!(listed(&mut index, 9 * PATIENCE), lacks(&["h2", "h3"]));
+    waits(&mut index, 9 * PATIENCE, "host `h2`");
     set(&mut index, "h2 b shop healthy", true);
-    assert_eq!(listed(&mut index, Duration::ZERO), lacks(&["h3"]));
+    waits(&mut index, Duration::ZERO, "host `h3`");
     assert_eq!(listed(&mut index, PATIENCE).unwrap(), "a:shop b:shop");
 
     let mut index = loaded(&lines);
@@ -125,9 +129,9 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
     assert_eq!(now(&mut index), "a:shop");
 
     let mut index = loaded(&["h1 a shop healthy", "h1 a back undescribed"]);
-    assert_eq!(listed(&mut index, Duration::ZERO), lacks(&["h1"]));
+    waits(&mut index, Duration::ZERO, "host `h1`");
     index.is_loaded = false;
-    assert_eq!(listed(&mut index, PATIENCE), Err(Unknown::Records));
+    waits(&mut index, PATIENCE, "store");
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
         })
     };
     assert_eq!(asked(&index, 9 * GRACE), [true, false]);
-    assert_eq!(listed(&mut index, PATIENCE), Err(Unknown::Asker));
+    waits(&mut index, PATIENCE, "this container");
     set(&mut index, "h2 a shop healthy", false);
     assert_eq!(asked(&index, GRACE / 2), [true, false]);
     assert_eq!(asked(&index, GRACE), [false, false]);
@@ -164,6 +168,6 @@ fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
         set(&mut index, "h2 b shop healthy", exists);
     }
     let view = index.view(ASKER).unwrap();
-    assert!(view.change(0).is_err());
+    assert!(view.change(0).is_none());
     assert_eq!(view.subscribe(Some(Duration::ZERO)), 1);
 }

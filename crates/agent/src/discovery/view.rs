@@ -69,6 +69,9 @@ pub struct View {
     pub listed: BTreeMap<ContainerId, Arc<Container>>,
     /// Whether the hosts have once described all containers of its networks.
     pub is_settled: bool,
+    /// Until then, the hosts of the attachments that lack a listing, by their keys, and when the last one came.
+    pub awaited: BTreeMap<Vec<u8>, String>,
+    pub progress: Option<Instant>,
     history: VecDeque<Change>,
     /// The number of the first change in `history`.
     first: usize,
@@ -125,13 +128,9 @@ impl View {
         }
     }
 
-    /// The change with a number, if it has happened. It is an error if that change is forgotten.
-    pub fn change(&self, number: usize) -> Result<Option<&Change>, Forgotten> {
-        let place = number.checked_sub(self.first);
-        let place = place.filter(|it| *it <= self.history.len());
-        Ok(self.history.get(place.ok_or(Forgotten)?))
+    /// The change with a number, if it has happened yet. The outer value is none if that change is forgotten.
+    pub fn change(&self, number: usize) -> Option<Option<&Change>> {
+        let place = number.checked_sub(self.first)?;
+        (place <= self.history.len()).then(|| self.history.get(place))
     }
 }
-
-#[derive(Debug)]
-pub struct Forgotten;

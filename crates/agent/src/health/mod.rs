@@ -218,11 +218,8 @@ impl Follower {
         let state = containers.get(record.short_id()?)?;
         let health = state.health(record.followed_health().unwrap_or(Health::Starting), is_in)?;
         let recorded = record.listing.as_ref().map(|it| &it.container);
-        let described = state
-            .description
-            .as_ref()
-            .or(recorded)
-            .filter(|_| is_listed);
+        let described = state.description.as_ref().or(recorded);
+        let described = described.filter(|_| is_listed);
         after.listing = described.cloned().map(|container| Listing {
             container,
             health,
@@ -363,26 +360,20 @@ impl Follower {
             true => reader.registry()?.attachments()?.records,
             false => reader.registry()?.own_followed()?,
         };
-        for record in all.iter().filter(|it| self.follows(it)) {
-            let Some(id) = record.short_id() else {
-                continue;
+        let followed = all.iter().filter(|it| self.follows(it));
+        for (id, record) in followed.filter_map(|it| it.short_id().zip(Some(it))) {
+            let (ask, discovery) = (Job::Ask(id.into()), &self.work.discovery);
+            let priority = match (discovery.lists(record), record.listing.is_some()) {
+                // An asker waits for the missing listings, and for its port.
+                (true, has_one) if !has_one || discovery.asks(record) => Priority::Event,
+                // A listing is removed also while its engine is away.
+                (false, true) => {
+                    self.add(Job::Write(id.into()), Duration::ZERO);
+                    Priority::Background
+                }
+                _ => Priority::Background,
             };
-            let is_listed = self.work.discovery.lists(record);
-            // A listing is removed also while its engine is away.
-            if record.listing.is_some() && !is_listed {
-                self.add(Job::Write(id.into()), Duration::ZERO);
-            }
-            // An asker waits for its port and for the missing listings.
-            let is_awaited =
-                is_listed && record.listing.is_none() || self.work.discovery.asks(record);
-            let priority = if is_awaited {
-                Priority::Event
-            } else {
-                Priority::Background
-            };
-            let _ =
-                self.questions
-                    .send(Message::Add(Job::Ask(id.into()), Duration::ZERO, priority));
+            let _ = (self.questions).send(Message::Add(ask, Duration::ZERO, priority));
         }
         Ok(Outcome::Again(again))
     }
@@ -417,7 +408,10 @@ impl Follower {
 }
 
 fn warn_of_size(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) {
-    let new = after.listing.as_ref().filter(|_| before.listing.is_none());
+    let new = after
+        .listing
+        .as_ref()
+        .filter(|_| before.listing != after.listing);
     if let Some(large) = new.map(|it| &it.container).filter(|it| it.is_too_large) {
         ctx.warn(format!(
             "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",

@@ -45,12 +45,7 @@ impl Backends {
         else {
             return;
         };
-        if record
-            .now
-            .backend()
-            .or_else(|| record.now.listed())
-            .is_some()
-        {
+        if record.now.backend().is_some() || record.now.listed().is_some() {
             self.0.entry(owner.host).or_default().insert(key.to_vec());
         } else if let Some(all) = self.0.get_mut(&owner.host) {
             all.remove(key);

@@ -1,12 +1,13 @@
 //! The work for discovery that needs an engine or the store.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::Work;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
 use netpipe_context::agent::{Event, What};
+use netpipe_registry::query::Having;
+use netpipe_resolve::created::SHORT;
 use netpipe_sys::lock::locked;
 
 /// Finds an engine's askers, and warns once of each label that is ignored.
@@ -20,24 +21,27 @@ pub(super) fn find_askers(work: &Work, socket: &Path) -> Result<Outcome> {
         Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Done),
         all => all?,
     };
-    let mut warned = locked(&work.memory.ignored_askers);
-    let before = warned.remove(socket).unwrap_or_default();
-    let mut ignored = BTreeSet::new();
     for (id, asks) in all {
+        let is_new = || locked(&work.memory.ignored_askers).insert(id.clone());
         match asks {
             Ok(true) => work.discovery.add_asker(&id),
-            Err(why) if !work.discovery.is_asker(&id) => {
-                if !before.contains(&id) {
-                    work.reporter
-                        .report(&Event::new(What::Warning, &why.to_string()));
-                }
-                ignored.insert(id);
+            Err(why) if !work.discovery.is_asker(&id) && is_new() => {
+                work.reporter.report(&Event::new(What::Warning, &why));
             }
             _ => {}
         }
     }
-    warned.insert(socket.into(), ignored);
     Ok(Outcome::Done)
+}
+
+/// The warning for a started asker that netpipe has not connected.
+pub(super) fn without_network(work: &Work, socket: &Path, id: &str) -> Option<String> {
+    let short = id.get(..SHORT).filter(|_| work.discovery.is_asker(id))?;
+    let ctx = work.reader(Some(socket)).ok()?;
+    let is_connected = ctx.registry().ok()?.has_any(Having::ShortId(short)).ok()?;
+    let runs = || ctx.engine().ok()?.runs(id, &ctx.interrupt).ok();
+    let why = "it is in no network of netpipe's; `netpipe network add` creates one";
+    (!is_connected && runs()?).then(|| format!("container {short} has no discovery: {why}"))
 }
 
 pub(super) fn refresh(work: &Work) -> Result<Outcome> {

@@ -159,7 +159,8 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
 pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
     let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
     let warnings = work.answers(socket).then(look).flatten();
-    for warning in warnings.unwrap_or_default() {
+    let alone = container.and_then(|id| super::discovery::without_network(work, socket, id));
+    for warning in warnings.into_iter().flatten().chain(alone) {
         work.reporter.report(&Event::new(What::Warning, &warning));
     }
     Outcome::Done

@@ -75,8 +75,8 @@ pub struct Memory {
     gone: Mutex<BTreeMap<Id, Instant>>,
     boot: boot::Memory,
     docker: docker::State,
-    /// The containers whose label for discovery was reported as ignored, for each engine.
-    ignored_askers: Mutex<BTreeMap<PathBuf, BTreeSet<String>>>,
+    /// The containers whose label for discovery was reported as ignored.
+    ignored_askers: Mutex<BTreeSet<String>>,
     leases: leases::Memory,
     services: services::Memory,
     presence: presence::Presence,
@@ -183,21 +183,16 @@ impl Work {
         self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
         let kinds = Kind::ALL.map(Key::Kind);
         let engines = self.engines.iter();
-        let engines = engines.flat_map(|one| {
-            [
-                Key::Engine(real(one)),
-                Key::Services(one.clone()),
-                Key::Askers(one.clone()),
-            ]
-        });
+        let of_engine = [
+            |it: PathBuf| Key::Engine(real(&it)),
+            Key::Services,
+            Key::Askers,
+        ];
+        let engines = engines.flat_map(|one| of_engine.map(|key| key(one.clone())));
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
-            .chain([
-                Key::DeclaredNetworks,
-                Key::UnusedNetworks,
-                Key::Reboot,
-                Key::Discovery,
-            ])
+            .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
+            .chain([Key::Discovery])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);

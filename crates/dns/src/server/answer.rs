@@ -88,9 +88,7 @@ impl Server {
             Some(container) => View::of_container(&known, container),
             None => View::of_address(names, address, asker.server),
         };
-        let view = view
-            .without_dead(&known.liveness)
-            .with_tasks(&known.withheld);
+        let view = view.with_hosts(&known.liveness, &known.withheld);
         // The host may name the agent as its server, which gives a tenant no names but its own.
         let reply = match account == Account::Host && self.others.is_tenants(question) {
             true => Reply::Forward,

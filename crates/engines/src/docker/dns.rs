@@ -96,7 +96,7 @@ pub fn has_joined(
         if let Some(serve) = driver
             .serve_asker
             .get()
-            .filter(|_| labels::asks(&found.labels))
+            .filter(|_| labels::asks_for_discovery(&found.labels))
         {
             serve(&found.container, sandbox);
         }

@@ -16,7 +16,7 @@ use netpipe_context::{Context, HostOptions, Origin, Purpose, Warn};
 use netpipe_host::setup::runtime::{HOOK_TIMEOUT, UNASKED};
 use netpipe_resolve::Starting;
 use netpipe_resolve::starting::{CALLED_BY_ENGINES, LONGEST};
-use netpipe_spec::labels::{OPTIONAL, switch};
+use netpipe_spec::labels::{OPTIONAL, asks_for_discovery, switch};
 use netpipe_spec::{NetworkName, Target, shown};
 use netpipe_sys::netns::PinnedProcess;
 use netpipe_sys::signal::Interrupt;
@@ -139,6 +139,12 @@ fn connect(
     let outcomes = at_start::attach_all(ctx, &target, requests)?;
     let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
     crate::hook::dns::prefer(ctx, starting, &records);
+    for record in records
+        .iter()
+        .filter(|_| asks_for_discovery(&starting.labels))
+    {
+        crate::asker::announce(ctx, &starting.container.id, record);
+    }
     Ok(outcomes)
 }
 

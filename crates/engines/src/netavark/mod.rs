@@ -159,6 +159,7 @@ struct Labelled {
     offer: ServicesAndPorts,
     /// The number of links that the container is known to get.
     links: usize,
+    asks: bool,
 }
 
 fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> Result<Labelled> {
@@ -174,11 +175,13 @@ fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> R
         syslog::warn(&warning);
         ctx.warn(warning);
     }
-    let labels = ContainerLabels::parse(&found.link_labels()?);
+    let all = found.link_labels()?;
+    let labels = ContainerLabels::parse(&all);
     Ok(Labelled {
         lists: labels.lists?,
         offer: labels.offer?,
         links: found.links(),
+        asks: netpipe_spec::labels::asks_for_discovery(&all),
     })
 }
 
@@ -210,8 +213,12 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let network = &request.network;
         let found = PodmanContainer::of_caller(&request.container_id);
         let labelled = labelled(ctx, &request, found.as_ref())?;
+        let asks = labelled.asks;
         let record = connect(ctx, &request, target, labelled, warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
+        if asks {
+            crate::asker::announce(ctx, &request.container_id, &record);
+        }
         let has_check = found.as_ref().is_some_and(|found| found.check().is_some());
         if has_check && record.backend.is_some() && !health::is_followed(ctx, None) {
             // Podman shows a plugin's output only if it fails.

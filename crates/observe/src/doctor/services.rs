@@ -1,4 +1,4 @@
-//! Finds the services that refuse connections, and the hosts that are drained.
+//! Finds the services that refuse connections, the hosts that are drained, and containers that discovery lacks.
 
 use super::Check;
 use crate::service::{Service, Services, lack};
@@ -22,7 +22,25 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
         let fix = format!("when its maintenance is over: netpipe host drain {host} --undo");
         all.push(Check::warn(NAME, detail).fix(fix));
     }
+    all.extend(has_store.then(|| unlisted(ctx)).flatten());
     all
+}
+
+/// A container of this host that askers cannot see, although it is in a network of theirs.
+fn unlisted(ctx: &Context) -> Option<Check> {
+    let mut askers = ctx.registry().ok()?.listings().ok()?;
+    askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
+    let mut own = ctx.registry().ok()?.attachments().ok()?.records;
+    own.retain(|it| it.may_be_listed() && askers.iter().any(|asker| asker.network == it.network));
+    own.iter().find_map(|record| {
+        let fix = match record.listing.as_ref().map(|it| &it.container) {
+            Some(it) if it.is_too_large => "keep its labels and exposed ports below 64 KiB",
+            Some(it) if !it.name.is_empty() => return None,
+            _ => "start netpipe-agent.service, and for Podman also podman.socket",
+        };
+        let detail = format!("discovery does not list `{}`", record.owner.target);
+        Some(Check::warn("discovery", detail).fix(fix))
+    })
 }
 
 fn refusing(service: &Service) -> Option<Check> {

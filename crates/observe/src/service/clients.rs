@@ -3,7 +3,7 @@
 //! A proxy that uses discovery sends no further request to a drained container, but keeps its idle connections for
 //! minutes. Only the container's own sockets tell those from the ones with a request, so these are read too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -23,121 +23,78 @@ const QUIET: Duration = Duration::from_secs(10);
 const MOST: usize = 8;
 
 /// The TCP connections of one client to one container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Client {
-    pub address: IpAddr,
     pub open: usize,
     pub idle: usize,
+    /// Whether it is an asker.
+    pub asks: bool,
 }
 
-/// The connections of a container that a drain is about: all of a backend's, and otherwise those of askers.
-struct Held {
-    record: AttachmentRecord,
-    /// Each with whether its client is an asker.
-    connections: Vec<(Accepted, bool)>,
+fn is_idle(one: &Accepted) -> bool {
+    one.quiet >= QUIET && !one.awaits_answer
 }
 
-fn namespace(ctx: &Context, record: &AttachmentRecord) -> Option<Netns> {
-    let netns = Netns::open(ctx.namespaces().get(&record.netns_cookie)?).ok()?;
-    record
-        .is_of(ctx.boot_id().ok()?, netns.cookie().ok()?)
-        .then_some(netns)
-}
-
-fn held(ctx: &Context) -> Result<Vec<Held>> {
+/// Calls `each` for the followed containers of this host, with the connections that a drain is about: all of a backend's,
+/// and otherwise those of askers. Each connection comes with whether its client is an asker.
+fn visit(
+    ctx: &Context,
+    mut each: impl FnMut(&AttachmentRecord, Option<&Netns>, Vec<(bool, Accepted)>) -> Result<()>,
+) -> Result<()> {
     let mut askers = ctx.registry()?.listings()?;
     askers.retain(|it| it.listing.as_ref().is_some_and(|listing| listing.asks));
-    let addresses = |record: &AttachmentRecord| {
-        BTreeSet::from_iter(record.own_addresses().iter().map(|it| it.ip()))
-    };
-    let mut all = Vec::new();
     for record in ctx.registry()?.own_followed()? {
-        let listed = namespace(ctx, &record)
-            .map(|it| it.run(accepted::list))
-            .transpose()?;
-        let cannot = || format!("cannot list the connections of `{}`", record.owner.target);
-        let listed = listed.transpose().or_failed(cannot)?.unwrap_or_default();
-        let near = askers
-            .iter()
-            .filter(|it| it.tenant == record.tenant && it.network == record.network);
-        let (own, askers) = (
-            addresses(&record),
-            BTreeSet::from_iter(near.flat_map(addresses)),
-        );
-        let inbound = listed
-            .into_iter()
-            .filter(|it| own.contains(&it.server) && !own.contains(&it.client));
-        let each = inbound.map(|it| (askers.contains(&it.client), it));
-        let each = each.filter(|(asks, _)| *asks || record.backend.is_some());
-        let connections = each.map(|(asks, it)| (it, asks)).collect();
-        all.push(Held {
-            record,
-            connections,
-        });
+        let (boot, cookie) = (ctx.boot_id()?, record.netns_cookie);
+        let is_its = |it: &Netns| it.cookie().is_ok_and(|found| record.is_of(boot, found));
+        let path = ctx.namespaces().get(&cookie);
+        let netns = path.and_then(|it| Netns::open(it).ok()).filter(is_its);
+        let all = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |it| it.run(accepted::list))?;
+        let mut all = all.or_failed(|| "cannot list a container's connections".into())?;
+        let has = |holder: &AttachmentRecord, ip| holder.holds(record.network.as_ref(), ip);
+        all.retain(|it| has(&record, it.server) && !has(&record, it.client));
+        let asks = |ip| askers.iter().any(|asker| has(asker, ip));
+        let mut all = Vec::from_iter(all.into_iter().map(|it| (asks(it.client), it)));
+        all.retain(|(asks, _)| *asks || record.backend.is_some());
+        each(&record, netns.as_ref(), all)?;
     }
-    Ok(all)
+    Ok(())
 }
 
 /// The connections that hold up this host's drain. `tracked` has those of the backends, as their routers count them.
 pub(super) fn awaited(ctx: &Context, tracked: &[Open]) -> Result<Vec<Open>> {
-    let open = |Held {
-                    record,
-                    connections,
-                }| {
-        let (mut clients, mut let_go) = (BTreeMap::new(), 0);
-        for (
-            Accepted {
-                client: address,
-                quiet,
-                awaits_answer,
-                ..
-            },
-            asks,
-        ) in connections
-        {
-            let is_idle = quiet >= QUIET && !awaits_answer;
-            if is_idle && asks {
+    let mut all = Vec::new();
+    visit(ctx, |record, _, connections| {
+        let (mut clients, mut let_go) = (BTreeMap::<IpAddr, Client>::new(), 0);
+        for (asks, one) in &connections {
+            if *asks && is_idle(one) {
                 let_go += 1;
-                continue;
+            } else if clients.len() < MOST || clients.contains_key(&one.client) {
+                let client = clients.entry(one.client).or_default();
+                client.open += 1;
+                client.idle += usize::from(is_idle(one));
+                client.asks = *asks;
             }
-            let client = clients.entry(address).or_insert(Client {
-                address,
-                open: 0,
-                idle: 0,
-            });
-            client.open += 1;
-            client.idle += usize::from(is_idle);
         }
-        let mut clients = Vec::from_iter(clients.into_values());
-        let accepted = clients.iter().map(|it| it.open).sum();
-        clients.sort_by_key(|it| std::cmp::Reverse(it.open));
-        clients.truncate(MOST);
         let tracked = tracked.iter().find(|it| it.owner == record.owner);
-        Open {
-            open: tracked.map_or(accepted, |it| it.open.saturating_sub(let_go)),
-            owner: record.owner,
+        let open = tracked.map_or(connections.len(), |it| it.open);
+        all.extend((open > let_go).then(|| Open {
+            owner: record.owner.clone(),
+            open: open - let_go,
             clients,
-        }
-    };
-    Ok(held(ctx)?
-        .into_iter()
-        .map(open)
-        .filter(|it| it.open > 0)
-        .collect())
+        }));
+        Ok(())
+    })?;
+    Ok(all)
 }
 
-/// Closes the connections that this host's drain is about, and returns their number.
+/// Closes the connections that hold up this host's drain, and returns their number.
 pub(super) fn close(ctx: &Context) -> Result<usize> {
     let mut count = 0;
-    for Held {
-        record,
-        connections,
-    } in held(ctx)?
-    {
-        let all = Vec::from_iter(connections.into_iter().map(|(it, _)| it));
-        if let Some(netns) = namespace(ctx, &record).filter(|_| !all.is_empty()) {
-            count += netpipe_exec::connections::close(&netns, &all)?;
-        }
-    }
+    visit(ctx, |_, netns, mut connections| {
+        connections.retain(|(asks, one)| !(*asks && is_idle(one)));
+        let all = Vec::from_iter(connections.into_iter().map(|(_, it)| it));
+        count += netns.map_or(Ok(0), |it| netpipe_exec::connections::close(it, &all))?;
+        Ok(())
+    })?;
     Ok(count)
 }

@@ -4,7 +4,6 @@
 mod clients;
 mod report;
 
-pub use clients::Client;
 pub use report::{Closed, Open, Report, answer, report};
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -40,9 +40,9 @@ pub type Closed = std::result::Result<usize, String>;
 pub struct Open {
     pub owner: Owner,
     pub open: usize,
-    /// Only in [`Report::awaited`]: the clients with the most connections.
-    #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub clients: Vec<Client>,
+    /// Only in [`Report::awaited`]: its first clients.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
+    pub clients: BTreeMap<IpAddr, Client>,
 }
 
 impl Report {
@@ -78,7 +78,7 @@ pub(super) fn connections(ctx: &Context) -> Result<Vec<Open>> {
         all.push(Open {
             open: open.sum(),
             owner: record.owner.clone(),
-            clients: Vec::new(),
+            clients: BTreeMap::new(),
         });
     }
     Ok(all)

@@ -20,7 +20,7 @@ use crate::created::is_id;
 use crate::health::Check;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
-    IN, OUT, is_backend, is_list, is_offer, is_set_aside, set_aside, unknown,
+    DISCOVERY, IN, OUT, is_backend, is_list, is_offer, is_set_aside, set_aside, unknown,
 };
 use netpipe_spec::{Health, ServiceLabel, shown};
 use netpipe_sys::procfile;
@@ -173,8 +173,8 @@ impl PodmanContainer {
         })
     }
 
-    /// The container's labels and annotations that give access lists or were meant to, and those of a backend. Those
-    /// of its image are left out.
+    /// The container's labels and annotations that give access lists or were meant to, and those of a backend or an
+    /// asker. Those of its image are left out.
     pub fn link_labels(&self) -> Result<Labels> {
         let Some(own) = &self.own else {
             let error = Error::failed("cannot read the container's labels in Podman's database");
@@ -213,7 +213,8 @@ impl PodmanContainer {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
         let has_service = is_backend(&labels) || is_backend(&annotations);
-        let is_meant = |name: &str| is_list(name) || has_service && is_offer(name);
+        let is_always_meant = |name: &str| is_list(name) || name == DISCOVERY;
+        let is_meant = |name: &str| is_always_meant(name) || has_service && is_offer(name);
         labels.retain(|name, _| is_meant(name));
         annotations.retain(|name, _| is_meant(name));
         // A container of `--rootfs` has no image.
@@ -231,7 +232,7 @@ impl PodmanContainer {
         }
         labels.append(&mut annotations);
         if !is_backend(&labels) {
-            labels.retain(|name, _| is_list(name));
+            labels.retain(|name, _| is_always_meant(name));
         }
         Ok(labels)
     }

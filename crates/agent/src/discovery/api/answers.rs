@@ -177,16 +177,11 @@ fn date(seconds: i64) -> Option<String> {
     time.format(&Rfc3339).ok()
 }
 
-/// In the largest unit of which there are two.
 fn age(seconds: i64) -> String {
-    let units = [
-        (86_400, "days"),
-        (3600, "hours"),
-        (60, "minutes"),
-        (1, "seconds"),
-    ];
-    let unit = units.iter().find(|(length, _)| seconds >= 2 * length);
-    unit.map_or("1 second".into(), |(length, name)| {
-        format!("{} {name}", seconds / length)
-    })
+    match seconds {
+        ..120 => format!("{} seconds", seconds.max(0)),
+        120..7200 => format!("{} minutes", seconds / 60),
+        7200..172_800 => format!("{} hours", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
 }

@@ -8,28 +8,11 @@ use serde::Deserialize;
 use super::answers::{DRIVER, SCOPE, check_result, network_id};
 use super::request::Refusal;
 use crate::discovery::view::{Container, Link};
-use netpipe_spec::{listed, shown};
+use netpipe_spec::shown;
 
-pub const OF_CONTAINERS: &[&str] = &[
-    "ancestor", "expose", "health", "id", "label", "name", "network", "status",
-];
-pub const OF_NETWORKS: &[&str] = &["driver", "id", "label", "name", "scope", "type"];
-pub const OF_EVENTS: &[&str] = &[
-    "config",
-    "container",
-    "daemon",
-    "event",
-    "image",
-    "label",
-    "network",
-    "node",
-    "plugin",
-    "scope",
-    "secret",
-    "service",
-    "type",
-    "volume",
-];
+pub const OF_CONTAINERS: &str = "ancestor, expose, health, id, label, name, network, status";
+pub const OF_NETWORKS: &str = "driver, id, label, name, scope, type";
+pub const OF_EVENTS: &str = "container, event, image, label, scope, type";
 
 /// The most values of all filters.
 const MOST: usize = 32;
@@ -55,14 +38,13 @@ enum Values {
 }
 
 impl Filters {
-    pub fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, Refusal> {
+    pub fn parse(text: Option<&str>, known: &str) -> Result<Self, Refusal> {
         let all: Option<BTreeMap<String, Values>> = serde_json::from_str(text.unwrap_or("null"))
             .map_err(|_| Refusal::bad(r#"invalid filter: write {"NAME":["VALUE"]}"#.into()))?;
         let mut filters = Self::default();
         for (name, values) in all.into_iter().flatten() {
-            if !known.contains(&name.as_str()) {
-                let (name, known) = (shown(&name), listed(known));
-                let text = format!("invalid filter '{name}': netpipe's discovery has {known}");
+            if !known.split(", ").any(|it| it == name) {
+                let text = format!("invalid filter '{}': discovery has {known}", shown(&name));
                 return Err(Refusal::bad(text));
             }
             let values = match values {
@@ -77,14 +59,11 @@ impl Filters {
         }
         for text in filters.values.get("name").into_iter().flatten() {
             let pattern = RegexBuilder::new(text).size_limit(LARGEST_PATTERN).build();
-            let refusal =
-                |why| Refusal::bad(format!("invalid filter 'name={}': {why}", shown(text)));
-            let pattern = pattern.map_err(refusal)?;
+            let invalid = |why: &str| Refusal::bad(format!("invalid filter 'name': {why}"));
+            let pattern = pattern.map_err(|why| invalid(&why.to_string()))?;
             if filters.names.len() == MOST_PATTERNS || pattern.captures_len() > 1 + MOST_GROUPS {
-                let text = format!(
-                    "invalid filter 'name': at most {MOST_PATTERNS} values with {MOST_GROUPS} groups each"
-                );
-                return Err(Refusal::bad(text));
+                let most = format!("at most {MOST_PATTERNS} values with {MOST_GROUPS} groups each");
+                return Err(invalid(&most));
             }
             filters.names.push(pattern);
         }
@@ -110,7 +89,7 @@ impl Filters {
     }
 
     pub fn pass_container(&self, container: &Container) -> bool {
-        let about = &container.about;
+        let (about, health) = (&container.about, check_result(container).unwrap_or("none"));
         let is_in = |wanted: &str| {
             let mut links = container.links.iter();
             links.any(|(name, link)| name == wanted || network_id(link).starts_with(wanted))
@@ -125,9 +104,7 @@ impl Filters {
         self.has_labels(&about.labels)
             && self.any("id", |start| about.id.starts_with(start))
             && self.any("status", |status| status == "running")
-            && self.any("health", |it| {
-                it == check_result(container).unwrap_or("none")
-            })
+            && self.any("health", |it| it == health)
             && self.any("ancestor", |image| has_image(container, image))
             && self.any("network", is_in)
             && self.any("expose", exposes)
@@ -143,28 +120,16 @@ impl Filters {
             && self.has_name(&[&link.name])
     }
 
-    /// All events are those of containers. Docker compares the filters of other objects with a container's id and name too.
+    /// All events are those of containers.
     pub fn pass_event(&self, container: &Container, action: &str) -> bool {
         let about = &container.about;
         let is_it = |start: &str| about.id.starts_with(start) || about.name.starts_with(start);
-        let objects = [
-            "config",
-            "container",
-            "daemon",
-            "network",
-            "node",
-            "plugin",
-            "secret",
-            "service",
-            "volume",
-        ];
+        let verb = action.split(':').next().unwrap_or(action);
         self.any("type", |kind| kind == "container")
             && self.any("scope", |scope| scope == SCOPE)
-            && self.any("event", |it| {
-                it == action || action.split(':').next() == Some(it)
-            })
+            && self.any("event", |it| it == action || it == verb)
             && self.any("image", |image| has_image(container, image))
-            && objects.iter().all(|name| self.any(name, is_it))
+            && self.any("container", is_it)
             && self.has_labels(&about.labels)
     }
 }

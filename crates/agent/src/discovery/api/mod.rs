@@ -12,11 +12,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::stream::{self, Stream, StreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Bytes, Frame, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
@@ -27,10 +26,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Discovery;
-use super::index::{PATIENCE, Unknown};
-use super::view::{Container, View};
-use filters::Filters;
-use netpipe_spec::{listed, shown};
+use super::index::PATIENCE;
+use super::view::{Change, Container, Link, View};
+use answers::network_id;
+use netpipe_spec::shown;
 use netpipe_sys::lock::locked;
 use request::{LONGEST, Refusal, Request};
 
@@ -48,116 +47,81 @@ const WAITS: Duration = Duration::from_secs(8);
 /// A request with one of these headers was relayed, so a mistaken route would publish all labels.
 const OF_PROXIES: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
 
+const JSON: &str = "application/json";
+
+type Http = hyper::Request<Incoming>;
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-struct Asker {
-    discovery: Arc<Discovery>,
-    short_id: String,
-}
-
-/// The connections end with this future.
-pub(super) async fn serve(listener: TcpListener, discovery: Arc<Discovery>, short_id: String) {
-    let asker = Arc::new(Asker {
-        discovery,
-        short_id,
-    });
-    let (mut served, mut refused) = (JoinSet::new(), JoinSet::new());
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            // There are too many descriptors, which takes a while to change.
-            tokio::time::sleep(SOON).await;
-            continue;
-        };
-        let _ = stream.set_nodelay(true);
-        while served.try_join_next().is_some() {}
-        let (asker, has_room) = (Arc::clone(&asker), served.len() < CONNECTIONS);
-        let service = service_fn(move |request| respond(Arc::clone(&asker), request, has_room));
-        let connection = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE)
-            .max_buf_size(2 * LONGEST)
-            .keep_alive(has_room)
-            .serve_connection(TokioIo::new(stream), service);
-        if has_room {
-            served.spawn(connection);
-            continue;
-        }
-        refused.spawn(timeout(SOON, connection));
-        if refused.len() > REFUSED {
-            refused.join_next().await;
-        }
-    }
-}
-
-async fn respond(
-    asker: Arc<Asker>,
-    request: hyper::Request<Incoming>,
-    has_room: bool,
-) -> Result<Response<Body>, Infallible> {
-    // One asker's requests do not keep the others waiting.
-    tokio::task::yield_now().await;
-    let target = request.uri().path_and_query().map_or("", |it| it.as_str());
-    let is_relayed = OF_PROXIES
-        .iter()
-        .any(|it| request.headers().contains_key(*it));
-    let parsed = match Request::parse(request.method(), target) {
-        _ if !has_room => {
-            let text = format!(
-                "this container has {CONNECTIONS} connections to netpipe's discovery already"
-            );
-            Err(Refusal(StatusCode::TOO_MANY_REQUESTS, text))
-        }
-        _ if is_relayed => {
-            let text = "netpipe's discovery does not answer requests that a proxy has forwarded";
-            Err(Refusal(StatusCode::FORBIDDEN, text.into()))
-        }
-        parsed => parsed,
-    };
-    let kind = match parsed {
-        Ok(Request::Ping) => "text/plain; charset=utf-8",
-        _ => "application/json",
-    };
-    let answer = async { asker.answer(parsed?).await }.await;
-    let (status, body) = match answer {
-        Ok(body) => (StatusCode::OK, body),
-        Err(Refusal(status, text)) => (status, whole(&json!({"message": text}))),
-    };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    for (name, value) in [
-        (CONTENT_TYPE.as_str(), kind),
-        ("api-version", answers::API_VERSION),
-        ("ostype", "linux"),
-    ] {
-        response
-            .headers_mut()
-            .insert(name, HeaderValue::from_static(value));
-    }
-    Ok(response)
-}
-
-fn whole(value: &Value) -> Body {
-    Full::from(format!("{value}\n")).boxed_unsync()
-}
-
-fn streamed(parts: BoxStream<'static, String>) -> Body {
-    let parts = parts.filter(|text| std::future::ready(!text.is_empty()));
-    StreamBody::new(parts.map(|text| Ok(Frame::data(text.into())))).boxed_unsync()
-}
-
-fn since_1970() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
-}
+/// The asker with this short id.
+#[derive(Clone)]
+pub(super) struct Asker(pub Arc<Discovery>, pub String);
 
 impl Asker {
-    async fn answer(self: Arc<Self>, request: Request) -> Result<Body, Refusal> {
+    /// The connections end with this future.
+    pub(super) async fn serve(self, listener: TcpListener) {
+        let (mut served, mut refused) = (JoinSet::new(), JoinSet::new());
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                // There are too many descriptors, which takes a while to change.
+                tokio::time::sleep(SOON).await;
+                continue;
+            };
+            let _ = stream.set_nodelay(true);
+            while served.try_join_next().is_some() {}
+            let (asker, has_room) = (self.clone(), served.len() < CONNECTIONS);
+            let service = service_fn(move |request| asker.clone().respond(request, has_room));
+            let connection = http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(IDLE)
+                .max_buf_size(2 * LONGEST)
+                .keep_alive(has_room)
+                .serve_connection(TokioIo::new(stream), service);
+            match has_room {
+                true => served.spawn(connection),
+                false => refused.spawn(timeout(SOON, connection)),
+            };
+            if refused.len() > REFUSED {
+                refused.join_next().await;
+            }
+        }
+    }
+
+    async fn respond(self, http: Http, has_room: bool) -> hyper::http::Result<Response<Body>> {
+        let target = http.uri().path_and_query().map_or("", |it| it.as_str());
+        let is_relayed = OF_PROXIES.iter().any(|it| http.headers().contains_key(*it));
+        let full = || format!("this container has {CONNECTIONS} connections to discovery already");
+        let relayed = || "discovery answers no request that a proxy has forwarded".into();
+        let (kind, answer) = match Request::parse(http.method(), target) {
+            _ if !has_room => (JSON, Err(Refusal(StatusCode::TOO_MANY_REQUESTS, full()))),
+            _ if is_relayed => (JSON, Err(Refusal(StatusCode::FORBIDDEN, relayed()))),
+            Ok(Request::Ping) => ("text/plain", self.answer(Request::Ping).await),
+            Ok(request) => (JSON, self.answer(request).await),
+            Err(refusal) => (JSON, Err(refusal)),
+        };
+        let (status, body) = match answer {
+            Ok(body) => (StatusCode::OK, body),
+            Err(Refusal(status, text)) => (status, whole(&json!({"message": text}))),
+        };
+        let head = Response::builder().header("content-type", kind);
+        let head = head.header("api-version", answers::API_VERSION);
+        head.header("ostype", "linux").status(status).body(body)
+    }
+
+    async fn answer(self, request: Request) -> Result<Body, Refusal> {
         Ok(match request {
             Request::Ping => Full::from("OK").boxed_unsync(),
             Request::Version => whole(&answers::version()),
             Request::Info => whole(&answers::info(self.read(|it| it.listed.len()).await?)),
-            Request::Containers { filters, limit } => {
-                let all = self.read(View::list).await?;
-                streamed(list(all, filters, limit))
+            Request::Containers(filters, limit) => {
+                let mut all = self.read(View::list).await?;
+                all.retain(|container| filters.pass_container(container));
+                let now = since_1970().as_secs().cast_signed();
+                let each = (0..limit).zip(all).map(move |(nth, container)| {
+                    let separator = if nth > 0 { "," } else { "" };
+                    format!("{separator}{}", answers::summary(&container, now))
+                });
+                let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
+                streamed(stream::iter(start.chain(each).chain(end)))
             }
             Request::Container(name) => {
                 let found = self.read(|view| find(view, &name)).await??;
@@ -170,29 +134,19 @@ impl Asker {
             }
             Request::Network(name) => {
                 let (all, containers) = self.read(|it| (it.networks.clone(), it.list())).await?;
-                let named = all.values().find(|link| link.name == name);
-                let by_id = || {
-                    all.values()
-                        .find(|it| answers::network_id(it).starts_with(&name))
-                };
-                let missing = || {
-                    Refusal(
-                        StatusCode::NOT_FOUND,
-                        format!("network {} not found", shown(&name)),
-                    )
-                };
-                whole(&answers::network(
-                    named.or_else(by_id).ok_or_else(missing)?,
-                    &containers,
-                ))
+                let is_it = |it: &&Arc<Link>| it.name == name || network_id(it).starts_with(&name);
+                let found = all.values().filter(is_it).max_by_key(|it| it.name == name);
+                let found = found.ok_or_else(|| Refusal::missing("network", &name))?;
+                whole(&answers::network(found, &containers))
             }
-            Request::Events {
-                filters,
-                since,
-                until,
-            } => {
+            Request::Events(filters, [since, until]) => {
                 let first = self.read(|view| view.subscribe(since)).await?;
-                streamed(self.events(first, filters, until))
+                let next = move |nth| self.clone().change(nth, until);
+                streamed(stream::unfold(first, next).map(move |change| {
+                    let all = answers::actions(&change).iter();
+                    let all = all.filter(|action| filters.pass_event(&change.container, action));
+                    String::from_iter(all.map(|it| format!("{}\n", answers::event(&change, it))))
+                }))
             }
         })
     }
@@ -200,118 +154,61 @@ impl Asker {
     /// Reads the asker's view, once that is complete. Traefik and Prometheus keep their last list after an error, and
     /// drop it for an empty one.
     async fn read<T>(&self, read: impl FnOnce(&mut View) -> T) -> Result<T, Refusal> {
-        let (mut changed, began) = (self.discovery.changed.subscribe(), Instant::now());
+        let (mut changed, began) = (self.0.changed.subscribe(), Instant::now());
         loop {
-            let unknown = {
-                let index = &mut locked(&self.discovery.state).index;
-                match index.settle(&self.short_id, Instant::now()) {
-                    Ok(view) => return Ok(read(view)),
-                    Err(unknown) => unknown,
-                }
+            let why = match locked(&self.0.state).index.settle(&self.1, Instant::now()) {
+                Ok(view) => return Ok(read(view)),
+                Err(why) => format!("netpipe does not know the containers yet: {why}"),
             };
-            let Some(left) = WAITS.checked_sub(began.elapsed()) else {
-                let text = format!("netpipe does not know the containers yet: {}", why(unknown));
-                return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, text));
-            };
+            let left = WAITS.checked_sub(began.elapsed());
+            let left = left.ok_or(Refusal(StatusCode::SERVICE_UNAVAILABLE, why))?;
             let _ = timeout(left.min(PATIENCE), changed.changed()).await;
         }
     }
 
-    /// The events from the change with the number `first` on. If the client falls too far behind, the stream ends, which
-    /// has it list the containers again.
-    fn events(
-        self: Arc<Self>,
-        first: usize,
-        filters: Filters,
-        until: Option<Duration>,
-    ) -> BoxStream<'static, String> {
-        let state = (self.discovery.changed.subscribe(), self, filters, first);
-        let next = move |(mut changed, asker, filters, number): (
-            tokio::sync::watch::Receiver<()>,
-            Arc<Self>,
-            Filters,
-            usize,
-        )| async move {
-            let change = loop {
-                let known = {
-                    let index = &mut locked(&asker.discovery.state).index;
-                    let view = index.view(&asker.short_id).filter(|it| it.is_settled)?;
-                    view.change(number).ok()?.cloned()
-                };
-                if let Some(change) = known {
-                    break Some(change).filter(|it| until.is_none_or(|until| it.time <= until))?;
-                }
-                let left = until.map_or(Duration::MAX, |until| until.saturating_sub(since_1970()));
-                timeout(left, changed.changed()).await.ok()?.ok()?;
-            };
-            let actions = answers::actions(&change).iter();
-            let actions = actions.filter(|action| filters.pass_event(&change.container, action));
-            let lines = actions.map(|action| format!("{}\n", answers::event(&change, action)));
-            Some((
-                lines.collect::<String>(),
-                (changed, asker, filters, number + 1),
-            ))
+    /// Waits for the change with a number, and returns it with the next number. There is none after the time `until`,
+    /// or for a client that is too far behind, which then lists the containers again.
+    async fn change(self, nth: usize, until: Option<Duration>) -> Option<(Change, usize)> {
+        let (mut changed, until) = (self.0.changed.subscribe(), until.unwrap_or(Duration::MAX));
+        let known = || {
+            let index = &mut locked(&self.0.state).index;
+            let view = index.view(&self.1).filter(|it| it.is_settled)?;
+            view.change(nth).map(Option::<&Change>::cloned)
         };
-        stream::unfold(state, next).boxed()
+        loop {
+            if let Some(change) = known()? {
+                return (change.time <= until).then_some((change, nth + 1));
+            }
+            let left = until.saturating_sub(since_1970());
+            timeout(left, changed.changed()).await.ok()?.ok()?;
+        }
     }
 }
 
-fn why(unknown: Unknown) -> String {
-    match unknown {
-        Unknown::Records => "the store is unreachable".into(),
-        Unknown::Asker => {
-            "this container is in no network of netpipe's, or its engine has not reported its start"
-                .into()
-        }
-        Unknown::Hosts(hosts) => format!(
-            "there is no description of those on {}, which needs a running agent of this release, the store, and for \
-             Podman also podman.socket",
-            listed(hosts.iter().map(|host| format!("`{}`", shown(host))))
-        ),
-    }
+fn whole(value: &Value) -> Body {
+    Full::from(format!("{value}\n")).boxed_unsync()
 }
 
-fn list(all: Vec<Arc<Container>>, filters: Filters, limit: usize) -> BoxStream<'static, String> {
-    let (now, mut count) = (since_1970().as_secs().cast_signed(), 0);
-    let items = stream::iter(all).then(|container| async {
-        tokio::task::coop::consume_budget().await;
-        container
-    });
-    let items = items.map(move |container| {
-        if count == limit || !filters.pass_container(&container) {
-            return String::new();
-        }
-        count += 1;
-        let separator = if count > 1 { "," } else { "" };
-        format!("{separator}{}", answers::summary(&container, now))
-    });
-    let [start, end] = ["[", "]\n"].map(|text| stream::iter([text.to_owned()]));
-    start.chain(items).chain(end).boxed()
+fn streamed(parts: impl Stream<Item = String> + Send + 'static) -> Body {
+    let parts = parts.filter(|text| std::future::ready(!text.is_empty()));
+    StreamBody::new(parts.map(|text| Ok(Frame::data(text.into())))).boxed_unsync()
+}
+
+fn since_1970() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// As in Docker, a name comes before the start of an id. Hosts may have containers of the same name.
 fn find(view: &View, text: &str) -> Result<Arc<Container>, Refusal> {
-    let is_unlisted = |own: &&Arc<Container>| view.listed.keys().all(|(_, id)| *id != own.about.id);
-    let all = || {
-        view.listed
-            .values()
-            .chain(view.own.iter().filter(is_unlisted))
-    };
-    let mut found = Vec::from_iter(all().filter(|it| it.about.name == text));
+    let all = view.listed.values().chain(&view.own);
+    let mut found = Vec::from_iter(all.clone().filter(|it| it.about.name == text));
     if found.is_empty() {
-        found.extend(all().filter(|it| it.about.id.starts_with(text)));
+        found.extend(all.filter(|it| it.about.id.starts_with(text)));
     }
-    match found[..] {
-        [] => Err(Refusal(
-            StatusCode::NOT_FOUND,
-            format!("No such container: {}", shown(text)),
-        )),
-        [one] => Ok(Arc::clone(one)),
-        // The containers of cloned hosts.
-        [first, ..] if first.about.id == text => Ok(Arc::clone(first)),
-        _ => Err(Refusal::bad(format!(
-            "`{}` matches several containers: pass a full id",
-            shown(text)
-        ))),
-    }
+    let Some(first) = found.first() else {
+        return Err(Refusal::missing("container", text));
+    };
+    let is_one = found.iter().all(|it| it.about.id == first.about.id);
+    let several = || Refusal::bad(format!("`{}` matches several containers", shown(text)));
+    is_one.then(|| Arc::clone(first)).ok_or_else(several)
 }

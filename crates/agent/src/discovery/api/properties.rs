@@ -42,9 +42,9 @@ fn requests() {
         let answered = Request::parse(&Method::GET, target).and_then(|request| {
             match request {
                 Request::Container(name) => drop(find(view, &name)?),
-                Request::Containers { filters, .. }
+                Request::Containers(filters, _)
                 | Request::Networks(filters)
-                | Request::Events { filters, .. } => {
+                | Request::Events(filters, _) => {
                     for container in view.listed.values() {
                         filters.pass_container(container);
                         filters.pass_event(container, "start");

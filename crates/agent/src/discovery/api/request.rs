@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hyper::{Method, StatusCode};
 
-use super::filters::{self, Filters};
+use super::filters::{Filters, OF_CONTAINERS, OF_EVENTS, OF_NETWORKS};
 use netpipe_spec::shown;
 
 /// The most bytes of a path with its query.
@@ -16,20 +16,14 @@ pub enum Request {
     Ping,
     Version,
     Info,
-    Containers {
-        filters: Filters,
-        limit: usize,
-    },
+    /// With the most containers to list.
+    Containers(Filters, usize),
     /// By its id, the start of that, or its name.
     Container(String),
     Networks(Filters),
     Network(String),
-    /// The times count from 1970.
-    Events {
-        filters: Filters,
-        since: Option<Duration>,
-        until: Option<Duration>,
-    },
+    /// With the times `since` and `until`, which count from 1970.
+    Events(Filters, [Option<Duration>; 2]),
 }
 
 /// An answer with an error, whose text Docker's clients print.
@@ -39,6 +33,11 @@ pub struct Refusal(pub StatusCode, pub String);
 impl Refusal {
     pub fn bad(text: String) -> Self {
         Self(StatusCode::BAD_REQUEST, text)
+    }
+
+    pub fn missing(kind: &str, name: &str) -> Self {
+        let text = format!("No such {kind}: {}", shown(name));
+        Self(StatusCode::NOT_FOUND, text)
     }
 }
 
@@ -54,45 +53,32 @@ impl Request {
             return Err(Refusal(StatusCode::FORBIDDEN, text.into()));
         }
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let query = BTreeMap::from_iter(form_urlencoded::parse(query.as_bytes()));
-        let value = |name| {
-            query
-                .get(name)
-                .map(AsRef::as_ref)
-                .filter(|it: &&str| !it.is_empty())
-        };
+        let query = form_urlencoded::parse(query.as_bytes());
+        let query = BTreeMap::from_iter(query.filter(|(_, value)| !value.is_empty()));
+        let value = |name| query.get(name).map(AsRef::as_ref);
         let filters = |known| Filters::parse(value("filters"), known);
         let time = |name| value(name).map(|text| timestamp(name, text)).transpose();
-        let parts = Vec::from_iter(path.split('/').filter(|part| !part.is_empty()));
+        let mut parts = path.split('/').filter(|part| !part.is_empty()).peekable();
         // The answers have the fields of all versions.
-        let is_version = |part: &&str| {
-            let number = part.strip_prefix('v').filter(|it| !it.is_empty());
-            number.is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.'))
-        };
-        Ok(
-            match parts[usize::from(parts.first().is_some_and(is_version))..] {
-                ["_ping"] => Self::Ping,
-                ["version"] => Self::Version,
-                ["info"] => Self::Info,
-                ["containers", "json"] => Self::Containers {
-                    filters: filters(filters::OF_CONTAINERS)?,
-                    limit: value("limit").map_or(Ok(usize::MAX), limit)?,
-                },
-                ["containers", name, "json"] => Self::Container(name.into()),
-                ["networks"] => Self::Networks(filters(filters::OF_NETWORKS)?),
-                ["networks", name] => Self::Network(name.into()),
-                ["events"] => Self::Events {
-                    filters: filters(filters::OF_EVENTS)?,
-                    since: time("since")?,
-                    until: time("until")?,
-                },
-                _ => {
-                    let text = "netpipe's discovery answers only ping, version, info, events, and the list and \
+        parts.next_if(|it| it.starts_with("v1."));
+        Ok(match Vec::from_iter(parts)[..] {
+            ["_ping"] => Self::Ping,
+            ["version"] => Self::Version,
+            ["info"] => Self::Info,
+            ["containers", "json"] => {
+                let limit = value("limit").map_or(Ok(usize::MAX), limit)?;
+                Self::Containers(filters(OF_CONTAINERS)?, limit)
+            }
+            ["containers", name, "json"] => Self::Container(name.into()),
+            ["networks"] => Self::Networks(filters(OF_NETWORKS)?),
+            ["networks", name] => Self::Network(name.into()),
+            ["events"] => Self::Events(filters(OF_EVENTS)?, [time("since")?, time("until")?]),
+            _ => {
+                let text = "netpipe's discovery answers only ping, version, info, events, and the list and \
                     inspection of containers and networks";
-                    return Err(Refusal(StatusCode::NOT_FOUND, text.into()));
-                }
-            },
-        )
+                return Err(Refusal(StatusCode::NOT_FOUND, text.into()));
+            }
+        })
     }
 }
 
