@@ -19,6 +19,9 @@ const PAGE: &str = include_str!("../../docs/proxy.md");
 /// The proxy at place N has the port N443, and a plain port 800N for the load.
 const PROXIES: [&str; 4] = ["traefik", "caddy", "nginx", "haproxy"];
 
+const CLOSE_STORE: &str =
+    "iptables -I INPUT -p tcp --dport 7471:7473 -j REJECT --reject-with tcp-reset";
+
 /// A stand-in for the reader's application. It answers with its name, and listens only after a second.
 const APPLICATION: &str = r#"
 services:
@@ -204,9 +207,7 @@ impl Scene {
             };
             restart();
             for host in &self.hosts {
-                host.sh(
-                    "iptables -I INPUT -p tcp --dport 7472:7473 -j REJECT --reject-with tcp-reset",
-                );
+                host.sh(CLOSE_STORE);
             }
             h3.until("! netpipe network add probe --tenant probe --dry-run");
             restart();
@@ -216,6 +217,23 @@ impl Scene {
             for host in &self.hosts {
                 host.until("netpipe fabric status");
             }
+        });
+    }
+
+    /// The backup is older than the replicas and the proxies.
+    fn restore(&self) {
+        let [h1, h2, h3] = &self.hosts;
+        self.loses_nothing("a restore", 1, |load| {
+            for host in [h1, h2] {
+                host.sh(CLOSE_STORE);
+            }
+            h3.until("netpipe fabric restore /early.backup");
+            h3.sh("systemctl restart netpipe-agent");
+            self.is_whole(load);
+            for host in [h1, h2] {
+                host.sh("iptables -D INPUT 1");
+            }
+            h3.until("netpipe fabric status");
         });
     }
 
@@ -254,13 +272,14 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     let (router, hosts) = three_hosts(checkout::program());
     follow_the_page(&hosts, Joining::Token);
     hosts[0].until("netpipe network add blog --tenant globex");
+    hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
+    hosts[2].until("netpipe fabric backup /early.backup");
     thread::scope(|scope| {
         for host in &hosts[..2] {
             scope.spawn(|| start_application(host));
         }
         start_proxies(&hosts[2]);
     });
-    hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
     for host in &hosts {
         host.sh(PRIORITY);
     }
@@ -279,6 +298,7 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     scene.outage();
     scene.loses_nothing("a reboot", 4, |_| scene.hosts[1].reboot());
     scene.power_cut();
+    scene.restore();
     scene.are_found(&scene.hosts[..2]);
     for host in &scene.hosts {
         host.until("netpipe fabric status && netpipe check");

@@ -233,6 +233,24 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
     does(site, "rm -f pretender large outside");
 }
 
+/// An asker keeps an idle connection, and one whose request has no answer yet.
+fn only_a_request_holds_up_a_drain(site: &Site, asker: &Namespaces) {
+    let link = &get(asker, "/containers/web/json")["NetworkSettings"]["Networks"]["shop"];
+    let server = (link["IPAddress"].as_str().unwrap(), 80);
+    let [idle, mut busy] = [(); 2].map(|()| asker.run(|| TcpStream::connect(server)).unwrap());
+    busy.write_all(b"GET /").unwrap();
+    let failed = netpipe(site, "host drain --timeout 11").status(1);
+    failed
+        .stderr_has("within 11 s: 1 connection is open")
+        .stderr_has("raise --timeout");
+    let closed = netpipe(site, "host drain --timeout 0 --close --json").status(0);
+    assert_eq!(closed.json()["closed"], 1);
+    assert!(busy.write_all(b"x").is_err());
+    let answer = exchange(idle, "GET /", "");
+    assert!(answer.starts_with("HTTP/1."), "{answer}");
+    netpipe(site, "host drain --undo").status(0);
+}
+
 #[test]
 fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     if !needs("nftables") {
@@ -300,6 +318,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
         assert_eq!(listed.contains("web"), actions == joined, "{line}");
     }
 
+    only_a_request_holds_up_a_drain(&site, &asker);
     does(&site, "network connect blog proxy");
     comes_to_list(&asker, "proxy web www");
     site.renew_agent("");
