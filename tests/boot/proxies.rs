@@ -49,7 +49,9 @@ const PROGRAMS: [&str; 4] = [
 fn save_examples(host: &Machine) {
     for block in PAGE.split("```").skip(1).step_by(2) {
         let (_, text) = block.split_once('\n').unwrap();
-        let path = text.lines().next().unwrap().strip_prefix("# ").unwrap();
+        let Some(path) = text.lines().next().unwrap().strip_prefix("# ") else {
+            continue;
+        };
         let no_authority = "- --certificatesResolvers.acme.acme.caServer=https://127.0.0.1:1\n      - --providers.docker.end";
         let text = text
             .replace("- --providers.docker.end", no_authority)
@@ -176,17 +178,11 @@ impl Scene {
 
     fn drain(&self) {
         let [h1, h2, h3] = &self.hosts;
-        let (drained, other) = (Some(Ok(replica(h1))), replica(h2));
+        let (drained, other) = (replica(h1), replica(h2));
         self.loses_nothing("a drain", 4, |load| {
             h3.sh(&format!("netpipe host drain {}", h1.name()));
-            let ended = Instant::now();
-            load.reaches(&[&other]);
+            load.has_left(&drained, &other);
             self.are_found(&self.hosts[1..2]);
-            let late = load
-                .since(ended)
-                .into_iter()
-                .find(|it| it.outcome == drained);
-            assert!(late.is_none(), "after the drain: {late:?}");
             h3.sh(&format!("netpipe host drain {} --undo", h1.name()));
         });
     }

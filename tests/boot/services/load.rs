@@ -169,6 +169,15 @@ impl Load {
         });
     }
 
+    /// Claims that no further request goes to the backend `drained`, until all go to `other`.
+    #[track_caller]
+    pub fn has_left(&self, drained: &str, other: &str) {
+        let (now, drained) = (Instant::now(), Some(Ok(drained.to_owned())));
+        self.reaches(&[other]);
+        let late = self.since(now).into_iter().find(|it| it.outcome == drained);
+        assert!(late.is_none(), "after the drain: {late:?}");
+    }
+
     /// Begins no more requests, and claims that all which have begun after a moment are answered.
     #[track_caller]
     pub fn loses_none_after(&mut self, moment: Instant, what: &str) {

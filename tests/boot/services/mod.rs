@@ -133,16 +133,10 @@ impl Scene {
 
     fn drain(&self) {
         let [h1, h2, h3] = &self.hosts;
-        let (drained, other) = (Some(Ok(backend(h1))), backend(h2));
+        let (drained, other) = (backend(h1), backend(h2));
         self.loses_nothing("a drain", &[1, 2, 3], |load| {
             h3.sh(&format!("netpipe host drain {}", h1.name()));
-            let ended = Instant::now();
-            load.reaches(&[&other]);
-            let late = load
-                .since(ended)
-                .into_iter()
-                .find(|it| it.outcome == drained);
-            assert!(late.is_none(), "after the drain: {late:?}");
+            load.has_left(&drained, &other);
             h3.sh(&format!("netpipe host drain {} --undo", h1.name()));
         });
     }

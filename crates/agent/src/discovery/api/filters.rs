@@ -6,7 +6,7 @@ use regex_lite::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use super::answers::{DRIVER, SCOPE, check_result, network_id};
-use super::request::Refusal;
+use super::refusal::Refusal;
 use crate::discovery::view::{Container, Link};
 use netpipe_spec::shown;
 

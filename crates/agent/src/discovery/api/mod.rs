@@ -6,6 +6,7 @@ mod answers;
 mod filters;
 #[cfg(test)]
 mod properties;
+mod refusal;
 mod request;
 
 use std::convert::Infallible;
@@ -31,7 +32,8 @@ use super::view::{Change, Container, Link, View};
 use answers::network_id;
 use netpipe_spec::shown;
 use netpipe_sys::lock::locked;
-use request::{LONGEST, Refusal, Request};
+use refusal::Refusal;
+use request::{LONGEST, Request};
 
 /// The connections of one asker, and the further ones that are being refused.
 const CONNECTIONS: usize = 64;

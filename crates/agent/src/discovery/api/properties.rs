@@ -9,7 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::request::{LONGEST, Refusal, Request};
+use super::refusal::Refusal;
+use super::request::{LONGEST, Request};
 use super::{answers, find};
 use crate::discovery::tests::loaded;
 use crate::discovery::view::{Change, Step};

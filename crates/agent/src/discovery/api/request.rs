@@ -6,6 +6,7 @@ use std::time::Duration;
 use hyper::{Method, StatusCode};
 
 use super::filters::{Filters, OF_CONTAINERS, OF_EVENTS, OF_NETWORKS};
+use super::refusal::Refusal;
 use netpipe_spec::shown;
 
 /// The most bytes of a path with its query.
@@ -24,21 +25,6 @@ pub enum Request {
     Network(String),
     /// With the times `since` and `until`, which count from 1970.
     Events(Filters, [Option<Duration>; 2]),
-}
-
-/// An answer with an error, whose text Docker's clients print.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Refusal(pub StatusCode, pub String);
-
-impl Refusal {
-    pub fn bad(text: String) -> Self {
-        Self(StatusCode::BAD_REQUEST, text)
-    }
-
-    pub fn missing(kind: &str, name: &str) -> Self {
-        let text = format!("No such {kind}: {}", shown(name));
-        Self(StatusCode::NOT_FOUND, text)
-    }
 }
 
 impl Request {
