@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import quote
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
@@ -63,7 +64,8 @@ class Asker:
 def changes(engine: Engine, asker: Asker, rounds: int) -> Result:
     """From Docker's own event until the asker on another host has its event."""
     create(engine, "web")
-    events = asker.get('/events?filters={"event":["start","die"]}')
+    filters = quote('{"container":["web"],"event":["start","die"]}')
+    events = asker.get(f"/events?filters={filters}")
     reader = ThreadPoolExecutor(1)
 
     def change(call: str, action: str, _: int) -> float:
@@ -73,6 +75,8 @@ def changes(engine: Engine, asker: Asker, rounds: int) -> Result:
         heard = arrival.result()
         query = f'since={since:.6f}&until={time.time():.6f}&filters={{"event":["{action}"]}}'
         told = json.loads(engine.ask("GET", f"/events?{query}").splitlines()[0])["timeNano"]
+        if heard < told:
+            fail(f"the asker has an event too many before `{call}`")
         return float(heard - told) / 1e6
 
     rows = {

@@ -22,6 +22,7 @@ use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, What};
 use netpipe_registry::change::{CacheEvent, RecordChange};
+use netpipe_registry::lease::now;
 use netpipe_registry::listing::{Description, Listing};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
@@ -366,6 +367,7 @@ impl Follower {
             let priority = match (discovery.lists(record), record.listing.is_some()) {
                 // An asker waits for the missing listings, and for its port.
                 (true, has_one) if !has_one || discovery.asks(record) => Priority::Event,
+                (true, _) if record.backend.is_none() && !self.is_due(id, record) => continue,
                 // A listing is removed also while its engine is away.
                 (false, true) => {
                     self.add(Job::Write(id.into()), Duration::ZERO);
@@ -376,6 +378,13 @@ impl Follower {
             let _ = (self.questions).send(Message::Add(ask, Duration::ZERO, priority));
         }
         Ok(Outcome::Again(again))
+    }
+
+    /// A host may have a thousand listed containers. So each review takes a sixteenth of those whose record is as the
+    /// events have told, by the first digit of their ids.
+    fn is_due(&self, id: &str, record: &AttachmentRecord) -> bool {
+        let turn = format!("{:x}", now() / REVIEW.as_secs() % 16);
+        id.starts_with(&turn) || self.as_reported(record, &record.boot_id).as_ref() != Some(record)
     }
 
     /// Podman is polled only while it runs a followed container.

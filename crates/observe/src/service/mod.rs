@@ -4,7 +4,7 @@
 mod clients;
 mod report;
 
-pub use report::{Closed, Open, Report, answer, report};
+pub use report::{Open, Report, answer, report};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -26,14 +26,10 @@ pub struct Report {
     /// The ports on every host that something else holds on this one.
     pub conflicts: Vec<Conflict>,
     /// On a drained host, the containers whose connections hold up the drain.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub awaited: Option<Vec<Open>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub closed: Option<Closed>,
+    /// The number of connections that it has closed on request, or why it could not.
+    pub closed: Option<std::result::Result<usize, String>>,
 }
-
-/// The number of connections that a host has closed, or why it could not.
-pub type Closed = std::result::Result<usize, String>;
 
 /// The inbound connections of a backend, whichever address they were made to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
