@@ -12,8 +12,8 @@ driver=$1 hosts=("${@:2}")
 # With one host, these are all the same.
 h1=${hosts[0]} h2=${hosts[1]-$h1} h3=${hosts[2]-$h1}
 declare -A host_of=([proxy]=$h1 [sidecar]=$h1 [traefik]=$h1 [client]=$h1 [edge]=$h1 [db]=$h2 [vault]=$h2 [custom]=$h3)
-files=compose.yaml
-[[ $driver == bridge ]] || files+=:$driver.yaml
+files=compose.yaml api=unix:///var/run/docker.sock
+[[ $driver == bridge ]] || files+=:$driver.yaml api=tcp://127.0.0.11:2375
 
 on() { "$boot" exec "$@"; }
 host_address() { on "$1" ip -o "-$2" address show eth0 scope global | sed -E 's#.* inet6? ([^/]+).*#\1#'; }
@@ -27,7 +27,7 @@ compose() {
 }
 compose_says() {
   on "$1" env -C /project COMPOSE_FILE="$files" REPLICAS=$((3 / ${#hosts[@]})) ADDRESS="$address" ADDRESS6="$address6" \
-    docker compose "${@:2}" </dev/null
+    API="$api" docker compose "${@:2}" </dev/null
 }
 
 container() { if [[ $1 == custom ]]; then echo Custom_Name; else echo "app-$1-1"; fi; }
@@ -90,11 +90,10 @@ proxies() {
   same 'nginx without resolver finds a service' ok get "$address:8080/static/"
   same 'nginx with resolver uses all replicas' 3 distinct 30 get "$address:8080/dynamic/web/name"
   same 'nginx with resolver finds a service' tailor get "$address:8080/dynamic/custom/name"
-  workaround "Traefik's port" 'Traefik with a port label' ok get "$address:8000" -H 'Host: web'
-  workaround "Traefik's backends" 'Traefik with a backend by name' tailor get "$address:8000/name" -H 'Host: by-name'
-  wait
-  differs "Traefik's port" 'Traefik without a port label' ok closed get "$address:8000" -H 'Host: client'
-  differs "Traefik's backends" 'the replicas that Traefik finds' 3 1 distinct 12 get "$address:8000/name" -H 'Host: web'
+  same 'Traefik with a port label' ok get "$address:8000" -H 'Host: web'
+  same 'Traefik with a backend by name' tailor get "$address:8000/name" -H 'Host: by-name'
+  same 'Traefik without a port label' ok get "$address:8000" -H 'Host: client'
+  same 'the replicas that Traefik finds' 3 distinct 12 get "$address:8000/name" -H 'Host: web'
 }
 
 get_chosen() { get_on "$h1" "$1:$(chosen "$2")"; }

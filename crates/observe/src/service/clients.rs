@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Open;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_sys::accepted::{self, Accepted};
 use netpipe_sys::netns::Netns;
 
@@ -21,6 +20,16 @@ const QUIET: Duration = Duration::from_secs(10);
 
 /// The most clients that a report names for one container.
 const MOST: usize = 8;
+
+/// The inbound connections of a backend, whichever address they were made to.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Open {
+    pub owner: Owner,
+    pub open: usize,
+    /// Only in [`Report::awaited`]: its first clients.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
+    pub clients: BTreeMap<IpAddr, Client>,
+}
 
 /// The TCP connections of one client to one container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

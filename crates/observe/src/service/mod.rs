@@ -4,7 +4,8 @@
 mod clients;
 mod report;
 
-pub use report::{Open, Report, answer, report};
+pub use clients::Open;
+pub use report::{Report, answer, report};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::clients::{self, Client};
+use super::clients::{self, Open};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
 use netpipe_registry::host;
-use netpipe_registry::record::{Owner, VERSION, decode, encode};
+use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
 use netpipe_tenants::drain;
@@ -29,16 +29,6 @@ pub struct Report {
     pub awaited: Option<Vec<Open>>,
     /// The number of connections that it has closed on request, or why it could not.
     pub closed: Option<std::result::Result<usize, String>>,
-}
-
-/// The inbound connections of a backend, whichever address they were made to.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Open {
-    pub owner: Owner,
-    pub open: usize,
-    /// Only in [`Report::awaited`]: its first clients.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
-    pub clients: BTreeMap<IpAddr, Client>,
 }
 
 impl Report {

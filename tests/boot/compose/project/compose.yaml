@@ -62,7 +62,8 @@ services:
     command: >-
       /traefik --entrypoints.web.address=:80 --providers.docker.exposedbydefault=false
       --providers.providersthrottleduration=100ms --providers.file.filename=/project/traefik.yaml
-      --global.checknewversion=false
+      --providers.docker.endpoint=${API} --global.checknewversion=false
+    labels: { netpipe.discovery: "true" }
     volumes: [".:/project:ro", "/usr/local/bin/traefik:/traefik:ro", "/run/docker.sock:/var/run/docker.sock"]
     networks: [front]
     ports: ["8000:80"]
