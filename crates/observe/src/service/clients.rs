@@ -26,7 +26,7 @@ const MOST: usize = 8;
 pub struct Open {
     pub owner: Owner,
     pub open: usize,
-    /// Only in [`Report::awaited`]: its first clients.
+    /// Only for a drain: its first clients.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub clients: BTreeMap<IpAddr, Client>,
 }
