@@ -13,6 +13,9 @@ const CONTAINERS: &str = "hooked driven leased";
 const AGENT: &str = "systemctl show -P MainPID netpipe-agent";
 const LINKS: &str = "netpipe list --json | jq -c 'map([.target, .ifname, .mac, .addresses])'";
 
+/// Prints the agent's variables, of which one chooses the format of its log.
+const LOG_FORMAT: &str = "systemctl show -P Environment netpipe-agent";
+
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
     let program = Path::new(checkout::program()).with_file_name("examples/static");
@@ -86,11 +89,13 @@ fn loses_no_packet(machine: &Machine, work: impl FnOnce()) {
 /// Upgrades, and claims that the new agent runs from the package's unit and finds all in order.
 fn upgrade(machine: &Machine) {
     let (agent, before) = (machine.sh(AGENT), machine.sh(LINKS));
+    let log_format = machine.sh(LOG_FORMAT);
     let installed = machine.run("dpkg -i /new.deb").status(0);
     // systemd reports each unit that the old package did not have.
     let is_notice = |line: &str| line.starts_with("Created symlink ");
     assert!(installed.err.lines().all(is_notice), "{installed:?}");
     assert_ne!(machine.sh(AGENT), agent);
+    assert_eq!(machine.sh(LOG_FORMAT), log_format);
     assert_eq!(machine.sh(LINKS), before);
     machine.sh(&format!(
         "{}; {}; netpipe check

@@ -39,7 +39,7 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     let machine = with_a_container();
     all_run(&machine, UNITS);
     machine
-        .run("systemd-analyze verify --man=no /etc/systemd/system/netpipe-*")
+        .run("systemd-analyze verify --man=no /etc/systemd/system/netpipe-*.{service,socket}")
         .status(0)
         .stderr("");
     let pid = machine.sh(AGENT_PID);

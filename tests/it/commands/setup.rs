@@ -12,7 +12,7 @@ use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
     "etc/systemd/system/netpipe-member.service",
@@ -22,6 +22,7 @@ const FILES: [&str; 9] = [
     "etc/systemd/system/netpipe-drain.service",
     "etc/containers/systemd/container.d/netpipe.conf",
     "etc/systemd/system/libpod-.scope.d/netpipe.conf",
+    "etc/systemd/system/netpipe-agent.service.d/netpipe.conf",
 ];
 
 const MANUAL: [&str; 4] = [
@@ -174,6 +175,17 @@ fn what_is_written_stays_unchanged_the_second_time() {
 }
 
 #[test]
+fn an_upgraded_host_keeps_the_format_of_its_log() {
+    let site = Site::new();
+    site.setup("").status(0);
+    // No release before 0.4.0 has written this file.
+    let text_log = site.root.join(FILES[9]);
+    fs::remove_file(&text_log).unwrap();
+    site.setup("").status(0);
+    assert!(!text_log.exists());
+}
+
+#[test]
 fn the_manual_comes_along_and_goes_without_the_files_of_others() {
     let site = Site::new();
     let page = |name: &str| format!("{}/netpipe-{name}.1", MANUAL[0]);
@@ -224,7 +236,7 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
     }
     // As an earlier release has left them.
     site.host.sh(&format!(
-        "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/netpipe*; {setup}"
+        "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/netpipe*.s*[et]; {setup}"
     ));
     assert_eq!(site.host.sh(&modes).trim(), "d755\nf644");
     site.host.sh(&format!("chmod 777 {root}/etc/cdi"));

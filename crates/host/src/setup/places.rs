@@ -50,6 +50,11 @@ impl Places {
         self.unit("libpod-.scope.d/netpipe.conf")
     }
 
+    /// The drop-in that chooses the format of the agent's log.
+    pub(super) fn log_format(&self) -> PathBuf {
+        self.unit("netpipe-agent.service.d/netpipe.conf")
+    }
+
     pub(super) fn daemon(&self) -> PathBuf {
         self.root.join("etc/docker/daemon.json")
     }

@@ -213,6 +213,7 @@ impl Plan {
                 // It stays if it has keys or settings.
                 let _ = fs::remove_dir(self.places.root.join("etc/netpipe"));
                 let _ = self.places.podman_scopes().parent().map(fs::remove_dir);
+                let _ = self.places.log_format().parent().map(fs::remove_dir);
             } else if self.has_networks {
                 devices::refresh(&self.ctx);
             }

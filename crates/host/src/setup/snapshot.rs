@@ -31,6 +31,7 @@ impl Snapshot {
             places.hook(),
             places.quadlet(),
             places.podman_scopes(),
+            places.log_format(),
             places.daemon(),
             stand_in::path(&places),
             devices::note_file(state_dir),

@@ -31,6 +31,10 @@ const QUADLET: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netpipe-agen
 /// At a shutdown, systemd itself stops the scopes of Podman's other containers. It leaves Docker's to the daemon.
 const SCOPES: &str = "# Written by `netpipe setup`.\n[Unit]\nBefore=netpipe-drain.service\n";
 
+/// Only a host's first setup writes this. On an upgraded host, a collector may be reading JSON from the journal.
+const TEXT_LOG: &str =
+    "# Written by `netpipe setup`.\n[Service]\nEnvironment=NETPIPE_LOG_FORMAT=text\n";
+
 /// The start of a written unit's last line, which has the checksum of all before it.
 const SEAL: &str = "# `netpipe setup` leaves this file alone once it is edited. ";
 
@@ -60,7 +64,10 @@ pub(super) fn steps(places: &Places, program: &Path, options: &[String]) -> Resu
     });
     let quadlet = Step::write(places.quadlet(), QUADLET.into());
     let scopes = Step::write(places.podman_scopes(), SCOPES.into());
-    steps.into_iter().chain([quadlet, scopes]).collect()
+    let logs_text = !places.devices().exists() || places.log_format().exists();
+    let log = logs_text.then(|| Step::write(places.log_format(), TEXT_LOG.into()));
+    let drop_ins = [quadlet, scopes].into_iter().chain(log);
+    steps.into_iter().chain(drop_ins).collect()
 }
 
 pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
@@ -71,7 +78,12 @@ pub(super) fn undoing(places: &Places) -> Result<Vec<Step>> {
             false => Step::remove(own),
         })
     });
-    let drop_ins = [places.quadlet(), places.podman_scopes()].map(|it| Ok(Step::remove(it)));
+    let drop_ins = [
+        places.quadlet(),
+        places.podman_scopes(),
+        places.log_format(),
+    ];
+    let drop_ins = drop_ins.map(|it| Ok(Step::remove(it)));
     steps.into_iter().chain(drop_ins).collect()
 }
 
