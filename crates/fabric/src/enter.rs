@@ -24,7 +24,7 @@ use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::lock::{self, Lock};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::hub::peers;
-use netpipe_tenants::{Part, Scope, lookup};
+use netpipe_tenants::{Part, Scope, lookup, mesh};
 
 /// How long to wait for a store that was just started.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -194,7 +194,7 @@ impl<'o> Host<'o> {
         follow(&ctx);
         underlay::warn_of_older_hosts(&ctx, own);
         firewall::warn(&ctx, |survey| {
-            survey.fabric()?;
+            survey.fabric(mesh::hosts(&ctx)?)?;
             let served = lookup::networks(&ctx)?;
             let mut names = served.networks.keys();
             names.try_for_each(|name| {

@@ -15,7 +15,7 @@ use netpipe_registry::fabric::Hosts;
 use netpipe_registry::keys;
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Encap, Protocol};
+use netpipe_spec::{Encap, Protocol, Transport};
 use netpipe_sys::addr::Address;
 use netpipe_sys::firewall::{Flow, Hook, Obstacle, Probe, Scope, Service};
 use netpipe_sys::link::Link;
@@ -275,12 +275,9 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// The ports of a fabric, from each of its other hosts.
-    pub fn fabric(&mut self) -> Result<()> {
-        if self.ctx.membership.is_none() {
-            return Ok(());
-        }
-        for (name, (_, vtep)) in Hosts::read(self.ctx.records.kv()?)?.0 {
+    /// The ports of a fabric, from and to each of its other hosts.
+    pub fn fabric(&mut self, hosts: Hosts) -> Result<()> {
+        for (name, (_, vtep)) in hosts.0 {
             if name != self.ctx.host {
                 self.fabric_from(vtep.address, !vtep.behind_nat)?;
             }
@@ -288,7 +285,7 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// The ports of a fabric, from one host. Any host may become a manager, unless it is behind NAT. The rules admit
+    /// The ports of a fabric, from and to one host. Any host may become a manager, unless it is behind NAT. The rules admit
     /// only that host's address if it `is_fixed`, because VXLAN and GRE trust their senders. Returns whether the
     /// transport itself is blocked.
     pub fn fabric_from(&mut self, peer: IpAddr, is_fixed: bool) -> Result<bool> {
@@ -305,14 +302,16 @@ impl<'a> Survey<'a> {
         let transport = own.overlay().port.map_or(Service::Gre, Service::Udp);
         let ((link, _), mut is_blocked) = (self.way(peer)?, false);
         for (service, name) in control.chain([(transport, fabric.transport.to_string())]) {
-            let what = format!("the fabric's {name} from {peer}");
-            let mut flow = Flow::to_host(what, &link, peer, own.local, service);
+            let what = |way: &str| format!("the fabric's {name} {way} {peer}");
+            let mut flow = Flow::to_host(what("from"), &link, peer, own.local, service);
+            flow.is_untracked = service == transport && fabric.transport != Transport::Wireguard;
             // The host's own address may change.
             flow.scope = Scope {
                 source: is_fixed.then(|| peer.into()),
                 ..Scope::default()
             };
-            let found = self.obstacles(&flow)?;
+            let mut found = self.obstacles(&flow)?;
+            found.extend(self.obstacles(&reversed(flow, what("to"), Hook::Output))?);
             is_blocked = !found.is_empty();
             self.keep(found);
         }

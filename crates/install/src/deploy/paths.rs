@@ -74,7 +74,7 @@ pub fn check(
     let dropped = is_fatal.then(|| Error::failed("a firewall drops the tunnel's packets"));
     match failure.or(dropped) {
         Some(error) if rules.is_empty() => return Err(error),
-        Some(error) => return Err(error.hint_instead(rules.join("\n"))),
+        Some(error) => return Err(error.hint(rules.join("\n"))),
         None => {}
     }
     let exposed = needs.transport().exposure(&all).filter(|_| !new.is_empty());

@@ -12,7 +12,7 @@ use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::ports::every_host::{self, Share};
-use netpipe_tenants::{firewall, lookup};
+use netpipe_tenants::{firewall, lookup, mesh};
 
 /// The records are read only if the store `answers`.
 pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
@@ -74,7 +74,9 @@ fn recorded(
                 .extend(network.subnets);
         }
     }
-    survey.fabric()?;
+    if ctx.membership.is_some() {
+        survey.fabric(mesh::hosts(ctx)?)?;
+    }
     let served = lookup::networks(ctx)?;
     for name in served.networks.keys() {
         firewall::outbound_access(survey, &served, name)?;

@@ -80,7 +80,7 @@ impl Obstacle {
         } else if base.table == "firewalld" {
             (
                 format!("firewalld (chain `{}`)", base.name),
-                firewalld(flow, entered),
+                firewalld(flow, entered, chain.ends_with("_deny")),
             )
         } else if is_ufw {
             (
@@ -208,8 +208,9 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
     };
     let rule = format!("allow{out}{scope}{service}");
     match is_denied {
-        // ufw adds no rule that it has already, even if that one comes after the denial.
-        true => format!("ufw{route} delete {rule}; ufw{route} prepend {rule}"),
+        // ufw prepends no rule if it has one for the same traffic, wherever that stands and whatever it does. Only
+        // a plain `allow` replaces such a rule.
+        true => format!("ufw{route} {rule}; ufw{route} delete {rule}; ufw{route} prepend {rule}"),
         false => format!("ufw{route} {rule}"),
     }
 }
@@ -293,12 +294,12 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
 fn zone(entered: &[String]) -> Option<&str> {
     entered.iter().find_map(|chain| {
         let (_direction, rest) = chain.strip_prefix("filter_")?.split_once('_')?;
-        rest.strip_suffix("_allow")
+        (rest.strip_suffix("_deny").or(rest.strip_suffix("_allow")))
             .filter(|zone| !zone.starts_with("policy_"))
     })
 }
 
-fn firewalld(flow: &Flow, entered: &[String]) -> String {
+fn firewalld(flow: &Flow, entered: &[String], is_denied: bool) -> String {
     const SET: &str = "firewall-cmd --permanent";
     let zone = zone(entered).map(|zone| format!(" --zone={}", word(zone)));
     let zone = format!("{SET}{}", zone.unwrap_or_default());
@@ -308,7 +309,7 @@ fn firewalld(flow: &Flow, entered: &[String]) -> String {
             let bridge = word(&flow.input);
             format!("{zone} --add-interface={bridge} && {zone} --add-forward")
         }
-        Hook::Input => format!("{zone} --add-rich-rule={}", rich_rule(flow)),
+        Hook::Input => format!("{zone} --add-rich-rule={}", rich_rule(flow, is_denied)),
         // Zones filter only what comes to the host. The policy may exist already.
         Hook::Forward | Hook::Output => {
             let (name, from) = match flow.hook {
@@ -319,7 +320,7 @@ fn firewalld(flow: &Flow, entered: &[String]) -> String {
             format!(
                 "{SET} -q --new-policy={name} || true; {policy} --add-ingress-zone={from} && \
                  {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
-                rich_rule(flow)
+                rich_rule(flow, is_denied)
             )
         }
     };
@@ -333,7 +334,7 @@ fn firewalld(flow: &Flow, entered: &[String]) -> String {
 }
 
 /// A rich rule cannot name an interface, so one for forwarding gets the sample's addresses.
-fn rich_rule(flow: &Flow) -> String {
+fn rich_rule(flow: &Flow, is_denied: bool) -> String {
     let mut scope = flow.scope.clone();
     if scope.source.or(scope.destination).is_none() && flow.hook == Hook::Forward {
         scope.source = Some(flow.source.into());
@@ -362,8 +363,10 @@ fn rich_rule(flow: &Flow) -> String {
     } else {
         "ipv6"
     };
+    // Without a priority, denials come first.
+    let priority = if is_denied { " priority=-1" } else { "" };
     word(&format!(
-        "rule family={family}{source}{destination}{service} accept"
+        "rule{priority} family={family}{source}{destination}{service} accept"
     ))
 }
 
@@ -381,7 +384,7 @@ mod tests {
         );
         let entered = ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
         assert_eq!(
-            firewalld(&flow, &entered),
+            firewalld(&flow, &entered, false),
             "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
              address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
              # this opens it on every interface of the zone"

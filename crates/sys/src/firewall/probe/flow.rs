@@ -61,6 +61,8 @@ pub struct Flow {
     pub is_translated: bool,
     /// Whether it stands for all clients, so that a rule for any source address may match.
     pub has_any_source: bool,
+    /// Whether netpipe exempts it from connection tracking, so that no rule for new connections matches.
+    pub is_untracked: bool,
 }
 
 impl Flow {
@@ -108,6 +110,7 @@ impl Flow {
             gets_rule: false,
             is_translated: false,
             has_any_source: false,
+            is_untracked: false,
         }
     }
 
@@ -139,6 +142,7 @@ impl Flow {
     /// The sample's state in connection tracking: `NF_CT_STATE_BIT`, and its name in iptables.
     pub(super) fn state(&self) -> (u16, &'static str) {
         match self.service {
+            _ if self.is_untracked => (64, "UNTRACKED"),
             Service::Pong => (2, "ESTABLISHED"),
             _ => (8, "NEW"),
         }

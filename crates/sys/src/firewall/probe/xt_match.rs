@@ -7,6 +7,7 @@ use crate::firewall::uapi::*;
 use crate::netlink::attribute::Attributes;
 
 const XT_CONNTRACK_STATE_DNAT: u16 = 1 << 7;
+const XT_CONNTRACK_STATE_UNTRACKED: u16 = 1 << 8;
 
 /// None if it cannot be decided.
 pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
@@ -22,12 +23,11 @@ pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
         ("conntrack", 2 | 3) => {
             // Beside the state, only the flag for its older spelling `--state`.
             let is_state = word(146)? & !(1 << 13) == 1;
-            let states = flow.state().0
-                | if flow.is_translated {
-                    XT_CONNTRACK_STATE_DNAT
-                } else {
-                    0
-                };
+            let states = match flow.state().0 {
+                _ if flow.is_untracked => XT_CONNTRACK_STATE_UNTRACKED,
+                state if flow.is_translated => state | XT_CONNTRACK_STATE_DNAT,
+                state => state,
+            };
             is_state.then_some((word(150)? & states != 0) == (word(148)? & 1 == 0))
         }
         ("addrtype", 1) if word(0)? == 0 => {
