@@ -54,6 +54,17 @@ impl AttachmentRecord {
         Some(self.service.as_ref().or(of_docker)?.as_str())
     }
 
+    /// Its Compose project and service. Only Docker's driver records them; otherwise the container's name tells.
+    pub fn compose(&self) -> Option<(&str, &str)> {
+        if let Some((project, service)) = self.dns.as_ref().and_then(|it| it.compose.as_ref()) {
+            return Some((project.as_str(), service.as_str()));
+        }
+        let (start, number) = self.own_name()?.rsplit_once(['-', '_'])?;
+        let service = self.compose_service()?;
+        let project = start.strip_suffix(service)?.strip_suffix(['-', '_'])?;
+        number.parse::<u32>().is_ok().then_some((project, service))
+    }
+
     /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
     pub fn names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();

@@ -9,7 +9,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, listed, shown};
 
 /// Whether a name means an attachment. It may end with the network or tenant, and `PROJECT-SERVICE` means the
-/// containers `PROJECT-SERVICE-NUMBER`.
+/// containers of a Compose service.
 fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
     let Target::Container(name) = target else {
         return record.owner.target == *target;
@@ -21,14 +21,11 @@ fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
     let bare = name
         .rsplit_once('.')
         .filter(|(_, scope)| scopes.contains(&Some(scope)));
-    let own = record.current_target().to_string();
-    let replica = own
-        .rsplit_once('-')
-        .filter(|(_, number)| number.parse::<u32>().is_ok());
+    let compose = record.compose();
     record.owner.target == *target
         || record.names().contains(&name.to_ascii_lowercase())
         || bare.is_some_and(|(bare, _)| record.names().contains(bare))
-        || replica.is_some_and(|(start, _)| start == name.as_str())
+        || compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str())
 }
 
 impl Context {
@@ -74,6 +71,16 @@ impl Context {
             "host `{host}` has `{}`: run the command there",
             first.owner.target
         )))
+    }
+
+    /// The same for a command to which one replica is as good as another.
+    pub fn replica_here(&self, target: &Target) -> Result<Target> {
+        let all = self.called(target).unwrap_or_default();
+        let here = all.iter().filter(|it| it.owner.host == self.host);
+        match BTreeSet::from_iter(here.map(|it| it.compose().ok_or(&it.tenant))).len() {
+            1 => Ok(all[0].current_target()),
+            _ => self.target_here(target),
+        }
     }
 
     /// The same for a command that works on one target.

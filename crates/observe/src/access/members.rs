@@ -123,7 +123,7 @@ impl AccessSubject {
     }
 
     pub fn has_compose_labels(&self) -> bool {
-        self.compose().is_some() && !self.record.lists().chosen().is_empty()
+        self.record.compose().is_some() && !self.record.lists().chosen().is_empty()
     }
 
     pub fn is_called(&self, target: &Target) -> bool {
@@ -133,6 +133,7 @@ impl AccessSubject {
         let id = self.record.container.as_deref().unwrap_or_default();
         self.label.eq_ignore_ascii_case(name)
             || self
+                .record
                 .compose()
                 .is_some_and(|(project, _)| project == name.as_str())
             || self.record.names().contains(&name.to_ascii_lowercase())
@@ -171,27 +172,9 @@ impl AccessSubject {
         words
     }
 
-    /// Its Compose project and service. Only Docker's driver records them; otherwise the container's name tells.
-    pub fn compose(&self) -> Option<(&str, &str)> {
-        let recorded = self.record.dns.as_ref().and_then(|it| it.compose.as_ref());
-        recorded
-            .map(|(project, service)| (project.as_str(), service.as_str()))
-            .or_else(|| {
-                let (start, number) = self.record.own_name()?.rsplit_once(['-', '_'])?;
-                let service = self
-                    .record
-                    .compose_service()
-                    .filter(|_| number.parse::<u32>().is_ok())?;
-                Some((
-                    start.strip_suffix(service)?.strip_suffix(['-', '_'])?,
-                    service,
-                ))
-            })
-    }
-
     /// What its labels belong to: its Compose service in all tenants, or else its own label in its tenant.
     pub fn unit(&self) -> (Option<&TenantName>, &str, &str) {
-        match self.compose() {
+        match self.record.compose() {
             Some((project, service)) => (None, project, service),
             None => (Some(&self.tenant), "", &self.label),
         }
@@ -202,7 +185,8 @@ impl AccessSubject {
         if self.record.is_host() {
             return Some(format!("{}@{}", self.label, shown(self.host())));
         }
-        self.compose()
+        self.record
+            .compose()
             .map(|(project, service)| format!("{project}-{service}"))
     }
 }

@@ -105,6 +105,7 @@ fn suggestion(
         Some(format!("netpipe attach host net:{network} --in '{list}'"))
     });
     let (project, compose_service) = first
+        .record
         .compose()
         .map(|(one, other)| (one.into(), other.into()))
         .unzip();

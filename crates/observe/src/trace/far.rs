@@ -30,7 +30,7 @@ pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
         Spot::Target(target) => {
             // The replicas of one service have the same lists, so the first stands for all.
             return End::of_target(ctx, target)
-                .or_else(|_| End::of_target(ctx, &ctx.targets_here(target)?[0]));
+                .or_else(|_| End::of_target(ctx, &ctx.replica_here(target)?));
         }
         Spot::Address(ip) => *ip,
     };

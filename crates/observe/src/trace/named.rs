@@ -90,15 +90,33 @@ pub(super) fn unresolved(wiring: &Wiring<'_>, target: &Target, from: &End) -> Re
     else {
         return Ok(None);
     };
-    let (expected, servers) = (addresses(wiring, name, from)?, resolver::servers(&conf));
-    let is_named = |text: &str| text.split_whitespace().any(|it| it == name.as_str());
-    let needs_dns = resolver::file(from, "hosts").is_none_or(|it| !is_named(&it.engines));
+    let (mut expected, servers) = (addresses(wiring, name, from)?, resolver::servers(&conf));
+    if expected.is_empty() && conf.listed.is_some() {
+        expected.extend(in_plain(wiring, name, from)?.into_iter().map(|(ip, _)| ip));
+    }
+    let is_wrong =
+        |all: &[IpAddr]| !expected.is_empty() && !all.iter().any(|ip| expected.contains(ip));
+    let stop = |why: String, hint: String| {
+        let stop = Stop::new(
+            &from.name,
+            format!("it cannot resolve `{}`: {why}", shown(name)),
+            hint,
+        );
+        stop.proven("packets to the address itself pass")
+    };
+    let hosts = resolver::file(from, "hosts").map(|it| it.engines);
+    let fixed = resolver::in_hosts(&hosts.unwrap_or_default(), name);
+    if !fixed.is_empty() {
+        let why = format!("its /etc/hosts has the address {}", listed(&fixed));
+        let hint = "remove the name from its `extra_hosts` or `--add-host`";
+        return Ok(is_wrong(&fixed).then(|| stop(why, hint.into())));
+    }
     let is_outside = || {
         name.contains('.')
             && wiring.ctx.place(target, None).is_err()
             && in_plain(wiring, name, from).is_ok_and(|it| it.is_empty())
     };
-    if !needs_dns || servers.is_empty() || expected.is_empty() && !is_outside() {
+    if servers.is_empty() || expected.is_empty() && !is_outside() {
         return Ok(None);
     }
     let (name, asked) = (name.as_str(), listed(&servers));
@@ -113,7 +131,7 @@ pub(super) fn unresolved(wiring: &Wiring<'_>, target: &Target, from: &End) -> Re
         Some(all) if all.is_empty() => {
             format!("its DNS server {asked} has no address for that name")
         }
-        Some(all) if !expected.is_empty() && !all.iter().any(|ip| expected.contains(ip)) => {
+        Some(all) if is_wrong(&all) => {
             format!("its DNS server {asked} answers with {}", listed(&all))
         }
         Some(_) => return Ok(None),
@@ -125,12 +143,7 @@ pub(super) fn unresolved(wiring: &Wiring<'_>, target: &Target, from: &End) -> Re
             from.name
         ),
     };
-    let stop = Stop::new(
-        &from.name,
-        format!("it cannot resolve `{}`: {why}", shown(name)),
-        hint,
-    );
-    Ok(Some(stop.proven("packets to the address itself pass")))
+    Ok(Some(stop(why, hint)))
 }
 
 /// The addresses of the families that the source has. If there is none, one other shows why the trace fails.

@@ -21,6 +21,18 @@ pub(super) fn file(from: &End, name: &str) -> Option<ResolvConf> {
     ResolvConf::read(Path::new(&path)).ok()
 }
 
+/// The addresses of a name in the text of a hosts(5) file. If there are any, resolvers do not ask DNS.
+pub(super) fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
+    let address = |line: &str| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        let address = words.next()?.parse().ok()?;
+        words
+            .any(|it| it.eq_ignore_ascii_case(name))
+            .then_some(address)
+    };
+    text.lines().filter_map(address).collect()
+}
+
 /// The servers that resolvers use, which are at most three.
 pub(super) fn servers(conf: &ResolvConf) -> Vec<IpAddr> {
     let own = conf.listed.map(|it| it.server).into_iter();
@@ -65,4 +77,18 @@ fn ask(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
             _ => None,
         });
     Some(addresses.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::in_hosts;
+
+    #[test]
+    fn a_comment_in_a_hosts_file_names_nothing() {
+        let text = "# 10.0.0.1 db\n10.0.0.2 web # db\n10.0.0.3\tcache DB\n10.0.0.4 db2\n";
+        assert_eq!(
+            in_hosts(text, "db"),
+            [std::net::IpAddr::from([10, 0, 0, 3])]
+        );
+    }
 }

@@ -156,6 +156,13 @@ fn a_container_asks_the_agent_first() {
         "{told}"
     );
     assert!(told.contains("no.netpipe.internal: NXDOMAIN"), "{told}");
+    let no_dns = |verb: &str| format!("exec web -- ip rule {verb} ipproto udp dport 53 prohibit");
+    site.netpipe(&no_dns("add")).status(0);
+    site.netpipe("trace web db")
+        .status(1)
+        .stdout_has("it cannot resolve `db`");
+    site.netpipe(&no_dns("del")).status(0);
+    site.netpipe("trace web db").status(0);
     services_of_compose_are_found(&site, &agent);
     the_files_of_others_stay(&site);
     dockers_names_are_found_too(&site);
