@@ -15,9 +15,10 @@ pub fn run(global: &Global, out: &Output) -> Result<()> {
     let mut ctx = global.context(Purpose::Report, Interrupt::default())?;
     let own = &*ctx.membership.clone().ok_or_else(no_fabric)?;
     let found = Health::settled(global, &mut ctx, &Places::of_host()).and_then(|health| {
+        let mut others = health.problems();
         let mut status = health.fabric.ok_or_else(no_fabric)??;
-        let others = health.checks.iter().filter(|it| it.is_problem());
-        status.warnings.extend(others.map(|it| Fault {
+        others.retain(|one| status.faults.iter().all(|it| it.what != one.detail));
+        status.warnings.extend(others.iter().map(|it| Fault {
             host: it.host.clone().unwrap_or_else(|| own.name.clone()),
             what: it.seen_from(&own.name),
             hint: it.remedy().into(),

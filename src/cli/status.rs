@@ -118,7 +118,7 @@ fn facts(summary: &Summary) -> Vec<(&'static str, String)> {
     services.sort_by_key(|it| it.healthy == it.backends);
     let services = services.iter().map(|it| {
         let (name, tenant, healthy) = (&it.name, &it.tenant, it.healthy);
-        format!("{name}.{tenant} ({healthy} of {} healthy)", it.backends)
+        format!("{name} in {tenant} ({healthy} of {} healthy)", it.backends)
     });
     all.push(("services", some(services)));
     all

@@ -15,7 +15,7 @@ const VISITOR: &str = "systemd-run -q -u visitor sh -c \
     'while :; do curl -ksSf -m 20 https://shop.localhost; sleep 0.05; done >/run/answers 2>&1'";
 
 /// A fault on h2, the words that name it on h1, and its repair.
-const FAULTS: [[&str; 3]; 8] = [
+const FAULTS: [[&str; 3]; 11] = [
     [
         "kill -STOP $(</run/docker.pid)",
         "problem: h2: the container engine hangs",
@@ -33,6 +33,27 @@ const FAULTS: [[&str; 3]; 8] = [
         "netpipe status | sed -n 's/^  fix: ufw/ufw/p' | sh; netpipe status; ufw disable",
     ],
     [
+        "port=$(netpipe fabric status --json | jq .port)
+        ufw deny from 198.18.1.10 to any port $port proto udp; ufw delete allow from 198.18.1.10; ufw --force enable",
+        "problem: h2: ufw",
+        "netpipe status | sed -n 's/^  fix: ufw/ufw/p' | sh; netpipe status; ufw disable",
+    ],
+    // The host loses the store too.
+    [
+        "ufw default deny outgoing; ufw --force enable",
+        "problem: h2: ",
+        "netpipe status | sed -n 's/^  fix: ufw/ufw/p' | sh; netpipe fabric status --json | jq -e .store_answers
+        ufw disable",
+    ],
+    [
+        "systemctl start firewalld; firewall-cmd --permanent --add-port=7471-7473/tcp
+        firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=198.18.0.0/16 protocol value=udp drop'
+        firewall-cmd --reload",
+        "problem: h2: firewalld",
+        "netpipe status | sed -n 's/^  fix: firewall-cmd/firewall-cmd/p' | sh
+        netpipe fabric status; systemctl stop firewalld",
+    ],
+    [
         "systemctl stop docker",
         "problem: h2: Docker is stopped",
         "systemctl -q is-active docker && exit 1; systemctl start docker",
@@ -48,9 +69,10 @@ const FAULTS: [[&str; 3]; 8] = [
         "iptables -D INPUT -p udp -j DROP",
     ],
     [
-        "docker exec $(docker ps -lq) rm /usr/share/nginx/html/index.html",
+        "docker ps -q | xargs -I ID docker exec ID rm /usr/share/nginx/html/index.html",
         "of service `app` is unhealthy",
-        "docker restart -t 0 $(docker ps -lq)",
+        "until netpipe status &>/run/status; grep 'there are 2 problems' /run/status; do sleep 0.2; done
+        docker restart -t 0 $(docker ps -q)",
     ],
     [
         "docker run -d --name extra --network shop -l 'netpipe.in=80 from proxi' busybox",
@@ -103,7 +125,25 @@ fn the_site_runs_is_updated_and_status_names_its_faults() {
 
     run(backup).status(0).stdout_has("ok: all is well");
     hosts[1].sh("cd; test -s fabric.backup; grep 'CREATE ROLE postgres' db.sql");
+    names_mean_what_the_client_gets(h1);
     faults_are_named(&hosts);
+}
+
+fn names_mean_what_the_client_gets(h1: &Machine) {
+    h1.sh("docker run -d --name stale --network shop --add-host proxy:10.9.9.9 busybox");
+    h1.until("netpipe show stale");
+    h1.run("netpipe trace stale proxy:443")
+        .status(1)
+        .stdout_has("its /etc/hosts has the address 10.9.9.9");
+    h1.sh(
+        "docker run -d --name unnumbered --network shop -l com.docker.compose.project=blog \
+        -l com.docker.compose.service=app --network-alias app busybox",
+    );
+    h1.until("netpipe show blog-app | grep unnumbered");
+    h1.run("netpipe trace app db:5432")
+        .status(2)
+        .stderr_has("`app` means several containers");
+    h1.sh("docker rm -f stale unnumbered");
 }
 
 fn faults_are_named([h1, h2]: &[Machine; 2]) {

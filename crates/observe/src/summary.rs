@@ -88,9 +88,8 @@ impl Problem {
 impl Summary {
     /// Leaves out whatever cannot be read, because a problem already says why.
     pub fn read(ctx: &Context, health: &Health) -> Self {
-        let (mut all, mut seen) = (health.all(), BTreeSet::new());
-        all.retain(|it| seen.insert((it.host.clone(), it.detail.clone())));
-        let problems = Vec::from_iter(all.iter().filter(|it| it.is_problem()).map(Problem::of));
+        let all = health.all();
+        let problems = Vec::from_iter(health.problems().iter().map(Problem::of));
         let warnings = all.iter().filter(|it| it.is_wrong() && it.is_risk);
         let registry = ctx.registry().ok();
         let current = registry.as_ref().filter(|_| !ctx.records.is_offline());

@@ -92,8 +92,7 @@ fn judge(ctx: &Context) -> mpsc::Receiver<String> {
     let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
     std::thread::spawn(move || {
         while let Ok(ctx) = settings.context(Purpose::Report, Interrupt::default()) {
-            let all = Health::judge(&ctx, &Places::of_host(), Records::Compare).all();
-            let problems = Vec::from_iter(all.iter().filter(|it| it.is_problem()));
+            let problems = Health::judge(&ctx, &Places::of_host(), Records::Compare).problems();
             let count = counted(problems.len(), "problem");
             let _ = tell.send(match problems.first() {
                 Some(first) => format!("status: {count}: {}", first.seen_from(&ctx.host)),

@@ -127,7 +127,7 @@ fn faults(scene: &Scene) {
     let doctor = scene.netpipe(1, "doctor").status(0);
     doctor
         .stdout_has(closed)
-        .stdout_has("if the host is on, let UDP port 4789 through")
+        .stdout_has("if it answers, let UDP port 4789 through")
         .stdout_lacks("`h3`")
         .stdout_lacks("no problems");
     scene.netpipe(1, "check").status(0).stderr_has(closed);

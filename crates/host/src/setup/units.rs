@@ -115,7 +115,6 @@ fn is_edited(text: &str, template: &str) -> bool {
     directives(text).any(
         |(name, value)| match directives(template).find(|(own, _)| *own == name) {
             Some(("ExecStart", own)) => !value.ends_with(own.trim_start_matches(PACKAGED)),
-            Some(("Environment", own)) => value != own,
             own => own.is_none(),
         },
     )

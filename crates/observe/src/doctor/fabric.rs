@@ -9,9 +9,6 @@ use netpipe_tenants::{access, reused};
 
 const NAME: &str = "fabric";
 
-/// The percentage of lost packets at which TCP is hardly usable, and which one unlucky burst does not reach.
-const LOSSY: u16 = 15;
-
 /// The hosts that do not enforce access lists, or keep addresses from being used again.
 pub fn guards(ctx: &Context) -> Vec<Check> {
     let mut checks = Vec::new();
@@ -42,21 +39,8 @@ pub fn checks(status: &Result<fabric::Status>) -> Vec<Check> {
     let check =
         |name, Fault { host, what, hint }: &Fault| Check::warn(name, what).fix(hint).of_host(host);
     let mut all = Vec::from_iter(status.faults.iter().map(|it| check(NAME, it)));
-    all.extend(status.hosts.iter().filter_map(|host| {
-        let lost = host.probe?.lost_percent.filter(|lost| *lost >= LOSSY)?;
-        let check = Check::warn(
-            NAME,
-            format!("{lost} % of the packets through the tunnel are lost"),
-        );
-        Some(
-            check
-                .fix(format!(
-                    "test the network between the hosts: ping {}",
-                    host.address
-                ))
-                .of_host(&host.name),
-        )
-    }));
+    let losses = status.hosts.iter().filter_map(fabric::loss);
+    all.extend(losses.map(|it| check(NAME, &it)));
     if all.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),

@@ -1,5 +1,6 @@
 //! The one judgement of health, which `status`, `doctor`, `check`, `top` and `fabric status` show.
 
+use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::thread;
 use std::time::Duration;
@@ -46,9 +47,13 @@ impl Health {
             let crashed = || Error::failed("the examination has crashed");
             let fabric = probing.join().unwrap_or_else(|_| Some(Err(crashed())));
             let faults = fabric.iter().flatten().flat_map(|it| &it.faults);
-            match asking.join().unwrap_or_else(|_| Err(crashed())) {
+            // Each thread has its own connection, and a slow store may answer only some of them.
+            let is_explained = checks.iter().any(|it| it.status == Status::Bad)
+                || fabric.iter().flatten().any(|it| !it.store_answers);
+            let answers = asking.join().unwrap_or_else(|_| Err(crashed()));
+            match ctx.records.outage().map_or(answers, Err) {
                 Ok(answers) => checks.extend(answers.checks(&ctx.host, &Vec::from_iter(faults))),
-                Err(_) if checks.iter().any(|it| it.status == Status::Bad) => {}
+                Err(_) if is_explained => {}
                 Err(error) => {
                     let error = error.while_doing("cannot ask the other hosts");
                     let fix = "run `netpipe status` on each manager";
@@ -76,9 +81,16 @@ impl Health {
 
     /// Each problem with its remedy, for a command that has just changed or compared this host's records.
     pub fn warnings(ctx: &Context) -> Vec<String> {
-        let all = Self::judge(ctx, &Places::of_host(), Records::Skip).all();
+        let all = Self::judge(ctx, &Places::of_host(), Records::Skip).problems();
         let text = |it: &Check| format!("{}; {}", it.seen_from(&ctx.host), it.remedy());
-        all.iter().filter(|it| it.is_problem()).map(text).collect()
+        all.iter().map(text).collect()
+    }
+
+    /// Each problem once, even if several checks have found it.
+    pub fn problems(&self) -> Vec<Check> {
+        let (mut all, mut seen) = (self.all(), BTreeSet::new());
+        all.retain(|it| it.is_problem() && seen.insert((it.host.clone(), it.detail.clone())));
+        all
     }
 
     /// All findings, those about the fabric first.

@@ -66,7 +66,7 @@ fn cannot_answer(agent: &AgentRecord) -> bool {
 pub fn ask(ctx: &Context, silent: &OnceLock<BTreeSet<String>>) -> Result<Answers> {
     let began = Instant::now();
     if !ctx.records.is_shared() || ctx.records.current()?.is_none() {
-        return Ok(Answers::default());
+        return ctx.records.outage().map_or(Ok(Answers::default()), Err);
     }
     let mut agents = host_list::list(ctx)?;
     agents.remove(&ctx.host);

@@ -11,7 +11,7 @@ const NAME: &str = "services";
 /// A store without services and drains gives no line.
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let services = Services::read(ctx).unwrap_or_default();
-    let mut all = Vec::from_iter(services.all.iter().filter_map(refusing));
+    let mut all = Vec::from_iter(services.all.iter().flat_map(refusing));
     if all.is_empty() && !services.all.is_empty() {
         let detail = "every service has a healthy backend";
         all.push(Check::ok(NAME, detail).essential());
@@ -42,32 +42,24 @@ pub fn unlisted(ctx: &Context) -> Option<Check> {
     })
 }
 
-fn refusing(service: &Service) -> Option<Check> {
+/// The service if it has no healthy backend, or else each backend that has failed.
+fn refusing(service: &Service) -> Vec<Check> {
     let (name, tenant) = (&service.name, &service.tenant);
-    if service.healthy().next().is_some() {
-        let is_out = |it: &&Backend| {
-            matches!(
-                it.state,
-                State::Unhealthy | State::Paused | State::Unreachable
-            )
-        };
-        let one = service
-            .backends
-            .iter()
-            .filter(is_out)
-            .min_by_key(|it| it.state != State::Unhealthy)?;
+    let failed = |one: &Backend| {
         let (host, target, state) = (shown(&one.host), &one.target, one.state.word());
         let detail = format!("backend `{target}` of service `{name}` is {state}");
-        if one.state != State::Unhealthy {
-            return Some(
-                Check::warn(NAME, detail)
-                    .fix(service.show_command())
-                    .of_host(&one.host)
-                    .risk(),
-            );
+        let check = Check::warn(NAME, detail).of_host(&one.host);
+        match one.state {
+            State::Unhealthy => Some(check.fix(format!(
+                "on {host}, see why its health check fails: docker logs {target}; \
+                 docker inspect -f '{{{{json .State.Health}}}}' {target}"
+            ))),
+            State::Paused | State::Unreachable => Some(check.fix(service.show_command()).risk()),
+            _ => None,
         }
-        let fix = format!("on {host}: docker inspect -f '{{{{json .State.Health}}}}' {target}");
-        return Some(Check::warn(NAME, detail).fix(fix).of_host(&one.host));
+    };
+    if service.healthy().next().is_some() {
+        return service.backends.iter().filter_map(failed).collect();
     }
     let lack = lack(&service.backends);
     let fix = match service.backends.is_empty() {
@@ -75,5 +67,5 @@ fn refusing(service: &Service) -> Option<Check> {
         false => service.show_command(),
     };
     let detail = format!("service `{name}` of tenant `{tenant}` has {lack}");
-    Some(Check::warn(NAME, detail).fix(fix))
+    vec![Check::warn(NAME, detail).fix(fix)]
 }

@@ -9,6 +9,7 @@ use super::{
     Check, Status, connections, exits, firewall, host, managers, services, setup, store, uplinks,
 };
 use netpipe_attach::access::{Doubt, labels::unguarded, unknown_clients};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::agent::Problem;
 use netpipe_host::setup::{Places, systemd};
@@ -158,26 +159,24 @@ fn engine(ctx: &Context) -> (Check, Scope<'static>) {
             let check = Check::warn("engine", "Docker is stopped").fix("systemctl start docker");
             (check.risk_if(is_optional), Scope::Host)
         }
-        Ok(engine) if !responds(engine.address()) => {
-            let check = Check::warn("engine", "the container engine hangs");
-            (
-                check.fix("restart it, as in: systemctl restart docker"),
-                Scope::Host,
-            )
-        }
-        Ok(mut engine) => match engine.version(&ctx.interrupt) {
-            Ok(version) => (Check::ok("engine", version), Scope::All),
-            Err(error) => (failed(error), Scope::Host),
+        Ok(engine) => match version(engine.address()) {
+            Some(Ok(version)) => (Check::ok("engine", version), Scope::All),
+            Some(Err(error)) => (failed(error), Scope::Host),
+            None => {
+                let check = Check::warn("engine", "the container engine hangs");
+                let fix = "restart it, as in: systemctl restart docker";
+                (check.fix(fix), Scope::Host)
+            }
         },
     }
 }
 
-/// Whether an engine answers or refuses in time. Its client would wait longer than another host waits for this one.
-fn responds(socket: String) -> bool {
+/// None if the engine does not answer in time. Its client would wait longer than another host waits for this one.
+fn version(socket: String) -> Option<Result<String>> {
     let (tell, ended) = mpsc::channel();
     let ask = move || Engine::connect(Some(&socket))?.version(&Interrupt::default());
-    std::thread::spawn(move || tell.send(ask().is_ok()));
-    ended.recv_timeout(Duration::from_secs(3)).is_ok()
+    std::thread::spawn(move || drop(tell.send(ask())));
+    ended.recv_timeout(Duration::from_secs(3)).ok()
 }
 
 const NAME: &str = "Open vSwitch";

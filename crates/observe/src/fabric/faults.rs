@@ -101,9 +101,10 @@ fn ways_back(state_dir: &Path, own: &Membership) -> String {
         return format!("see `netpipe kv status`; {restore}");
     }
     format!(
-        "start the agents of the managers, see `netpipe doctor` there, and open TCP ports {} and \
-         {} on them; if most are permanently lost or have new addresses, run this on one that is \
-         left: netpipe fabric init --recover; {}",
+        "check that this host can ping the managers ({}), run `netpipe status` there, start their agents, \
+         and open TCP ports {} and {} on them; only if most are permanently lost or have new addresses, \
+         run this on one that is left: netpipe fabric init --recover; {}",
+        listed(&own.fabric.managers),
         own.fabric.client_port(),
         own.fabric.peer_port(),
         restore_hint(state_dir, "if no manager has its data")
@@ -176,6 +177,17 @@ pub const NO_AGENT: &str = "no agent runs here, so DNS does not work, and change
 const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
+/// The percentage of lost packets at which TCP is hardly usable, and which one unlucky burst does not reach.
+const LOSSY: u16 = 15;
+
+/// A tunnel that works, but loses many packets.
+pub fn loss(host: &Host) -> Option<Fault> {
+    let lost = host.probe?.lost_percent.filter(|lost| *lost >= LOSSY)?;
+    let what = format!("{lost} % of the packets through the tunnel are lost");
+    let hint = format!("test the network between the hosts: ping {}", host.address);
+    Some(Fault::new(&host.name, &what, &hint))
+}
+
 /// What is wrong with another host, and what helps.
 pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
     let (name, address) = (&host.name, host.address);
@@ -195,13 +207,13 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => (
-            "its agent does not run or cannot reach the store, so it does not apply changes from other hosts".into(),
+            "its agent does not run or cannot reach the store, so its containers may have no DNS, and it applies no changes".into(),
             format!("on {name}, `netpipe status` tells which; if the agent does not run, {START}"),
         ),
         None => return None,
         Some(Probe { small: false, .. }) if host.agent == Some(false) => (
-            "no packet passes, and its agent does not run: it may be off".into(),
-            format!("power it on, or run `systemctl start netpipe-agent` there; if it is permanently lost, on a manager: netpipe host del {name}"),
+            "no packet passes, and its agent is silent: it may be off, or cut off from the network".into(),
+            format!("power it on, try `ping {address}`, and run `netpipe status` there; if it is permanently lost, on a manager: netpipe host del {name}"),
         ),
         Some(Probe { small: false, .. }) if host.behind_nat && own.behind_nat => match &host.relay {
             Some(relay) => (
@@ -215,7 +227,7 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         },
         Some(Probe { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
-            format!("if the host is on, let {packets} through between the two hosts, in both directions and in their own firewalls"),
+            format!("the host may be off or cut off: ping {address}; if it answers, let {packets} through between the two hosts, in both directions and in their own firewalls"),
         ),
         Some(Probe { full: false, largest, .. }) => {
             let fits = largest.map(|size| size + own.transport.overhead(address.is_ipv6()));

@@ -3,7 +3,7 @@
 mod faults;
 mod settle;
 
-pub use faults::{Backups, NO_AGENT, fault, restore_hint};
+pub use faults::{Backups, NO_AGENT, fault, loss, restore_hint};
 pub use settle::{is_settling, limit_wait_for_store, settled_status};
 
 use std::net::{IpAddr, SocketAddr};
@@ -277,12 +277,12 @@ pub fn status(
 
 /// The faults of the tunnels to the other hosts whose agents run. Empty without a fabric.
 pub fn faults_of_tunnels(ctx: &Context) -> Result<Vec<Fault>> {
-    let mut all = probed(ctx, false, |host| host.agent == Some(true))?;
-    all.retain(|host| host.probe.is_some_and(|it| !it.is_whole()));
-    Ok(all
-        .iter()
-        .filter_map(|host| fault(&ctx.overlay()?, host))
-        .collect())
+    let all = probed(ctx, true, |host| host.agent == Some(true))?;
+    let of_tunnel = |host: &Host| match host.probe?.is_whole() {
+        true => loss(host),
+        false => fault(&ctx.overlay()?, host),
+    };
+    Ok(all.iter().filter_map(of_tunnel).collect())
 }
 
 /// A manager that no packet reaches has its fault already, and is not waited for again.

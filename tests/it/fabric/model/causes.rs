@@ -77,7 +77,27 @@ fn status_names_each_fault_of_another_host() {
     world.scene.wan.router(&format!("nft 'table ip pair {{ chain lost {{ type filter hook forward priority 0; {between}; }}; }}'"));
     names(&world, 1, 2, "to host `h3`, no packet passes");
     all_views_say(&world, 1, "to host `h3`");
+    let half = between.replace("drop", "numgen inc mod 2 == 0 drop");
+    let replace = format!("nft 'flush chain ip pair lost; add rule ip pair lost {half}'");
+    world.scene.wan.router(&replace);
+    names(&world, 1, 2, "% of the packets");
     world.scene.wan.router("nft delete table ip pair");
+
+    // The tunnel's packets are untracked, so a rule for new connections does not admit them.
+    for (rules, undo) in [
+        (
+            "nft 'table ip own { chain in { type filter hook input priority 0; ct state new accept; meta l4proto udp drop; }; }'",
+            "nft delete table ip own",
+        ),
+        (
+            "iptables-nft -A INPUT -m conntrack --ctstate NEW -j ACCEPT; iptables-nft -A INPUT -p udp -j DROP",
+            "iptables-nft -F INPUT",
+        ),
+    ] {
+        world.sh(2, rules);
+        names(&world, 2, 2, "drops the fabric's vxlan");
+        world.sh(2, undo);
+    }
 
     world.scene.does(2, "agent pause");
     world.sh(2, "ip -n c2 route flush dev eth1");
