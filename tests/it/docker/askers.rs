@@ -237,9 +237,17 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
 fn only_a_request_holds_up_a_drain(site: &Site, asker: &Namespaces) {
     let link = &get(asker, "/containers/web/json")["NetworkSettings"]["Networks"]["shop"];
     let server = (link["IPAddress"].as_str().unwrap(), 80);
+    // The router forgets both connections after a second.
+    let sysctl = "cd /run/netns; ip netns exec netpipe-acme-* busybox sysctl";
+    let key = "net.netfilter.nf_conntrack_tcp_timeout_established";
+    let usual = site.host.sh(&format!("{sysctl} -n {key}"));
+    site.host.sh(&format!("{sysctl} -w {key}=1"));
     let [idle, mut busy] = [(); 2].map(|()| asker.run(|| TcpStream::connect(server)).unwrap());
     busy.write_all(b"GET /").unwrap();
     let failed = netpipe(site, "host drain --timeout 11").status(1);
+    site.host.sh(&format!("{sysctl} -w {key}={usual}"));
+    // This has the router track the connection again, so that a reset passes.
+    busy.write_all(b"x").unwrap();
     failed
         .stderr_has("within 11 s: 1 connection is open")
         .stderr_has("raise --timeout");

@@ -85,7 +85,9 @@ pub(super) fn awaited(ctx: &Context, tracked: &[Open]) -> Result<Vec<Open>> {
             }
         }
         let tracked = tracked.iter().find(|it| it.owner == record.owner);
-        let open = tracked.map_or(connections.len(), |it| it.open);
+        // A router that has lost a connection's entry makes a new one only at the next packet.
+        let of_askers = connections.iter().filter(|(asks, _)| *asks).count();
+        let open = tracked.map_or(connections.len(), |it| it.open.max(of_askers));
         all.extend((open > let_go).then(|| Open {
             owner: record.owner.clone(),
             open: open - let_go,
