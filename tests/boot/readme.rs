@@ -94,7 +94,11 @@ fn the_quick_start_and_the_projects_for_one_host_work() {
     };
     machine.sh(install.split_once('\n').unwrap().1);
     machine.sh(first);
-    machine.run(project).status(0).stdout_has("ok: all is well");
+    machine
+        .run(project)
+        .status(0)
+        .stdout_has("reaches: hello-api-1")
+        .stdout_has("ok: all is well");
     machine.until("curl -fsS -m 2 localhost:8080");
     machine.sh(
         "docker compose -p hello down -t 0; netpipe shape cache --rate 10mbit

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::fmt;
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use super::Stop;
 use super::end::End;
@@ -18,6 +19,10 @@ use netpipe_sys::addr::Address;
 use netpipe_sys::bridge_vlan;
 use netpipe_sys::link::Link;
 use netpipe_sys::ovsdb::{self, Client};
+
+/// How long a container that has just started is waited for. Its record names it only once the agent has heard from
+/// Docker, which may be after `docker run -d` has returned.
+const STARTING: Duration = Duration::from_secs(5);
 
 pub(super) struct Wiring<'a> {
     pub ctx: &'a Context,
@@ -72,12 +77,20 @@ impl fmt::Display for Segment {
 
 impl<'a> Wiring<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let found = ctx.registry().and_then(|registry| registry.attachments());
+        let end = Instant::now() + STARTING;
+        let records = loop {
+            let found = ctx.registry().and_then(|registry| registry.attachments());
+            // The kernel can be asked without the store.
+            let records = found.map(|found| found.records).unwrap_or_default();
+            if !records.iter().any(AttachmentRecord::awaits_engine) || Instant::now() > end {
+                break records;
+            }
+            ctx.interrupt.pause(STARTING / 50)?;
+        };
         Ok(Self {
             ctx,
             host: End::host(ctx)?,
-            // The kernel can be asked without the store.
-            records: found.map(|found| found.records).unwrap_or_default(),
+            records,
             served: Served::read(ctx).unwrap_or_default(),
             members: Members::read(ctx).unwrap_or_default(),
             services: Services::read(ctx).unwrap_or_default(),
