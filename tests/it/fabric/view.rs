@@ -1,6 +1,6 @@
 //! `ls`, `tenant`, `doctor`, `check` and `trace` see all hosts.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -151,10 +151,14 @@ fn faults(scene: &Scene) {
 fn every_host_is_in_the_picture() {
     let scene = Scene::joined(3, 3, "");
     // The second and third voter are still on their way.
-    let began = Instant::now();
     let first = scene.netpipe(3, "fabric status");
-    // On a busy machine they may take longer than the command waits.
-    if began.elapsed() < Duration::from_secs(5) {
+    // On a busy machine they may take longer than the command waits, which counts from this file's change.
+    let changed = scene
+        .file(3, "membership.json")
+        .metadata()
+        .unwrap()
+        .modified();
+    if changed.unwrap().elapsed().unwrap_or_default() < Duration::from_secs(5) {
         first.status(0);
     }
     scene.settles(1, "h1 h2 h3");
