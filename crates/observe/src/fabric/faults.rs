@@ -131,7 +131,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
         );
     } else if ctx.records.is_offline() {
         add(
-            "the store does not answer; existing traffic continues, but no new addresses can be \
+            "the store does not answer; that alone stops no traffic, but no new addresses can be \
              assigned",
             &ways_back(&ctx.state_dir, own),
         );
@@ -227,7 +227,7 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         },
         Some(Probe { small: false, .. }) => (
             format!("no packet passes the tunnel to {address}"),
-            format!("the host may be off or cut off: ping {address}; if it answers, let {packets} through between the two hosts, in both directions and in their own firewalls"),
+            format!("run `netpipe status` on {name}; if `ping {address}` fails, check its power and its provider's network; if it answers, let {packets} through between the two hosts, in both directions"),
         ),
         Some(Probe { full: false, largest, .. }) => {
             let fits = largest.map(|size| size + own.transport.overhead(address.is_ipv6()));
