@@ -384,6 +384,14 @@ pub fn ports(netlink: &mut NetlinkSocket, bridge: u32) -> KernelResult<Vec<Link>
     Ok(links)
 }
 
+/// The kernel sends no other links, unless it has not loaded the module for bridges.
+pub fn bridges(netlink: &mut NetlinkSocket) -> KernelResult<Vec<Link>> {
+    let kind = InfoKind::Bridge;
+    let message = without_statistics(LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind));
+    let links = netlink.dump_with(&RouteNetlinkMessage::GetLink(message.build()), read)?;
+    Ok(links.into_iter().filter(Link::is_bridge).collect())
+}
+
 /// The index of an interface that must be there.
 pub fn index(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<u32> {
     find(netlink, name)?

@@ -3,6 +3,7 @@
 //! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
 
 mod changes;
+mod engines;
 mod exit;
 mod host_rules;
 mod limits;

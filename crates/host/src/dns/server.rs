@@ -29,7 +29,7 @@ pub fn is_refused(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// Whether a bridge belongs to a container engine, which may run its own DNS server there.
-fn is_engines(name: &str) -> bool {
+pub fn is_engines(name: &str) -> bool {
     let known = ["cni-", "docker", "podman", "virbr"];
     // Docker names a network's bridge after the network's id.
     let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());

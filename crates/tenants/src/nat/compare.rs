@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
+use super::engines::BridgeGuard;
 use super::{forwarding, policy, tunnels, uplinks};
 use crate::change::{Change, Plan};
 use crate::ports::every_host::Share;
@@ -105,7 +106,11 @@ pub(crate) fn plan(ctx: &Context, served: &Networks, ports: bool) -> Result<Plan
     // The tables guard what the rest opens.
     let mut changes = exits.guards;
     if is_needed {
-        let mut table = table(ctx, &nat, &lent, &forwards.unwrap_or_default())?;
+        let bridges = match there.as_ref().filter(|_| !ports) {
+            Some(found) => BridgeGuard::of_table(found),
+            None => BridgeGuard::read(ctx, &nat, before.as_ref())?,
+        };
+        let mut table = table(ctx, &nat, &lent, &forwards.unwrap_or_default(), &bridges)?;
         if ports {
             table.elements.extend(of_tunnels(ctx, there.as_ref())?);
         }
@@ -147,12 +152,17 @@ pub(crate) fn plan_ports(
     let switches = forwarding::switches(ctx, &needed, &mut lent, is_localnet)?;
     let there = tables::read(NAT_TABLE, true)?;
     forwards.extend(Share::new(ctx, served, published, there.as_ref())?.forwards);
-    let mut table = table(ctx, &nat, &lent, &forwards)?;
-    // A container's start reads the tunnels only if it has to write the table anew.
+    let with = |bridges| table(ctx, &nat, &lent, &forwards, &bridges);
+    let kept = there.as_ref().map(BridgeGuard::of_table);
+    let mut table = with(kept.unwrap_or_default())?;
+    // A container's start reads the tunnels and bridges only if it has to write the table anew.
     let is_intact = |found: &&SeenTable| found.difference(&table) != Some(Difference::Definition);
     let guarded = match there.as_ref().filter(is_intact) {
         Some(found) => guarded(found).collect(),
-        None => of_tunnels(ctx, there.as_ref())?,
+        None => {
+            table = with(BridgeGuard::read(ctx, &nat, before.as_ref())?)?;
+            of_tunnels(ctx, there.as_ref())?
+        }
     };
     table.elements.extend(guarded);
     let first = change(&nat, there, table);
@@ -162,8 +172,18 @@ pub(crate) fn plan_ports(
     })
 }
 
-fn table(ctx: &Context, nat: &Nat, lent: &Lent, forwards: &BTreeSet<Forward>) -> Result<NftTable> {
-    let mut table = nat.table(ctx.store_id()?, &forwarding::opened(ctx, nat, lent)?);
+fn table(
+    ctx: &Context,
+    nat: &Nat,
+    lent: &Lent,
+    forwards: &BTreeSet<Forward>,
+    bridges: &BridgeGuard,
+) -> Result<NftTable> {
+    let mut table = nat.table(
+        ctx.store_id()?,
+        &forwarding::opened(ctx, nat, lent)?,
+        bridges,
+    );
     table.elements.extend(forwards.iter().map(Forward::element));
     Ok(table)
 }

@@ -5,6 +5,7 @@ use std::net::Ipv6Addr;
 
 use ipnetwork::IpNetwork;
 
+use super::engines::BridgeGuard;
 use super::tunnels;
 use crate::rules::{
     DSTNAT, FILTER, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge, chain,
@@ -19,8 +20,8 @@ use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
 use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Transport};
 
-/// The bridges of engines. Older releases of these protect their containers by FORWARD's policy alone.
-const ENGINES: [&str; 2] = ["docker*", "podman*"];
+/// The bridges of engines that their names give away. [`BridgeGuard`] finds the others.
+const ENGINES: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
 
 /// What the host forwards only because NAT needs it.
 #[derive(Debug, Default)]
@@ -31,7 +32,7 @@ pub struct Opened {
 }
 
 impl Nat {
-    pub fn table(&self, store: StoreId, opened: &Opened) -> NftTable {
+    pub fn table(&self, store: StoreId, opened: &Opened, bridges: &BridgeGuard) -> NftTable {
         let [_, local] = link_local();
         // Translated, a neighbour's packet for 127.0.0.1 would no longer be a martian.
         let mut publish = published(&[loopback(), local]);
@@ -57,24 +58,29 @@ impl Nat {
         leaving.extend(between.iter().map(|chain| {
             rule!("routed" => ipv6(), bridge(Source), bridge(Destination), Term::Jump(chain.name))
         }));
+        let engines = bridges.chain();
+        let forward = self.forward(opened, engines.name);
         let mut chains = vec![
             chain("source", At::Prerouting, RAW, self.raw()),
             chain("publish", At::Prerouting, DSTNAT, publish),
             chain("publish_own", At::Output, DSTNAT, publish_own),
             chain("input", At::Input, FILTER, input),
-            chain("forward", At::Forward, FILTER, self.forward(opened)),
+            chain("forward", At::Forward, FILTER, forward),
             chain("translate", At::Postrouting, LAST_SRCNAT, self.translate()),
             chain("leaving", At::Postrouting, LEAVING, leaving),
             guard,
+            engines,
         ];
         chains.extend(between.into_iter().chain(limits.into_iter().flatten()));
         NftTable {
             sets: [
                 PortMap::sets(),
                 tunnels::sets(),
+                vec![BridgeGuard::set()],
                 counted.unwrap_or_default(),
             ]
             .concat(),
+            elements: bridges.elements.iter().cloned().collect(),
             ..table(NAT_TABLE, store, chains)
         }
     }
@@ -108,7 +114,7 @@ impl Nat {
         rules
     }
 
-    fn forward(&self, opened: &Opened) -> Vec<NftRule> {
+    fn forward(&self, opened: &Opened, engines: &'static str) -> Vec<NftRule> {
         let mut rules = vec![
             rule!("answers" => Term::Established, Accept),
             rule!("published ports" => Translated, Accept),
@@ -134,6 +140,7 @@ impl Nat {
             for engine in ENGINES.into_iter().filter(is_other) {
                 rules.push(rule!("an engine's network" => from(), link(Destination, engine), Drop));
             }
+            rules.push(rule!("other bridges" => from(), Term::Jump(engines)));
         }
         for (name, family) in &opened.links {
             let from = link(Source, name.as_str());

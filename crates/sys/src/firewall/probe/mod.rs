@@ -18,7 +18,7 @@ use std::collections::btree_map::Entry;
 use super::nfchain::{self, BaseChain};
 use super::nft::Nft;
 use super::uapi::*;
-use super::{Backend, Family, legacy, state};
+use super::{Backend, Family, Verdict, legacy, state};
 use crate::link::NfCall;
 use crate::netlink::attribute::Writer;
 use netpipe_base::Result;
@@ -77,6 +77,18 @@ impl Probe {
         let mut found = Vec::new();
         self.each_table(flow, NfCall::default(), |_, base, mut walk| {
             walk.hazards(&base.name).map(|all| found.extend(all))
+        })?;
+        Ok(found)
+    }
+
+    /// The verdicts that one chain may have for a routed flow, in either backend.
+    pub fn verdicts(&mut self, flow: &Flow, table: &str, chain: &str) -> Result<Vec<Verdict>> {
+        let mut found = Vec::new();
+        self.each_table(flow, NfCall::default(), |_, base, walk| {
+            if base.table == table {
+                found.extend((walk.rules)(chain)?.into_iter().map(|it| it.verdict));
+            }
+            Ok(())
         })?;
         Ok(found)
     }

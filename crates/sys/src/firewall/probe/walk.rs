@@ -58,7 +58,7 @@ const DEEPEST: usize = 64;
 
 pub(super) struct Walk<F> {
     /// The rules of a chain that the packet may match.
-    rules: F,
+    pub(super) rules: F,
     /// The chains that were entered.
     seen: BTreeMap<String, Fate>,
 }
