@@ -15,7 +15,7 @@ impl Context {
     /// The record's engine if it is listening, and otherwise this command's.
     pub fn engine_of(&self, record: &AttachmentRecord) -> Result<Engine> {
         let own = self.engine();
-        let is_own = |made: &&str| own.as_ref().is_ok_and(|own| own.address() == **made);
+        let is_own = |made: &&str| own.as_ref().is_ok_and(|own| own.is_at(made));
         // A hook can only read its own engine's files, which either describe the container or prove
         // nothing.
         let made = record.engine.as_deref();
@@ -23,6 +23,14 @@ impl Context {
         match made.map(|made| Engine::connect(Some(made))) {
             Some(Ok(made)) if made.listens(&self.interrupt) => Ok(made),
             _ => own,
+        }
+    }
+
+    /// The path at which this process reaches a recorded engine.
+    pub fn engine_socket(&self, recorded: &str) -> String {
+        match (!Path::new(recorded).exists()).then(|| self.engine()) {
+            Some(Ok(own)) if own.is_at(recorded) => own.address(),
+            _ => recorded.into(),
         }
     }
 

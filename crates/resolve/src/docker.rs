@@ -220,6 +220,15 @@ impl Engine {
         real.as_ref().unwrap_or(&self.socket).display().to_string()
     }
 
+    pub(super) fn recorded(&self) -> String {
+        endpoint::recorded(&self.socket).display().to_string()
+    }
+
+    /// Whether it is the engine at this socket.
+    pub fn is_at(&self, socket: &str) -> bool {
+        endpoint::is_same(&self.socket, socket)
+    }
+
     fn client(&mut self) -> Result<&mut Client> {
         match &mut self.client {
             Some(client) => Ok(client),

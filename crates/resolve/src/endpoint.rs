@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::awake;
 use netpipe_base::{Error, Result};
 use netpipe_spec::shown;
+use netpipe_sys::mounts;
 
 pub(super) const DOCKER: &str = "/var/run/docker.sock";
 pub(super) const PODMAN: &str = "/run/podman/podman.sock";
@@ -26,6 +27,24 @@ pub fn chosen() -> Option<PathBuf> {
 /// Whether netpipe finds the engine at this URL without being told.
 pub fn is_usual(url: &str) -> bool {
     USUAL.contains(&url.trim_start_matches("unix://"))
+}
+
+/// The path of a socket as records have it. It is the host's, because a sidecar may mount the socket anywhere.
+pub(super) fn recorded(socket: &Path) -> PathBuf {
+    let found = mounts::path_on_host(socket).or_else(|| socket.canonicalize().ok());
+    found.unwrap_or_else(|| socket.into())
+}
+
+/// Whether two paths, each of this process or of a record, lead to one engine.
+pub fn is_same(one: impl AsRef<Path>, other: impl AsRef<Path>) -> bool {
+    let (one, other) = (one.as_ref(), other.as_ref());
+    if one == other {
+        return true;
+    }
+    match one.exists() && other.exists() {
+        true => mounts::is_same_file(one, other),
+        false => recorded(one) == recorded(other),
+    }
 }
 
 /// Whether this is Podman's usual socket.

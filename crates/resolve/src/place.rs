@@ -216,7 +216,7 @@ impl Place {
                 .hostname
                 .filter(|it| it.len() < 12 && !it.is_empty() || !container.id.starts_with(it)),
             container: Some(container.id),
-            engine: Some(engine.address()),
+            engine: Some(engine.recorded()),
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,6 +13,8 @@ pub struct Mount {
     pub id: u64,
     /// The numbers of its device. Those that begin with 0 are none of a disk.
     pub device: (u32, u32),
+    /// The directory or file of its file system that it shows.
+    pub root: PathBuf,
     pub point: PathBuf,
     /// The type of its file system, such as `sysfs`.
     pub kind: String,
@@ -25,11 +27,40 @@ pub struct Mount {
 }
 
 pub fn list() -> io::Result<Vec<Mount>> {
-    let text = std::fs::read("/proc/thread-self/mountinfo")?;
+    read("/proc/thread-self/mountinfo")
+}
+
+fn read(file: &str) -> io::Result<Vec<Mount>> {
+    let text = std::fs::read(file)?;
     Ok(text
         .split(|byte| *byte == b'\n')
         .filter_map(parse)
         .collect())
+}
+
+/// The path by which the first process sees a file, which is the host's in a container that shares the host's
+/// processes. It has no symbolic links. None if that process does not see the file.
+pub fn path_on_host(path: &Path) -> Option<PathBuf> {
+    let path = path.canonicalize().ok()?;
+    let is_it = |there: &PathBuf| {
+        let there = format!("/proc/1/root{}", there.display());
+        is_same_file(&path, there.as_ref())
+    };
+    if is_it(&path) {
+        return Some(path);
+    }
+    let (own, hosts) = (list().ok()?, read("/proc/1/mountinfo").ok()?);
+    own.iter().find_map(|mount| {
+        let inner = mount.root.join(path.strip_prefix(&mount.point).ok()?);
+        let same = hosts.iter().filter(|it| it.device == mount.device);
+        same.filter_map(|it| Some(it.point.join(inner.strip_prefix(&it.root).ok()?)))
+            .find(is_it)
+    })
+}
+
+pub fn is_same_file(one: &Path, other: &Path) -> bool {
+    let inode = |path: &Path| path.metadata().map(|it| (it.dev(), it.ino())).ok();
+    inode(one).is_some_and(|one| Some(one) == inode(other))
 }
 
 /// The mount whose root one sees at `point`, or none if nothing is mounted there. The
@@ -70,7 +101,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
     let id = number(0)?.parse().ok()?;
     let (major, minor) = number(1)?.split_once(':')?;
     let device = (major.parse().ok()?, minor.parse().ok()?);
-    let point = unescape(fields.nth(1)?);
+    let (root, point) = (unescape(fields.next()?), unescape(fields.next()?));
     let mut shared = false;
     for field in fields.by_ref().skip(1) {
         match field {
@@ -83,6 +114,7 @@ fn parse(line: &[u8]) -> Option<Mount> {
     Some(Mount {
         id,
         device,
+        root: OsString::from_vec(root).into(),
         point: OsString::from_vec(point).into(),
         kind: text()?,
         source: text().unwrap_or_default(),
@@ -117,6 +149,7 @@ mod tests {
         Mount {
             id: 1,
             device: (0, 1),
+            root: "/".into(),
             point: point.into(),
             kind: "tmpfs".into(),
             source: "tmpfs".into(),
@@ -129,6 +162,7 @@ mod tests {
     fn reads_a_line_with_escapes_and_optional_fields() {
         let line = br"36 35 98:0 /mnt1 /mnt\0402 rw,noatime master:1 shared:7 - ext3 /dev/root rw";
         let found = parse(line).unwrap();
+        assert_eq!(found.root, Path::new("/mnt1"));
         assert_eq!(found.point, Path::new("/mnt 2"));
         assert_eq!((found.id, found.kind.as_str()), (36, "ext3"));
         assert_eq!(found.device, (98, 0));

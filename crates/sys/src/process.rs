@@ -4,7 +4,6 @@ use std::ffi::{OsStr, OsString, c_int, c_void};
 use std::io::ErrorKind;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -91,11 +90,7 @@ pub fn listens(pid: u32, path: &str) -> Option<bool> {
 }
 
 fn is_own(path: &Path) -> bool {
-    let inode = |path: &Path| std::fs::metadata(path).map(|file| (file.dev(), file.ino()));
-    match (inode(path), inode(Path::new("/proc/self/exe"))) {
-        (Ok(one), Ok(other)) => one == other,
-        _ => false,
-    }
+    crate::mounts::is_same_file(path, Path::new("/proc/self/exe"))
 }
 
 /// Keeps the descriptors that the caller left open from programs that this process starts.

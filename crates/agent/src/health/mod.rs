@@ -26,9 +26,9 @@ use netpipe_registry::lease::now;
 use netpipe_registry::listing::{Description, Listing};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::awake;
 use netpipe_resolve::created::SHORT;
 use netpipe_resolve::events::{Event, Sign};
+use netpipe_resolve::{awake, endpoint};
 use netpipe_spec::{Health, shown};
 use netpipe_sys::lock::locked;
 use netpipe_tenants::{Scope, converge};
@@ -321,7 +321,7 @@ impl Follower {
         };
         let mut engines = locked(&self.connected).clone();
         if let Some(own) = &record.engine {
-            engines.retain(|socket| socket.canonicalize().is_ok_and(|it| it == Path::new(own)));
+            engines.retain(|socket| endpoint::is_same(socket, own));
         }
         for socket in engines.into_iter().filter(|it| awake::answers(it)) {
             let ctx = self.work.reader(Some(&socket))?;

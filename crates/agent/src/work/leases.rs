@@ -87,7 +87,7 @@ fn place(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Result<Option
     if record.is_unfinished() {
         return Ok(None);
     }
-    let answers = |socket: &String| work.answers(socket.as_ref());
+    let answers = |socket: &String| work.answers(ctx.engine_socket(socket).as_ref());
     let may_ask = !needs_engine(record) || record.engine.as_ref().is_some_and(answers);
     let place = match may_ask.then(|| target_state::of(ctx, record)) {
         Some(Ok(TargetState::Here(place))) => Some(*place),

@@ -39,9 +39,9 @@ impl Memory {
         if all.is_empty() {
             return Ok(BTreeSet::new());
         }
-        let engine = ctx.engine()?.address();
+        let engine = ctx.engine()?;
         let mut records = ctx.registry()?.attachments()?.records;
-        records.retain(|record| record.engine.as_ref().is_none_or(|own| *own == engine));
+        records.retain(|record| record.engine.as_ref().is_none_or(|own| engine.is_at(own)));
         let mut found = BTreeSet::new();
         for container in &all {
             // The builder of an image does not decide which names lead to its containers.

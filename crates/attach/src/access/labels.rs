@@ -14,7 +14,10 @@ use netpipe_spec::{
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
-    let engine = || Engine::connect(place.engine.as_deref());
+    let engine = || {
+        let socket = place.engine.as_ref().map(|it| ctx.engine_socket(it));
+        Engine::connect(socket.as_deref())
+    };
     place.labels.parse(engine, &ctx.interrupt)?.lists
 }
 

@@ -7,7 +7,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::{Place, starting};
+use netpipe_resolve::{Place, endpoint, starting};
 use netpipe_spec::Target;
 use netpipe_tenants::{Scope, converge};
 
@@ -66,7 +66,10 @@ fn is_of_other_engine(record: &AttachmentRecord, place: &Place) -> bool {
             let id = record.container.as_deref().unwrap_or_default();
             made != own && !matches!(starting::described(made, id), Ok(None))
         }
-        _ => record.engine.is_some() && record.engine != place.engine,
+        _ => record.engine.as_ref().is_some_and(|made| {
+            let own = place.engine.as_ref();
+            own.is_none_or(|own| !endpoint::is_same(own, made))
+        }),
     }
 }
 

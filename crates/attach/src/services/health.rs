@@ -1,10 +1,10 @@
 //! The health with which a backend begins, before the agent follows its container.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use netpipe_context::{Context, agent};
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
-use netpipe_resolve::{Place, awake};
+use netpipe_resolve::{Place, awake, endpoint};
 use netpipe_spec::{Health, Target};
 
 /// Sets the health of a backend that gets a link in a namespace for the first time.
@@ -40,9 +40,7 @@ pub fn is_followed(ctx: &Context, engine: Option<&str>) -> bool {
         return false;
     }
     let is_it = |socket: &PathBuf| match engine {
-        Some(engine) => socket
-            .canonicalize()
-            .is_ok_and(|it| it == Path::new(engine)),
+        Some(engine) => endpoint::is_same(socket, engine),
         None => socket.to_string_lossy().contains("podman"),
     };
     match agent::status(&ctx.state_dir) {

@@ -66,7 +66,7 @@ fn other_engine(ctx: &Context, name: &str) -> Option<String> {
     let own = ctx.engine().ok()?.address();
     let sockets = endpoint::all(None).ok()?.into_iter();
     let engines = sockets.filter_map(|socket| Engine::connect(socket.to_str()).ok());
-    let mut others = engines.filter(|engine| engine.address() != own);
+    let mut others = engines.filter(|engine| !engine.is_at(&own));
     others.find_map(|mut engine| {
         let found = engine.container(name, &ctx.interrupt);
         found.is_ok().then(|| engine.address())

@@ -329,7 +329,7 @@ fn recreated(
 fn may_know(ctx: &Context, record: &AttachmentRecord, engine: &Engine) -> Result<()> {
     let asked = engine.address();
     match &record.engine {
-        Some(made) if *made != asked => Err(Error::failed(format!(
+        Some(made) if !engine.is_at(made) => Err(Error::failed(format!(
             "its container belongs to the engine at {made}, but only the one at {asked} answers"
         ))
         .hint("start it, or pass --engine if it has another socket now")),

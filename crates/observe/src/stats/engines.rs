@@ -104,7 +104,7 @@ fn sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
         all.retain(|socket| socket.exists() && !awake::is_asleep(socket));
         // Podman offers its socket under Docker's name too.
         all.sort_by_key(|socket| socket.canonicalize().ok());
-        all.dedup_by_key(|socket| socket.canonicalize().ok());
+        all.dedup_by(|one, other| endpoint::is_same(one, other));
     }
     Ok(all)
 }
