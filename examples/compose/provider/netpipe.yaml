@@ -9,7 +9,8 @@
 services:
   netpipe:
     image: ${NETPIPE_IMAGE:-busybox}
-    command: [tail, -f, /dev/null]
+    command: [sh, -c, 'echo $$$$ >/run/sidecar/pid && exec tail -f /dev/null']
+    tmpfs: [/run/sidecar]
     network_mode: host
     pid: host
     init: true
@@ -22,6 +23,8 @@ services:
         source: ${NETPIPE_PROGRAM:-/usr/local/bin/netpipe}
         target: /usr/local/bin/netpipe
         read_only: true
+      # It comes first on the PATH, and reports a hook's failure.
+      - { type: bind, source: ./netpipe-hook, target: /usr/local/sbin/netpipe, read_only: true }
       - ${DOCKER_SOCK:-/var/run/docker.sock}:/var/run/docker.sock
       # The settings and the records of the host's own netpipe, the provider above all.
       - ${NETPIPE_SETUP_ROOT:-}/etc/netpipe:/etc/netpipe:ro

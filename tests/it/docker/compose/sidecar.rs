@@ -2,7 +2,9 @@
 
 use super::project::{Project, import_image};
 use crate::checkout::root;
+use crate::converge::agent::Agent;
 use crate::docker::engine::Engine;
+use crate::support::poll::until;
 
 fn text(bridge: &str, hook: &str) -> String {
     format!(
@@ -60,14 +62,59 @@ fn hooks_alone_wire_a_service_and_unwire_it() {
 }
 
 #[test]
-fn a_hook_that_fails_fails_the_project_and_down_cleans_up() {
+fn a_failed_hook_logs_its_reason_and_runs_again() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
-    let project = Project::new(&engine, &host, &text("br-side2", "10.51.0.300/24"));
-    let run = project.compose("up -d");
-    assert_ne!(run.code(), Some(0), "{run:?}");
+    let project = Project::new(&engine, &host, &text("'net:side'", "10.51.0.5/24"));
+    for attempt in 1..=2 {
+        let run = project.compose("up -d");
+        run.status(1).stderr_has("hook exited with status");
+        until("the sidecar still runs", || {
+            project.does("ps -q netpipe").out.trim().is_empty()
+        });
+        let log = project.does("logs netpipe").out;
+        assert_eq!(log.matches("no network `side`").count(), attempt, "{log}");
+    }
+    let add = "network add side --subnet 10.51.0.0/24 --bridge br-side2";
+    project.netpipe(add).status(0);
+    project.does("up -d");
+    project.is_wired(1);
+    // A user's command is no hook: it shows its own error, and the sidecar stays to run `pre_stop`.
+    let run = project.exec("netpipe", "netpipe network show other");
+    run.stderr_has("no network `other`");
     project.does("down -t 1");
+    project.netpipe("network del side").status(0);
     project.is_gone();
     project.has_no("br-side2");
+}
+
+/// The sidecar has the engine's socket at a path that the host does not have.
+#[test]
+fn an_updated_service_gets_its_link_back() {
+    let engine = Engine::docker();
+    let host = engine.host();
+    import_image(&engine, &host);
+    let project = Project::new(&engine, &host, &text("br-side3", "10.51.0.5/24"));
+    project.does("up -d");
+    let update = || project.does("up -d -t 0 --force-recreate web");
+    let address = || project.exec("web", "ip address | grep 10.51.0.5/24");
+    update();
+    project.exec("netpipe", "netpipe check --repair").status(0);
+    address().status(0);
+
+    let agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
+    update();
+    until("the new container has no link", || address().succeeded());
+    drop(agent);
+
+    // 0.4.0 recorded the sidecar's /var/run/docker.sock, which on the host has a symbolic link in it.
+    let socket = engine.url.strip_prefix("unix://").unwrap();
+    let link = host.directory().join("docker.sock");
+    std::os::unix::fs::symlink(socket, &link).unwrap();
+    assert!(host.store().iter().any(|(_, it)| it.contains(socket)));
+    host.rewrite(|record| record.replace(socket, link.to_str().unwrap()));
+    update();
+    project.netpipe("check --repair").status(0);
+    address().status(0);
 }
