@@ -501,6 +501,10 @@ pub fn tunnel(host: &str, name: &IfName) -> Vec<u8> {
     key(["tunnels", host, name.as_str()])
 }
 
+pub fn all_compose() -> Vec<u8> {
+    key(["compose", ""])
+}
+
 pub fn compose(host: &str) -> Vec<u8> {
     key(["compose", host, ""])
 }

@@ -49,7 +49,7 @@ impl Decoded {
 }
 
 /// Removes networks if no address is taken in any of them.
-fn removal(names: &[&NetworkName]) -> Txn {
+pub(super) fn removal(names: &[&NetworkName]) -> Txn {
     let none_taken = |name: &&NetworkName| {
         let addresses = keys::addresses(name);
         Compare::missing(addresses.clone()).over(netpipe_store::prefix_end(&addresses))
@@ -303,6 +303,11 @@ impl Registry<'_> {
         if self.kv.txn(&removal(names))?.succeeded {
             return Ok(());
         }
+        self.refuse_taken(names)?;
+        Err(was_faster())
+    }
+
+    pub(super) fn refuse_taken(&self, names: &[&NetworkName]) -> Result<()> {
         for name in names {
             let taken = self.taken(Some(name))?.len();
             if taken > 0 {
@@ -316,6 +321,6 @@ impl Registry<'_> {
                 return Err(self.hint_at_absent(name, error));
             }
         }
-        Err(was_faster())
+        Ok(())
     }
 }

@@ -190,3 +190,39 @@ fn options_that_do_not_fit_are_refused() {
         .status(1)
         .stderr_has("cannot read `/none`");
 }
+
+#[test]
+fn the_last_compose_project_of_any_host_removes_its_network() {
+    let scene = Scene::new(RELEASES[1], 2);
+    let network = "--bridge=br-wan --subnet=10.70.0.0/24";
+    let up = format!("compose --project-name=wan up --network=wan {network} net");
+    let up = || [1, 2].map(|nth| scene.netpipe(nth, up.as_str()).status(0));
+    let down = "compose --project-name=wan down net";
+    for (first, last) in [(1, 2), (2, 1)] {
+        up();
+        scene.netpipe(first, down).status(0);
+        scene.netpipe(first, "compose list --json").stdout("[]\n");
+        scene.site(last).host.container("web");
+        scene.netpipe(last, "attach netns:web net:wan").status(0);
+        scene.netpipe(last, down).status(0);
+        scene.netpipe(last, "network show wan").status(0);
+        scene.netpipe(last, "detach netns:web").status(0);
+        assert_eq!(scene.keys(), [""; 0]);
+    }
+    let both_down = || {
+        for child in [1, 2].map(|nth| scene.call(nth, down).spawn_piped()) {
+            let ended = child.wait_with_output().unwrap();
+            assert!(ended.status.success(), "{ended:?}");
+        }
+    };
+    up();
+    both_down();
+    assert_eq!(scene.keys(), [""; 0]);
+    // An administrator's network stays.
+    scene
+        .netpipe(1, format!("network add wan {network}"))
+        .status(0);
+    up();
+    both_down();
+    scene.netpipe(1, "network show wan").status(0);
+}

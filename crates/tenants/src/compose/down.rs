@@ -1,12 +1,11 @@
 //! Removes the objects of a Compose service.
 
 use super::is_its_own;
-use crate::ipam::network;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
 use netpipe_host::bridge::{self, NewBridge, owner};
-use netpipe_host::tunnel as tunnels;
+use netpipe_host::{setup, tunnel as tunnels};
 use netpipe_registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use netpipe_registry::record::Owner;
 
@@ -184,11 +183,19 @@ fn remove_network(
     outcome: &mut Down,
 ) -> Result<bool> {
     let name = &claim.name;
-    let is_its = network::find(ctx, name)?.is_some_and(|spec| spec == claim.spec);
-    if !claim.made || is_used(others, network_of, name.as_str()) || !is_its {
+    if is_used(others, network_of, name.as_str()) {
         return Ok(true);
     }
-    outcome.note(format!("network {name}"), network::del(ctx, name))
+    let gone = match ctx.records.current()? {
+        Some(registry) => registry.leave_network(claim),
+        None => Err(Error::conflict(format!(
+            "another host may use network `{name}`, and the store does not answer"
+        ))),
+    };
+    if matches!(gone, Ok(true)) {
+        setup::refresh(ctx);
+    }
+    outcome.note(format!("network {name}"), gone)
 }
 
 /// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim

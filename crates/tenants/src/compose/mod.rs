@@ -6,6 +6,8 @@
 //! those to another user; the last one removes them. If an object is still in use then, usually by
 //! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
 //!
+//! A network may have users on other hosts too: see `Registry::leave_network`.
+//!
 //! One lock per host covers all of this, so services that Compose starts in parallel see each
 //! other's complete records.
 

@@ -91,6 +91,7 @@ fn named(name: NetworkName, spec: NetworkSpec) -> Named {
         router: None,
         users: Vec::new(),
         kept_off: Vec::new(),
+        compose: false,
         topology: None,
     };
     (name, record)
