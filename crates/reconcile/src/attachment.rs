@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::object::{Diff, Object, Objects, Remedy, Removal, Topic, Unreadable, objects};
+use crate::port_security::SecuredPorts;
 use netpipe_attach::change::{recover, remove};
 use netpipe_attach::check::{self, Checker};
 use netpipe_attach::dhcp::hold;
 use netpipe_attach::inspect::drift::{Drift, needs_rebuild};
-use netpipe_attach::link::{phys, veth};
+use netpipe_attach::link::{ovs_side, phys, veth};
 use netpipe_base::Result;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::run_or_undo;
@@ -136,6 +137,10 @@ impl Object for Attachment {
             let recovered = recover::recover(ctx, place, record)?;
             return Ok(Some(Removal::Other(recovered.to_string())));
         }
+        if place.is_none() && ovs_side::remove_dead_port(ctx, record)? {
+            let what = "removed its port from Open vSwitch, the target is not running";
+            return Ok(Some(Removal::Other(what.into())));
+        }
         let is_back = place.is_none() && phys::rest(ctx, record)?;
         let nic = &record.link;
         let what = format!("`{nic}` is back on the host, the target is not running");
@@ -191,9 +196,13 @@ struct Rules(IfName);
 
 pub(super) fn rules(ctx: &Context) -> Result<Objects> {
     let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|one| one.kind == LinkKind::Bridge && one.firewall && !one.is_unfinished());
+    records.retain(|one| !one.is_unfinished());
+    let secured = Vec::from_iter(records.iter().filter(|it| it.has_port_security()).cloned());
+    let mut all = objects((!secured.is_empty()).then_some(Ok(SecuredPorts(secured))));
+    records.retain(|one| one.kind == LinkKind::Bridge && one.firewall);
     let bridges: BTreeSet<_> = records.into_iter().map(|record| record.link).collect();
-    Ok(objects(bridges.into_iter().map(Rules).map(Ok)))
+    all.extend(objects(bridges.into_iter().map(Rules).map(Ok)));
+    Ok(all)
 }
 
 impl Rules {

@@ -197,3 +197,33 @@ fn a_pair_stays_while_its_far_namespace_lives_on_without_a_name() {
     process.kill().unwrap();
     process.wait().unwrap();
 }
+
+#[test]
+fn a_stopped_container_has_no_port_in_open_vswitch() {
+    let (engine, host) = (Engine::docker(), Host::new());
+    host.start_ovs();
+    host.vsctl("add-br sw0 -- set bridge sw0 datapath_type=netdev");
+    let web = engine.run("--network none");
+    let of_engine = [("NETPIPE_ENGINE", engine.url.as_str())];
+    let netpipe = |line: &str| host.call(line).envs(of_engine).run();
+    let ports = || host.vsctl("list-ports sw0").lines().count();
+    netpipe(&format!(
+        "attach {} ovs:sw0 10.0.0.5/24 --vlan 10",
+        web.name
+    ))
+    .status(0);
+    netpipe("gc").status(0);
+    assert_eq!(ports(), 1);
+    web.client("stop -t 0");
+    until("gc leaves the port", || {
+        netpipe("gc").status(0);
+        ports() == 0
+    });
+    let _agent = Agent::start_with(&host, &of_engine);
+    web.client("start");
+    until("the link is not back", || netpipe("check").succeeded());
+    assert!(web.sh("ip address").contains("10.0.0.5/24"));
+    assert_eq!(ports(), 1);
+    web.client("stop -t 0");
+    until("the agent leaves the port", || ports() == 0);
+}

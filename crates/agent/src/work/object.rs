@@ -45,7 +45,9 @@ fn action(diff: &Diff, record: Option<&AttachmentRecord>, boot_id: &str) -> Opti
             Action::Report
         }
         (Remedy::Start(_), record) => {
-            let holds = |one: &&AttachmentRecord| one.is_unfinished() || one.kind == LinkKind::Phys;
+            let holds = |one: &&AttachmentRecord| {
+                one.is_unfinished() || matches!(one.kind, LinkKind::Phys | LinkKind::Ovs)
+            };
             record.filter(holds).map(|_| Action::Prune)?
         }
         (Remedy::Prune, None) => Action::Prune,
@@ -68,7 +70,7 @@ fn engines(ctx: &Context, record: &AttachmentRecord) -> Vec<PathBuf> {
     let default = || ctx.engine().map(|one| one.address()).unwrap_or_default();
     let sockets = ends
         .into_iter()
-        .map(|end| end.engine.unwrap_or_else(default));
+        .map(|end| end.engine.map_or_else(default, |it| ctx.engine_socket(&it)));
     sockets.map(PathBuf::from).collect()
 }
 

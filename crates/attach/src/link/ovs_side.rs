@@ -2,11 +2,13 @@
 
 use std::fmt;
 
+use crate::inspect::{self, drift::Drift};
 use netpipe_base::{Error, Kind, Result};
+use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::host_bridge;
-use netpipe_plan::Step;
 use netpipe_plan::kind::ovs as plan;
+use netpipe_plan::{Step, port_security};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::ovs::{self, OvsBridge};
 use netpipe_spec::{IfName, LinkKind, LinkSpec, shown};
@@ -18,6 +20,7 @@ use netpipe_sys::ovsdb::{self, Client, Port};
 #[derive(Debug)]
 pub struct OvsSide {
     pub link: Option<Link>,
+    pub unsecured: Option<Drift>,
     switch: Switch,
 }
 
@@ -72,7 +75,11 @@ pub fn read(
         Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
         Err(error) => Switch::Silent(error.to_string()),
     };
-    Ok(OvsSide { link, switch })
+    Ok(OvsSide {
+        unsecured: inspect::unsecured(record, link.as_ref())?,
+        link,
+        switch,
+    })
 }
 
 fn ask(
@@ -111,7 +118,7 @@ pub fn drift(record: &AttachmentRecord, side: &OvsSide) -> Vec<SwitchDrift> {
         found.push(SwitchDrift::NoBridge(record.link.clone()));
     }
     let is_its = |(bridge, port): &&(String, Port)| {
-        bridge == record.link.as_str() && port.mark() == Some(&record.mark())
+        bridge == record.link.as_str() && port.is_of(&record.mark())
     };
     let Some((_, port)) = port.as_ref().filter(is_its) else {
         found.push(SwitchDrift::NoPort(record.link.clone()));
@@ -120,6 +127,9 @@ pub fn drift(record: &AttachmentRecord, side: &OvsSide) -> Vec<SwitchDrift> {
     let Some(name) = &record.host_ifname else {
         return found;
     };
+    if let Err(why) = port_security::check_switch(record, bridge) {
+        found.push(SwitchDrift::Unusable(name.clone(), why.to_string()));
+    }
     if !port.is_in(record.vlan.as_ref()) {
         found.push(SwitchDrift::Vlans(name.clone()));
     }
@@ -143,6 +153,7 @@ pub fn mending(record: &AttachmentRecord, side: &OvsSide) -> Result<Vec<Step>> {
         }
         Switch::Answers(bridge, _) => bridge,
     };
+    port_security::check_switch(record, bridge)?;
     let mut steps: Vec<_> = plan::plug_out(record).into_iter().collect();
     if bridge.found.is_none() {
         let accept_ra = host_bridge::accept_ra();
@@ -150,4 +161,20 @@ pub fn mending(record: &AttachmentRecord, side: &OvsSide) -> Result<Vec<Step>> {
     }
     steps.extend(plan::plug_in(record));
     Ok(steps)
+}
+
+/// Removes the port of a stopped container, and returns whether there was one. Unlike a Linux bridge, Open vSwitch
+/// keeps a port whose link is gone.
+pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(step) = plan::plug_out(record) else {
+        return Ok(false);
+    };
+    let mut netlink = ctx.host_netlink()?;
+    let side = read(ctx, &mut netlink, record)?;
+    match (side.link, side.switch) {
+        (None, Switch::Answers(_, Some((_, port)))) if port.is_of(&record.mark()) => {
+            run_or_undo(ctx, &mut netlink, &[step]).map(|()| true)
+        }
+        _ => Ok(false),
+    }
 }
