@@ -11,6 +11,7 @@ class Status(StrEnum):
     FLAKY = "flaky"  # passed at the second attempt
     FAILED = "failed"
     NO_FEATURE = "no-feature"  # the detail names what the kernel lacks
+    HAS_FEATURE = "has-feature"  # the test is about a kernel without what the detail names
     NO_DOWNLOAD = "no-download"  # the detail names the variable
     LEFT_OUT = "left-out"  # the detail names the test's size
 
@@ -40,6 +41,9 @@ def judge(name: str, seconds: float, succeeded: bool, lacks: str) -> Result:
     if not succeeded:
         return Result(Status.FAILED, seconds, name)
     features = " ".join(sorted({what for _, what in pairs}))
+    if any(subject == "absence" for subject, _ in pairs):
+        # The other kernels have these features too, so no second run would help.
+        return Result(Status.HAS_FEATURE, seconds, name, features)
     return Result(Status.NO_FEATURE if features else Status.PASSED, seconds, name, features)
 
 
@@ -75,6 +79,9 @@ def summary(results: list[Result], strict: bool) -> tuple[list[str], bool]:
         ],
         "Not run, because the kernel lacks a feature": [
             f"{it.name} ({it.detail})" for it in having[Status.NO_FEATURE]
+        ],
+        "Not run, because they need a kernel without a feature": [
+            f"{it.name} ({it.detail})" for it in having[Status.HAS_FEATURE]
         ],
         "Not run, because a download is missing": [
             f"{it.name} ({it.detail})" for it in having[Status.NO_DOWNLOAD]

@@ -17,12 +17,13 @@ SUITE = """#!/bin/sh
 case "$*" in
   *--ignored*) echo 'ignored: test' ;;
   --list*) printf '%s: test\\n' passes fails flaky seeded hangs \\
-    lacks_vlan lacks_etcd ignored large ;;
+    lacks_vlan lacks_etcd has_gre ignored large ;;
   *' fails '* | *' ignored '*) echo the reason; exit 101 ;;
   *' flaky '* | *' seeded '*) ! mkdir "$2" ;;
   *' hangs '*) sleep 600 ;;
   *' lacks_vlan '*) echo 'lacks_vlan vlan' >>"$NETPIPE_TEST_SKIPS" ;;
   *' lacks_etcd '*) echo 'variable ETCD' >>"$NETPIPE_TEST_SKIPS"; exit 101 ;;
+  *' has_gre '*) echo 'absence gre' >>"$NETPIPE_TEST_SKIPS" ;;
 esac
 """
 
@@ -62,7 +63,7 @@ class Runs(unittest.TestCase):
 
     def test_a_failure_fails_the_run_and_shows_its_output(self) -> None:
         failed = "FAILED:\n  it::fails\n  it::flaky\n  it::hangs\n  it::seeded\n"
-        counts = "1 passed, 4 failed, 3 skipped"
+        counts = "1 passed, 4 failed, 4 skipped"
         self.assert_run(run(""), 1, "the reason", "was killed", failed, "1  in it::large", counts)
 
     def test_a_test_that_cannot_run_is_named_and_fails_only_a_strict_run(self) -> None:
@@ -72,6 +73,10 @@ class Runs(unittest.TestCase):
     def test_a_test_that_needs_the_emulator_is_left_out(self) -> None:
         plan = PLAN.replace("emulated = []", 'emulated = ["it::lacks_vlan"]')
         self.assert_run(run("passes vlan", "--strict", plan), 0, "1  in it::lacks_vlan")
+
+    def test_a_test_for_a_smaller_kernel_neither_passes_nor_fails(self) -> None:
+        counts = "1 passed, 0 failed, 1 skipped"
+        self.assert_run(run("passes has_gre", "--strict"), 0, "it::has_gre (gre)", counts)
 
     def test_a_second_attempt_is_reported_and_a_seeded_test_gets_none(self) -> None:
         self.assert_run(run("--retry flaky"), 0, "failed, then passed:\n  it::flaky")

@@ -81,11 +81,9 @@ fn wireguard_passes_nat_and_never_falls_back_to_clear_text() {
 #[test]
 fn a_transport_that_the_kernel_lacks_is_refused() {
     for (transport, module) in [("wireguard", "wireguard"), ("gre", "ip_gre")] {
-        let scene = Scene::new(1);
-        let run = scene.netpipe(1, format!("fabric init --transport {transport}"));
-        if crate::support::has(transport) {
-            run.status(0);
-        } else {
+        if crate::support::needs_no(transport) {
+            let scene = Scene::new(1);
+            let run = scene.netpipe(1, format!("fabric init --transport {transport}"));
             run.status(1)
                 .stderr_has(&format!("needs the module `{module}`"));
             assert!(!scene.file(1, "").exists());

@@ -168,7 +168,7 @@ fn what_is_missing_is_drawn_as_missing() {
     // A container whose last interface is gone, and a NIC that is not there.
     host.container("pink");
     host.sh("ip link add nic8 type veth peer name nic9 && ip link set nic8 up");
-    if crate::support::has("macvlan") {
+    if needs("macvlan") {
         host.netpipe("attach netns:pink nic8 10.9.0.5/24").status(0);
         host.sh("ip link del nic8");
         let graph = host.netpipe("graph --json").status(0).json();

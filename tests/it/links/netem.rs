@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::shape::{queues, scene};
 use crate::support::stream::time_of;
-use crate::support::{Container, Host, needs};
+use crate::support::{Container, Host, needs, needs_no};
 
 /// What ping says of these pings from `blue` to `red`.
 fn ping(blue: &Container, options: &str) -> String {
@@ -165,7 +165,7 @@ fn a_rate_and_a_delay_come_together_and_part() {
 
 #[test]
 fn a_kernel_without_netem_is_told_so() {
-    if crate::support::has("netem") {
+    if !needs_no("netem") {
         return;
     }
     let (host, _blue, _red) = scene();

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::{Host, has, needs};
+use crate::support::{Host, needs, needs_no};
 
 /// A host with a bridge of netpipe's that has two ports, `port0` and `port1`.
 fn host(options: &str) -> Host {
@@ -29,7 +29,7 @@ fn vlans(host: &Host, port: &str) -> String {
 fn a_kernel_without_them_says_so_and_nothing_changes() {
     let host = Host::new();
     host.netpipe("bridge add br0").status(0);
-    if has("vlan_filtering") {
+    if !needs_no("vlan_filtering") {
         return;
     }
     let before = host.snapshot();

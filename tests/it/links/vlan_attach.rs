@@ -1,7 +1,7 @@
 //! Attachments to a bridge with VLANs: access and trunk ports, from attach to detach.
 
 use super::traffic::transfer;
-use crate::support::{Host, has, needs};
+use crate::support::{Host, needs, needs_no};
 
 /// What the kernel says of the VLANs of a container's port.
 fn vlans(host: &Host, port: &str) -> String {
@@ -23,7 +23,7 @@ fn filters(host: &Host, bridge: &str) -> bool {
 
 #[test]
 fn a_kernel_without_them_says_so_and_nothing_is_left() {
-    if has("vlan_filtering") {
+    if !needs_no("vlan_filtering") {
         return;
     }
     let host = Host::new();

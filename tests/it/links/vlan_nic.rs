@@ -1,7 +1,7 @@
 //! VLANs of a NIC.
 
 use super::nic_scene::{Capture, carries, scene};
-use crate::support::{Container, Host, needs};
+use crate::support::{Container, Host, needs, needs_no};
 
 /// The scene with the LAN's side in VLAN 10 and 20, each a container of its own that has
 /// the same address.
@@ -268,15 +268,14 @@ fn vlans_of_one_wire_never_see_each_other() {
 
 #[test]
 fn a_kernel_without_vlans_says_so() {
-    // The other kernel's part: what this one cannot do is explained.
+    if !needs_no("vlan") {
+        return;
+    }
     let (host, _lan) = scene();
     host.container("blue");
     let before = host.snapshot();
-    let run = host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10");
-    if run.code() == Some(0) {
-        return;
-    }
-    run.status(1)
+    host.netpipe("attach netns:blue nic0 10.0.0.5/24 --vlan 10")
+        .status(1)
         .stderr_has("kernel has no 802.1Q support")
         .stderr_has("hint: modprobe 8021q");
     before.assert_same(&host.snapshot());

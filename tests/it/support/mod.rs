@@ -34,7 +34,7 @@ pub use host::{Container, Host};
 pub use namespaces::Namespaces;
 pub use ovs::Ovs;
 pub use run::Run;
-pub use skip::{has, needs};
+pub use skip::{has, needs, needs_no};
 pub use snapshot::{Snapshot, store};
 
 /// Waits until no other test has that file, and has it as long as the value lives.

@@ -15,7 +15,16 @@ pub fn needs(feature: &str) -> bool {
     has
 }
 
-/// The same for a test that has something to say either way.
+/// The opposite of [`needs`], for a test of the message about a missing feature.
+pub fn needs_no(feature: &str) -> bool {
+    let has = has(feature);
+    if has {
+        checkout::report_lack("absence", feature);
+    }
+    !has
+}
+
+/// Whether the kernel has a feature, for a test that proves the same thing either way.
 pub fn has(feature: &str) -> bool {
     // NICs that a test may move about are the emulated machine's alone.
     if feature == "spare_cards" {
@@ -34,6 +43,10 @@ pub fn has(feature: &str) -> bool {
     let question = match feature {
         "iptables" => RULES.into(),
         "nftables" => "nft add table inet probe0".into(),
+        "nftables_netdev" => {
+            "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'"
+                .into()
+        }
         // Without rules it has nothing to do.
         "br_netfilter" => {
             format!("test -e /proc/sys/net/bridge/bridge-nf-call-iptables && {RULES}")

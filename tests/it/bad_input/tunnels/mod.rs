@@ -1,7 +1,7 @@
 //! Tunnels that cannot be.
 
 use super::{bad, host, refuses, refuses_each};
-use crate::support::{Host, needs};
+use crate::support::{Host, needs, needs_no};
 
 /// Adds a tunnel `t0` of a kind, with these words behind.
 macro_rules! add {
@@ -40,24 +40,10 @@ fn bad_tunnels_are_refused() {
 
 #[test]
 fn a_kind_that_the_kernel_lacks_names_its_module() {
-    if !needs("vxlan") {
+    if !["gretap", "ip6gre", "geneve"].into_iter().all(needs_no) || !needs("vxlan") {
         return;
     }
     let host = with_underlay();
-    let kinds = [
-        "gretap remote 127.0.0.1",
-        "ip6gre remote ::1",
-        "geneve id 1 remote 127.0.0.1",
-    ];
-    let lacks = |kind| {
-        let probe = host.try_sh(&format!(
-            "ip link add probe0 type {kind} && ip link del probe0"
-        ));
-        probe.code() != Some(0)
-    };
-    if !kinds.into_iter().all(lacks) {
-        return;
-    }
     refuses_each(
         &host,
         &[
