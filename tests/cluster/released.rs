@@ -118,3 +118,13 @@ async fn data_of_0012020a() {
 async fn a_snapshot_of_0012020a() {
     snapshot_is_restored("0012020a").await;
 }
+
+#[tokio::test]
+async fn data_of_0ed9fc3d() {
+    data_opens("0ed9fc3d").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_0ed9fc3d() {
+    snapshot_is_restored("0ed9fc3d").await;
+}

@@ -65,6 +65,17 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
                 fields.entry("max_connections").or_insert(16_384.into());
             }
         }
+        // A later release may add fields, which are empty for what was stored before.
+        for (row, before) in now
+            .as_array_mut()
+            .unwrap()
+            .iter_mut()
+            .zip(then.as_array().unwrap())
+        {
+            row.as_object_mut()
+                .unwrap()
+                .retain(|name, value| !value.is_null() || before.get(name).is_some());
+        }
         assert_eq!(now, then, "{command}");
     }
     host.netpipe("export")
@@ -102,7 +113,7 @@ fn state_of_da17702c() {
 }
 
 #[test]
-fn state_of_0012020a() {
+fn state_of_0012020a_and_0ed9fc3d() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = [
         "list",
@@ -113,6 +124,7 @@ fn state_of_0012020a() {
         "service list",
     ];
     assert_whole("0012020a", &bridges, &lists);
+    assert_whole("0ed9fc3d", &bridges, &lists);
 }
 
 #[test]

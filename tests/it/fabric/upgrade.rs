@@ -213,12 +213,10 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         upgrade(&scene, number);
         scene.does(number, "check --repair");
     }
-    // Since 0.3.0, these have got new rules.
+    // Since 0.4.0, NAT has got new rules. Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
-            ["nat", "router", "access", "fabric"]
-                .iter()
-                .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
+            it.starts_with("inet netpipe-nat ") || it.starts_with("inet netpipe-access ")
         };
         let tables = all.iter().flat_map(|it| it.split("\ntable "));
         String::from_iter(tables.filter(|it| !is_changed(it)))
@@ -236,8 +234,7 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
                 .map(|it| it.split_whitespace().filter(|it| !it.starts_with("0x08")))
                 .map(|words| Vec::from_iter(words).join(" ")),
         );
-        // An upgrade keeps the sets of learnt addresses, which had no limit in 0.3.0.
-        all.retain(|it| !it.is_empty() && it != "size 1048576");
+        all.retain(|it| !it.is_empty());
         all.sort();
         all
     };
