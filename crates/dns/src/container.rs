@@ -11,6 +11,7 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 
 use crate::index::{Edit, Index};
 use crate::sandbox::{Sandbox, Started};
+use crate::seat::Seat;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::{IfName, NetworkName, OutList, TenantName};
 use netpipe_sys::lock::locked;
@@ -23,6 +24,7 @@ pub struct Link {
     /// The engine's name for the network.
     pub(super) engines_name: Option<String>,
     pub(super) bridge: IfName,
+    pub(super) seat: Option<Seat>,
     pub(super) addresses: Vec<IpNetwork>,
     /// Whether the engine keeps the network from the outside.
     pub(super) is_internal: bool,
@@ -75,6 +77,7 @@ impl Link {
             network: record.network.clone(),
             engines_name: name.map(|(_, name)| name.to_owned()),
             bridge: record.link.clone(),
+            seat: Seat::of(record),
             addresses: record.own_addresses(),
             is_internal: engines.is_some_and(|it| it.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),

@@ -20,6 +20,7 @@ mod policy;
 pub mod quota;
 mod rationed;
 pub mod sandbox;
+mod seat;
 pub mod server;
 mod services;
 mod tasks;

@@ -1,9 +1,12 @@
 //! One name with one address.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
+use ipnetwork::IpNetwork;
 use serde::Serialize;
 
+use crate::seat::Seat;
 use netpipe_registry::service::ServiceId;
 use netpipe_spec::{NetworkName, TenantName};
 
@@ -22,6 +25,9 @@ pub struct Named {
     pub is_service: bool,
     #[serde(skip)]
     pub(super) interface: Interface,
+    /// With all addresses of the interface.
+    #[serde(skip)]
+    pub(super) seat: Option<Arc<(Seat, Vec<IpNetwork>)>>,
     /// The target's own name as it is written, if that has capital letters.
     #[serde(skip)]
     pub(super) written: Option<Box<str>>,
@@ -42,6 +48,7 @@ impl Named {
             alias_of: None,
             is_service: true,
             interface: Interface::default(),
+            seat: None,
             written: None,
         }
     }

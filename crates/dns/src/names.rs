@@ -11,6 +11,7 @@ use crate::container::Link;
 use crate::index::{Edit, Index};
 use crate::joined::Sandboxes;
 use crate::named::{Interface, Named};
+use crate::seat::Seat;
 use crate::services::Services;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
@@ -42,6 +43,7 @@ pub struct Names {
     of_engines: Index<String, String>,
     /// The attachments of this host.
     clients: Index<IpAddr, Client>,
+    seats: Index<Seat, ()>,
     /// The addresses at which the agent answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
@@ -64,6 +66,7 @@ pub enum Account {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Client {
     link: IfName,
+    is_tagged: bool,
     account: Account,
     is_internal: bool,
     /// That of its namespace; none until Docker has reported it.
@@ -129,9 +132,14 @@ impl Names {
         if let Some((engines, own)) = names_of_network(record) {
             self.of_engines.edit(edit, &engines, own);
         }
+        let seat = Seat::of(record);
+        if let Some(seat) = &seat {
+            self.seats.edit(edit, seat, ());
+        }
         let of_engine = record.engine_network.as_ref();
         let client = Client {
             link: record.link.clone(),
+            is_tagged: seat.is_some_and(|it| it.segment.vlan.is_some()),
             account: Account::Container(hash((&self.tenant, &record.owner.target))),
             is_internal: of_engine.is_some_and(|it| it.internal),
             cookie: (!record.awaits_engine()).then_some(record.netns_cookie),
@@ -157,6 +165,7 @@ impl Names {
             metric: has_default.then(|| end.metric.unwrap_or_default()),
         };
         let network = end.network.as_ref();
+        let seat = Seat::of(end).map(|seat| Arc::new((seat, end.own_addresses())));
         for address in end.own_addresses() {
             for name in &names {
                 let is_alias = Some(name) != own.as_ref();
@@ -169,6 +178,7 @@ impl Names {
                     alias_of: is_alias.then(|| end.owner.target.to_string()),
                     is_service: false,
                     interface,
+                    seat: seat.clone(),
                     written: written.filter(|it| !is_alias && it != name).map(Into::into),
                 };
                 self.edit_one(edit, named);
@@ -206,17 +216,32 @@ impl Names {
         Some(self.services.find(name, self.has(name))?.iter().collect())
     }
 
-    /// Separate segments may have the same address: the first by host and name has it then.
+    /// Whether a container is on another segment, although a client would look for it on its own.
+    pub(super) fn misleads(&self, one: &Named, client: Option<&Link>) -> bool {
+        let all = client.and_then(|link| Some((link, link.seat.as_ref()?, one.seat.as_deref()?)));
+        all.is_some_and(|(link, own, (its, addresses))| {
+            let mut subnets = link.addresses.iter();
+            subnets.any(|own| addresses.iter().any(|it| own.contains(it.ip())))
+                && own.is_apart(its, self.seats.0.contains_key(its))
+        })
+    }
+
     pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
+        self.holder_for(address, None)
+    }
+
+    /// Separate segments may have the same address: the client's has it then, or else the first by host and name.
+    pub(super) fn holder_for(&self, address: IpAddr, client: Option<&Link>) -> Option<&Named> {
         let Some(all) = self.by_address.0.get(&address) else {
             return self.services.of_address(address);
         };
         let all = all.iter().map(Arc::as_ref);
+        let all = all.filter(|one| !self.misleads(one, client));
         all.min_by_key(|named| (named.alias_of.is_some(), &named.host, &named.name))
     }
 
     /// Only a container that reaches a server on its own bridge counts: on a bridge without an
-    /// address, another container may have the same one.
+    /// address, or in a VLAN, another container may have the same one.
     fn client_at(&self, address: IpAddr) -> Option<&Client> {
         let all = self.clients.0.get(&address)?.iter().filter(|client| {
             let mut servers = self.servers.iter();
@@ -224,7 +249,7 @@ impl Names {
                 || servers
                     .any(|(bridge, server)| *bridge == client.link && server.contains(address))
         });
-        all.max_by_key(|client| client.endpoint.is_some())
+        all.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
     pub fn account(&self, address: IpAddr) -> Account {
@@ -354,6 +379,7 @@ mod tests {
                 alias_of: None,
                 is_service: false,
                 interface: super::Interface::default(),
+                seat: None,
                 written: None,
             }
         }

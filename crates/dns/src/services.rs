@@ -45,6 +45,7 @@ impl Services {
                     alias_of: Some(record.owner.target.to_string()),
                     is_service: false,
                     interface: Interface::default(),
+                    seat: None,
                     written: None,
                 };
                 self.healthy.edit(edit, &name, named);

@@ -72,6 +72,7 @@ impl<'v> Scope<'v> {
 
     fn visible(&self, mut all: Vec<&'v Named>) -> Option<Vec<&'v Named>> {
         all.retain(|one| self.is_wide || self.is_own_network(one));
+        all.retain(|one| !self.names.misleads(one, self.link));
         (!all.is_empty()).then_some(all)
     }
 }
@@ -222,7 +223,7 @@ impl<'v> View<'v> {
     /// The container with an address, and its network as the client calls it.
     pub(super) fn holder(&self, address: IpAddr) -> Option<(&'v str, Option<&'v str>)> {
         let all = self.scopes.iter().filter_map(|scope| {
-            let one = scope.names.of_address(address)?;
+            let one = scope.names.holder_for(address, scope.link)?;
             let link = scope.link.filter(|_| scope.is_own_network(one));
             (scope.is_wide || link.is_some()).then_some((one, link))
         });

@@ -312,3 +312,28 @@ fn each_tenant_has_names_of_its_own() {
         assert_eq!(failure.kind(), std::io::ErrorKind::ConnectionRefused);
     }
 }
+
+#[test]
+fn a_vlan_with_the_subnet_of_its_bridge_is_not_in_the_answers() {
+    if !crate::support::needs("vlan_filtering") {
+        return;
+    }
+    let scene = Scene::new("");
+    for (name, words) in [
+        ("a", "10.0.0.6/24 fd20::6/64 --vlan 20 --alias db"),
+        ("b", "10.0.0.5/24 --vlan 20 --alias db"),
+        ("routed", "10.30.0.5/24 --vlan 30"),
+    ] {
+        scene.host.container(name);
+        let line = format!("attach netns:{name} br0 {words} --vlan-filtering");
+        scene.host.netpipe(line).status(0);
+    }
+    for (question, answer) in [
+        (("routed", A), "10.30.0.5"),
+        (("db", A), "10.0.0.6"),
+        (("db", AAAA), "0"),
+        (("6.0.0.10.in-addr.arpa", PTR), "db.br0"),
+    ] {
+        told(&scene.web, "10.0.0.1", question, answer);
+    }
+}

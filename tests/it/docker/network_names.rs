@@ -172,3 +172,50 @@ fn the_hosts_servers_stand_in_for_dockers_except_on_an_internal_network() {
         assert_eq!(told.contains("192.0.2.8"), finds, "{option}: {told}");
     }
 }
+
+#[test]
+fn vlans_with_one_subnet_have_their_own_names() {
+    let mut site = Site::new(None);
+    site.host.start_ovs();
+    site.renew_agent("");
+    let _databases = [("acme", 10), ("emca", 20)].map(|(name, vlan)| {
+        site.network(&format!(
+            "--internal --ipam-driver netpipe --subnet 10.94.0.0/24 -o ovs=ovs0 -o vlan={vlan} {name}"
+        ));
+        let db = site.engine.run(&format!(
+            "--network {name} --network-alias db --network-alias {name}-db --ip 10.94.0.{vlan}"
+        ));
+        site.recorded(&db);
+        db
+    });
+    site.host.sh("ip link add wan0 up type veth peer name wan1; ip link set wan1 up; ip address add 192.0.2.1/24 dev wan0");
+    let tunnel = "tunnel add vxlan wan --remote 192.0.2.2 --vni 7 --bridge ovs0 --vlan 20";
+    site.host.netpipe(tunnel).status(0);
+    let web = site.engine.run("--network emca");
+    site.agent.awaits("in VLAN 20: use a shared store");
+    site.recorded(&web);
+    site.host.netpipe("check").status(0);
+    // Only the agent knows these containers of another host, whose switch has another name.
+    for vlan in [10, 20] {
+        site.host.container(&format!("far{vlan}"));
+        let line = format!(
+            "attach netns:far{vlan} ovs1 10.94.0.1{vlan}/24 --vlan {vlan} --network docker-10.94.0.0-24 --alias db"
+        );
+        site.host
+            .call(&line)
+            .env("NETPIPE_HOST", "h2")
+            .run()
+            .status(0);
+    }
+    until("the replica", || asked(&web, "db").contains("10.94.0.120"));
+    let found = asked(&web, "db");
+    assert!(
+        found.contains("10.94.0.20") && found.matches("10.94.0.").count() == 2,
+        "{found}"
+    );
+    assert!(!asked(&web, "acme-db").contains("10.94.0."));
+    let ports = || site.host.vsctl("list-ports ovs0").lines().count();
+    let before = ports();
+    drop(web);
+    until("the port's removal", || ports() == before - 1);
+}
