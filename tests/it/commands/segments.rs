@@ -375,3 +375,43 @@ fn a_container_that_is_gone_holds_nothing() {
         .status(0)
         .stdout_has("with 10.0.0.2/30");
 }
+
+#[test]
+fn an_address_that_a_tunnels_other_end_may_choose_too_is_warned_of() {
+    const WARNING: &str = "on `ovs0` in VLAN 10: use a shared store";
+    let host = Host::new();
+    lan(&host);
+    host.start_ovs();
+    for line in [
+        "bridge add ovs0",
+        "tunnel add vxlan wan --remote 192.168.7.9 --vni 7 --bridge ovs0 --vlan 10",
+        "network add far --bridge ovs0 --vlan 10 --subnet 10.8.0.0/24",
+        "network add part --bridge ovs0 --vlan 10 --subnet 10.9.0.0/24 --range 10.9.0.50-10.9.0.59",
+        "network add near --bridge ovs0 --vlan 20 --subnet 10.8.0.0/24",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    for (name, words, warns) in [
+        ("a", "net:far auto", true),
+        ("b", "ovs0 auto --vlan 10 --network far", true),
+        ("c", "net:part auto", false),
+        ("d", "net:far 10.8.0.99/24", false),
+        ("e", "net:near auto", false),
+    ] {
+        host.container(name);
+        let said = host
+            .netpipe(format!("attach netns:{name} {words}"))
+            .status(0)
+            .err;
+        assert_eq!(said.contains("shared store"), warns, "{words}: {said}");
+    }
+    let up = "compose --project-name=p up --bridge=ovs0 --vlan=10 --network=far --subnet=10.8.0.0/24 --address=auto net";
+    let run = host.netpipe(up).status(0);
+    let said = run.out + &run.err;
+    assert!(said.contains(WARNING), "{said}");
+    let ipam =
+        serde_json::json!({ "type": "bridge", "ipam": { "type": "netpipe", "network": "far" } });
+    let runtime = crate::plugin::cni::Runtime::new(&host, &ipam);
+    let call = runtime.call("netpipe", "ADD", "one", "/run/netns/a");
+    call.run().status(0).stderr_has(WARNING);
+}

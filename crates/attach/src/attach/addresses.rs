@@ -8,7 +8,7 @@ use super::compare::Difference;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, links};
-use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied};
+use netpipe_host::address::{self, Taker, Wanted, neighbours, occupied, unshared};
 use netpipe_registry::pool;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::segment::{Networks, Segment};
@@ -71,7 +71,10 @@ pub fn wanted_addresses(
     if let Some(name) = network.filter(|_| missing.auto) {
         // The replaced attachment's addresses may be reused.
         let own = record.replaces.as_ref().map(|_| &record.owner);
-        addresses.extend(choose(ctx, site, request, &wanted, name, own)?);
+        let is_unprobed = record.kind == LinkKind::Ovs
+            || record.vlan.is_some() && occupied::near(request, on).is_none();
+        let unprobed = Segment::of(record).filter(|_| is_unprobed);
+        addresses.extend(choose(ctx, site, request, &wanted, name, own, unprobed)?);
     }
     let replaced = record
         .replaces
@@ -113,6 +116,7 @@ fn choose(
     wanted: &Wanted<'_>,
     name: &NetworkName,
     own: Option<&Owner>,
+    unprobed: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let spec = wanted.networks.iter().find(|(known, _)| known == name);
@@ -130,6 +134,9 @@ fn choose(
         own,
     };
     let chosen = pool.choose(&registry, site.lost);
+    if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
+        unshared::warn(ctx, &segment, &network);
+    }
     chosen.map_err(|error| match error.kind() {
         Kind::Conflict => {
             site.full = beside;

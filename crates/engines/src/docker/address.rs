@@ -20,9 +20,11 @@ use super::{Cleanup, Driver, parse_ip};
 use crate::builtin::first_of;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
+use netpipe_host::address::unshared;
 use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::note::Holder;
+use netpipe_registry::segment::Segment;
 use netpipe_resolve::connected::{Endpoints, Listed};
 use netpipe_resolve::created;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
@@ -303,6 +305,9 @@ fn choose(
         used.extend(first_of(pool.subnet).filter(|_| pool.subnet.iter().nth(LEAST).is_some()));
     }
     let link = link_towards(ctx, &spec, pool.subnet.network())?;
+    if link.is_none() && !spec.is_routed() {
+        warn_if_unshared(ctx, pool, &spec)?;
+    }
     let request = container::Request::on(ctx, &pool.network, &spec, &note, link.as_ref())?;
     let full = match request.choose(&used, &beside) {
         Err(full) if full.kind() == Kind::Conflict => full,
@@ -324,6 +329,19 @@ fn choose(
         }
     }
     Err(full)
+}
+
+/// Docker does not say which of the networks with the pool's subnet is asking.
+fn warn_if_unshared(ctx: &Context, pool: &Pool, spec: &NetworkSpec) -> Result<()> {
+    let mut segments = Vec::from_iter(Segment::of_network(&pool.network, Some(spec)));
+    let all = ctx.registry()?.docker_networks()?.into_iter();
+    for network in all.filter(|it| it.subnets.contains(&pool.subnet)) {
+        if let (Ok(LinkArg::Link(link)), Ok(options)) = (network.link(), network.options()) {
+            segments.push(Segment::new(&link.name, options.vlan));
+        }
+    }
+    segments.iter().for_each(|it| unshared::warn(ctx, it, spec));
+    Ok(())
 }
 
 /// The host's link to the machines with which a Docker network shares an address's subnet.

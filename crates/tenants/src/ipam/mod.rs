@@ -17,8 +17,10 @@ use ipnetwork::IpNetwork;
 use container::Request;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_host::address::unshared;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
+use netpipe_registry::segment::Segment;
 use netpipe_spec::{MARK, NetworkName, NetworkSpec};
 pub use network::in_subnet;
 
@@ -59,7 +61,13 @@ pub fn take(
     };
     let request = Request::new(ctx, name, spec, &note)?;
     match wanted.is_empty() {
-        true => request.choose(&[], &[]),
+        true => request.choose(&[], &[]).inspect(|_| {
+            if let Some(segment) =
+                Segment::of_network(name, Some(spec)).filter(|it| it.vlan.is_some())
+            {
+                unshared::warn(ctx, &segment, spec);
+            }
+        }),
         false => request.take(wanted),
     }
 }
