@@ -59,6 +59,7 @@ pub mod reach;
 pub mod route;
 pub mod router;
 pub mod routing_rule;
+pub mod segment_probe;
 pub mod signal;
 mod socket;
 pub mod static_route;

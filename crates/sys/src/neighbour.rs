@@ -278,7 +278,7 @@ const ICMPV6: u8 = 58;
 const ICMPV6_TYPE: usize = 54;
 const ADVERTISEMENT: u8 = 136;
 
-fn sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+pub(super) fn sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let bytes = |at: usize, length: usize| frame.get(at..at + length);
     let mac = Mac(bytes(SENDER, 6)?.try_into().ok()?);
     match bytes(ETHER_TYPE, 2)? {

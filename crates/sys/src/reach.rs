@@ -16,6 +16,8 @@ use nix::sys::socket::{
 };
 use nix::sys::time::{TimeVal, TimeValLike};
 
+use netpipe_spec::{Encap, TunnelKind};
+
 /// The headers of IP and ICMP.
 pub fn overhead(to: IpAddr) -> u32 {
     if to.is_ipv4() { 28 } else { 48 }
@@ -165,10 +167,7 @@ fn echo(from: Option<IpAddr>, to: IpAddr, size: usize, id: EchoTag) -> nix::Resu
 
 /// A socket for pings to one address. With `whole`, nobody may split its packets.
 fn open(from: Option<IpAddr>, to: IpAddr, whole: bool) -> nix::Result<OwnedFd> {
-    let (family, protocol) = match to {
-        IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp),
-        IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6),
-    };
+    let (family, protocol) = family_of(to);
     let socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
     if whole {
         forbid_fragments(&socket, to)?;
@@ -246,6 +245,82 @@ fn is_reply(from: IpAddr, packet: &[u8], EchoTag { id, nth }: EchoTag) -> bool {
     packet.get(start) == Some(&kind) && packet.get(start + 4..start + 8) == Some(&own)
 }
 
+/// Why a tunnel's packets are sent back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rebuff {
+    /// Nothing takes the protocol, the port or GRE's key. A firewall's rule may say the same.
+    Unexpected,
+    Prohibited,
+}
+
+/// Sends packets as the tunnel does, with a content that the other end drops, and waits for an ICMP error about them.
+/// Linux sends one error a second (icmp(7), `icmp_ratelimit`), so those about the tunnel's own packets count too.
+pub fn rebuff(encap: &Encap, to: IpAddr, tries: u32) -> Option<Rebuff> {
+    let (family, icmp) = family_of(to);
+    let errors = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
+    let (kind, protocol) = match encap.port {
+        Some(_) => (libc::SOCK_DGRAM, libc::IPPROTO_UDP),
+        None => (libc::SOCK_RAW, libc::IPPROTO_GRE),
+    };
+    // SAFETY: socket(2) takes numbers only. nix has no name for GRE.
+    #[allow(unsafe_code)]
+    let fd = unsafe { libc::socket(family as i32, kind | libc::SOCK_CLOEXEC, protocol) };
+    let _open = crate::netns::own(Errno::result(fd).ok()?);
+    let address = |ip, port| SockaddrStorage::from(SocketAddr::new(ip, port));
+    if let Some(local) = encap.local {
+        bind(fd, &address(local, 0)).ok()?;
+    }
+    let (header, peer) = (header(encap), address(to, encap.port.unwrap_or(0)));
+    let packet = [&header[..], &[0; 60]].concat();
+    (0..tries).find_map(|_| {
+        sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
+        hear(&errors, PATIENCE / 2, |heard| {
+            rebuff_in(heard, to, encap.port, &header)
+        })
+        .ok()
+    })
+}
+
+/// The header of GRE (RFC 2890), VXLAN (RFC 7348) or Geneve (RFC 8926).
+fn header(encap: &Encap) -> Vec<u8> {
+    let (keyed, vni) = (
+        u32::from(encap.id.is_some()) << 29,
+        encap.id.map(|id| id << 8),
+    );
+    let (first, second) = match encap.kind {
+        TunnelKind::Gre => (keyed | 0x0800, encap.id),
+        TunnelKind::Gretap | TunnelKind::Ip6gretap => (keyed | 0x6558, encap.id),
+        TunnelKind::Vxlan => (0x0800_0000, vni),
+        TunnelKind::Geneve => (0x6558, vni),
+    };
+    Vec::from_iter([first].into_iter().chain(second).flat_map(u32::to_be_bytes))
+}
+
+/// Reads an ICMP error (RFC 792, RFC 4443), if it quotes a packet to that address, with that UDP port or GRE header.
+fn rebuff_in(heard: &[u8], to: IpAddr, port: Option<u16>, header: &[u8]) -> Option<Rebuff> {
+    let (icmp, quoted) = match to {
+        IpAddr::V4(ip) if heard.get(44..48)? == ip.octets() => (&heard[20..], &heard[48..]),
+        IpAddr::V6(ip) if heard.get(32..48)? == ip.octets() => (heard, &heard[48..]),
+        _ => return None,
+    };
+    let is_ours = match port {
+        Some(port) => quoted.get(2..4)? == port.to_be_bytes(),
+        None => quoted.starts_with(header),
+    };
+    match (to.is_ipv4(), icmp[0], icmp[1]) {
+        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if is_ours => Some(Rebuff::Unexpected),
+        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if is_ours => Some(Rebuff::Prohibited),
+        _ => None,
+    }
+}
+
+fn family_of(ip: IpAddr) -> (AddressFamily, SockProtocol) {
+    match ip {
+        IpAddr::V4(_) => (AddressFamily::Inet, SockProtocol::Icmp),
+        IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6),
+    }
+}
+
 /// What became of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connection {
@@ -296,6 +371,20 @@ mod tests {
         assert!(is_reply(from, &packet, tag(7, 1)) && !is_reply(from, &packet, tag(7, 2)));
         packet[20] = 3;
         assert!(!is_reply(from, &packet, tag(7, 1)) && !is_reply(from, &[], tag(7, 1)));
+    }
+
+    #[test]
+    fn only_an_error_about_the_tunnels_own_key_counts() {
+        let (to, header) = (
+            Ipv4Addr::new(192, 0, 2, 2),
+            [0x20, 0, 0x65, 0x58, 0, 0, 0, 7],
+        );
+        let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &to.octets(), &header].concat();
+        let read = |error: &[u8]| super::rebuff_in(error, to.into(), None, &header);
+        assert_eq!(read(&error), Some(super::Rebuff::Unexpected));
+        assert!((0..error.len()).all(|end| read(&error[..end]).is_none()));
+        error[55] = 8;
+        assert_eq!(read(&error), None);
     }
 
     #[test]
