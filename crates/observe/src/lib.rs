@@ -17,3 +17,4 @@ pub mod service;
 pub mod stats;
 pub mod summary;
 pub mod trace;
+mod tunnels;

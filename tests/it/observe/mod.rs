@@ -7,3 +7,4 @@ mod status;
 mod tenants;
 mod top;
 mod trace;
+mod tunnels;

@@ -15,6 +15,7 @@ mod settings;
 mod setup;
 mod store;
 mod this_host;
+mod tunnels;
 mod uplinks;
 mod used;
 

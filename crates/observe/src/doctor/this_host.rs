@@ -6,7 +6,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::{
-    Check, Status, connections, exits, firewall, host, managers, services, setup, store, uplinks,
+    Check, Status, connections, exits, firewall, host, managers, services, setup, store, tunnels,
+    uplinks,
 };
 use netpipe_attach::access::{Doubt, labels::unguarded, unknown_clients};
 use netpipe_base::Result;
@@ -46,6 +47,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, records: Records
     all.extend(agent);
     if records == Records::Compare && has_store {
         all.extend(differences(ctx, scope, &unrepaired));
+        all.extend(tunnels::examine(ctx));
         all.extend(exits::examine(ctx));
         let unknown = is_online.then(|| unknown_clients(ctx, None).unwrap_or_default());
         let fix = "correct the list (for a label, recreate the container), or start the container that it names";

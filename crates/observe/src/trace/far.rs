@@ -8,6 +8,7 @@ use super::end::End;
 use super::named::{self, Answer};
 use super::walls::has;
 use super::wiring::Wiring;
+use crate::tunnels::compare::is_like;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
@@ -176,6 +177,7 @@ fn nearest(
         let is_routed = from.is_host && record.own_addresses().iter().any(|held| is_on(held.ip()));
         (
             !is_shared && !is_routed,
+            !wiring.records_of(from).any(|own| is_like(own, record)),
             record.owner.host != wiring.ctx.host,
         )
     })

@@ -6,7 +6,9 @@ use std::path::Path;
 use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::connections;
+use crate::tunnels::compare::network;
 use netpipe_base::Result;
+use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::{self, Stopping};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
@@ -160,6 +162,7 @@ fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option
         true => port.map_or(Ok(None), |port| listens(walk, Some(leaving), port)),
         false => walk
             .between_hosts()?
+            .or_else(|| walk.narrow_tunnel())
             .map_or_else(|| too_large(walk, leaving), Ok)
             .map(Some),
     }
@@ -360,6 +363,21 @@ fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result
         ));
     }
     let own = walk.to.and_then(|to| to.link_with(walk.address)?.mac);
+    let far = walk.far.filter(|it| {
+        matches!(
+            it.kind,
+            LinkKind::Bridge | LinkKind::Ovs | LinkKind::Macvlan
+        )
+    });
+    let own = own.or(far.map(|it| it.mac));
+    let expected = expected.or_else(|| {
+        let (name, network) = (&far?.owner.target, network(far?));
+        let why =
+            format!("`{name}` does not answer in this segment: it is on {network} of its host");
+        let hint =
+            "if they are meant to meet, attach both to one network, and see `netpipe status`";
+        Some(Stop::new(&walk.from.name, why, hint).apart())
+    });
     let is_its = macs.is_empty() || own.is_none_or(|own| macs.contains(&own));
     let has_it = walk.from.link_with(walk.address).is_some();
     let proof = format!("another machine answers for {}", walk.address);
@@ -393,7 +411,7 @@ fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
         return Ok(None);
     }
     if walk.if_unanswered.is_some() {
-        return Ok(walk.if_unanswered.clone());
+        return Ok(walk.dead_tunnel().or_else(|| walk.if_unanswered.clone()));
     }
     let why = format!("nobody on `{}` answers for {next}", leaving.link.name);
     let hint = match leaving.gateway {
@@ -441,7 +459,17 @@ fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
             largest(walk, mtu)?,
         ),
     };
-    let hint = walk.from.within(&format!("ip link set {name} mtu {less}"));
+    // The agent gives a link its recorded MTU again.
+    let hint = match walk.wiring.record_on(walk.from, &leaving.link) {
+        Some(own) if own.engine_network.is_some() => {
+            format!("create its network again, with the MTU {less}")
+        }
+        Some(_) => format!(
+            "attach `{}` again, with --mtu {less} --replace",
+            walk.from.name
+        ),
+        None => walk.from.within(&format!("ip link set {name} mtu {less}")),
+    };
     Ok(Stop::new(last(walk), why, hint).proven("small ones were answered"))
 }
 

@@ -26,6 +26,8 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
+use crate::tunnels::compare::is_like;
+use crate::tunnels::probe::Crossing;
 use end::{End, Leaving};
 use lists::Gates;
 use netpipe_attach::check;
@@ -169,6 +171,8 @@ struct Walk<'a> {
     exit: Option<Leaving>,
     /// The likely reason, should nobody answer for the next hop.
     if_unanswered: Option<Stop>,
+    /// The tunnels that the path may take.
+    crossings: Vec<Crossing<'a>>,
     /// The last router of a tenant on the path.
     router: Option<End>,
     /// Whether that router answers for all the source's neighbours, so that ARP tells nothing.
@@ -198,6 +202,7 @@ impl<'a> Walk<'a> {
             flow: None,
             exit: None,
             if_unanswered: None,
+            crossings: Vec::new(),
             router: None,
             is_proxied: false,
             is_barred: false,
@@ -323,7 +328,10 @@ impl Tracer<'_> {
             found.name = published.record.owner.target.to_string();
         }
         let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
-        let wall = walk.wall(&found.name, port).filter(|_| published.is_none());
+        let wall = walk.wall(&found.name, port);
+        let wall = wall
+            .or_else(|| walk.separate(&found.name))
+            .filter(|_| published.is_none());
         let name = match to {
             Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
             _ => None,
@@ -367,6 +375,9 @@ impl Walk<'_> {
         port: Option<u16>,
     ) -> Result<Option<Stop>> {
         let expected = self.walk(leaving)?;
+        if let Some(stop) = self.in_loop(leaving) {
+            return Ok(Some(stop));
+        }
         self.may_ping = gates.pass_pings();
         let has_left = expected.as_ref().is_none_or(|it| it.at != self.from.name);
         let stop = match (expected, gates.denial(), port) {
@@ -414,7 +425,7 @@ impl Walk<'_> {
             }
             (None, Some(far)) if !self.is_any => {
                 let mut own = self.wiring.records_of(self.from);
-                let is_apart = own.all(|own| own.network != far.network);
+                let is_apart = own.all(|own| own.network != far.network || !is_like(own, far));
                 let theirs = format!("`{}` of host `{}`", far.link, far.owner.host);
                 (far.owner.target.to_string(), is_apart.then_some(theirs))
             }

@@ -10,8 +10,10 @@ use super::end::End;
 use crate::access::members::Members;
 use crate::served::Served;
 use crate::service::Services;
+use crate::tunnels::SeenTunnels;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_host::bridge::loops::vlans_of;
 use netpipe_plan::router::names::{is_member, of_mark};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortVlans, VlanId, shown};
@@ -35,9 +37,11 @@ pub(super) struct Wiring<'a> {
     pub services: Services,
     /// The bridges of Open vSwitch. It may hang, so it is asked once, and only about its own ports.
     switch: OnceCell<Result<Vec<ovsdb::Bridge>>>,
+    tunnels: OnceCell<SeenTunnels>,
 }
 
 /// The host's end of a container's interface, in its bridge.
+#[derive(Clone)]
 pub(super) struct Port {
     pub end: Link,
     /// Of Open vSwitch, the bridge's own interface.
@@ -95,7 +99,13 @@ impl<'a> Wiring<'a> {
             members: Members::read(ctx).unwrap_or_default(),
             services: Services::read(ctx).unwrap_or_default(),
             switch: OnceCell::new(),
+            tunnels: OnceCell::new(),
         })
+    }
+
+    pub fn tunnels(&self) -> &SeenTunnels {
+        let read = || SeenTunnels::read(self.ctx).unwrap_or_default();
+        self.tunnels.get_or_init(read)
     }
 
     pub fn links(&self) -> impl Iterator<Item = &Link> + Clone {
@@ -276,28 +286,4 @@ impl<'a> Wiring<'a> {
 pub(super) fn free_one(subnet: &ipnetwork::IpNetwork) -> String {
     let (network, length) = (subnet.network(), subnet.prefix());
     format!("ADDRESS/{length} # a free one of {network}/{length}")
-}
-
-/// The VLANs of a port of Open vSwitch; none for one that takes all frames as they are
-/// (ovs-vswitchd.conf.db(5), "VLAN Configuration").
-fn vlans_of(port: &ovsdb::Port) -> Option<PortVlans> {
-    let mode = port.vlan_mode.as_deref();
-    let tag = port
-        .tag
-        .and_then(VlanId::new)
-        .filter(|_| mode != Some("trunk"));
-    // VLAN 0 stands for frames without a tag.
-    if tag.is_none() && (port.trunks.is_empty() || port.trunks.contains(&0)) {
-        return None;
-    }
-    let mut vlans = PortVlans::default_of(tag);
-    if tag.is_none() || mode.is_some_and(|mode| mode.starts_with("native")) {
-        vlans.tagged = port
-            .trunks
-            .iter()
-            .copied()
-            .filter_map(VlanId::new)
-            .collect();
-    }
-    Some(vlans)
 }

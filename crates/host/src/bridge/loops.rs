@@ -1,0 +1,219 @@
+//! Finds a running loop through a bridge, of Linux or Open vSwitch, with broadcasts that come back.
+
+use super::ovs_owner::PortOwner;
+use netpipe_base::{Error, Result};
+use netpipe_context::{Context, links};
+use netpipe_resolve::ovs::may_be_local;
+use netpipe_spec::{BridgeFlag, IfName, PortVlans, VlanId, VlanSet};
+use netpipe_sys::link::{self, DISABLED, FORWARDING, Link};
+use netpipe_sys::segment_probe::{self, Outlet};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{bridge_vlan, ovsdb};
+
+pub const REMEDY: &str = "join three or more hosts with one tunnel that has several --remote, on every host; \
+    or give the bridges --stp";
+
+/// The most VLANs that are probed on one port.
+const MOST: usize = 32;
+
+/// A bridge as it forwards now.
+#[derive(Default)]
+pub struct LiveBridge {
+    /// Of Open vSwitch, the bridge's own interface, with the switch's `stp`.
+    pub link: Link,
+    pub ports: Vec<LivePort>,
+}
+
+#[derive(Default)]
+pub struct LivePort {
+    pub name: String,
+    /// None in Open vSwitch.
+    pub link: Option<Link>,
+    /// None if it passes all frames as they are.
+    pub vlans: Option<PortVlans>,
+    pub is_isolated: bool,
+    pub is_container: bool,
+}
+
+impl LivePort {
+    /// Whether it is in a VLAN. None stands for the frames that are in no VLAN.
+    pub fn carries(&self, vlan: Option<VlanId>) -> bool {
+        let has = |own: &PortVlans| vlan.is_some_and(|id| own.contains(id));
+        self.vlans.as_ref().is_none_or(has)
+    }
+
+    /// A port that has just come up is disabled until the kernel has noticed its carrier.
+    fn may_forward(&self) -> bool {
+        let may = |it: &Link| it.up && matches!(it.port_state, Some(FORWARDING | DISABLED));
+        self.link.as_ref().is_none_or(may)
+    }
+}
+
+/// Fails with a conflict if broadcasts circle through the bridge. A bridge that cannot be probed passes.
+pub fn refuse(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let live = LiveBridge::read(ctx, bridge.as_str()).filter(|it| !it.link.stp);
+    match live.and_then(|it| it.circling(&ctx.interrupt)) {
+        Some(proof) => Err(Error::conflict(format!("it would close a loop: {proof}")).hint(REMEDY)),
+        None => ctx.interrupt.check(),
+    }
+}
+
+impl LiveBridge {
+    pub fn read(ctx: &Context, name: &str) -> Option<Self> {
+        let mut netlink = ctx.host_netlink().ok()?;
+        let mut link = link::find(&mut netlink, name).ok()??;
+        if may_be_local(&link) {
+            let all = ovsdb::bridges(&mut ctx.switch().ok()?).ok()?;
+            let bridge = all.iter().find(|it| it.name == name)?;
+            link.stp = bridge.stp;
+            let ports = Vec::from_iter(bridge.others().map(|port| LivePort {
+                name: port.name.clone(),
+                link: None,
+                vlans: vlans_of(port),
+                is_isolated: port.protected,
+                is_container: !matches!(
+                    PortOwner::of(port),
+                    PortOwner::Netpipe | PortOwner::Unknown
+                ),
+            }));
+            return Some(Self { link, ports });
+        }
+        let vlans = link.vlan_filtering.then(|| bridge_vlan::list(&mut netlink));
+        let vlans = vlans.transpose().ok()?.unwrap_or_default();
+        let ports = link::ports(&mut netlink, link.index).ok()?.into_iter();
+        let ports = Vec::from_iter(ports.map(|port| {
+            LivePort {
+                name: port.name.clone(),
+                vlans: vlans
+                    .iter()
+                    .find_map(|it| (it.index == port.index).then(|| it.vlans.clone())),
+                is_isolated: port.flags.contains(&BridgeFlag::Isolated),
+                // The NIC of a host that is a container itself is a veth too.
+                is_container: port.peer_elsewhere
+                    && (links::is_marked(&port) || port.name.starts_with("veth")),
+                link: Some(port),
+            }
+        }));
+        Some(Self { link, ports })
+    }
+
+    /// The ports that may lead to other hosts.
+    pub fn uplinks(&self) -> impl Iterator<Item = &LivePort> + Clone {
+        self.ports.iter().filter(|port| !port.is_container)
+    }
+
+    /// The uplinks that pass a VLAN's frames now.
+    pub fn ways_of(&self, vlan: Option<VlanId>) -> impl Iterator<Item = &LivePort> {
+        self.uplinks()
+            .filter(move |port| port.may_forward() && port.carries(vlan))
+    }
+
+    /// How a broadcast of a VLAN gets out by a port. Open vSwitch floods it from its own interface.
+    pub fn outlet<'a>(&'a self, port: &'a LivePort, vlan: Option<VlanId>) -> Outlet<'a> {
+        let own = port.link.as_ref().and(port.vlans.as_ref());
+        Outlet {
+            link: port.link.as_ref().unwrap_or(&self.link),
+            tag: vlan.filter(|id| own.is_none_or(|it| it.tagged.contains(*id))),
+            protocol: self.link.vlan_protocol,
+        }
+    }
+
+    /// Each uplink with the VLANs in which another one forwards to it.
+    fn suspects(&self) -> Vec<(&LivePort, Option<VlanId>)> {
+        let sets = self.ports.iter().flat_map(|port| &port.vlans);
+        let sets = sets.flat_map(|it| [&it.untagged, &it.tagged]);
+        // Of a wide trunk, the VLANs that some port names come first.
+        let named = VlanSet::from_iter(sets.clone().flat_map(VlanSet::ranges).map(|it| it.0));
+        let rest = VlanSet::from_iter(sets.flat_map(VlanSet::ids)).without(&named);
+        let mut all = Vec::new();
+        for port in self.uplinks().filter(|port| port.may_forward()) {
+            let feeds =
+                |it: &LivePort| it.name != port.name && !(it.is_isolated && port.is_isolated);
+            let vlans = [None]
+                .into_iter()
+                .chain(named.ids().chain(rest.ids()).map(Some));
+            let vlans = vlans.filter(|vlan| port.carries(*vlan) && self.ways_of(*vlan).any(feeds));
+            all.extend(vlans.take(MOST).map(|vlan| (port, vlan)));
+        }
+        all
+    }
+
+    /// Probes for a loop, and describes the proof.
+    pub fn circling(&self, interrupt: &Interrupt) -> Option<String> {
+        let mut all = self.suspects();
+        all.sort_by_key(|(_, vlan)| *vlan);
+        all.dedup_by_key(|(port, vlan)| (self.outlet(port, *vlan).link.index, *vlan));
+        let outlets = Vec::from_iter(all.iter().map(|(port, vlan)| self.outlet(port, *vlan)));
+        let (port, vlan) = all[segment_probe::circling(&outlets, interrupt)?];
+        let by = port.link.as_ref().map(|it| format!(" by `{}`", it.name));
+        let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
+        let (name, by) = (&self.link.name, by.unwrap_or_default());
+        Some(format!(
+            "a broadcast that leaves `{name}`{by}{vlan} keeps coming back"
+        ))
+    }
+}
+
+/// The VLANs of a port of Open vSwitch; none for one that takes all frames as they are
+/// (ovs-vswitchd.conf.db(5), "VLAN Configuration").
+pub fn vlans_of(port: &ovsdb::Port) -> Option<PortVlans> {
+    let mode = port.vlan_mode.as_deref();
+    let tag = port
+        .tag
+        .and_then(VlanId::new)
+        .filter(|_| mode != Some("trunk"));
+    // VLAN 0 stands for frames without a tag.
+    if tag.is_none() && (port.trunks.is_empty() || port.trunks.contains(&0)) {
+        return None;
+    }
+    let mut vlans = PortVlans::default_of(tag);
+    if tag.is_none() || mode.is_some_and(|mode| mode.starts_with("native")) {
+        vlans.tagged = port
+            .trunks
+            .iter()
+            .copied()
+            .filter_map(VlanId::new)
+            .collect();
+    }
+    Some(vlans)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{LiveBridge, LivePort, MOST, PortVlans};
+
+    /// The VLANs that are probed on ports with these trunks and isolation.
+    fn probed(ports: &[(&str, bool)]) -> Vec<u16> {
+        let ports = ports
+            .iter()
+            .enumerate()
+            .map(|(nth, (trunk, is_isolated))| LivePort {
+                name: nth.to_string(),
+                vlans: Some(PortVlans {
+                    tagged: trunk.parse().unwrap(),
+                    ..PortVlans::default()
+                }),
+                is_isolated: *is_isolated,
+                ..LivePort::default()
+            });
+        let bridge = LiveBridge {
+            ports: ports.collect(),
+            ..LiveBridge::default()
+        };
+        bridge
+            .suspects()
+            .iter()
+            .map(|it| it.1.unwrap().get())
+            .collect()
+    }
+
+    #[test]
+    fn only_ports_that_forward_to_each_other_are_probed() {
+        assert!(probed(&[("10", false), ("20", false)]).is_empty());
+        assert!(probed(&[("10", true), ("10", true)]).is_empty());
+        assert_eq!(probed(&[("10,20", true), ("20,30", false)]), [20, 20]);
+        let wide = probed(&[("1-4094", false), ("1-4094", false), ("3000", false)]);
+        assert_eq!(wide.len(), 2 * MOST + 1);
+        assert_eq!(wide[..2], [1, 3000]);
+    }
+}

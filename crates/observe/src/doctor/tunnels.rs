@@ -1,0 +1,104 @@
+//! The findings about this host's own tunnels, and about the VLANs of its ports.
+
+use std::collections::BTreeSet;
+use std::thread;
+
+use super::Check;
+use crate::tunnels::compare::TunnelFault;
+use crate::tunnels::probe::Crossing;
+use crate::tunnels::site::{DEFAULT, HostVlan};
+use crate::tunnels::{SeenTunnels, blocked_way, running_loop};
+use netpipe_context::Context;
+use netpipe_host::bridge::{loops, vlan};
+use netpipe_host::tunnel;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_spec::listed;
+
+/// How many remotes are probed at a time. Each takes two threads and three sockets.
+const AT_ONCE: usize = 64;
+
+pub fn examine(ctx: &Context) -> Vec<Check> {
+    let has_any = tunnel::records(ctx).is_ok_and(|all| !all.is_empty());
+    let seen = has_any.then(|| SeenTunnels::read(ctx).ok()).flatten();
+    let mut all = seen.map(|seen| faults(ctx, &seen)).unwrap_or_default();
+    for (bridge, port, ids) in vlan::unrecorded(ctx).unwrap_or_default() {
+        let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
+        all.push(
+            TunnelFault::new(what, format!("netpipe vlan add {bridge} {port} {ids}")).risk_if(true),
+        );
+    }
+    let mut told = BTreeSet::new();
+    all.retain(|it| told.insert(it.what.clone()));
+    let check = |it: TunnelFault| {
+        Check::warn("tunnels", it.what)
+            .fix(it.hint)
+            .risk_if(it.is_risk)
+    };
+    all.into_iter().map(check).collect()
+}
+
+fn faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
+    let mut crossings = seen.crossings(ctx);
+    // A link that is missing or down is among the differences from the records.
+    crossings.retain(|it| {
+        it.port
+            .map_or(it.ours.record.bridge.is_none(), |(_, port)| {
+                port.link.iter().all(|it| it.up)
+            })
+    });
+    let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
+    let (mut all, loops) = thread::scope(|scope| {
+        let loops = scope.spawn(|| at_once(&bridges, |it| running_loop(it, interrupt)));
+        (
+            at_once(&crossings, Crossing::fault),
+            loops.join().unwrap_or_default(),
+        )
+    });
+    // In a storm, the other probes are lost.
+    if !loops.is_empty() {
+        return loops;
+    }
+    crossings.dedup_by_key(|it| &it.ours.record.name);
+    for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
+        let mut vlans = seen.site.used(ours);
+        vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT));
+        all.extend(vlans.into_iter().find_map(|vlan| match bridge.link.stp {
+            true => blocked_way(bridge, vlan),
+            false => cycle(ctx, seen, ours.at(vlan)),
+        }));
+    }
+    all
+}
+
+fn at_once<T: Sync>(
+    all: &[T],
+    probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
+) -> Vec<TunnelFault> {
+    let run = |some: &[T]| {
+        thread::scope(|scope| {
+            let threads = Vec::from_iter(some.iter().map(|it| scope.spawn(|| probe(it))));
+            Vec::from_iter(threads.into_iter().filter_map(|it| it.join().ok()?))
+        })
+    };
+    all.chunks(AT_ONCE).flat_map(run).collect()
+}
+
+/// Detects a loop that is only in the records, as it is while one of its hosts is off.
+fn cycle(ctx: &Context, seen: &SeenTunnels, start: HostVlan<'_>) -> Option<TunnelFault> {
+    let reached = Some(seen.site.flood(start)).filter(|all| all.contains(&start))?;
+    let registry = ctx.registry().ok()?;
+    let made = |it: &HostVlan<'_>| {
+        registry
+            .single::<BridgeRecord>(&keys::bridge(it.0, it.1?))
+            .ok()??
+            .made
+    };
+    let hosts = listed(BTreeSet::from_iter(reached.iter().map(|it| it.0)));
+    let what = format!(
+        "the tunnels of `{}` form a loop once all of them work, among the hosts {hosts}",
+        start.1?
+    );
+    let has_tree = reached.iter().filter_map(made).any(|it| it.stp);
+    (!has_tree).then(|| TunnelFault::new(what, loops::REMEDY).risk_if(true))
+}

@@ -1,0 +1,133 @@
+//! The one diagnosis of the tunnels of `tunnel add`, for `status` and `trace`.
+
+pub mod compare;
+pub mod probe;
+pub mod site;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use compare::TunnelFault;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_host::bridge::loops::{self, LiveBridge};
+use netpipe_host::tunnel;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, LinkKind, TunnelKind};
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{fdb, link, way};
+use probe::Crossing;
+use site::{TunnelEnd, TunnelSite};
+
+#[derive(Default)]
+pub struct SeenTunnels {
+    pub site: TunnelSite,
+    /// This host's bridges that have tunnels.
+    pub bridges: BTreeMap<IfName, LiveBridge>,
+}
+
+impl SeenTunnels {
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let (mut seen, mut netlink) = (Self::default(), ctx.host_netlink()?);
+        let mut own = tunnel::records(ctx)?;
+        own.retain(|it| !it.is_unfinished());
+        // A bridge and peers may have been added by hand.
+        for record in &mut own {
+            let Ok(Some(link)) = link::find(&mut netlink, record.name.as_str()) else {
+                continue;
+            };
+            let master = || {
+                link::get_by_index(&mut netlink, link.master?)
+                    .ok()??
+                    .name
+                    .parse()
+                    .ok()
+            };
+            record.bridge = record.bridge.take().or_else(master);
+            // UDP is fragmented without being asked, if --mtu is too large for the host's own link.
+            let way = record
+                .remotes()
+                .next()
+                .and_then(|ip| way::get(&mut netlink, ip, None).ok());
+            let below = way.and_then(|it| link::get_by_index(&mut netlink, it.link).ok()?);
+            record.fragments |= !record.encap.kind.is_gre()
+                && below.is_some_and(|it| record.mtu > record.encap.mtu_over(it.mtu));
+            if record.encap.kind == TunnelKind::Vxlan {
+                let mut found = fdb::list(&mut netlink, link.index).unwrap_or_default();
+                found.retain(|ip| record.remotes().all(|it| it != *ip));
+                record.peers.extend(found);
+            }
+        }
+        let names = BTreeSet::from_iter(own.iter().filter_map(|it| it.bridge.as_ref()));
+        let live = |name: &IfName| Some((name.clone(), LiveBridge::read(ctx, name.as_str())?));
+        seen.bridges = names.into_iter().filter_map(live).collect();
+        let all = ctx.registry()?.everything()?;
+        let others = all.tunnels.into_iter().filter(|it| it.host != ctx.host);
+        for record in own.into_iter().chain(others) {
+            let port = seen.port(&record).filter(|_| record.host == ctx.host);
+            let vlans = port.map_or_else(|| record.port_vlans(), |it| it.1.vlans.clone());
+            seen.site.ends.push(TunnelEnd { record, vlans });
+        }
+        seen.site.guests = all.attachments.records;
+        seen.site.guests.retain(|it| {
+            matches!(it.kind, LinkKind::Bridge | LinkKind::Ovs)
+                && it.vlan.is_some() == it.access_vlan().is_some()
+        });
+        Ok(seen)
+    }
+
+    fn port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &loops::LivePort)> {
+        let bridge = self.bridges.get(link.bridge.as_ref()?)?;
+        Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
+    }
+
+    pub fn crossings<'a>(&'a self, ctx: &'a Context) -> Vec<Crossing<'a>> {
+        let (site, mut all) = (&self.site, Vec::new());
+        for ours in site.ends.iter().filter(|it| it.record.host == ctx.host) {
+            for link in ours.record.links() {
+                all.extend(link.remotes().map(|remote| Crossing {
+                    site,
+                    ours,
+                    remote,
+                    theirs: site.other_end(ours, remote),
+                    port: self.port(&link),
+                    interrupt: &ctx.interrupt,
+                }));
+            }
+        }
+        all
+    }
+}
+
+pub fn running_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
+    let what = format!("there is a loop: {}", bridge.circling(interrupt)?);
+    let hint = format!(
+        "remove one tunnel or port of the loop; then {}",
+        loops::REMEDY
+    );
+    Some(TunnelFault::new(what, hint))
+}
+
+/// Detects a port that the spanning tree blocks, although no other one carries the VLAN: the tree knows no VLANs.
+pub fn blocked_way(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
+    /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
+    const BLOCKING: u8 = 4;
+    let is_blocked = |port: &loops::LivePort| {
+        port.link
+            .as_ref()
+            .is_some_and(|it| it.port_state == Some(BLOCKING))
+    };
+    let mut ways = bridge
+        .uplinks()
+        .filter(|it| it.carries(netpipe_spec::VlanId::new(vlan)));
+    let port = ways
+        .next()
+        .filter(|it| is_blocked(it) && ways.all(is_blocked))?;
+    let what = format!(
+        "the spanning tree (STP) of `{}` blocks `{}`, the only tunnel or uplink of VLAN {vlan}",
+        bridge.link.name, port.name
+    );
+    Some(TunnelFault::new(
+        what,
+        "carry all VLANs in one tunnel, with --trunk; or create the bridge without --stp",
+    ))
+}

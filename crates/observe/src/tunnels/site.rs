@@ -1,0 +1,214 @@
+//! The tunnels and containers of all hosts in the store, and where a broadcast gets among them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, PortVlans, TunnelKind, VlanId};
+
+/// The VLAN of the frames that are in no other one.
+pub const DEFAULT: u16 = 1;
+
+/// A host, its bridge, and a VLAN there.
+pub type HostVlan<'a> = (&'a str, Option<&'a IfName>, u16);
+
+pub fn vlan_of(guest: &AttachmentRecord) -> HostVlan<'_> {
+    let vlan = guest.access_vlan().map_or(DEFAULT, VlanId::get);
+    (&guest.owner.host, Some(&guest.link), vlan)
+}
+
+pub struct TunnelEnd {
+    pub record: TunnelRecord,
+    /// On this host the kernel's, and elsewhere the recorded ones. With none, it may pass all frames as they are.
+    pub vlans: Option<PortVlans>,
+}
+
+impl TunnelEnd {
+    pub fn at(&self, vlan: u16) -> HostVlan<'_> {
+        (&self.record.host, self.record.bridge.as_ref(), vlan)
+    }
+
+    pub fn address(&self) -> Option<IpAddr> {
+        self.record.encap.local
+    }
+
+    /// The settings in which both ends must agree.
+    pub fn settings(&self) -> (TunnelKind, Option<u32>, Option<u16>) {
+        let kept = self.record.encap.as_kept();
+        (kept.kind, kept.id, kept.port)
+    }
+
+    /// Whether it gets the packets to an address or group.
+    pub fn is_at(&self, ip: IpAddr) -> bool {
+        self.address() == Some(ip) || ip.is_multicast() && self.record.encap.remote == Some(ip)
+    }
+
+    pub fn leads_to(&self, other: &Self) -> bool {
+        self.record.remotes().any(|ip| other.is_at(ip)) && self.record.host != other.record.host
+    }
+
+    pub fn feeds(&self, other: &Self) -> bool {
+        self.settings() == other.settings() && self.leads_to(other) && other.leads_to(self)
+    }
+
+    pub fn vlan_ids(&self) -> impl Iterator<Item = u16> {
+        let all = self.vlans.iter();
+        all.flat_map(|it| it.untagged.ids().chain(it.tagged.ids()).map(VlanId::get))
+    }
+
+    pub fn carries(&self, vlan: u16) -> bool {
+        let both = self.vlans.as_ref().zip(VlanId::new(vlan));
+        both.is_none_or(|(own, id)| own.contains(id))
+    }
+
+    /// Where the frames of a VLAN arrive at the other end, unless one of the two drops them.
+    pub fn across<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostVlan<'a>> {
+        let id = VlanId::new(vlan).filter(|_| self.carries(vlan))?;
+        let is_tagged = self
+            .vlans
+            .as_ref()
+            .map_or(vlan != DEFAULT, |it| it.tagged.contains(id));
+        match &other.vlans {
+            _ if is_tagged => other.carries(vlan).then(|| other.at(vlan)),
+            Some(theirs) => Some(other.at(theirs.pvid?.get())),
+            None => Some(other.at(DEFAULT)),
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct TunnelSite {
+    pub ends: Vec<TunnelEnd>,
+    /// The attachments to bridges, except trunks.
+    pub guests: Vec<AttachmentRecord>,
+}
+
+impl TunnelSite {
+    pub fn guests_in(&self, place: HostVlan<'_>) -> Vec<&AttachmentRecord> {
+        Vec::from_iter(self.guests.iter().filter(|it| vlan_of(it) == place))
+    }
+
+    /// The VLANs that have containers on a tunnel's bridge.
+    pub fn used(&self, end: &TunnelEnd) -> BTreeSet<u16> {
+        let all = self.guests.iter().map(vlan_of);
+        all.filter(|it| *it == end.at(it.2))
+            .map(|it| it.2)
+            .collect()
+    }
+
+    /// The tunnel at an address that belongs best to `ours`, unless it is the other end of another one.
+    pub fn other_end(&self, ours: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
+        let is_here = |it: &&TunnelEnd| it.record.host == ours.record.host;
+        let is_free = |it: &TunnelEnd| !self.ends.iter().filter(is_here).any(|own| own.feeds(it));
+        let all = self
+            .ends
+            .iter()
+            .filter(|it| it.is_at(remote) && !is_here(it));
+        // Tunnels that have nothing in common may share a group.
+        let is_meant = |it: &TunnelEnd| {
+            it.leads_to(ours)
+                && is_free(it)
+                && (!remote.is_multicast() || it.record.name == ours.record.name)
+        };
+        let all = all.filter(|it| it.settings() == ours.settings() || is_meant(it));
+        all.max_by_key(|it| {
+            (
+                ours.feeds(it),
+                it.leads_to(ours),
+                it.record.name == ours.record.name,
+                it.vlans == ours.vlans,
+            )
+        })
+    }
+
+    /// Where a broadcast arrives. That includes its start only if there is a cycle.
+    pub fn flood<'a>(&'a self, start: HostVlan<'a>) -> BTreeSet<HostVlan<'a>> {
+        let (mut seen, mut left) = (BTreeSet::new(), vec![(start, None::<&TunnelRecord>)]);
+        while let Some((place, came)) = left.pop() {
+            // A bridge sends nothing back by the same port, or from one isolated port to another.
+            let is_barred = |it: &TunnelRecord| {
+                came.is_some_and(|by| by.name == it.name || by.is_mesh() && it.is_mesh())
+            };
+            let outs = self
+                .ends
+                .iter()
+                .filter(|it| place.1.is_some() && it.at(place.2) == place);
+            for out in outs.filter(|it| !is_barred(&it.record)) {
+                for far in self.ends.iter().filter(|far| out.feeds(far)) {
+                    let next = out
+                        .across(far, place.2)
+                        .filter(|it| seen.insert((*it, &far.record.name)));
+                    left.extend(next.map(|it| (it, Some(&far.record))));
+                }
+            }
+        }
+        seen.into_iter().map(|(place, _)| place).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DEFAULT, TunnelEnd, TunnelSite};
+    use serde_json::json;
+
+    /// Tunnels by their host, key and remote hosts.
+    fn site(all: &[(u8, u32, &[u8])]) -> TunnelSite {
+        let ip = |host: &u8| format!("192.0.2.{host}");
+        let ends = all.iter().map(|(host, key, remotes)| {
+            let record = json!({
+                "version": 1, "host": format!("h{host}"), "name": format!("to{}-{key}", remotes[0]), "state": "active",
+                "boot_id": "b", "store": "00112233", "kind": "gretap", "local": ip(host), "remote": ip(&remotes[0]),
+                "peers": Vec::from_iter(remotes[1..].iter().map(ip)), "id": key, "ttl": 0, "tos": 0, "mtu": 1450,
+                "bridge": "br0",
+            });
+            TunnelEnd { record: serde_json::from_value(record).unwrap(), vlans: None }
+        });
+        TunnelSite {
+            ends: ends.collect(),
+            guests: Vec::new(),
+        }
+    }
+
+    fn reached(all: &[(u8, u32, &[u8])]) -> String {
+        let site = site(all);
+        site.flood(site.ends[0].at(DEFAULT))
+            .iter()
+            .map(|it| it.0)
+            .collect()
+    }
+
+    #[test]
+    fn a_hub_passes_broadcasts_on_and_a_member_of_a_mesh_does_not() {
+        assert_eq!(
+            reached(&[(1, 7, &[2]), (2, 7, &[1]), (2, 7, &[3]), (3, 7, &[2])]),
+            "h2h3"
+        );
+        assert_eq!(
+            reached(&[(1, 7, &[2]), (2, 7, &[1, 3]), (3, 7, &[2])]),
+            "h2"
+        );
+        assert_eq!(
+            reached(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 7, &[1, 2])]),
+            "h2h3"
+        );
+        assert_eq!(
+            reached(&[(1, 7, &[2]), (2, 7, &[1]), (1, 8, &[2]), (2, 8, &[1])]),
+            "h1h2"
+        );
+    }
+
+    #[test]
+    fn the_member_with_the_odd_key_is_told_to_change() {
+        let site = site(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 8, &[1, 2])]);
+        let of = |nth: usize, to: u8| site.compare(&site.ends[nth], [192, 0, 2, to].into());
+        assert!(of(0, 2).is_empty());
+        for faults in [of(0, 3), of(2, 1)] {
+            let hint = &faults[0].hint;
+            assert!(
+                hint.contains("on `h3`") && hint.contains("--key 7"),
+                "{hint}"
+            );
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Mistakes in the tunnels between hosts, and what `status` and `trace` say of them.
+
+use crate::support::poll::until;
+use crate::support::wan::Wan;
+use crate::support::{Run, needs};
+
+struct Tunnelled {
+    wan: Wan,
+    /// Whether all hosts use the store of the first.
+    is_shared: bool,
+}
+
+impl Tunnelled {
+    fn new(hosts: usize, is_shared: bool) -> Self {
+        Self {
+            wan: Wan::new(hosts, 1500),
+            is_shared,
+        }
+    }
+
+    fn run(&self, nth: usize, line: &str) -> Run {
+        let store = &self.wan.hosts[if self.is_shared { 0 } else { nth - 1 }];
+        let call = self.wan.hosts[nth - 1]
+            .host
+            .call(line)
+            .env("NETPIPE_HOST", format!("h{nth}"));
+        call.env("NETPIPE_STATE_DIR", store.host.state_dir()).run()
+    }
+
+    #[track_caller]
+    fn ok(&self, nth: usize, line: &str) {
+        self.run(nth, line).status(0);
+    }
+
+    fn sh(&self, nth: usize, line: &str) -> String {
+        self.wan.hosts[nth - 1].host.sh(line)
+    }
+
+    /// Attaches a container whose name and address end with the host's number.
+    fn guest(&self, nth: usize, name: &str, link: &str) {
+        self.wan.hosts[nth - 1]
+            .host
+            .container(&format!("{name}{nth}"));
+        self.ok(
+            nth,
+            &format!("attach netns:{name}{nth} {link} 10.0.0.{nth}/24"),
+        );
+    }
+
+    #[track_caller]
+    fn tunnel(&self, from: usize, to: usize, options: &str) {
+        self.ok(from, &format!("tunnel add {options} --remote 192.0.{to}.2"));
+    }
+
+    /// The `problems` or `warnings` of `status` about tunnels.
+    fn findings(&self, nth: usize, kinds: &[&str]) -> Vec<serde_json::Value> {
+        let status = self.run(nth, "status --json").json();
+        let all = kinds
+            .iter()
+            .flat_map(|kind| status[kind].as_array().unwrap());
+        all.filter(|it| it["check"] == "tunnels").cloned().collect()
+    }
+
+    #[track_caller]
+    fn is_well(&self) {
+        for nth in 1..=self.wan.hosts.len() {
+            let all = self.findings(nth, &["problems", "warnings"]);
+            assert!(all.is_empty(), "h{nth}: {all:?}");
+        }
+    }
+
+    /// Claims a finding of the first host, and returns its remedy.
+    #[track_caller]
+    fn tells(&self, kind: &str, piece: &str) -> String {
+        let all = self.findings(1, &[kind]);
+        let found = all
+            .iter()
+            .find(|it| it["what"].as_str().unwrap().contains(piece));
+        assert!(found.is_some(), "no `{piece}` in {all:?}");
+        found.unwrap()["hint"].as_str().unwrap().to_owned()
+    }
+
+    #[track_caller]
+    fn stops(&self, to: &str, piece: &str) {
+        self.run(1, &format!("trace netns:a1 {to}"))
+            .status(1)
+            .stdout_has(piece);
+    }
+
+    /// Runs the commands of a remedy on the host that it names.
+    #[track_caller]
+    fn follow(&self, fix: &str) {
+        let (nth, lines) = fix
+            .split_once("on `h")
+            .unwrap()
+            .1
+            .split_once("`: ")
+            .unwrap();
+        for line in lines.split(" && ") {
+            self.ok(nth.parse().unwrap(), line.strip_prefix("netpipe ").unwrap());
+        }
+    }
+}
+
+const PAIR: [(usize, usize); 2] = [(1, 2), (2, 1)];
+
+#[test]
+fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
+    let site = Tunnelled::new(3, true);
+    (1..=3).for_each(|nth| site.guest(nth, "a", "br0"));
+    site.tunnel(1, 2, "vxlan wan --vni 7001 --bridge br0");
+    site.tells("problems", "192.0.2.2 refuses the packets of tunnel `wan`");
+    site.tunnel(2, 1, "vxlan wan --vni 7010 --bridge br0 --mtu 1400");
+    site.follow(&site.tells("problems", "has key 7001, and `wan` of host `h2` has 7010"));
+    site.follow(&site.tells(
+        "problems",
+        "has the MTU 1450, and `wan` of host `h2` has 1400",
+    ));
+    site.tunnel(3, 2, "vxlan wan --vni 7010 --bridge br0 --mtu 1400");
+    site.ok(2, "tunnel peer add wan 192.0.3.2");
+    site.follow(&site.tells("warnings", "does not have host `h3`"));
+    site.follow(&site.tells("problems", "of host `h3` does not have host `h1`"));
+    site.is_well();
+    site.run(1, "trace netns:a1 netns:a3")
+        .status(0)
+        .stdout_has("tunnel to 192.0.3.2");
+    site.wan
+        .router("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
+    site.tells("problems", "192.0.3.2 answers, but nothing comes back");
+}
+
+#[test]
+fn tenants_with_one_subnet_are_told_apart_and_swapped_keys_are_named() {
+    let site = Tunnelled::new(2, true);
+    for (name, vni) in [("a", 1), ("b", 2)] {
+        for (from, to) in PAIR {
+            site.ok(
+                from,
+                &format!("network add {name} --bridge br-{name} --subnet 10.0.0.0/24"),
+            );
+            site.tunnel(
+                from,
+                to,
+                &format!("vxlan vx-{name} --vni {vni} --bridge br-{name}"),
+            );
+            site.guest(from, name, &format!("net:{name}"));
+        }
+    }
+    site.is_well();
+    site.ok(1, "trace netns:a1 netns:a2");
+    site.stops("netns:b2", "are in separate networks");
+    site.ok(2, "tunnel del vx-a");
+    site.ok(2, "tunnel del vx-b");
+    site.tunnel(2, 1, "vxlan vx-a --vni 2 --bridge br-a");
+    site.tunnel(2, 1, "vxlan vx-b --vni 1 --bridge br-b");
+    let joins = "joins network `a` on `br-a` with network `b` on `br-b`";
+    site.tells("problems", joins);
+    site.stops("netns:a2", joins);
+}
+
+#[test]
+fn a_star_is_well_and_a_triangle_is_a_loop() {
+    let site = Tunnelled::new(3, true);
+    let options = |from, to| format!("vxlan to{to} --vni {} --bridge br0", from + to);
+    (1..=3).for_each(|nth| site.guest(nth, "a", "br0"));
+    for (from, to) in [(1, 2), (2, 1), (2, 3), (3, 2)] {
+        site.tunnel(from, to, &options(from, to));
+    }
+    site.is_well();
+    site.ok(1, "trace netns:a1 netns:a3");
+    site.tunnel(1, 3, &options(1, 3));
+    site.tells("problems", "no other end of tunnel `to3` on host `h3`");
+    let last = format!("tunnel add {} --remote 192.0.1.2", options(3, 1));
+    site.run(3, &last).status(3).stderr_has("loop");
+    site.sh(2, "ip link set to3 down");
+    site.ok(3, &last);
+    site.tells("warnings", "form a loop once all of them work");
+    site.sh(2, "ip link set to3 up");
+    site.tells("problems", "there is a loop");
+    site.stops("netns:a3", "there is a loop");
+    site.sh(2, "ip link set to3 down");
+}
+
+#[test]
+fn without_a_store_only_what_packets_prove_is_told() {
+    if !needs("gretap") || !needs("ip6gretap") {
+        return;
+    }
+    for over_ipv6 in [false, true] {
+        let site = Tunnelled::new(2, false);
+        let add = |from: usize, key: u32| {
+            let remote = site.wan.hosts[2 - from].ip(over_ipv6);
+            site.ok(
+                from,
+                &format!("tunnel add gretap wan --key {key} --remote {remote} --bridge br0"),
+            );
+        };
+        (1..=2).for_each(|nth| site.guest(nth, "a", "br0"));
+        add(1, 7);
+        add(2, 8);
+        site.tells("problems", "it has no tunnel with key 7");
+        site.stops("10.0.0.2", "it has no tunnel with key 7");
+        site.ok(2, "tunnel del wan");
+        add(2, 7);
+        site.sh(2, "echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore");
+        site.is_well();
+        site.wan.router("ip link set to2 mtu 1400");
+        site.follow(&site.tells("problems", "carries only 1400"));
+        site.ok(1, "trace netns:a1 10.0.0.2");
+    }
+}
+
+#[test]
+fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
+    if !needs("gretap") || !needs("vlan_filtering") {
+        return;
+    }
+    let site = Tunnelled::new(2, true);
+    for (from, to, trunk) in [(1, 2, "20"), (2, 1, "10,20")] {
+        site.tunnel(
+            from,
+            to,
+            &format!("gretap wan --key 7 --bridge br0 --trunk {trunk}"),
+        );
+        site.guest(from, "a", "br0 --vlan 10");
+        site.guest(from, "b", "br0 --vlan 20");
+    }
+    site.stops("netns:a2", "no tunnel or uplink of `br0` carries VLAN 10");
+    let fix = site.tells("problems", "VLAN 10 does not cross tunnel `wan`");
+    site.sh(1, "bridge vlan add dev wan vid 10");
+    site.tells("warnings", "which a reboot loses: 10");
+    assert!(site.findings(2, &["problems"]).is_empty());
+    site.follow(&fix);
+    site.is_well();
+    site.ok(1, "trace netns:a1 netns:a2");
+    site.stops("netns:b2", "are in separate networks");
+    let second = "gretap second --key 8 --bridge br0 --vlan 20";
+    site.tunnel(2, 1, second);
+    let run = site.run(1, &format!("tunnel add {second} --remote 192.0.2.2"));
+    run.status(3).stderr_has("in VLAN 20 keeps coming back");
+    site.sh(1, "for it in $(ip -br link show master br0 | sed 's/[@ ].*//'); do bridge link set dev $it isolated on; done");
+    site.stops("netns:a2", "are both isolated");
+}
+
+#[test]
+fn a_vlans_only_tunnel_that_the_spanning_tree_blocks_is_named() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let site = Tunnelled::new(2, false);
+    // The second host is the root of the tree, and its tunnels are not netpipe's.
+    site.sh(
+        2,
+        "ip link add br0 up type bridge stp_state 1 priority 0 hello_time 100",
+    );
+    site.ok(1, "bridge add br0 --stp");
+    for id in [10, 20] {
+        site.sh(
+            2,
+            &format!(
+                "ip link add t{id} up master br0 type vxlan id {id} remote 192.0.1.2 dstport 4789"
+            ),
+        );
+        site.tunnel(
+            1,
+            2,
+            &format!("vxlan t{id} --vni {id} --bridge br0 --vlan {id}"),
+        );
+    }
+    until("no port is blocked", || {
+        site.sh(1, "bridge link").contains("blocking")
+    });
+    site.tells(
+        "problems",
+        "blocks `t20`, the only tunnel or uplink of VLAN 20",
+    );
+}
+
+#[test]
+fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
+    if !needs("openvswitch") || !needs("gretap") {
+        return;
+    }
+    let site = Tunnelled::new(2, true);
+    for (from, to) in PAIR {
+        site.wan.hosts[from - 1].host.start_ovs();
+        site.guest(from, "a", "ovs0 --vlan 10");
+        site.tunnel(
+            from,
+            to,
+            &format!("gretap wan --key {from} --bridge ovs0 --trunk 10"),
+        );
+    }
+    site.follow(&site.tells("problems", "has key 1, and `wan` of host `h2` has 2"));
+    until("the switch does not forward", || {
+        site.run(1, "trace netns:a1 netns:a2").succeeded()
+    });
+    site.is_well();
+    let second = "gretap second --key 8 --bridge ovs0 --vlan 10";
+    site.tunnel(2, 1, second);
+    let run = site.run(1, &format!("tunnel add {second} --remote 192.0.2.2"));
+    run.status(3).stderr_has("in VLAN 10 keeps coming back");
+}
