@@ -35,7 +35,9 @@ impl Ovs {
         let path = |name: &str| directory.join(name).display().to_string();
         let database = path("conf.db");
         let schema = "/usr/share/openvswitch/vswitch.ovsschema";
-        ovs.run(place, "ovsdb-tool", ["create", &database, schema]);
+        if !Path::new(&database).exists() {
+            ovs.run(place, "ovsdb-tool", ["create", &database, schema]);
+        }
         let socket = format!("--remote=punix:{}", path("db.sock"));
         ovs.run(
             place,

@@ -36,6 +36,12 @@ impl Wan {
         Self { router, hosts }
     }
 
+    /// Puts an empty host in the place of `hosts[nth]`, and returns the old one.
+    pub fn replace(&mut self, nth: usize, mtu: u32) -> Site {
+        self.router(&format!("ip link del to{}", nth + 1));
+        std::mem::replace(&mut self.hosts[nth], join(&self.router, nth + 1, mtu))
+    }
+
     /// The router's namespaces.
     pub fn place(&self) -> &Namespaces {
         self.router.place()

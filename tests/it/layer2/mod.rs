@@ -1,0 +1,150 @@
+//! Random bridges, VLANs, tunnels and attachments on three hosts, among reboots, repairs and hosts that
+//! are rebuilt from their exports. After each step, frames must arrive just where [`model`] says.
+//!
+//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
+//! NETPIPE_TEST_PROGRAM names another netpipe, of release 0.4 or later.
+
+mod choose;
+mod frames;
+mod model;
+mod scene;
+mod step;
+
+use std::time::{Duration, Instant};
+
+use model::Switches;
+use scene::BridgedHosts;
+use step::{HOSTS, HostStep};
+
+use crate::checkout;
+use crate::model::shrink;
+use crate::support::{Host, needs, poll, setting};
+
+/// Only even seeds have Open vSwitch.
+const SEEDS: [u64; 4] = [111, 84, 118, 120];
+
+/// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
+const SHRINKING: u64 = 180;
+
+/// A rule, and how it is broken.
+type BrokenRule = (&'static str, String);
+
+#[test]
+fn frames_arrive_just_where_the_model_says() {
+    let features = [
+        "vlan_filtering",
+        "gretap",
+        "ip6gretap",
+        "vxlan",
+        "geneve",
+        "openvswitch",
+    ];
+    if !features.into_iter().all(needs) {
+        return;
+    }
+    let program = std::env::var("NETPIPE_TEST_PROGRAM");
+    let program = program.as_deref().unwrap_or_else(|_| checkout::program());
+    let help = Host::new().call_as(program, "tunnel add --help").run();
+    let like_0_4 = !help.status(0).out.contains("--trunk");
+    let seeds = match (setting("NETPIPE_TEST_SEED"), setting("NETPIPE_TEST_ROUNDS")) {
+        (None, None) => SEEDS.to_vec(),
+        (first, rounds) => {
+            Vec::from_iter((first.unwrap_or(1)..).take(rounds.unwrap_or(1) as usize))
+        }
+    };
+    for seed in seeds {
+        eprintln!("NETPIPE_TEST_SEED={seed}");
+        let (ovs, steps) = choose::steps(seed, like_0_4);
+        let Err((length, (rule, mut story))) = play(program, ovs, &steps, poll::REPAIR) else {
+            continue;
+        };
+        eprintln!("{story}\nshrinking");
+        let seconds = setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
+        let end = Instant::now() + Duration::from_secs(seconds);
+        shrink(steps[..length].to_vec(), |fewer| {
+            let again =
+                (Instant::now() < end).then(|| play(program, ovs, fewer, Duration::from_secs(3)));
+            let same = again.and_then(Result::err).filter(|(_, it)| it.0 == rule);
+            same.map(|(_, it)| story = it.1).is_some()
+        });
+        panic!("NETPIPE_TEST_SEED={seed}\n{story}");
+    }
+}
+
+/// A failure has the number of steps that led to it. `patience` is the time that a frame may take.
+fn play(
+    program: &str,
+    ovs: [bool; HOSTS],
+    steps: &[HostStep],
+    patience: Duration,
+) -> Result<(), (usize, BrokenRule)> {
+    let (mut scene, mut model) = (BridgedHosts::new(program, ovs), Switches::new(ovs));
+    for (length, step) in (1..).zip(steps) {
+        if !model.take(step) {
+            continue;
+        }
+        let judged = scene
+            .run(step)
+            .and_then(|()| scene.judge(step.host, &model, patience));
+        if let Err((rule, detail)) = judged {
+            let story = format!("{}\n{rule}: {detail}", scene.story.join("\n"));
+            return Err((length, (rule, story)));
+        }
+    }
+    Ok(())
+}
+
+/// The commands of a seed without which other frames would pass between hosts in the end.
+fn lines_that_matter(seed: u64) -> Vec<String> {
+    let (ovs, steps) = choose::steps(seed, false);
+    let reach_without = |left_out: usize| {
+        let mut model = Switches::new(ovs);
+        for (_, step) in steps.iter().enumerate().filter(|(nth, _)| *nth != left_out) {
+            model.take(step);
+        }
+        let pairs = model
+            .reach()
+            .into_iter()
+            .flat_map(|(from, all)| all.into_iter().map(move |to| (from, to)));
+        Vec::from_iter(pairs.filter(|(from, to)| from.host != to.host))
+    };
+    let whole = reach_without(steps.len());
+    let matter = (0..steps.len()).filter(|nth| reach_without(*nth) != whole);
+    matter
+        .filter_map(|nth| steps[nth].line(ovs[steps[nth].host]))
+        .collect()
+}
+
+/// After a change in [`choose`], other seeds may be needed.
+#[test]
+fn those_seeds_depend_on_each_kind_of_command() {
+    let lines = SEEDS.map(lines_that_matter).concat();
+    for kind in [
+        "gretap br0 --remote --remote --trunk",
+        "gretap ovs0 --remote --remote",
+        "vxlan br0 --remote --remote",
+        "vxlan ovs0",
+        "gretap br0 fd00",
+        "gretap ovs0 fd00",
+        "vxlan fd00",
+        "tunnel br0 --vlan",
+        "tunnel ovs0 --trunk",
+        "gretap --mtu 1500",
+        "peer add",
+        "peer del",
+        "tunnel del",
+        "vlan add br0 t",
+        "vlan add ovs0",
+        "vlan add nic0",
+        "vlan del",
+        "geneve",
+        "detach",
+    ] {
+        let is_one = |line: &String| {
+            let mut words = line.split(' ');
+            kind.split(' ')
+                .all(|start| words.any(|word| word.starts_with(start)))
+        };
+        assert!(lines.iter().any(is_one), "no `{kind}` in {lines:#?}");
+    }
+}
