@@ -11,10 +11,11 @@ use super::view::view;
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
-use netpipe_host::tunnel::{self, Listed, choice, ovs_tunnel};
+use netpipe_host::tunnel::{self, Listed};
 use netpipe_spec::options::by;
 use netpipe_spec::{
-    Encap, IfName, Mac, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId, commas,
+    Encap, IfName, Mac, StaticAddress, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanEdits,
+    VlanId, commas,
 };
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
@@ -92,16 +93,17 @@ impl Run for Tunnel {
 
 /// Create a tunnel to one or several other hosts
 ///
-/// Create the same tunnel on the other host, with --local and --remote swapped. The tunnel stays
-/// until you remove it; `netpipe check --repair` restores it after a reboot.
+/// Create the same tunnel on every host, with a --remote for each of the others. Repeat the command
+/// to add hosts or trunk VLANs. The tunnel stays until you remove it; `netpipe check --repair`
+/// restores it after a reboot.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Kinds:
   gre        IP packets in GRE: routes join the hosts' subnets
   gretap     Ethernet frames in GRE: the hosts share a subnet
   ip6gretap  Ethernet frames in GRE, over IPv6 only
-  vxlan      Ethernet frames in UDP, to one host, several, or a multicast group
-  geneve     Ethernet frames in UDP, to one host
+  vxlan      Ethernet frames in UDP, also to a multicast group
+  geneve     Ethernet frames in UDP
 
 Examples:
   netpipe tunnel add gretap gre1 --local 192.0.2.1 --remote 192.0.2.2 --key 7 --bridge br0
@@ -110,6 +112,9 @@ Examples:
   netpipe tunnel add vxlan vx12 --remote 192.0.2.2 --vni 12 --bridge ovs0
   netpipe tunnel add gre gre2 --remote 192.0.2.2 --address 10.255.0.1/30 \\
       --route 10.2.0.0/24
+  # three hosts, and two tenants with a VLAN each
+  netpipe tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.3 --key 7 \\
+      --bridge br0 --trunk 10,20
   # two tenants, each with a key and a VLAN
   netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
   netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
@@ -126,6 +131,9 @@ pub struct Add {
     /// The VLAN of the tunnel's bridge port, untagged in the tunnel
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
+    /// The VLANs that the tunnel carries with tags, such as 10,20-29 or 10,20,native=1
+    #[arg(long, value_name = "LIST", conflicts_with = "vlan")]
+    trunk: Option<Trunk>,
     /// vxlan: do not learn MACs from received frames
     #[arg(long)]
     no_learning: bool,
@@ -149,16 +157,13 @@ impl Add {
             learning: !self.no_learning,
             bridge: self.bridge,
             vlan: self.vlan,
+            vlans: VlanEdits::of_trunk(self.trunk),
             addresses: self.addresses,
             routes: self.routes,
             ..self.ends.spec(self.kind, self.name)
         };
-        let (spec, switched) = choice::resolve(ctx, spec)?;
-        if switched {
-            return run_switched(ctx, out, &spec, dry_run);
-        }
         if dry_run {
-            return out.commands(tunnel::dry_run(ctx, &spec));
+            return out.commands(tunnel::preview(ctx, &spec, false));
         }
         let added = tunnel::add(ctx, &spec)?;
         let listed = Listed {
@@ -174,25 +179,14 @@ impl Add {
     }
 }
 
-fn run_switched(ctx: &Context, out: &Output, spec: &TunnelSpec, dry_run: bool) -> Result<()> {
-    if dry_run {
-        return out.commands(ovs_tunnel::dry_run(ctx, spec));
-    }
-    let ovs_tunnel::Added { mtu, made } = ovs_tunnel::add(ctx, spec)?;
-    let (name, bridge) = (&spec.name, &spec.bridge);
-    let thing = json!({ "name": name, "bridge": bridge, "mtu": mtu, "switch": true });
-    out.done("made", made, thing, &format!("tunnel {name}, MTU {mtu}"));
-    Ok(())
-}
-
-/// Manage the remote hosts (VTEPs) of a VXLAN tunnel
+/// Manage the remote hosts of a tunnel
 ///
-/// If there is no multicast between the hosts, each host's tunnel must list the other hosts. The
+/// Each host's tunnel must list all other hosts, because no host forwards between its peers. The
 /// tunnel sends a copy of each broadcast, and of each frame to an unknown MAC address, to every
 /// listed host.
 #[derive(Debug, Subcommand)]
 pub enum Peer {
-    /// Add a remote host to a VXLAN tunnel
+    /// Add a remote host to a tunnel
     #[command(after_long_help = "\
 Example:
   netpipe tunnel add vxlan vx10 --local 192.0.2.1 --vni 10 --bridge br0
@@ -200,10 +194,10 @@ Example:
   netpipe tunnel peer add vx10 192.0.2.3")]
     #[command(visible_alias = "create")]
     Add(Host),
-    /// Remove a remote host from a VXLAN tunnel
+    /// Remove a remote host from a tunnel
     #[command(visible_alias = "rm")]
     Del(Host),
-    /// List the remote hosts of a VXLAN tunnel
+    /// List the remote hosts of a tunnel
     #[command(visible_alias = "ls")]
     List(Name),
 }
@@ -285,28 +279,29 @@ view! {
             .or(port.map(|port| port.bridge.as_str())),
         vlan: Option<VlanId> =
             record.and_then(|record| record.vlan).or(port.and_then(|port| port.vlan)),
+        trunk: Option<Trunk> = record.and_then(|record| record.port_vlans()?.as_trunk()),
         addresses: &'a [IpNetwork] = record.map(|record| &*record.addresses).unwrap_or_default(),
         routes: &'a [IpNetwork] = record.map(|record| &*record.routes).unwrap_or_default(),
         peers: &'a [IpAddr] = record.map(|record| &*record.peers).unwrap_or_default(),
         /// `active`, `pending`, `removing`, or `missing` if it is recorded and not there; of
-        /// others' `up` or `down`.
+        /// others' and Open vSwitch's `up` or `down`.
         state: &'static str = match (record, link) {
-            (Some(record), None) if !record.is_unfinished() => "missing",
-            (Some(record), _) => record.state_word(),
-            (None, Some(link)) if link.up => "up",
-            (None, None) if port.is_some_and(|port| port.error.is_none()) => "up",
-            (None, _) => "down",
+            (Some(record), _) if link.is_some() || record.is_unfinished() => record.state_word(),
+            (Some(_), _) if port.is_none() => "missing",
+            (_, Some(link)) if link.up => "up",
+            _ if port.is_some_and(|port| port.error.is_none()) => "up",
+            _ => "down",
         },
         owned: bool = record.is_some() || port.is_some_and(|port| port.owned),
-        switch: bool = port.is_some(),
+        switch: bool = port.is_some() || record.is_some_and(|record| record.ovs),
     }
 }
 
 fn encap(listed: &Listed) -> &Encap {
     match (&listed.record, &listed.found, &listed.port) {
+        (.., Some(port)) => &port.encap,
         (Some(record), ..) => &record.encap,
         (None, Some(found), _) => &found.encap,
-        (None, None, Some(port)) => &port.encap,
         (None, None, None) => &UNKNOWN,
     }
 }
@@ -336,12 +331,15 @@ impl View<'_> {
         out.field("tos", inherited(self.tos, 1));
         if self.kind == TunnelKind::Vxlan {
             out.field("learning", if self.learning { "on" } else { "off" });
+        }
+        if self.kind == TunnelKind::Vxlan || !self.peers.is_empty() {
             out.field("peers", commas(self.peers));
         }
         out.field("mtu", self.mtu);
         out.field("mac", commas(self.mac));
         out.field("bridge", commas(self.bridge));
         out.field("vlan", commas(self.vlan));
+        out.field("trunk", commas(&self.trunk));
         out.field("addresses", commas(self.addresses));
         out.field("routes", commas(self.routes));
         out.field("owner", if self.owned { "netpipe" } else { "-" });
@@ -353,7 +351,11 @@ fn row(view: &View<'_>) -> Vec<String> {
         view.name.to_owned(),
         view.kind.to_string(),
         commas(view.local),
-        commas(view.remote),
+        commas(
+            view.remote
+                .iter()
+                .chain(view.peers.iter().filter(|_| view.kind != TunnelKind::Vxlan)),
+        ),
         commas(view.key.or(view.vni)),
         view.mtu.to_string(),
         commas(view.bridge),

@@ -16,7 +16,8 @@ use netpipe_spec::{IfName, VlanId, VlanSet, commas};
 /// Use this command for ports without an attachment, such as the network interface that leads to
 /// other hosts, and for the host itself. `attach --vlan` and `--trunk` set the VLANs of
 /// attachments. The first `vlan add` enables VLAN filtering on a bridge that netpipe created; on
-/// other bridges, VLAN filtering must already be enabled.
+/// other bridges, VLAN filtering must already be enabled. netpipe records the VLANs, and restores
+/// them after a reboot.
 #[derive(Debug, Subcommand)]
 pub enum Vlan {
     /// Add VLANs to a bridge port
@@ -83,7 +84,7 @@ view! {
         port: &'a str = &one.member.name,
         /// Whether this is the host itself and no port.
         own: bool = one.member.is_own(),
-        vlans: VlanSet = vlans.tagged.and(&vlans.untagged),
+        vlans: VlanSet = vlans.all(),
         pvid: Option<VlanId> = vlans.pvid,
         untagged: &'a VlanSet = &vlans.untagged,
         /// The attachment whose port it is.
@@ -138,9 +139,9 @@ fn change(
         untagged,
     };
     if port.dry_run {
-        return out.commands(vlan::dry_run(ctx, way, wanted));
+        return out.commands(vlan::change(ctx, way, wanted, true));
     }
-    let changed = vlan::change(ctx, way, wanted)?;
+    let changed = !vlan::change(ctx, way, wanted, false)?.is_empty();
     let (bridge, port, vlans) = (&wanted.bridge, &wanted.port, &wanted.vlans);
     let verb = match (way, changed) {
         (_, false) => "unchanged",

@@ -27,3 +27,7 @@ host h1 192.0.2.1/24
 on h1 block docs/tunnel.md 'netpipe tunnel add gretap acme'
 shows ' 10 PVID' on h1 bridge vlan show dev acme
 shows ' 20 PVID' on h1 bridge vlan show dev emca
+
+host h4 192.0.2.4/24
+on h4 block docs/tunnel.md 'netpipe tunnel add gretap wan'
+shows 'trunk.* 10,20,30$' on h4 netpipe tunnel show wan

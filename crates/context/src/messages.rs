@@ -1,7 +1,7 @@
 //! Helpers for messages: error context, and steps as commands or in words.
 
 use netpipe_base::Result;
-use netpipe_plan::{LanStep, Step, TunnelStep, VlanStep};
+use netpipe_plan::{LanStep, OvsStep, Step, TunnelStep, VlanStep};
 
 /// Runs `work`, and prefixes its error with `what`.
 pub fn while_doing<T>(what: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
@@ -36,8 +36,20 @@ pub fn not_so(step: &Step) -> String {
         Step::Vlan(VlanStep::SetFiltering { bridge, .. }) => {
             format!("bridge `{bridge}` has VLAN filtering off")
         }
-        Step::Vlan(VlanStep::SetPortVlans { port, wanted, .. }) => {
-            format!("port `{port}` is not in VLAN {} alone", wanted.untagged)
+        Step::Vlan(VlanStep::SetPortVlans {
+            port,
+            wanted,
+            before,
+            ..
+        }) => match wanted.pvid {
+            Some(id) if wanted.all() == [id].into_iter().collect() => {
+                format!("port `{port}` is not in VLAN {id} alone")
+            }
+            _ => format!("the VLANs of port `{port}` are ({before}), not ({wanted})"),
+        },
+        Step::SetFlag { name, flag, .. } => format!("`{name}` has lost its flag `{flag}`"),
+        Step::Ovs(OvsStep::AddPort { port, .. }) => {
+            format!("`{}` is no port of `{}`", port.name, port.bridge)
         }
         Step::Tunnel(TunnelStep::Mark { name, .. }) => format!("`{name}` has lost its mark"),
         Step::Tunnel(TunnelStep::BridgeMtu {

@@ -35,6 +35,7 @@ fn make(below: &mut NetlinkSocket, wanted: &Tunnel, netns: &Netns) -> KernelResu
     // Before Linux 6.15, GRE sends from the namespace that it is made in, so it is moved.
     let moves = encap.kind.is_gre();
     let new = tunnel::NewTunnel {
+        fragments: false,
         name,
         encap,
         dev: None,

@@ -50,6 +50,7 @@ impl Executor<'_> {
             dev,
             mac: new.mac,
             mtu: new.mtu,
+            fragments: new.fragments,
             group: new.group,
         };
         tunnel::add(self.host, &wanted).map_err(|error| explain(new, error))

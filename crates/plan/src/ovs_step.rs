@@ -31,6 +31,11 @@ pub enum OvsStep {
         db: OvsdbRemote,
         port: NewPort,
     },
+    SetPort {
+        db: OvsdbRemote,
+        port: Box<NewPort>,
+        before: Box<NewPort>,
+    },
     DelPort {
         db: OvsdbRemote,
         name: IfName,
@@ -70,6 +75,11 @@ impl OvsStep {
                 name: port.name,
                 mark: port.mark,
             }),
+            Self::SetPort { db, port, before } => Some(Self::SetPort {
+                db,
+                port: before,
+                before: port,
+            }),
             Self::DelBridge { .. } | Self::DelPort { .. } | Self::WholeChecksums { .. } => None,
         }
     }
@@ -100,23 +110,37 @@ impl OvsStep {
             Self::MarkBridge { db, name, mark, .. } => {
                 format!("{} set Bridge {name} {}", vsctl(db), marked(mark))
             }
-            Self::AddPort { db, port } => add_port(db, port),
+            Self::AddPort { db, port } => {
+                port_command(db, &format!("add-port {}", port.bridge), port)
+            }
+            Self::SetPort { db, port, .. } => {
+                let clear = format!("clear Port {} tag trunks vlan_mode", port.name);
+                port_command(
+                    db,
+                    &format!(
+                        "{clear} -- set Port {} protected=false -- set Port",
+                        port.name
+                    ),
+                    port,
+                )
+            }
             Self::DelPort { db, name, .. } => format!("{} del-port {name}", vsctl(db)),
             Self::WholeChecksums { dev } => format!("{enter} ethtool -K {dev} tx off"),
         }
     }
 }
 
-fn add_port(db: &OvsdbRemote, port: &NewPort) -> String {
+fn port_command(db: &OvsdbRemote, verb: &str, port: &NewPort) -> String {
     let NewPort {
-        bridge,
         name,
         kind,
         options,
         vlan,
         mark,
+        ..
     } = port;
-    let columns = columns(vlan.as_ref());
+    let mut columns = columns(vlan.as_ref());
+    columns.extend(port.protected.then(|| ("protected", "true".into())));
     let columns = columns
         .iter()
         .map(|(column, value)| format!(" {column}={value}"));
@@ -128,7 +152,7 @@ fn add_port(db: &OvsdbRemote, port: &NewPort) -> String {
     let options: String = options.collect();
     let mark = marked(mark);
     format!(
-        "{} add-port {bridge} {name}{columns} {mark} -- set Interface {name}{}{options} {mark}",
+        "{} {verb} {name}{columns} {mark} -- set Interface {name}{}{options} {mark}",
         vsctl(db),
         kind.unwrap_or_default(),
     )
@@ -159,6 +183,7 @@ mod tests {
                 kind: None,
                 options: [].into(),
                 vlan: vlan.map(|text| text.parse().unwrap()),
+                protected: false,
                 mark: "netpipe:x".into(),
             },
         }

@@ -8,11 +8,11 @@ use ipnetwork::IpNetwork;
 use crate::kind::bridge;
 use crate::tunnel_step::{NewTunnel, TunnelStep};
 use crate::vlan_step::VlanStep;
-use crate::{Side, Step};
+use crate::{LanStep, Side, Step};
 use netpipe_registry::record::auto_bridge;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::Have;
-use netpipe_spec::{LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
+use netpipe_spec::{BridgeFlag, LEAST_MTU_OF_IPV6, PortVlans, TunnelKind, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::tunnel::SeenTunnel;
 
@@ -28,12 +28,57 @@ pub fn is_as_recorded(record: &TunnelRecord, have: &Have) -> bool {
         let mac = record.mac.is_none() || found.link.mac == record.mac;
         // For a multicast group the kernel reports its own choice; only named values count.
         let dev = record.dev.is_none() || found.dev == have.dev;
-        found.encap.as_kept() == record.encap.as_kept() && mac && dev
+        let fragments = found.fragments || !record.fragments;
+        found.encap.as_kept() == record.encap.as_kept() && mac && dev && fragments
     })
 }
 
-/// The steps between what is there and what the record says; none if that is the same.
-pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
+/// What one link of a tunnel is to be in its bridge.
+struct WantedPort {
+    /// Only the first link's steps change the bridge itself.
+    is_first: bool,
+    is_isolated: bool,
+    vlans: PortVlans,
+}
+
+/// The steps between what each link has and what the record says; none if that is the same. A port loses
+/// only the VLANs and the isolation that the `earlier` record gave it, also if its link is created anew.
+pub fn steps(earlier: &TunnelRecord, record: &TunnelRecord, links: &[Have]) -> Vec<Step> {
+    let of_any = links.iter().find_map(|have| have.vlans.as_ref());
+    let each = record
+        .links()
+        .into_iter()
+        .zip(links)
+        .flat_map(|(link, have)| {
+            let default = default_vlan(have);
+            let now = have.vlans.as_ref().or(of_any).cloned();
+            let now = now.unwrap_or_else(|| PortVlans::default_of(default));
+            let edited = record
+                .vlans
+                .apply_to(earlier.vlans.revert_on(now, default), default);
+            let port = WantedPort {
+                is_first: link.name == record.name,
+                is_isolated: record.is_mesh() || !earlier.is_mesh() && is_isolated(have),
+                vlans: record.vlan.map_or(edited, PortVlans::access),
+            };
+            link_steps(&link, have, &port)
+        });
+    each.collect()
+}
+
+fn default_vlan(have: &Have) -> Option<VlanId> {
+    have.bridge
+        .as_ref()
+        .map_or(Some(VlanId::DEFAULT), |bridge| bridge.default_pvid)
+}
+
+fn is_isolated(have: &Have) -> bool {
+    have.tunnel
+        .iter()
+        .any(|found| found.link.flags.contains(&BridgeFlag::Isolated))
+}
+
+fn link_steps(record: &TunnelRecord, have: &Have, port: &WantedPort) -> Vec<Step> {
     let mut steps = Vec::new();
     let found = have
         .tunnel
@@ -43,7 +88,9 @@ pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
     if found.is_none() && have.tunnel.is_some() {
         steps.push(delete(record));
     }
-    steps.extend(make_bridge(record, have));
+    if port.is_first {
+        steps.extend(make_bridge(record, have));
+    }
     if found.is_none() {
         steps.push(add(record));
     }
@@ -55,7 +102,7 @@ pub fn steps(record: &TunnelRecord, have: &Have) -> Vec<Step> {
     if let Some(found) = found.filter(|found| found.link.mtu != record.mtu) {
         steps.push(Step::set_mtu(Side::Host, name, record.mtu, found.link.mtu));
     }
-    steps.extend(join_bridge(record, have, found));
+    steps.extend(join_bridge(record, have, found, port));
     if record.bridge.is_none() && found.is_none() && record.mtu >= LEAST_MTU_OF_IPV6 {
         // The far end may be a container's, which would pretend to be a router.
         steps.extend(bridge::ignore_ra(name, have.accept_ra.as_deref()));
@@ -89,30 +136,59 @@ fn add(record: &TunnelRecord) -> Step {
         dev: record.dev.clone(),
         mac: record.mac,
         mtu: record.mtu,
+        fragments: record.fragments,
         group: record.group(),
     }))
 }
 
-/// The steps that make it a port of its bridge. It is still down then, so that nothing comes
-/// through in the bridge's default VLAN.
-fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&SeenTunnel>) -> Vec<Step> {
+/// The steps that make it a port of its bridge. It is down meanwhile, so that no frame passes in the
+/// bridge's default VLAN, or before the port is isolated.
+fn join_bridge(
+    record: &TunnelRecord,
+    have: &Have,
+    found: Option<&SeenTunnel>,
+    port: &WantedPort,
+) -> Vec<Step> {
     let Some(name) = &record.bridge else {
         return Vec::new();
     };
     let mut steps = Vec::new();
     let bridge = have.bridge.as_ref();
-    if record.vlan.is_some() && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
+    let has_vlans = record.port_vlans().is_some();
+    if port.is_first && has_vlans && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
         steps.push(Step::Vlan(VlanStep::filter(name)));
     }
-    let now = found.and_then(|found| found.link.master);
-    let is_port = now.is_some() && now == bridge.map(|bridge| bridge.index);
+    let now = found.and(have.vlans.clone());
+    let is_port = now.is_some();
+    let pauses = !is_port && (has_vlans || port.is_isolated) && found.is_some_and(|it| it.link.up);
+    let set_up = |up| {
+        let name = record.name.clone();
+        pauses.then_some(Step::Lan(LanStep::SetAdmin { name, up }))
+    };
+    steps.extend(set_up(false));
     if !is_port {
         steps.push(Step::set_master(&record.name, Some(name), None));
     }
-    steps.extend(set_vlan(record, have, is_port));
+    if port.is_isolated != (is_port && is_isolated(have)) {
+        steps.push(Step::SetFlag {
+            name: record.name.clone(),
+            flag: BridgeFlag::Isolated,
+            on: port.is_isolated,
+        });
+    }
+    let before = now.unwrap_or_else(|| PortVlans::default_of(default_vlan(have)));
+    if before != port.vlans {
+        steps.push(Step::Vlan(VlanStep::SetPortVlans {
+            port: record.name.clone(),
+            own: false,
+            wanted: port.vlans.clone(),
+            before,
+        }));
+    }
+    steps.extend(set_up(true));
     // After it has joined: a bridge whose MTU nobody has set follows its ports by itself, and
     // goes on doing so (`br_mtu_auto_adjust` in net/bridge/br_if.c).
-    if let Some(before) = lowered(have.bridge.as_ref(), record.mtu) {
+    if let Some(before) = lowered(bridge, record.mtu).filter(|_| port.is_first) {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
             bridge: name.clone(),
@@ -121,25 +197,6 @@ fn join_bridge(record: &TunnelRecord, have: &Have, found: Option<&SeenTunnel>) -
         }));
     }
     steps
-}
-
-/// The step into its VLAN, if it has one and is not in just that.
-fn set_vlan(record: &TunnelRecord, have: &Have, is_port: bool) -> Option<Step> {
-    let wanted = PortVlans::access(record.vlan?);
-    let before = match (is_port, &have.bridge) {
-        (true, _) => have.vlans.clone(),
-        (false, Some(bridge)) => PortVlans::default_of(bridge.default_pvid),
-        // The kernel's own (`br_vlan_init` in net/bridge/br_vlan.c).
-        (false, None) => PortVlans::default_of(VlanId::new(1)),
-    };
-    (!is_port || before != wanted).then(|| {
-        Step::Vlan(VlanStep::SetPortVlans {
-            port: record.name.clone(),
-            own: false,
-            wanted,
-            before,
-        })
-    })
 }
 
 /// The steps that give it its addresses, routes and peers.
@@ -176,7 +233,7 @@ fn inside(record: &TunnelRecord, have: &Have, is_there: bool) -> Vec<Step> {
     steps
 }
 
-fn delete(record: &TunnelRecord) -> Step {
+pub fn delete(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Del {
         name: record.name.clone(),
         mark: Some(record.mark()),
@@ -187,7 +244,7 @@ fn delete(record: &TunnelRecord) -> Step {
 /// The steps that take a tunnel away. Its addresses, routes and peers go with it, and so
 /// does a bridge that was made for it and that nothing else uses.
 pub fn teardown(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
-    let mut steps = vec![delete(record)];
+    let mut steps = Vec::from_iter(record.links().iter().map(delete));
     let Some(name) = &record.bridge else {
         return steps;
     };

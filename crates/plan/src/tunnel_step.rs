@@ -14,6 +14,7 @@ pub struct NewTunnel {
     pub dev: Option<IfName>,
     pub mac: Option<Mac>,
     pub mtu: u32,
+    pub fragments: bool,
     /// The group that proves whose it is until it is marked.
     pub group: u32,
 }
@@ -152,6 +153,7 @@ fn add_command(tunnel: &NewTunnel) -> String {
     if gre6 {
         words.push("encaplimit none".into());
     }
+    words.extend(tunnel.fragments.then(|| "nopmtudisc ignore-df".into()));
     words.extend(encap.port.map(|port| format!("dstport {port}")));
     if encap.kind == TunnelKind::Vxlan && !encap.learning {
         words.push("nolearning".into());

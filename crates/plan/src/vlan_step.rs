@@ -98,10 +98,9 @@ impl Changes {
         }
         // A changed VLAN is set with all of its properties.
         gets.pvid = wanted.pvid.filter(|pvid| gets.contains(*pvid));
-        let all = |vlans: &PortVlans| vlans.tagged.and(&vlans.untagged);
         Self {
             gets,
-            loses: all(before).without(&all(wanted)),
+            loses: before.all().without(&wanted.all()),
         }
     }
 

@@ -8,7 +8,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::commands;
 use netpipe_host::lifecycle::{self, Resource};
-use netpipe_host::tunnel::ovs_tunnel::{self, TunnelPort};
+use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, tunnel};
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
@@ -16,10 +16,10 @@ use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, shown};
 
-/// The bridges that were asked for. The other records only name a topology.
+/// The bridges that were asked for, or have recorded VLANs. The other records only name a topology.
 pub(super) fn bridges(ctx: &Context) -> Result<Objects> {
     let mut all = ctx.registry()?.singles(&keys::bridges(&ctx.host))?;
-    all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, .. })));
+    all.retain(|one| !matches!(one, Ok(BridgeRecord { made: None, port_vlans, .. }) if port_vlans.is_empty()));
     Ok(objects(all))
 }
 
@@ -56,6 +56,7 @@ impl Object for BridgeRecord {
     /// Its own link comes first.
     fn topics(&self, ctx: &Context) -> Vec<Topic> {
         let ports = self.made.iter().flat_map(|made| &made.ports);
+        let ports = ports.chain(self.port_vlans.iter().map(|one| &one.port));
         let mut all = routed([&self.name].into_iter().chain(ports));
         if self.made.as_ref().is_some_and(|made| made.ovs) {
             all.extend(Topic::switch(ctx.ovs_db()));
@@ -117,11 +118,21 @@ impl Object for TunnelRecord {
             // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
             bridge::repair::revive(ctx, name)?;
         }
+        if self.ovs {
+            let _lock = self.lock(ctx)?;
+            ovs_tunnel::adopt(ctx, &self.name)?;
+        }
         lifecycle::repair(ctx, self)
     }
 
-    fn topics(&self, _ctx: &Context) -> Vec<Topic> {
-        routed(self.bridge.iter().chain(&self.dev).chain([&self.name]))
+    fn topics(&self, ctx: &Context) -> Vec<Topic> {
+        let links = self.links();
+        let own = links.iter().map(|link| &link.name);
+        let mut all = routed(self.bridge.iter().chain(&self.dev).chain(own));
+        if self.ovs {
+            all.extend(Topic::switch(ctx.ovs_db()));
+        }
+        all
     }
 }
 
@@ -170,39 +181,13 @@ impl Object for DirectRouteRecord {
 }
 
 pub(super) fn switch_tunnels(ctx: &Context) -> Result<Objects> {
-    match ovs_tunnel::list(ctx) {
-        Ok(all) => Ok(objects(all.into_iter().filter(|port| port.owned).map(Ok))),
+    match ovs_tunnel::unrecorded(ctx) {
+        Ok(all) => Ok(objects(all.into_iter().map(Ok))),
         Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => Err(error),
         Err(error) => Ok(vec![Box::new(SilentSwitch {
             database: ctx.ovs_db().to_string(),
             why: error.to_string(),
         })]),
-    }
-}
-
-/// Open vSwitch restores its tunnels itself, so netpipe can only pass on its complaints.
-impl Object for TunnelPort {
-    fn label(&self) -> String {
-        format!("tunnel {}", shown(&self.name))
-    }
-
-    fn fields(&self) -> Value {
-        json!({ "tunnel": self.name, "kind": self.encap.kind, "state": null })
-    }
-
-    fn compare(&self, _checker: &mut Checker<'_>) -> Result<Diff> {
-        let lines = self.error.iter().map(|why| format!("Open vSwitch: {why}"));
-        Ok(Diff::of(lines.collect()))
-    }
-
-    fn repair(&self, _ctx: &Context, diff: &Diff) -> Result<()> {
-        let hint = format!("recreate it: netpipe tunnel del {}", self.name);
-        Err(Error::failed(diff.lines.join("; ")).hint(hint))
-    }
-
-    fn topics(&self, ctx: &Context) -> Vec<Topic> {
-        let own = vec![Topic::Link(self.name.clone())];
-        [own, Topic::switch(ctx.ovs_db())].concat()
     }
 }
 

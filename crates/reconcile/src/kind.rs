@@ -21,7 +21,7 @@ pub enum Kind {
     Port,
     /// With its peers. It comes before attachments, because it sets the MTU of its bridge.
     Tunnel,
-    /// A tunnel of Open vSwitch, whose database is its only record.
+    /// A tunnel of Open vSwitch that an earlier release has made without a record.
     SwitchTunnel,
     /// The transport of a fabric. Its rules keep containers from sending as the host, so it comes before NAT.
     Hub,
@@ -31,7 +31,7 @@ pub enum Kind {
     Router,
     /// With its leases.
     Attachment,
-    /// The firewall rules that the attachments of one bridge share.
+    /// The firewall rules that the attachments of one bridge share, and the tables of port security.
     Rules,
     /// A direct route, with its firewall rules. It may leave by a port's bridge.
     Route,
@@ -150,6 +150,7 @@ impl Kind {
                 orphans::links(ctx, force, pruned)?;
                 ovs_orphans::collect(ctx, force, pruned)?;
                 orphans::rules(ctx, pruned)?;
+                crate::port_security::remove_unused(ctx, pruned)?;
                 orphans::addresses(ctx, pruned)
             }
             _ => Ok(()),

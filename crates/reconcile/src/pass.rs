@@ -154,6 +154,18 @@ pub fn check(
             one.repair = Some(unless_interrupted(one.object.repair(ctx, &one.diff))?);
         }
     }
+    // Ports that have joined a bridge since its repair lack their VLANs.
+    for one in &mut findings[..last.unwrap_or(0)] {
+        if one.kind == Kind::Bridge
+            && let Ok(diff) = one.object.compare(&mut checker)
+            && diff.remedy.is_some()
+        {
+            one.repair = Some(unless_interrupted(one.object.repair(ctx, &diff))?);
+            if one.diff.remedy.is_none() {
+                one.diff = diff;
+            }
+        }
+    }
     Ok(findings)
 }
 

@@ -1,4 +1,4 @@
-//! Bridges that stay until they are removed.
+//! Bridges that stay until they are removed, and the VLANs of any bridge's ports.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use crate::host_address::{HostAddress, HostLink, Role};
 use crate::keys;
 use crate::record::VERSION;
 use crate::single::Single;
-use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanProtocol};
+use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanEdits, VlanProtocol};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeRecord {
@@ -16,10 +16,22 @@ pub struct BridgeRecord {
     pub name: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
-    /// The properties with which a repair recreates it. Records of earlier releases have none, and
-    /// neither has a tunnel of Open vSwitch, of which only the topology is recorded.
+    /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
+    /// neither have the records in which earlier releases noted only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub made: Option<MadeBridge>,
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub port_vlans: Vec<RecordedVlans>,
+}
+
+/// The VLANs of a port that is neither a tunnel nor an attachment, or of the bridge itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedVlans {
+    pub port: IfName,
+    #[serde(flatten)]
+    pub edits: VlanEdits,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
 }
 
 /// A bridge as it was asked for.
@@ -59,7 +71,17 @@ impl BridgeRecord {
             name: name.clone(),
             topology: None,
             made: None,
+            port_vlans: Vec::new(),
         }
+    }
+
+    /// Whether it records the bridge itself, and not only the VLANs of its ports.
+    pub fn owns_bridge(&self) -> bool {
+        self.topology.is_some() || self.made.is_some()
+    }
+
+    pub fn vlans_of(&self, port: &IfName) -> Option<&RecordedVlans> {
+        self.port_vlans.iter().find(|one| one.port == *port)
     }
 }
 

@@ -26,7 +26,8 @@ fn an_attachment() {
         "host_cookie":1,"store":"8e71a920","kind":"bridge","link":"br0",
         "ovs_db":"unix:/run/openvswitch/db.sock","vlan":"10",
         "card":{"mode":"source","sources":["02:00:00:00:00:03"],"svlan":100,"parent":"eth0.10",
-        "host_shim":true},"filters":true,"ipoib":{"pkey":"0x8001","mode":"datagram"},
+        "host_shim":true},"filters":true,"port_security":true,
+        "ipoib":{"pkey":"0x8001","mode":"datagram"},
         "peer":{"target":"netns:db","ifname":"sync0","mac":"02:00:00:00:00:04",
         "container":"beef","engine":"/run/podman.sock","netns_cookie":3,
         "addresses":["10.21.0.2/30"],"shape":{"delay":"5ms"},
@@ -90,9 +91,13 @@ fn an_address_and_a_network() {
         "holder":{"host":"h1","kind":"port","name":"eth0","link":"br0"}}"#,
     );
     pin::<NetworkRecord>(
+        r#"{"version":3,"bridge":"br0","subnets":[],"gateways":[],"ranges":[],"exclude":[],
+        "port_security":true}"#,
+    );
+    pin::<NetworkRecord>(
         r#"{"version":1,"bridge":"br-shop","subnets":["10.20.0.0/24","fd20::/64"],
         "gateways":["10.20.0.1"],"ranges":["10.20.0.10-10.20.0.99"],
-        "exclude":["10.20.0.20-10.20.0.29"],"topology":"shop"}"#,
+        "exclude":["10.20.0.20-10.20.0.29"],"compose":true,"topology":"shop"}"#,
     );
 }
 
@@ -151,7 +156,9 @@ fn a_tunnel() {
         r#"{"version":1,"host":"h1","name":"vx20","state":"active","boot_id":"b","host_cookie":1,
         "store":"8e71a920","kind":"vxlan","local":"192.0.2.10","remote":"192.0.2.20","id":20,
         "ttl":64,"tos":0,"port":4789,"learning":true,"dev":"eth0","mac":"02:00:00:00:00:01",
-        "mtu":1450,"bridge":"br0","vlan":10,"bridge_mtu":1500,"addresses":["10.255.0.1/32"],
+        "mtu":1450,"asked_mtu":1454,"fragments":true,"ovs":true,"bridge":"br0","vlan":10,
+        "vlans":{"tagged":"20-29","untagged":"5","pvid":5,"no_default":true},
+        "bridge_mtu":1500,"addresses":["10.255.0.1/32"],
         "routes":["10.3.0.0/16"],"peers":["192.0.2.30"],"removing":true,"topology":"shop"}"#,
     );
 }
@@ -163,7 +170,7 @@ fn a_bridge_of_a_topology_and_a_machine() {
         r#"{"version":1,"host":"h1","name":"br0","topology":"shop","made":{"boot_id":"b",
         "host_cookie":1,"ovs":true,"datapath":"netdev","addresses":["10.0.0.1/24"],"mtu":1400,
         "mac":"02:00:00:00:00:01","stp":true,"vlans":"802.1ad","ports":["eth0"],
-        "compose":true}}"#,
+        "compose":true},"port_vlans":[{"port":"eth0","tagged":"10","topology":"shop"}]}"#,
     );
     pin::<HostRecord>(r#"{"version":1,"machine":"m"}"#);
 }

@@ -13,7 +13,9 @@ use crate::record::{encode, mark};
 use crate::single::{Single, entries, read};
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
-use netpipe_spec::{Encap, IfName, Mac, StoreId, TopologyName, VlanId};
+use netpipe_spec::{
+    Encap, IfName, Mac, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits, VlanId,
+};
 use netpipe_store::{KeyValue, Op, Txn};
 
 /// The text between host and name in a tunnel's mark. No attachment's mark has it: those end with a
@@ -43,10 +45,21 @@ pub struct TunnelRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mac: Option<Mac>,
     pub mtu: u32,
+    /// Its first MTU, if a VLAN tag or a further peer has lowered that.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub asked_mtu: Option<u32>,
+    /// Whether GRE packets that are too large for the path are fragmented, and not dropped.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub fragments: bool,
+    /// Whether it consists of ports of Open vSwitch, and not of links.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub ovs: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<VlanId>,
+    #[serde(skip_serializing_if = "VlanEdits::is_empty", default)]
+    pub vlans: VlanEdits,
     /// That bridge's MTU before it was lowered to the tunnel's.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mtu: Option<u32>,
@@ -64,6 +77,49 @@ pub struct TunnelRecord {
 }
 
 impl TunnelRecord {
+    /// The other ends: hosts, or a multicast group.
+    pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
+        self.encap.remote.iter().chain(&self.peers).copied()
+    }
+
+    /// Whether it has a bridge port for each of several hosts. Those ports are isolated from each other,
+    /// so no frame circles. The kernel's VXLAN reaches all hosts by one port.
+    pub fn is_mesh(&self) -> bool {
+        !self.peers.is_empty() && (self.ovs || self.encap.kind != TunnelKind::Vxlan)
+    }
+
+    /// Each of its links or ports, as a tunnel of its own. The first has the tunnel's name.
+    pub fn links(&self) -> Vec<Self> {
+        let mut first = self.clone();
+        if !self.is_mesh() {
+            return vec![first];
+        }
+        first.peers.clear();
+        let further = self.peers.iter().filter_map(|peer| {
+            let mut link = first.clone();
+            link.name = peer_link(self.name.as_str(), *peer).parse().ok()?;
+            link.encap.remote = Some(*peer);
+            link.mac = self
+                .mac
+                .map(|mac| Mac::derived(format!("{mac} {peer}").as_bytes()));
+            Some(link)
+        });
+        [first.clone()].into_iter().chain(further).collect()
+    }
+
+    pub fn has_link(&self, name: &str) -> bool {
+        self.links().iter().any(|link| link.name.as_str() == name)
+    }
+
+    /// The recorded VLANs of its ports, on a bridge with the usual default VLAN.
+    pub fn port_vlans(&self) -> Option<PortVlans> {
+        let default = Some(VlanId::DEFAULT);
+        let edited = || self.vlans.apply_to(PortVlans::default_of(default), default);
+        self.vlan
+            .map(PortVlans::access)
+            .or_else(|| (!self.vlans.is_empty()).then(edited))
+    }
+
     pub fn owner(&self) -> String {
         format!("{}/{IN_MARK}{}", self.host, self.name)
     }
@@ -110,6 +166,12 @@ impl Single for TunnelRecord {
         let holder = HostLink::new(&self.host, Role::Tunnel, &self.name);
         holder.with(self.addresses.iter().copied())
     }
+}
+
+/// The name of a mesh's link to one of its peers.
+pub fn peer_link(tunnel: &str, peer: IpAddr) -> String {
+    let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
+    format!("{}-{digest:.6}", &tunnel[..tunnel.floor_char_boundary(8)])
 }
 
 /// The tunnel that the rest of a mark, behind the host, names.

@@ -26,7 +26,8 @@ pub struct Have {
     pub routes: Vec<IpNetwork>,
     /// The further hosts that get what is for everybody.
     pub peers: Vec<IpAddr>,
-    pub vlans: PortVlans,
+    /// None unless it is a port of its bridge.
+    pub vlans: Option<PortVlans>,
     /// The host's `accept_ra` for a link that is made now, if it has IPv6.
     pub accept_ra: Option<String>,
 }
@@ -78,6 +79,27 @@ pub fn find(netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Underlay> 
     })
 }
 
+/// The path of a recorded tunnel to one host.
+pub fn path_to(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+    host: IpAddr,
+) -> Result<Underlay> {
+    let dev = record
+        .dev
+        .as_ref()
+        .map(|dev| named(netlink, dev))
+        .transpose()?;
+    let way = way_to(netlink, host, dev.as_ref())?;
+    let link = link::get_by_index(netlink, way.link).ok().flatten();
+    let link = link.ok_or_else(|| Error::failed("the link below the tunnel no longer exists"))?;
+    Ok(Underlay {
+        local: way.source,
+        link: link.name,
+        mtu: link.mtu.min(way.mtu.unwrap_or(u32::MAX)),
+    })
+}
+
 fn named(netlink: &mut NetlinkSocket, dev: &IfName) -> Result<Link> {
     link::find(netlink, dev.as_str())
         .or_failed(|| format!("cannot look up the link `{dev}`"))?
@@ -94,10 +116,10 @@ fn way_to(netlink: &mut NetlinkSocket, remote: IpAddr, dev: Option<&Link>) -> Re
         .or_failed(|| format!("there is no route to {remote}{by}"))
         .map_err(|error| error.hint(format!("see `ip route get {remote}{by}`")))?;
     match found.is_own {
-        true => Err(
-            Error::usage(format!("--remote `{remote}` is an address of this host"))
-                .hint("specify the other host's address"),
-        ),
+        true => Err(Error::usage(format!(
+            "the remote end {remote} is an address of this host"
+        ))
+        .hint("specify the other host's address")),
         false => Ok(found),
     }
 }
@@ -123,7 +145,16 @@ fn is_its(record: &TunnelRecord, link: &Link) -> bool {
     }
 }
 
-/// The state of a recorded tunnel in the kernel.
+/// The state of each of [`TunnelRecord::links`].
+pub fn have_links(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Vec<Have>> {
+    record
+        .links()
+        .iter()
+        .map(|link| have(netlink, link))
+        .collect()
+}
+
+/// The state of a tunnel's first link.
 pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> {
     let name = &record.name;
     let cannot = || format!("cannot look up the tunnel `{name}`");
@@ -154,8 +185,12 @@ pub fn have(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Result<Have> 
         let own = routes.iter().filter(|route| route.link == link.index);
         have.routes = own.map(|route| route.destination).collect();
     }
-    if record.vlan.is_some() {
-        have.vlans = bridge_vlan::get(netlink, link.index).or_failed(cannot)?;
+    if have
+        .bridge
+        .as_ref()
+        .is_some_and(|bridge| link.master == Some(bridge.index))
+    {
+        have.vlans = Some(bridge_vlan::get(netlink, link.index).or_failed(cannot)?);
     }
     if record.encap.kind == TunnelKind::Vxlan {
         have.peers = fdb::list(netlink, link.index).or_failed(cannot)?;

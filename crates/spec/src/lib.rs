@@ -35,6 +35,7 @@ pub mod topology;
 mod tunnel;
 mod tunnel_request;
 mod vlan;
+mod vlan_edits;
 
 pub use access::{InList, Lists, OutList};
 pub use address::{AddressSpec, Gateway, StaticAddress, check_gateway, check_host_address};
@@ -68,6 +69,7 @@ pub use topology::{Topology, TopologyName};
 pub use tunnel::{Encap, TunnelKind};
 pub use tunnel_request::{TunnelOptions, TunnelSpec, check_end};
 pub use vlan::{PortVlan, PortVlans, Trunk, VlanId, VlanProtocol, VlanSet};
+pub use vlan_edits::VlanEdits;
 
 pub use grammar::{commas, digits, is_name, listed, near_miss, refused, repeated, seconds};
 use grammar::{name, number, serde_as_text, words};

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{listed, words};
+use netpipe_base::{Error, Result};
 
 words! {
     /// How packets get from host to host.
@@ -32,6 +33,17 @@ impl TunnelKind {
     /// Whether it carries Ethernet frames, so that it can be a bridge's port.
     pub fn has_frames(self) -> bool {
         self != Self::Gre
+    }
+
+    /// Refuses a tunnel that cannot lead to several hosts.
+    pub fn check_peers(self, has_bridge: bool) -> Result<()> {
+        if has_bridge || self == Self::Vxlan {
+            return Ok(());
+        }
+        Err(
+            Error::usage(format!("a {self} tunnel without a bridge has no peers"))
+                .hint("several hosts need vxlan, or gretap or geneve with --bridge"),
+        )
     }
 
     /// The UDP port that the standard gives it.

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 use crate::ip::is_link_local;
 use crate::options;
 use crate::{
-    Encap, IfName, LEAST_MTU_OF_IPV6, Mtu, StaticAddress, Tos, Ttl, TunnelKey, TunnelKind, UdpPort,
-    VlanId, Vni, ip,
+    Encap, IfName, LEAST_MTU_OF_IPV6, Mtu, StaticAddress, Tos, Trunk, Ttl, TunnelKey, TunnelKind,
+    UdpPort, VlanEdits, VlanId, Vni, ip,
 };
 use netpipe_base::{Error, Result};
 
@@ -21,6 +21,8 @@ pub struct TunnelSpec {
     pub local: Option<IpAddr>,
     /// The other host's end.
     pub remote: Option<IpAddr>,
+    /// The ends of further hosts.
+    pub peers: Vec<IpAddr>,
     /// The multicast group that frames to everybody go to.
     pub group: Option<IpAddr>,
     /// GRE's key.
@@ -42,6 +44,8 @@ pub struct TunnelSpec {
     pub bridge: Option<IfName>,
     /// The VLAN of that bridge that its port is in.
     pub vlan: Option<VlanId>,
+    /// The VLANs that it carries otherwise.
+    pub vlans: VlanEdits,
     /// The host's own addresses on it.
     pub addresses: Vec<StaticAddress>,
     /// Subnets behind the other end.
@@ -81,12 +85,31 @@ impl TunnelSpec {
         }
     }
 
+    pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
+        self.remote.iter().chain(&self.peers).copied()
+    }
+
+    /// The tunnel of a network in `vlan`: a trunk that has this VLAN, or else an access port.
+    pub fn for_network(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
+        let vlans = VlanEdits::of_trunk(trunk);
+        if let Some(id) = vlan.filter(|id| !vlans.is_empty() && !vlans.added.contains(*id)) {
+            let why = format!("the tunnel's trunk lacks the network's VLAN {id}");
+            return Err(usage(why, "add that VLAN to the option `trunk`"));
+        }
+        let vlan = vlan.filter(|_| vlans.is_empty());
+        Ok(Self {
+            vlan,
+            vlans,
+            ..self
+        })
+    }
+
     fn check_ends(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {
             check_end("--local", local, "specify an address of this host")?;
         }
-        if let Some(remote) = self.remote {
+        for remote in self.remotes() {
             check_end(
                 "--remote",
                 remote,
@@ -94,7 +117,7 @@ impl TunnelSpec {
             )?;
         }
         self.check_group()?;
-        if self.local.is_some() && self.local == self.remote {
+        if self.remotes().any(|remote| Some(remote) == self.local) {
             return Err(usage(
                 "--remote is the same address as --local",
                 "specify the other host's address as --remote",
@@ -142,8 +165,8 @@ impl TunnelSpec {
     }
 
     fn check_families(&self) -> Result<()> {
-        let ends = [self.local, self.remote, self.group];
-        let mut families = ends.iter().flatten().map(IpAddr::is_ipv6);
+        let ends = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
+        let mut families = ends.iter().map(IpAddr::is_ipv6);
         let ipv6 = families.next().unwrap_or_default();
         if families.any(|family| family != ipv6) {
             return Err(usage(
@@ -157,7 +180,7 @@ impl TunnelSpec {
                 "write gretap, or specify IPv6 addresses",
             ));
         }
-        if ends.iter().flatten().any(|ip| is_link_local(*ip)) && self.dev.is_none() {
+        if ends.iter().any(|ip| is_link_local(*ip)) && self.dev.is_none() {
             return Err(usage(
                 "a link-local end needs --dev",
                 "specify the link that it is on: --dev eth0",
@@ -215,6 +238,15 @@ impl TunnelSpec {
                 "--vlan needs --bridge",
                 "it says which VLAN of the bridge the tunnel's port is in",
             ));
+        }
+        if !self.vlans.is_empty() && (bridge.is_none() || self.vlan.is_some()) {
+            return Err(usage(
+                "--trunk needs --bridge, and cannot be used with --vlan",
+                "--trunk carries several VLANs of a bridge with tags, and --vlan one without",
+            ));
+        }
+        if !self.peers.is_empty() {
+            kind.check_peers(bridge.is_some())?;
         }
         if bridge.is_some() && !self.addresses.is_empty() {
             return Err(usage(
@@ -283,9 +315,9 @@ options! {
         /// The address of this host [default: the source address of the route to the other host]
         #[arg(long, value_name = "IP")]
         local: Option<IpAddr> = ip,
-        /// The address of the other host
-        #[arg(long, value_name = "IP")]
-        remote: Option<IpAddr> = ip,
+        /// The address of the other host; for a mesh, of every other host
+        #[arg(long, value_name = "IP", value_delimiter = ',')]
+        remote: Vec<IpAddr> = ip,
         /// vxlan: the multicast group of the hosts; needs --dev
         #[arg(long, value_name = "IP")]
         group: Option<IpAddr> = ip,
@@ -321,7 +353,8 @@ impl TunnelOptions {
             kind,
             name,
             local: self.local,
-            remote: self.remote,
+            remote: self.remote.first().copied(),
+            peers: self.remote.into_iter().skip(1).collect(),
             group: self.group,
             key: self.key,
             vni: self.vni,
@@ -333,6 +366,7 @@ impl TunnelOptions {
             learning: true,
             bridge: None,
             vlan: None,
+            vlans: VlanEdits::default(),
             addresses: Vec::new(),
             routes: Vec::new(),
         }

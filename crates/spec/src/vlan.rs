@@ -17,6 +17,9 @@ impl VlanId {
     /// The largest number that a VLAN can have.
     pub const LAST: u16 = 4094;
 
+    /// The VLAN of a new bridge's ports (`br_vlan_init` in net/bridge/br_vlan.c).
+    pub const DEFAULT: Self = Self(1);
+
     pub fn get(self) -> u16 {
         self.0
     }
@@ -210,13 +213,16 @@ impl fmt::Display for PortVlan {
 serde_as_text!(PortVlan);
 
 /// The VLANs that a port of a bridge is in.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortVlans {
     /// Those whose frames leave it with a tag.
+    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
     pub tagged: VlanSet,
     /// Those whose frames leave it without one.
+    #[serde(skip_serializing_if = "VlanSet::is_empty", default)]
     pub untagged: VlanSet,
     /// The one of them that frames without a tag come into.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pvid: Option<VlanId>,
 }
 
@@ -242,6 +248,17 @@ impl PortVlans {
 
     pub fn is_empty(&self) -> bool {
         self.tagged.is_empty() && self.untagged.is_empty()
+    }
+
+    pub fn all(&self) -> VlanSet {
+        self.tagged.and(&self.untagged)
+    }
+
+    /// The trunk that has just these VLANs, if one can.
+    pub fn as_trunk(&self) -> Option<Trunk> {
+        let (tagged, native) = (self.tagged.clone(), self.pvid);
+        let is_trunk = !tagged.is_empty() && self.untagged == native.into_iter().collect();
+        is_trunk.then_some(Trunk { tagged, native })
     }
 
     /// Puts it into these VLANs, tagged or not.

@@ -25,8 +25,10 @@ mod gre {
     pub const REMOTE: u16 = 7;
     pub const TTL: u16 = 8;
     pub const TOS: u16 = 9;
+    pub const PMTUDISC: u16 = 10;
     pub const FLOWINFO: u16 = 12;
     pub const FLAGS: u16 = 13;
+    pub const IGNORE_DF: u16 = 19;
     /// GRE_KEY, the bit of a header that says that it has a key.
     pub const WITH_KEY: u16 = 0x2000;
     /// IP6_TNL_F_IGN_ENCAP_LIMIT: no option for the nesting of tunnels (RFC 2473), which
@@ -69,6 +71,8 @@ pub struct NewTunnel<'a> {
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
+    /// GRE over IPv4: `nopmtudisc ignore-df`.
+    pub fragments: bool,
     /// The group it is in until it is marked.
     pub group: u32,
     /// The namespace of the link, if that is not the one of its packets.
@@ -80,6 +84,7 @@ pub struct SeenTunnel {
     pub link: Link,
     pub encap: Encap,
     pub dev: Option<u32>,
+    pub fragments: bool,
 }
 
 /// Makes a tunnel, down: `ip link add NAME type KIND …`.
@@ -98,10 +103,15 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     if let Some(netns) = tunnel.netns {
         builder = builder.setns_by_fd(netns.as_raw_fd());
     }
+    let mut data = data(tunnel.encap, tunnel.dev);
+    if tunnel.fragments {
+        data.put(gre::PMTUDISC, &[0]);
+        data.put(gre::IGNORE_DF, &[1]);
+    }
     let mut message: LinkMessage = builder.build();
     message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Other(tunnel.encap.link_kind().into())),
-        LinkInfo::Data(InfoData::Other(data(tunnel.encap, tunnel.dev).0)),
+        LinkInfo::Data(InfoData::Other(data.0)),
     ]));
     netlink.create(&RouteNetlinkMessage::NewLink(message))
 }
@@ -211,7 +221,13 @@ pub(super) fn read(body: &[u8]) -> Option<SeenTunnel> {
         _ => return None,
     };
     let dev = dev.filter(|index| *index != 0);
-    Some(SeenTunnel { link, encap, dev })
+    let fragments = encap.kind.is_gre() && attribute(data, gre::IGNORE_DF) == Some(&[1]);
+    Some(SeenTunnel {
+        link,
+        encap,
+        dev,
+        fragments,
+    })
 }
 
 /// The encapsulation of a tunnel of which only the kind is known.

@@ -19,8 +19,9 @@ use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{Fill, Part, write_config};
 use netpipe_spec::{
-    Attachment, Encap, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec,
-    NetworkName, NetworkSpec, NicMode, Shape, Target, TopologyName, TunnelKind, is_ovs_name,
+    Attachment, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec,
+    NetworkName, NetworkSpec, NicMode, Shape, Target, TopologyName, TunnelKind, VlanEdits,
+    is_ovs_name,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
@@ -46,9 +47,10 @@ pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
     };
     let networks = export.networks()?;
     let bridges = export.bridges()?;
-    let tunnels = export.tunnels()?;
+    let mut vlans = export.vlans()?;
+    let tunnels = export.tunnels(&mut vlans)?;
     let attachments = export.attachments()?;
-    let nothing = [&networks, &bridges, &tunnels, &attachments]
+    let nothing = [&networks, &bridges, &tunnels, &vlans, &attachments]
         .iter()
         .all(|section| section.is_empty());
     if let (Some(name), true) = (only, nothing) {
@@ -67,6 +69,7 @@ pub fn export(ctx: &Context, only: Option<&TopologyName>) -> Result<Part> {
     file.section("networks", networks);
     file.section("bridges", bridges);
     file.section("tunnels", tunnels);
+    file.section("vlans", vlans);
     file.section("attachments", attachments);
     Ok(file.into())
 }
@@ -98,6 +101,7 @@ impl Export<'_> {
             net.all("subnet", spec.subnets);
             net.all("gateway", spec.gateways);
             net.flag("default-route", spec.default_route);
+            net.flag("port-security", spec.port_security);
             net.all("range", spec.ranges);
             net.all("exclude", spec.exclude);
             net.some("in", spec.inbound);
@@ -124,7 +128,11 @@ impl Export<'_> {
             let Ok(name) = found.link.name.parse::<IfName>() else {
                 continue;
             };
-            let own = found.link.alias.as_deref() == Some(OWN_BRIDGE);
+            // An automatic bridge needs an entry only for what its attachments and tunnels do not bring.
+            let own = found.link.alias.as_deref() == Some(OWN_BRIDGE)
+                || found.is_ours()
+                    && (bridge::owner::of(ctx, &name)?.is_some_and(|it| !it.port_vlans.is_empty())
+                        || !port::records_of(ctx, &name)?.is_empty());
             if own && self.takes(notes.get(&name)) {
                 section.part(&name, linux_bridge(ctx, &name, &found)?.into());
             }
@@ -143,32 +151,54 @@ impl Export<'_> {
         Ok(section)
     }
 
-    fn tunnels(&mut self) -> Result<Fill> {
+    fn vlans(&mut self) -> Result<Fill> {
+        let (ctx, mut section) = (self.ctx, Fill::new());
+        let all = ctx
+            .registry()?
+            .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        for record in all
+            .into_iter()
+            .flatten()
+            .filter(|it| !it.port_vlans.is_empty())
+        {
+            let found = bridge::find(ctx, &record.name)?;
+            let links = || {
+                found
+                    .iter()
+                    .flat_map(|it| it.ports.iter().chain([&it.link]))
+            };
+            for one in &record.port_vlans {
+                if !links().any(|link| link.name == one.port.as_str()) {
+                    ctx.warn(format!(
+                        "left out: the VLANs of `{}`, which is no port of `{}` now",
+                        one.port, record.name
+                    ));
+                } else if self.takes(one.topology.as_ref()) {
+                    section.part(&one.port, port_vlans(&record.name, &one.edits));
+                }
+            }
+        }
+        Ok(section)
+    }
+
+    /// VLANs that no `trunk` can express go into `vlans`.
+    fn tunnels(&mut self, vlans: &mut Fill) -> Result<Fill> {
         let ctx = self.ctx;
         let mut section = Fill::new();
-        for record in ctx.registry()?.each_tunnel()? {
+        let unrecorded = ovs_tunnel::unrecorded(ctx)?.into_iter().map(Ok);
+        for record in ctx.registry()?.each_tunnel()?.into_iter().chain(unrecorded) {
             match record {
-                Ok(record) if record.removing => {}
+                Ok(record) if record.removing || !self.takes(record.topology.as_ref()) => {}
                 Ok(record) => {
-                    if self.takes(record.topology.as_ref()) {
-                        section.part(&record.name, tunnel(&record).into());
+                    section.part(&record.name, tunnel(&record).into());
+                    if let Some(bridge) = &record.bridge
+                        && !record.vlans.is_empty()
+                        && record.vlans.trunk().is_none()
+                    {
+                        vlans.part(&record.name, port_vlans(bridge, &record.vlans));
                     }
                 }
                 Err((_, error)) => ctx.warn(format!("left out: {error}")),
-            }
-        }
-        for port in ovs_tunnel::list(ctx)? {
-            let Ok(name) = port.name.parse::<IfName>() else {
-                continue;
-            };
-            let note: Option<BridgeRecord> =
-                ctx.registry()?.single(&keys::bridge(&ctx.host, &name))?;
-            let topology = note.and_then(|note| note.topology);
-            if port.owned && self.takes(topology.as_ref()) {
-                let mut out = encap(&port.encap);
-                out.value("bridge", &port.bridge);
-                out.some("vlan", port.vlan);
-                section.part(&name, out.into());
             }
         }
         Ok(section)
@@ -294,17 +324,32 @@ fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Fill
     out
 }
 
-/// The properties common to kernel and Open vSwitch tunnels.
-fn encap(encap: &Encap) -> Fill {
+fn port_vlans(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> Part {
+    let mut out = Fill::new();
+    out.value("bridge", bridge);
+    out.all("tagged", added.tagged.parts());
+    out.all("untagged", added.untagged.parts());
+    out.some("pvid", added.pvid);
+    out.flag("no-default", *no_default);
+    out.into()
+}
+
+fn tunnel(record: &TunnelRecord) -> Fill {
+    let encap = &record.encap;
     let or_inherit = |value: u8, inherit: u8| match value == inherit {
         true => "inherit".to_owned(),
         false => value.to_string(),
     };
     let mut out = Fill::new();
     out.value("kind", encap.kind);
-    out.some("local", encap.local);
+    // With the address that netpipe chose, the file would pin it.
+    out.some(
+        "local",
+        encap.local.filter(|_| record.chosen_local.is_none()),
+    );
     let is_group = |ip: &IpAddr| ip.is_multicast();
-    out.some("remote", encap.remote.filter(|ip| !is_group(ip)));
+    let remotes = record.links().into_iter().filter_map(|it| it.encap.remote);
+    out.all("remote", remotes.filter(|ip| !is_group(ip)));
     out.some("group", encap.remote.filter(is_group));
     let id = if encap.kind.is_gre() { "key" } else { "vni" };
     out.some(id, encap.id);
@@ -316,23 +361,16 @@ fn encap(encap: &Encap) -> Fill {
     }
     let usual = encap.kind.usual_port();
     out.some("port", encap.port.filter(|port| Some(*port) != usual));
-    out
-}
-
-fn tunnel(record: &TunnelRecord) -> Fill {
-    let mut shown = record.encap.clone();
-    // With the address that netpipe chose, the file would pin it.
-    shown.local.take_if(|_| record.chosen_local.is_some());
-    let mut out = encap(&shown);
     out.some("dev", record.dev.as_ref());
-    out.value("mtu", record.mtu);
+    out.some("mtu", (!record.ovs).then_some(record.mtu));
     let no_learning = record.encap.kind == TunnelKind::Vxlan && !record.encap.learning;
     out.flag("no-learning", no_learning);
     out.some("bridge", record.bridge.as_ref());
     out.some("vlan", record.vlan);
+    out.some("trunk", record.vlans.trunk());
     out.all("address", &record.addresses);
     out.all("route", &record.routes);
-    out.all("peer", &record.peers);
+    out.all("peer", record.peers.iter().filter(|_| !record.is_mesh()));
     out
 }
 

@@ -47,6 +47,37 @@ fn the_hosts_end_of_a_link_comes_back() {
 }
 
 #[test]
+fn trunks_and_a_mesh_come_back() {
+    if !needs("gretap") || !needs("vlan_filtering") {
+        return;
+    }
+    let host = wired();
+    host.sh("ip link add eth7 type veth peer name switch7");
+    make(
+        &host,
+        &[
+            "bridge add br7 --port eth7",
+            "vlan add br7 eth7 10",
+            "tunnel add gretap wan --remote 192.168.7.9,192.168.7.30 --bridge br7 --trunk 10",
+        ],
+    );
+    let _agent = Agent::settled(&host);
+    for damage in [
+        "bridge vlan del dev eth7 vid 10",
+        "ip link set eth7 nomaster",
+        "bridge link set dev wan isolated off",
+        "ip link del $(ip -br link | grep -o '^wan-[0-9a-f]*')",
+        "ip link del br7",
+    ] {
+        host.sh(damage);
+        until_sh(
+            &host,
+            "[ $(bridge vlan | grep -c ' 10$') = 3 ] && [ $(bridge -d link | grep -c 'isolated on') = 2 ]",
+        );
+    }
+}
+
+#[test]
 fn a_tunnel_comes_back() {
     if !needs("vxlan") {
         return;

@@ -34,3 +34,32 @@ fn containers_of_two_hosts_share_a_network_in_a_vxlan() {
     }
     before.assert_same(&one.host.snapshot());
 }
+
+/// On Open vSwitch, which needs neither VLANs nor GRE from the kernel.
+#[test]
+fn networks_in_two_vlans_share_the_trunk_of_a_mesh() {
+    let mut site = Site::new(None);
+    site.host.start_ovs();
+    site.renew_agent("");
+    site.agent.awaits("connected: ");
+    site.host.sh(
+        "ip link add up0 type veth peer name up1 && ip address add 192.0.2.1/24 dev up0 && \
+         ip link set up0 up && ip link set up1 up",
+    );
+    let options = "--internal -o link=ovs:ovs0 -o key=7 -o remote=192.0.2.2,192.0.2.3";
+    site.network(&format!("{options} -o vlan=10 -o trunk=10 acme"));
+    site.network(&format!("{options} -o vlan=20 -o trunk=10,20 emca"));
+    site.engine
+        .client(&format!(
+            "network create -d netpipe {options} -o vlan=30 -o trunk=10 lost"
+        ))
+        .status(1)
+        .stderr_has("lacks the network's VLAN 30");
+    site.engine.client("network rm acme").status(0);
+    let trunks = site
+        .host
+        .vsctl("--bare --columns=trunks find Port protected=true");
+    assert_eq!(trunks, "10 20\n\n10 20\n");
+    site.engine.client("network rm emca").status(0);
+    assert_eq!(site.host.vsctl("list-br"), "");
+}

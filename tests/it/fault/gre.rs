@@ -56,3 +56,23 @@ fn a_port_in_a_vlan() {
     // In its VLAN, behind reservation, tunnel, mark, and port.
     .survives_faults_at(&[5]);
 }
+
+#[test]
+fn a_mesh_with_a_trunk() {
+    if !needs("gretap") || !needs("vlan_filtering") {
+        return;
+    }
+    Plan {
+        setup: underlay,
+        command: "tunnel add gretap wan --remote 192.0.2.2,192.0.3.2 --bridge br0 --trunk 10",
+        reset: |host| {
+            host.netpipe("tunnel del wan").status(0);
+        },
+        least: 1,
+        failed: Failed::Undone,
+        collected: Collected::AllOrNone,
+        stays: None,
+    }
+    // Around the creation of the second link.
+    .survives_faults_at(&[13, 15]);
+}

@@ -92,7 +92,7 @@ fn one_tunnel_for_a_key_between_two_hosts() {
         .stderr_has("VNI 7 on UDP port 6081 is taken by the link `gnv1`");
     site.netpipe("tunnel peer add one 192.0.3.2")
         .status(2)
-        .stderr_has("`one` is a gretap tunnel, which has no peers");
+        .stderr_has("a gretap tunnel without a bridge has no peers");
     // Made here and moved into a container, it is in the way still.
     let blue = site.host.container("blue");
     site.host.sh(&format!(

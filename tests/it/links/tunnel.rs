@@ -37,7 +37,7 @@ fn add_makes_what_was_asked_for_and_del_removes_it() {
     let expected = json!({
         "name": "vx10", "kind": "vxlan", "local": "192.0.1.2", "remote": "192.0.2.2",
         "key": null, "vni": 10, "port": 4790, "dev": "up0", "ttl": 9, "tos": 16,
-        "learning": false, "mtu": 1300, "mac": shown["mac"], "bridge": null, "vlan": null,
+        "learning": false, "mtu": 1300, "mac": shown["mac"], "bridge": null, "vlan": null, "trunk": null,
         "addresses": ["10.0.0.1/24", "fd10::1/64"], "routes": [], "peers": [],
         "state": "active", "switch": false, "owned": true,
     });

@@ -178,7 +178,7 @@ fn add_and_del_do_what_they_say_and_once() {
         .stdout("unchanged: port0 of br0, VLANs 10\n");
     host.netpipe("vlan add br0 port0 1 --pvid --untagged")
         .status(0);
-    before.assert_same(&host.snapshot());
+    before.assert_same_kernel(&host.snapshot());
     // All that there are, in one go, with the one of untagged frames among them.
     host.netpipe("vlan add br0 port0 1-4094 --untagged")
         .status(0);
@@ -325,7 +325,7 @@ fn the_first_vlan_has_a_bridge_of_netpipes_tell_them_apart() {
     let after = host.snapshot();
     for fault in ["kill:1", "kill:2"] {
         host.sh("bridge vlan del dev port0 vid 10; ip link set br0 type bridge vlan_filtering 0");
-        before.assert_same(&host.snapshot());
+        before.assert_same_kernel(&host.snapshot());
         host.call("vlan add br0 port0 10")
             .fault(fault)
             .run()

@@ -39,7 +39,7 @@ pub struct Options {
     /// The datapath of Open vSwitch: system (kernel) or netdev (userspace)
     #[arg(long, value_name = "TYPE")]
     datapath: Option<Datapath>,
-    /// The VLAN of the network and the tunnel on the bridge
+    /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
     /// The network, registered if it is missing; `attach` connects to it as net:NAME
@@ -59,6 +59,9 @@ pub struct Options {
     #[arg(long, value_name = "RANGE")]
     #[arg(value_delimiter = ',')]
     exclude: Vec<AddressRange>,
+    /// Let the network's containers send only from their own MAC and IP addresses
+    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
+    port_security: Option<bool>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
@@ -71,6 +74,9 @@ pub struct Options {
     kind: TunnelKind,
     #[command(flatten)]
     ends: TunnelOptions,
+    /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
+    #[arg(long, value_name = "LIST")]
+    trunk: Vec<String>,
     /// Learn MACs from frames that a vxlan tunnel receives
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
@@ -94,8 +100,9 @@ pub struct Options {
 /// A service's options for each part. After `=` stands the name in the part's own command, if it differs.
 const BRIDGE: &str =
     "bridge-address=address bridge-mtu=mtu bridge-port=port stp vlan-filtering datapath";
-const NETWORK: &str = "subnet gateway range exclude";
-const TUNNEL: &str = "local remote group key vni dev ttl tos port mtu route tunnel-address=address";
+const NETWORK: &str = "subnet gateway range exclude port-security";
+const TUNNEL: &str =
+    "local remote group key vni dev ttl tos port mtu trunk route tunnel-address=address";
 
 /// Collects the given options, as `option=value`.
 #[derive(Default)]
@@ -116,6 +123,10 @@ impl Asked {
 }
 
 impl Options {
+    fn trunk(&self) -> Option<String> {
+        (!self.trunk.is_empty()).then(|| self.trunk.join(","))
+    }
+
     fn asked(&self) -> Asked {
         let mut asked = Asked::default();
         asked.add("bridge", &self.bridge);
@@ -131,16 +142,18 @@ impl Options {
         asked.add("gateway", &self.gateway);
         asked.add("range", &self.range);
         asked.add("exclude", &self.exclude);
+        asked.add("port-security", self.port_security);
         asked.add("address", &self.address);
         asked.add("tunnel", &self.tunnel);
         asked.add("local", self.ends.local);
-        asked.add("remote", self.ends.remote);
+        asked.add("remote", &self.ends.remote);
         asked.add("group", self.ends.group);
         asked.add("key", self.ends.key);
         asked.add("vni", self.ends.vni);
         asked.add("dev", &self.ends.dev);
         asked.add("port", self.ends.port);
         asked.add("mtu", self.ends.mtu.map(|mtu| mtu.0));
+        asked.add("trunk", self.trunk());
         asked.add("learning", self.learning);
         asked.add("tunnel-address", &self.tunnel_address);
         asked.add("route", &self.route);
@@ -167,10 +180,11 @@ impl Options {
             asked.add("ttl", [self.ends.ttl.0]);
             asked.add("tos", [self.ends.tos.0]);
         }
-        self.into_segment(asked.0).validated()
+        self.into_segment(asked.0)?.validated()
     }
 
-    fn into_segment(self, asked: Vec<String>) -> Segment {
+    fn into_segment(self, asked: Vec<String>) -> Result<Segment> {
+        let trunk = self.trunk().map(|text| text.parse()).transpose()?;
         let bridge = self.bridge.map(|link| SegmentBridge {
             link,
             addresses: self.bridge_address,
@@ -189,6 +203,7 @@ impl Options {
                 gateways: self.gateway,
                 ranges: self.range,
                 exclude: self.exclude,
+                port_security: self.port_security.unwrap_or_default(),
                 ..NetworkSpec::default()
             };
             (name, spec)
@@ -196,19 +211,19 @@ impl Options {
         let tunnel = self.tunnel.map(|name| TunnelSpec {
             learning: self.learning.unwrap_or(true),
             bridge: bridge_name.filter(|_| self.kind.has_frames()),
-            vlan: self.vlan.filter(|_| self.kind.has_frames()),
             addresses: self.tunnel_address,
             routes: self.route,
             ..self.ends.spec(self.kind, name)
         });
-        Segment {
+        let vlan = self.vlan.filter(|_| self.kind.has_frames());
+        Ok(Segment {
             bridge,
             network,
             vlan: self.vlan,
-            tunnel,
+            tunnel: tunnel.map(|it| it.for_network(vlan, trunk)).transpose()?,
             addresses: self.address,
             asked,
-        }
+        })
     }
 }
 
@@ -249,7 +264,7 @@ pub fn commands(segment: &Segment) -> Vec<String> {
     if let Some(tunnel) = &segment.tunnel {
         let mut options = String::new();
         if tunnel.bridge.is_some() {
-            options = on_bridge + &words("vlan");
+            options = on_bridge + &tunnel.vlan.map(|_| words("vlan")).unwrap_or_default();
         }
         options += &words(TUNNEL);
         if !tunnel.learning {

@@ -13,13 +13,13 @@ use crate::builtin::{self, Map};
 use netpipe_attach::attach;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, Origin, links};
-use netpipe_host::tunnel::{self, choice};
+use netpipe_host::tunnel;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::VERSION;
 use netpipe_resolve::networks::TENANT;
 use netpipe_spec::{
     AddressSpec, AttachArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
-    NicMode, TunnelKind, TunnelOptions, TunnelSpec,
+    NicMode, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
 };
 use netpipe_sys::lock::{self, Lock};
 use netpipe_tenants::ipam::{self, declared, network};
@@ -78,7 +78,9 @@ pub(super) fn create(driver: &Driver, ctx: &Context, request: &NewNetwork) -> Re
     }
     wanted.words.insert(0, link);
     let ends = wanted.ends.take();
-    let tunnel = ends.map(|ends| tunnel(ctx, ends, &args)).transpose()?;
+    let tunnel = ends
+        .map(|ends| tunnel(ctx, ends, wanted.trunk.take(), &args))
+        .transpose()?;
     let _lock = lock(ctx)?;
     let network = request.record(driver, ctx, &args, wanted)?;
     let mode = args.options.mode.and_then(LinkMode::of_nic);
@@ -126,14 +128,23 @@ fn identity(ends: &TunnelOptions) -> (TunnelKind, &'static str, u32) {
 }
 
 /// The tunnel from the network's bridge to other hosts, in the network's VLAN.
-fn tunnel(ctx: &Context, ends: TunnelOptions, args: &AttachArgs) -> Result<TunnelSpec> {
+fn tunnel(
+    ctx: &Context,
+    ends: TunnelOptions,
+    trunk: Option<Trunk>,
+    args: &AttachArgs,
+) -> Result<TunnelSpec> {
     let (kind, prefix, number) = identity(&ends);
     let meant = network::link(ctx, args.link.clone())?;
-    Ok(TunnelSpec {
-        bridge: Some(meant.link.name),
-        vlan: args.options.vlan.or(meant.vlan),
-        ..ends.spec(kind, format!("{prefix}{number}").parse()?)
-    })
+    let spec = ends.spec(kind, format!("{prefix}{number}").parse()?);
+    let mut spec = spec.for_network(args.options.vlan.or(meant.vlan), trunk)?;
+    spec.bridge = Some(meant.link.name);
+    // The tunnel stays in the default VLAN, for other networks that share it.
+    if let Some(trunk) = &args.options.trunk {
+        let all = trunk.tagged().ids().chain(trunk.native());
+        spec.vlans.added.tagged = all.filter(|id| *id != VlanId::DEFAULT).collect();
+    }
+    Ok(spec)
 }
 
 /// Plans a container's link, so that wrong options fail now and not at the first start.
@@ -170,7 +181,7 @@ fn make(
         bridge::make(ctx, name, &args.options, &network.bridge_addresses)?;
     }
     if let Some(tunnel) = tunnel {
-        choice::add(ctx, tunnel)?;
+        tunnel::add(ctx, &tunnel)?;
     }
     network.unfinished = false;
     records::write_network(ctx, &network)

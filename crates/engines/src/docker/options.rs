@@ -10,7 +10,9 @@ use netpipe_base::{Error, Result};
 use netpipe_context::HostOptions;
 use netpipe_resolve::networks::TENANT;
 use netpipe_spec::options::Given;
-use netpipe_spec::{Exit, IfName, LinkConfig, Lists, NicMode, TenantName, TunnelOptions, shown};
+use netpipe_spec::{
+    Exit, IfName, LinkConfig, Lists, NicMode, TenantName, Trunk, TunnelOptions, shown,
+};
 
 const INTERNAL: &str = "com.docker.network.internal";
 const GIVEN: &str = "com.docker.network.generic";
@@ -90,6 +92,8 @@ pub(super) struct NetworkOptions {
     pub words: Vec<String>,
     pub options: LinkConfig,
     pub ends: Option<TunnelOptions>,
+    /// The `trunk` beside a `vlan`: it is the tunnel's, and not the containers'.
+    pub trunk: Option<Trunk>,
     pub internal: bool,
     pub prefix: Option<String>,
     /// For a network like those of Docker's bridge driver: whether the host has the gateway's address,
@@ -156,11 +160,14 @@ impl NetworkOptions {
                 return Err(Error::usage(why).hint("leave one of the two out"));
             }
         }
+        let is_tunnels = has_tunnel && all.contains_key("vlan");
+        let trunk = is_tunnels.then(|| take(&mut all, "trunk")).flatten();
         let mut given = Given::new(all);
         refuse_others(&given)?;
         let link = take_link(&mut given)?;
         let words = given.words::<LinkConfig>()?;
         let options = take_attach(&mut given)?;
+        options.check_port_security(tenant.as_ref().map(|_| netpipe_spec::LinkKind::Routed))?;
         let has_tunnel = given.any_of::<TunnelOptions>().is_some();
         let ends = Some(given.take::<TunnelOptions>()?).filter(|_| has_tunnel);
         given.finish()?;
@@ -170,6 +177,7 @@ impl NetworkOptions {
             words,
             options,
             ends,
+            trunk: trunk.map(|text| text.parse()).transpose()?,
             internal,
             prefix,
             on_host: (is_plain && !has_vlans).then_some(on_host),

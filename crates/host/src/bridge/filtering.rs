@@ -13,14 +13,13 @@ use netpipe_sys::netlink::NetlinkSocket;
 
 /// The steps that turn VLAN filtering on. Ports that are untagged in the default VLAN, as the
 /// kernel sets them up, keep working. Any other foreign port would be cut off, so the bridge is
-/// refused. `set` is a port whose VLANs the caller sets explicitly.
+/// refused.
 pub fn turn_on(
     netlink: &mut NetlinkSocket,
     name: &IfName,
     link: Option<&Link>,
     ports: &[Link],
     protocol: Option<VlanProtocol>,
-    set: Option<u32>,
 ) -> Result<Vec<Step>> {
     if link.is_some_and(|link| link.vlan_filtering) {
         return Ok(Vec::new());
@@ -37,18 +36,13 @@ pub fn turn_on(
     // On a kernel without VLAN filtering, the step itself reports the error.
     if let Some(link) = link.filter(|link| link.knows_vlans) {
         let members = members(netlink)?;
-        nobody_is_cut_off(link, ports, &members, set)?;
+        nobody_is_cut_off(link, ports, &members)?;
     }
     steps.push(Step::Vlan(VlanStep::filter(name)));
     Ok(steps)
 }
 
-fn nobody_is_cut_off(
-    bridge: &Link,
-    ports: &[Link],
-    members: &[Membership],
-    set: Option<u32>,
-) -> Result<()> {
+fn nobody_is_cut_off(bridge: &Link, ports: &[Link], members: &[Membership]) -> Result<()> {
     let common = |vlans: &PortVlans| {
         let untagged = |pvid: &VlanId| vlans.untagged.contains(*pvid);
         vlans.pvid.filter(untagged).is_some() && vlans.pvid == bridge.default_pvid
@@ -56,7 +50,7 @@ fn nobody_is_cut_off(
     for port in ports {
         let member = members.iter().find(|member| member.index == port.index);
         let stays = member.is_some_and(|member| common(&member.vlans));
-        if links::is_marked(port) || stays || set == Some(port.index) {
+        if links::is_marked(port) || stays {
             continue;
         }
         let default = bridge.default_pvid.map_or(1, VlanId::get);
@@ -118,7 +112,7 @@ pub fn check(netlink: &mut NetlinkSocket, attach_point: &AttachPoint, may: bool)
     if link.knows_vlans {
         let ports = link::ports(netlink, link.index)
             .or_failed(|| format!("cannot look up the ports of `{}`", link.name))?;
-        nobody_is_cut_off(link, &ports, &members(netlink)?, None)?;
+        nobody_is_cut_off(link, &ports, &members(netlink)?)?;
     }
     Ok(())
 }

@@ -4,11 +4,13 @@ pub mod addresses;
 pub mod filtering;
 pub mod gateway;
 pub mod host_bridge;
+pub mod loops;
 pub mod ovs_bridge;
 pub mod ovs_owner;
 mod ovs_trunk;
 pub mod owner;
 pub mod port;
+mod recorded_vlans;
 pub mod repair;
 pub mod vlan;
 
@@ -21,8 +23,9 @@ use crate::manager;
 use host_bridge::{accept_ra, own_mac};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::{commands, while_doing};
-use netpipe_context::undo::run_or_undo;
+use netpipe_context::undo::{commit_or_undo, run_or_undo};
 use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
 use netpipe_plan::kind::bridge as plan;
 use netpipe_plan::{Side, Step};
 use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
@@ -86,8 +89,9 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             addresses::admit(ctx, wanted, &new, Stage::Recorded)?;
-            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
+            run_unless_loop(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
+        recorded_vlans::restore(ctx, &wanted.name)?;
         crate::direct_route::admit(ctx, &wanted.name);
         warn_of_managers(ctx, wanted, mark.is_none());
         crate::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
@@ -96,6 +100,17 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
             changes: mark.map_or_else(Vec::new, |_| commands(&steps, "")),
         })
     })
+}
+
+/// Runs steps atomically. If they `connect` something to the bridge, a loop undoes them.
+fn run_unless_loop(ctx: &Context, bridge: &IfName, steps: &[Step], connect: bool) -> Result<()> {
+    let mut netlink = ctx.host_netlink()?;
+    let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
+    let mut done = executor.run(steps);
+    if connect && !steps.is_empty() {
+        done = done.and_then(|()| loops::refuse(ctx, bridge));
+    }
+    commit_or_undo(executor, done, || Ok(()))
 }
 
 fn warn_of_managers(ctx: &Context, wanted: &NewBridge, is_new: bool) {
@@ -197,7 +212,7 @@ pub(crate) fn add_steps(
         let link = existing.map(|found| &found.link);
         let ports = existing.map_or(&[][..], |found| &found.ports);
         let name = &wanted.name;
-        let on = filtering::turn_on(&mut netlink, name, link, ports, Some(protocol), None);
+        let on = filtering::turn_on(&mut netlink, name, link, ports, Some(protocol));
         steps.extend(on?);
     }
     for port in &wanted.ports {
@@ -370,7 +385,7 @@ fn del_own(ctx: &Context, name: &IfName) -> Result<bool> {
 /// # Errors
 /// A conflict if there is no such record.
 fn forget_lost(ctx: &Context, name: &IfName) -> Result<bool> {
-    if !owner::forget(ctx, name)? {
+    if !owner::of(ctx, name)?.is_some_and(|it| it.owns_bridge()) || !owner::forget(ctx, name)? {
         return Err(Error::conflict("it is not netpipe's, so it stays")
             .hint(format!("remove it yourself: ip link del {name}")));
     }

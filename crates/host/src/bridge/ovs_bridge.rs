@@ -88,6 +88,7 @@ pub(crate) fn add_steps(
                 kind: None,
                 options: [].into(),
                 vlan: None,
+                protected: false,
                 mark: OWN_PORT.into(),
             };
             let db = ctx.ovs_db();
@@ -277,7 +278,7 @@ impl Switched {
         let mut ports = self.0.iter().flat_map(Bridge::others);
         ports.any(|port| {
             record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name)
-                && port.mark() == Some(&mark)
+                && port.is_of(&mark)
         })
     }
 

@@ -1,4 +1,4 @@
-//! `vlan add` and `vlan del` on a port of Open vSwitch, where netpipe changes the VLANs of no port but a container's.
+//! `vlan add` and `vlan del` on a port of Open vSwitch, where netpipe changes the VLANs of only containers and trunk tunnels.
 
 use super::ovs_bridge;
 use netpipe_base::{Error, Result};
@@ -64,7 +64,7 @@ fn remedy(port: &Port, vlans: &VlanSet, wanted: Wanted) -> Option<String> {
         }
         Wanted::Absent => {
             trunks.insert_all(&port.tag.and_then(VlanId::new).into_iter().collect());
-            let has_any = carries_all || !vlans.and(&trunks).is_empty();
+            let has_any = carries_all || vlans.ids().any(|id| trunks.contains(id));
             has_any.then(|| "trunks=VLAN,… tag=VLAN, with those that are to stay".into())
         }
     }

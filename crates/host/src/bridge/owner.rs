@@ -11,19 +11,6 @@ use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
 use netpipe_registry::keys;
 use netpipe_spec::IfName;
 
-/// Records an object's topology, then creates it; removes the record if that fails. An existing
-/// object keeps its topology.
-pub fn made_for<T>(
-    ctx: &Context,
-    name: &IfName,
-    is_new: bool,
-    make: impl FnOnce() -> Result<T>,
-) -> Result<T> {
-    let before = of(ctx, name)?;
-    let record = noted(ctx, name, is_new, before.as_ref());
-    recorded(ctx, before.as_ref(), &record, make)
-}
-
 /// Records a bridge's options, then creates it. For an existing bridge they are merged with the
 /// recorded ones.
 pub fn made_as<T>(
@@ -88,18 +75,21 @@ fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
 }
 
 /// Writes the record and runs `make`; restores the previous record if that fails.
-fn recorded<T>(
+pub(super) fn recorded<T>(
     ctx: &Context,
     before: Option<&BridgeRecord>,
     record: &BridgeRecord,
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
-    let says_something = record.topology.is_some() || record.made.is_some();
-    if !says_something || before == Some(record) {
+    let is_empty = !record.owns_bridge() && record.port_vlans.is_empty();
+    if before.map_or(is_empty, |before| before == record) {
         return make();
     }
     let registry = ctx.registry()?;
-    registry.replace(before, record)?;
+    match is_empty {
+        true => registry.forget(record)?,
+        false => registry.replace(before, record)?,
+    }
     let made = fault::point("the record").and_then(|()| make());
     if made.is_err() {
         registry.restore(record, before)?;

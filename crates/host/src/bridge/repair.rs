@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::addresses::added_by;
 use super::host_bridge::own_mac;
-use super::{NewBridge, add_steps, ovs_bridge, owner, port};
+use super::{NewBridge, add_steps, ovs_bridge, owner, port, recorded_vlans};
 use crate::address::of_link::{self, Stage};
 use crate::lifecycle::refuse_made_elsewhere;
 use crate::{bridge, subnets};
@@ -29,12 +29,18 @@ struct Lack {
 
 /// Describes how the kernel's bridge differs from its record.
 pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    Ok(lack(ctx, record)?.words())
+    let vlans = recorded_vlans::steps(ctx, record, None)?;
+    Ok([
+        lack(ctx, record)?.words(),
+        vlans.iter().map(not_so).collect(),
+    ]
+    .concat())
 }
 
 /// The steps of [`repair`], as commands.
 pub fn preview(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    Ok(commands(&lack(ctx, record)?.steps, ""))
+    let vlans = recorded_vlans::steps(ctx, record, None)?;
+    Ok(commands(&[lack(ctx, record)?.steps, vlans].concat(), ""))
 }
 
 /// Recreates a recorded bridge, or its missing parts.
@@ -50,6 +56,7 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
     })?;
     run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
+    recorded_vlans::restore(ctx, name)?;
     drop(lock);
     crate::direct_route::admit(ctx, name);
     if lack.is_gone() && before.made.is_some_and(|made| made.compose) {

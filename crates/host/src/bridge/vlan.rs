@@ -3,16 +3,17 @@
 use std::collections::HashMap;
 
 use super::filtering::{self, members};
-use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk};
-use netpipe_base::{Error, Result};
+use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk, owner, recorded_vlans};
+use crate::tunnel::amend::{self, Amendment};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_context::messages::{commands, while_doing};
-use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
-use netpipe_plan::{Step, VlanStep};
+use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, PortVlans, VlanSet};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
 use netpipe_sys::bridge_vlan::Membership;
-use netpipe_sys::link::Link;
+use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// A requested change to a port's VLANs.
@@ -34,21 +35,127 @@ pub enum Way {
     Del,
 }
 
-/// Adds a port to VLANs or removes it from them. Returns whether anything changed.
-pub fn change(ctx: &Context, way: Way, wanted: &Change) -> Result<bool> {
+/// Adds a port to VLANs or removes it from them, unless this is a dry run. Returns the commands that
+/// equal the change.
+pub fn change(ctx: &Context, way: Way, wanted: &Change, dry_run: bool) -> Result<Vec<String>> {
+    let Change {
+        bridge,
+        port,
+        vlans,
+        ..
+    } = wanted;
     while_doing(&doing(way, wanted), || {
-        let _lock = ctx.lock_bridge(&wanted.bridge)?;
-        let mut netlink = ctx.host_netlink()?;
-        let steps = steps(ctx, &mut netlink, way, wanted)?;
-        run_or_undo(ctx, &mut netlink, &steps)?;
-        Ok(!steps.is_empty())
+        let is_ovs = ovs_bridge::has(ctx, bridge)?;
+        if is_ovs && tunnel_of(ctx, bridge, port)?.is_none_or(|it| it.vlans.is_empty()) {
+            refuse_attachments(ctx, port)?;
+            let how = match way {
+                Way::Add if wanted.pvid || wanted.untagged => ovs_trunk::Wanted::Untagged,
+                Way::Add => ovs_trunk::Wanted::Tagged,
+                Way::Del => ovs_trunk::Wanted::Absent,
+            };
+            return ovs_trunk::confirm(ctx, bridge, port, vlans, how).map(|()| Vec::new());
+        }
+        edit(ctx, bridge, port, dry_run, |edits| {
+            let mut after = edits.clone();
+            match way {
+                Way::Add if is_ovs => after.added = added(&edits.added, wanted)?,
+                Way::Add => {}
+                Way::Del => after.added.remove(vlans),
+            }
+            if !is_ovs {
+                match edit_linux_port(ctx, way, wanted, edits) {
+                    // The port has gone, and only its record is left.
+                    Err(error) if error.kind() == Kind::NotFound && after != *edits => {}
+                    edited => after = edited?,
+                }
+            }
+            edits.added.add(vlans, false);
+            Ok(after)
+        })
     })
 }
 
-/// The steps [`change`] would run, as commands. Nothing is changed.
-pub fn dry_run(ctx: &Context, way: Way, wanted: &Change) -> Result<Vec<String>> {
-    let steps = steps(ctx, &mut ctx.host_netlink()?, way, wanted)
-        .map_err(|error| error.while_doing(&doing(way, wanted)))?;
+/// Like [`change`], but replaces all recorded edits of a Linux bridge's port.
+pub fn replace(
+    ctx: &Context,
+    bridge: &IfName,
+    name: &IfName,
+    edits: &VlanEdits,
+    dry_run: bool,
+) -> Result<Vec<String>> {
+    while_doing(
+        &format!("cannot set the VLANs of `{name}` of `{bridge}`"),
+        || {
+            edit(ctx, bridge, name, dry_run, |_| {
+                if !edits.is_empty() {
+                    find_port(ctx, bridge, name)?;
+                }
+                Ok(edits.clone())
+            })
+        },
+    )
+}
+
+/// The edits in the record of a tunnel, or else of the bridge.
+pub fn recorded(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdits> {
+    if let Some(tunnel) = tunnel_of(ctx, bridge, port)? {
+        return Ok(tunnel.vlans);
+    }
+    let record = owner::of(ctx, bridge)?;
+    Ok(record
+        .and_then(|it| Some(it.vlans_of(port)?.edits.clone()))
+        .unwrap_or_default())
+}
+
+fn tunnel_of(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Option<TunnelRecord>> {
+    crate::tunnel::refuse_peer_link(ctx, port)?;
+    Ok(ctx
+        .registry()?
+        .tunnel(port)?
+        .filter(|it| it.bridge.as_ref() == Some(bridge)))
+}
+
+/// Changes a port and its record under their locks. `derive` gets the recorded edits, which are
+/// reverted with whatever it adds to them, and returns the new ones.
+fn edit(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    dry_run: bool,
+    derive: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
+) -> Result<Vec<String>> {
+    let mut steps: Vec<Step> = Vec::new();
+    if let Some(tunnel) = tunnel_of(ctx, bridge, port)? {
+        let mut draft = |record: &TunnelRecord| {
+            let (mut outdated, mut after) = (record.vlans.clone(), record.clone());
+            after.vlans = derive(&mut outdated)?;
+            let mut amendment = Amendment::new(ctx, record, after)?;
+            amendment.outdated.vlans = outdated;
+            steps = amendment.steps(ctx)?;
+            Ok(amendment)
+        };
+        match dry_run {
+            true => draft(&tunnel).map(drop)?,
+            false => amend::change(ctx, port, draft).map(drop)?,
+        }
+        return Ok(commands(&steps, ""));
+    }
+    let lock = (!dry_run).then(|| ctx.lock_bridge(bridge)).transpose()?;
+    let mut outdated = recorded(ctx, bridge, port)?;
+    let had = outdated.added.all();
+    let edits = derive(&mut outdated)?;
+    let grows = !edits.added.all().is_within(&had);
+    let (before, after) = recorded_vlans::with_edits(ctx, bridge, port, edits.clone())?;
+    steps = recorded_vlans::steps(ctx, &after, Some((port, &outdated)))?;
+    if !dry_run {
+        owner::recorded(ctx, before.as_ref(), &after, || {
+            super::run_unless_loop(ctx, bridge, &steps, grows)
+        })?;
+        drop(lock);
+        if let Err(error) = amend::fit_plain_port(ctx, bridge, port, edits) {
+            ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
+        }
+    }
     Ok(commands(&steps, ""))
 }
 
@@ -66,54 +173,33 @@ fn vlans_of(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
     Ok(member.map(|member| member.vlans).unwrap_or_default())
 }
 
-fn steps(
+/// A Linux bridge, and that of its ports whose VLANs a command may set.
+fn find_port(ctx: &Context, bridge: &IfName, name: &IfName) -> Result<(LinuxBridge, Link)> {
+    let found = host_bridge::existing(ctx, bridge)?;
+    filtering::refuse_foreign(&found.link)?;
+    let link = match name == bridge {
+        true => found.link.clone(),
+        false => port(&mut ctx.host_netlink()?, &found, name)?.clone(),
+    };
+    refuse_attachments(ctx, name)?;
+    refuse_tunnel(ctx, name)?;
+    Ok((found, link))
+}
+
+fn edit_linux_port(
     ctx: &Context,
-    netlink: &mut NetlinkSocket,
     way: Way,
     wanted: &Change,
-) -> Result<Vec<Step>> {
-    if ovs_bridge::has(ctx, &wanted.bridge)? {
-        refuse_attachments(ctx, &wanted.port)?;
-        let how = match way {
-            Way::Add if wanted.pvid || wanted.untagged => ovs_trunk::Wanted::Untagged,
-            Way::Add => ovs_trunk::Wanted::Tagged,
-            Way::Del => ovs_trunk::Wanted::Absent,
-        };
-        ovs_trunk::confirm(ctx, &wanted.bridge, &wanted.port, &wanted.vlans, how)?;
-        return Ok(Vec::new());
-    }
-    let bridge = host_bridge::existing(ctx, &wanted.bridge)?;
-    filtering::refuse_foreign(&bridge.link)?;
-    let own = wanted.port == wanted.bridge;
-    let port = match own {
-        true => &bridge.link,
-        false => port(netlink, &bridge, &wanted.port)?,
-    };
-    refuse_attachments(ctx, &wanted.port)?;
-    refuse_tunnel(ctx, &wanted.port)?;
-    let before = vlans_of(netlink, port)?;
+    edits: &VlanEdits,
+) -> Result<VlanEdits> {
+    let (bridge, port) = find_port(ctx, &wanted.bridge, &wanted.port)?;
+    let default = bridge.link.default_pvid;
+    let before = edits.apply_to(vlans_of(&mut ctx.host_netlink()?, &port)?, default);
     let after = match way {
         Way::Add => added(&before, wanted)?,
-        Way::Del => removed(&before, wanted, &bridge, port)?,
+        Way::Del => removed(&before, wanted, &bridge, &port)?,
     };
-    let mut steps = Vec::new();
-    if after != before {
-        steps.push(Step::Vlan(VlanStep::SetPortVlans {
-            port: wanted.port.clone(),
-            own,
-            wanted: after,
-            before,
-        }));
-    }
-    if way == Way::Add {
-        let (link, ports) = (Some(&bridge.link), &bridge.ports);
-        match filtering::turn_on(netlink, &wanted.bridge, link, ports, None, Some(port.index)) {
-            Ok(more) => steps.extend(more),
-            // Only warn: this command is how users fix the ports that would be cut off, one by one.
-            Err(error) => ctx.warn(format!("VLAN filtering stays off: {error}")),
-        }
-    }
-    Ok(steps)
+    Ok(edits.after_command(&wanted.vlans, &after, default))
 }
 
 fn port<'a>(
@@ -256,4 +342,35 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
         .collect();
     listed.sort_by_key(|one| (one.member.bridge, !one.member.is_own(), one.member.index));
     Ok(listed)
+}
+
+/// The tagged VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
+/// no record of the VLANs.
+pub fn unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, VlanSet)>> {
+    let mut members = members(&mut ctx.host_netlink()?)?;
+    members.retain(|member| !member.vlans.tagged.is_empty());
+    let (registry, mut all) = (ctx.registry()?, Vec::new());
+    for member in members {
+        let bridge = link::get_by_index(&mut ctx.host_netlink()?, member.bridge)
+            .ok()
+            .flatten();
+        let (Some(Ok(bridge)), Ok(port)) = (bridge.map(|it| it.name.parse()), member.name.parse())
+        else {
+            continue;
+        };
+        let made = owner::of(ctx, &bridge)?.and_then(|it| it.made);
+        if made.is_some_and(|made| port == bridge || made.ports.contains(&port))
+            || super::port::records_of(ctx, &bridge)?
+                .iter()
+                .any(|it| it.nic == port)
+            || registry.tunnel(&port)?.is_some_and(|it| it.vlan.is_none())
+        {
+            let lost = member
+                .vlans
+                .tagged
+                .without(&recorded(ctx, &bridge, &port)?.added.all());
+            all.extend((!lost.is_empty()).then_some((bridge, port, lost)));
+        }
+    }
+    Ok(all)
 }

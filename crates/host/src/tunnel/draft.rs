@@ -2,39 +2,30 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{holder, port_mtu};
+use super::{amend, holder, mesh, mtu, ovs_tunnel};
 use crate::address::of_link::{self, Stage};
-use crate::bridge::host_bridge::{self, is_ours};
-use crate::bridge::{filtering, refuse_different};
-use netpipe_base::{Context as _, Error, Result};
+use crate::bridge::{host_bridge, refuse_different};
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_plan::tunnel as plan;
+use netpipe_plan::{Step, tunnel as plan};
 use netpipe_registry::record::{State, VERSION};
 use netpipe_registry::single::Single as _;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::{self, Have, Underlay};
-use netpipe_spec::{Encap, IfName, LEAST_MTU_OF_IPV6, Mac, TunnelKind, TunnelSpec};
+use netpipe_resolve::underlay::{self, Have};
+use netpipe_spec::{Encap, IfName, Mac, TunnelSpec, VlanEdits};
 use netpipe_sys::firewall::{self, Subnet};
-use netpipe_sys::link::{self, Link};
+use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{forwarding, module, tunnel};
-
-/// The minimum MTU of a link (`ETH_MIN_MTU` in linux/if_ether.h; RFC 791).
-const LEAST_MTU: u32 = 68;
 
 #[derive(Debug)]
 pub struct Draft {
     pub record: TunnelRecord,
-    /// The existing objects: at most its bridge.
-    pub have: Have,
+    pub steps: Vec<Step>,
     pub warnings: Vec<String>,
 }
 
-/// Drafts a tunnel.
-///
-/// # Errors
-/// As [`underlay::find`]; a conflict if name, key or VNI is taken.
-pub fn new(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Draft> {
+fn refuse_taken_name(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
     let other = links::find(netlink, &spec.name)?;
     // The first tunnel loads its module, which takes the name then.
     let is_coming = || spec.kind.is_gre() && module::loadable("gre").is_some();
@@ -56,88 +47,91 @@ pub fn new(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Res
             false => underlay::foreign(&other),
         });
     }
-    anew(ctx, netlink, spec)
+    Ok(())
 }
 
-/// Like [`new`], but ignores an existing link of that name.
-pub fn anew(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<Draft> {
-    let bridge = bridge_of(netlink, spec.bridge.as_ref())?;
-    if let (Some(_), Some(bridge)) = (spec.vlan, &bridge) {
-        check_vlans(netlink, bridge)?;
+/// Drafts a tunnel. With `anew`, an existing link of that name is ignored.
+///
+/// # Errors
+/// As [`underlay::find`]; a conflict if name, key or VNI is taken.
+pub fn new(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    spec: &TunnelSpec,
+    ovs: bool,
+    anew: bool,
+) -> Result<Draft> {
+    super::refuse_peer_link(ctx, &spec.name)?;
+    if !anew && !ovs {
+        refuse_taken_name(ctx, netlink, spec)?;
     }
+    let bridge = bridge_of(netlink, spec.bridge.as_ref().filter(|_| !ovs))?;
     let below = underlay::find(netlink, spec)?;
-    let encap = spec.encap(below.local);
-    holder::refuse(ctx, netlink, &spec.name, &encap)?;
-    let (mtu, too_large) = mtu(spec, &below, &encap)?;
-    let mut warnings: Vec<_> = too_large.into_iter().collect();
-    warnings.extend(narrower_than_bridge(ctx, netlink, bridge.as_ref(), mtu)?);
+    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, below.local);
+    let single = TunnelRecord {
+        state: State::Pending,
+        chosen_local: below.local.filter(|_| spec.local.is_none()),
+        dev: spec.dev.clone(),
+        mac: (spec.kind.has_frames() && !ovs).then(|| Mac::derived(seed.as_bytes())),
+        ovs,
+        bridge: spec.bridge.clone(),
+        vlan: spec.vlan,
+        addresses: spec.addresses.iter().map(|address| address.ip).collect(),
+        routes: spec.routes.clone(),
+        topology: ctx.origin.topology().cloned(),
+        ..bare_record(ctx, &spec.name, spec.encap(below.local))?
+    };
+    let mut record = amend::extended(&single, spec);
+    let mut warnings = mesh::check(ctx, netlink, None, &record)?;
+    warnings.extend(mtu::choose(ctx, netlink, &mut record, spec.mtu, below)?);
     warnings.extend(not_forwarding(spec));
     warnings.extend(not_let_through(spec));
+    record.bridge_mtu = plan::lowered(bridge.as_ref(), record.mtu);
+    of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
     let have = Have {
         bridge,
         accept_ra: host_bridge::accept_ra(),
         ..Have::default()
     };
-    let record = record(ctx, spec, encap, mtu, have.bridge.as_ref())?;
-    of_link::admit_listed(ctx, &record.host_addresses(), Stage::Planned)?;
+    let steps = match ovs {
+        true => ovs_tunnel::steps(ctx, &record, &record, anew)?,
+        false => plan::steps(&record, &record, &vec![have; record.links().len()]),
+    };
     Ok(Draft {
         record,
-        have,
+        steps,
         warnings,
     })
 }
 
-fn record(
-    ctx: &Context,
-    spec: &TunnelSpec,
-    encap: Encap,
-    mtu: u32,
-    bridge: Option<&Link>,
-) -> Result<TunnelRecord> {
-    let seed = format!("tunnel {} {} {:?}", ctx.host, spec.name, encap.local);
-    let has_frames = spec.kind.has_frames();
+/// The record of an active tunnel that has only its ends.
+pub(super) fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
     Ok(TunnelRecord {
         version: VERSION,
         host: ctx.host.clone(),
-        name: spec.name.clone(),
-        state: State::Pending,
+        name: name.clone(),
+        state: State::Active,
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         store: ctx.store_id()?,
-        chosen_local: encap.local.filter(|_| spec.local.is_none()),
+        chosen_local: None,
         encap,
-        dev: spec.dev.clone(),
-        mac: has_frames.then(|| Mac::derived(seed.as_bytes())),
-        mtu,
-        bridge: spec.bridge.clone(),
-        vlan: spec.vlan,
-        bridge_mtu: plan::lowered(bridge, mtu),
-        addresses: spec.addresses.iter().map(|address| address.ip).collect(),
-        routes: spec.routes.clone(),
+        dev: None,
+        mac: None,
+        mtu: 0,
+        asked_mtu: None,
+        fragments: false,
+        ovs: false,
+        bridge: None,
+        vlan: None,
+        vlans: VlanEdits::default(),
+        bridge_mtu: None,
+        addresses: Vec::new(),
+        routes: Vec::new(),
         peers: Vec::new(),
         removing: false,
-        topology: ctx.origin.topology().cloned(),
+        topology: None,
     })
-}
-
-/// The MTU, and a warning if the underlay would fragment packets of that size.
-fn mtu(spec: &TunnelSpec, below: &Underlay, encap: &Encap) -> Result<(u32, Option<String>)> {
-    let derived = encap.mtu_over(below.mtu).min(65535);
-    let mtu = spec.mtu.map_or(derived, |mtu| mtu.0);
-    check_mtu(spec, below, mtu)?;
-    if spec.kind == TunnelKind::Vxlan && spec.dev.is_some() && mtu > derived {
-        // `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would lower it silently.
-        return Err(Error::usage(format!(
-            "the MTU of a VXLAN tunnel with --dev can be {derived} at most"
-        ))
-        .hint("leave --mtu out, or --dev"));
-    }
-    let warning = format!(
-        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {derived} for \
-         the tunnel",
-        below.link, below.mtu
-    );
-    Ok((mtu, (mtu > derived).then_some(warning)))
 }
 
 /// The named bridge; none if none is requested or it is to be created. As with `attach`, a missing
@@ -156,63 +150,6 @@ fn bridge_of(netlink: &mut NetlinkSocket, name: Option<&IfName>) -> Result<Optio
                 .hint(format!("create it first: netpipe bridge add {name}")),
         ),
     }
-}
-
-fn check_vlans(netlink: &mut NetlinkSocket, bridge: &Link) -> Result<()> {
-    let name = &bridge.name;
-    filtering::refuse_foreign(bridge)?;
-    let ports = link::ports(netlink, bridge.index)
-        .or_failed(|| format!("cannot look up the ports of `{name}`"))?;
-    // Plan the change now, because it is refused if a port would be cut off.
-    filtering::turn_on(netlink, &name.parse()?, Some(bridge), &ports, None, None).map(drop)
-}
-
-fn check_mtu(spec: &TunnelSpec, below: &Underlay, mtu: u32) -> Result<()> {
-    let ipv6 = spec.addresses.iter().any(|address| address.ip.is_ipv6())
-        || spec.routes.iter().any(IpNetwork::is_ipv6);
-    let least = if ipv6 { LEAST_MTU_OF_IPV6 } else { LEAST_MTU };
-    if mtu >= least {
-        return Ok(());
-    }
-    Err(Error::failed(format!(
-        "`{}` has an MTU of {}, which leaves the tunnel {mtu}",
-        below.link, below.mtu
-    ))
-    .hint(format!("the tunnel needs at least {least}")))
-}
-
-/// Warns if the bridge or its foreign ports have a larger MTU than the tunnel. netpipe's own ports
-/// are adjusted.
-fn narrower_than_bridge(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    bridge: Option<&Link>,
-    mtu: u32,
-) -> Result<Option<String>> {
-    let Some(bridge) = bridge else {
-        return Ok(None);
-    };
-    let name = &bridge.name;
-    let ports = link::ports(netlink, bridge.index)
-        .or_failed(|| format!("cannot look up the ports of `{name}`"))?;
-    let own = port_mtu::ends(ctx, &name.parse()?)?;
-    let is_own = |port: &&Link| own.iter().any(|end| end.as_str() == port.name);
-    let wider = ports.iter().filter(|port| port.mtu > mtu);
-    let wider = wider.filter(|port| !is_own(port));
-    let wider: Vec<_> = wider.map(|port| format!("`{}`", port.name)).collect();
-    let advice = format!("the tunnel drops their longer packets: give them the MTU {mtu}");
-    Ok(match (wider.is_empty(), bridge.mtu > mtu) {
-        (false, _) => Some(format!(
-            "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; {advice}",
-            wider.join(", ")
-        )),
-        (true, true) if !is_ours(bridge) => Some(format!(
-            "bridge `{name}` is not netpipe's and may keep its MTU of {}, larger than the \
-             tunnel's {mtu}: attach with --mtu {mtu}",
-            bridge.mtu
-        )),
-        _ => None,
-    })
 }
 
 /// Warns if the tunnel has routes but the host does not forward packets.
@@ -270,7 +207,7 @@ fn row<T: ToString>(
 }
 
 /// Each property's name, recorded value and requested value.
-fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, String, String); 14] {
+fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, String, String); 15] {
     let list = |all: &[IpNetwork]| {
         let mut all: Vec<String> = all.iter().map(ToString::to_string).collect();
         all.sort();
@@ -279,12 +216,30 @@ fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, Strin
     let learning = |on: bool| Some(if on { "on" } else { "off" });
     let addresses: Vec<IpNetwork> = spec.addresses.iter().map(|one| one.ip).collect();
     let have = &record.encap;
-    let asked = spec.encap(spec.local.or(have.local));
+    let mut asked = spec.encap(spec.local.or(have.local));
+    if spec.remotes().any(|host| Some(host) == have.remote) {
+        asked.remote = have.remote;
+    }
+    // A trunk can get more VLANs, but untagged frames stay in theirs.
+    let is_other_trunk = spec.vlans.no_default
+        && (!record.vlans.no_default || spec.vlans.added.pvid != record.vlans.added.pvid);
+    let trunk = if is_other_trunk {
+        &spec.vlans
+    } else {
+        &record.vlans
+    };
     let id = if have.kind.is_gre() { "key" } else { "VNI" };
-    let mtu = spec.mtu.map_or(record.mtu, |mtu| mtu.0);
+    let mtu = spec
+        .mtu
+        .filter(|mtu| Some(mtu.0) != record.asked_mtu)
+        .map_or(record.mtu, |mtu| mtu.0);
     let dev = spec.dev.as_ref().or(record.dev.as_ref());
     [
-        row("kind", Some(have.kind), Some(asked.kind)),
+        row(
+            "kind",
+            Some(have.as_kept().kind),
+            Some(asked.as_kept().kind),
+        ),
         row("local end", have.local, asked.local),
         row("remote end", have.remote, asked.remote),
         row(id, have.id, asked.id),
@@ -300,6 +255,7 @@ fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, Strin
         row("MTU", Some(record.mtu), Some(mtu)),
         row("bridge", record.bridge.as_ref(), spec.bridge.as_ref()),
         row("VLAN", record.vlan, spec.vlan),
+        row("trunk", record.vlans.trunk(), trunk.trunk()),
         row("addresses", list(&record.addresses), list(&addresses)),
         row("routes", list(&record.routes), list(&spec.routes)),
     ]

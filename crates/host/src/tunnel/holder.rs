@@ -7,7 +7,7 @@ use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::mark;
 use netpipe_registry::tunnel::{TunnelRecord, of_mark};
-use netpipe_spec::{Encap, IfName, MARK, StoreId, shown};
+use netpipe_spec::{Encap, MARK, StoreId, shown};
 use netpipe_sys::elsewhere;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
@@ -18,12 +18,11 @@ use netpipe_sys::tunnel::{self, SeenTunnel};
 pub fn refuse(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
-    name: &IfName,
+    own: &TunnelRecord,
     encap: &Encap,
 ) -> Result<()> {
     let found = tunnel::list(netlink).or_failed(|| "cannot list tunnels".into())?;
-    let clash =
-        |other: &&SeenTunnel| other.link.name != name.as_str() && other.encap.clashes(encap);
+    let clash = |other: &&SeenTunnel| !own.has_link(&other.link.name) && other.encap.clashes(encap);
     if let Some(other) = found.iter().find(clash) {
         let (whose, hint) = whose(ctx, other)?;
         return Err(Error::conflict(format!(
@@ -34,7 +33,11 @@ pub fn refuse(
         .hint(hint));
     }
     let records = ctx.registry()?.tunnels()?;
-    let clash = |record: &&TunnelRecord| record.name != *name && record.encap.clashes(encap);
+    let clash = |record: &&TunnelRecord| {
+        record.name != own.name
+            && !record.ovs
+            && record.links().iter().any(|link| link.encap.clashes(encap))
+    };
     match records.iter().find(clash) {
         None => Ok(()),
         Some(other) => Err(Error::conflict(format!(
@@ -87,13 +90,14 @@ pub fn is_unrecorded(ctx: &Context, found: &SeenTunnel) -> Result<bool> {
     let records = ctx.registry()?.tunnels()?;
     Ok(!records
         .iter()
-        .any(|record| record.name.as_str() == found.link.name))
+        .any(|record| record.has_link(&found.link.name)))
 }
 
 /// Adds the owner to the kernel's "exists" error. A tunnel that was moved into another namespace
 /// still occupies its key or VNI in the one where it was created.
 pub fn name(ctx: &Context, record: &TunnelRecord, error: Error) -> Error {
-    if error.kind() != Kind::Conflict || ctx.interrupt.check().is_err() {
+    if error.kind() != Kind::Conflict || !error.hints().is_empty() || ctx.interrupt.check().is_err()
+    {
         return error;
     }
     match moved_away(&record.encap) {

@@ -1,9 +1,11 @@
 //! Creates, removes and lists tunnels between hosts. Each is recorded, so that a repair can
 //! recreate it after a reboot.
 
-pub mod choice;
+pub mod amend;
 mod draft;
 mod holder;
+mod mesh;
+mod mtu;
 pub mod ovs_tunnel;
 mod peer;
 mod port_mtu;
@@ -12,15 +14,15 @@ mod upkeep;
 pub use peer::{add as add_peer, del as del_peer, list as peers};
 pub use upkeep::{adopt, drift, remove_unrecorded, unrecorded};
 
+use crate::bridge::{self, ovs_bridge};
 use crate::lifecycle;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{commands, planned, while_doing};
-use netpipe_plan::{Step, tunnel as plan};
+use netpipe_plan::Step;
 use netpipe_registry::record::State;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay;
-use netpipe_spec::{IfName, TunnelSpec};
+use netpipe_spec::{IfName, TunnelKind, TunnelSpec};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, SeenTunnel};
@@ -36,7 +38,7 @@ pub struct Added {
 pub struct Listed {
     pub record: Option<TunnelRecord>,
     pub found: Option<SeenTunnel>,
-    /// Set for an Open vSwitch tunnel, which has neither a record nor a kernel link.
+    /// Set for an Open vSwitch tunnel, which has no kernel link.
     pub port: Option<TunnelPort>,
 }
 
@@ -51,23 +53,47 @@ impl Listed {
     }
 }
 
-/// Creates a tunnel, or the missing parts of an identical one.
+/// The validated request, and whether it is for Open vSwitch.
+fn resolve(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
+    let mut spec = spec.clone();
+    spec.bridge = spec.bridge.map(|name| ctx.link_name(&name)).transpose()?;
+    let ovs = match &spec.bridge {
+        Some(bridge) => ovs_bridge::is_meant(ctx, bridge)?,
+        None => false,
+    };
+    // Open vSwitch's gre carries Ethernet frames.
+    if ovs && spec.kind == TunnelKind::Gre {
+        spec.kind = TunnelKind::Gretap;
+    }
+    let spec = spec.validated()?;
+    if ovs {
+        while_doing(&doing(&spec), || ovs_tunnel::check(&spec))?;
+    }
+    Ok((spec, ovs))
+}
+
+fn doing(spec: &TunnelSpec) -> String {
+    format!("cannot add tunnel `{}`", spec.name)
+}
+
+/// Creates a tunnel, or gives an existing one the parts, peers and VLANs that it lacks.
 ///
 /// # Errors
 /// A conflict if the name, key or VNI is taken, or if the existing tunnel differs. After any other
 /// error nothing is changed.
 pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
-    let doing = format!("cannot add tunnel `{}`", spec.name);
-    let added = add_inner(ctx, spec).map_err(|error| error.while_doing(&doing))?;
-    if let Some(bridge) = &spec.bridge {
-        port_mtu::fit(ctx, bridge, spec.vlan, added.record.mtu);
+    let (spec, ovs) = &resolve(ctx, spec)?;
+    if let Some(name) = &spec.bridge {
+        bridge::repair::revive(ctx, name)?;
     }
+    let added = while_doing(&doing(spec), || add_inner(ctx, spec, *ovs))?;
+    port_mtu::fit(ctx, &added.record);
     crate::direct_route::admit(ctx, &spec.name);
     if !spec.routes.is_empty() {
         crate::firewall::warn_of_routes_to_nat(ctx);
     }
     let own = [(spec.name.as_str(), added.record.encap.link_kind())];
-    if let Some(advice) = crate::manager::catch_all(&own) {
+    if let Some(advice) = crate::manager::catch_all(&own).filter(|_| !ovs) {
         ctx.warn(advice.to_string());
     }
     crate::firewall::warn(ctx, |survey| {
@@ -78,49 +104,75 @@ pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
             .try_for_each(|subnet| survey.route(name, *subnet))?;
         spec.bridge
             .iter()
+            .filter(|_| !ovs)
             .try_for_each(|bridge| survey.bridge(bridge.as_str(), &[]))
     });
     Ok(added)
 }
 
-fn add_inner(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
+fn add_inner(ctx: &Context, spec: &TunnelSpec, ovs: bool) -> Result<Added> {
     let _lock = ctx.lock_tunnel(&spec.name)?;
+    if ovs {
+        ovs_tunnel::adopt(ctx, &spec.name)?;
+    }
     let known = upkeep::known(ctx, &spec.name)?;
     let _bridge = lock_bridge_of(ctx, spec.bridge.as_ref())?;
     let mut netlink = ctx.host_netlink()?;
     if let Some(record) = known {
         draft::check_equal(&record, spec)?;
-        let (record, made) = upkeep::complete(ctx, &mut netlink, &record)?;
-        return Ok(Added { record, made });
+        let amendment = amend::Amendment::new(ctx, &record, amend::extended(&record, spec))?;
+        return amendment.run(ctx);
     }
-    let drafted = draft::new(ctx, &mut netlink, spec)?;
-    let steps = plan::steps(&drafted.record, &drafted.have);
-    let record = install(ctx, &mut netlink, &steps, &drafted.record)?;
+    let drafted = draft::new(ctx, &mut netlink, spec, ovs, false)?;
+    let record = install(ctx, &mut netlink, &drafted.steps, &drafted.record)?;
     drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
     Ok(Added { record, made: true })
 }
 
-pub fn dry_run(ctx: &Context, spec: &TunnelSpec) -> Result<Vec<String>> {
-    preview(ctx, spec, false)
-}
-
 /// The commands that [`add`] would run. With `anew`, an existing tunnel is ignored.
 pub fn preview(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<Vec<String>> {
-    let doing = format!("cannot add tunnel `{}`", spec.name);
-    planned(&doing, || {
-        let mut netlink = ctx.host_netlink()?;
-        if anew {
-            let drafted = draft::anew(ctx, &mut netlink, spec)?;
-            return Ok(plan::steps(&drafted.record, &drafted.have));
-        }
-        if let Some(record) = ctx.registry()?.tunnel(&spec.name)? {
+    let (spec, ovs) = &resolve(ctx, spec)?;
+    planned(&doing(spec), || {
+        let known = match ovs {
+            true => find(ctx, &spec.name)?,
+            false => ctx.registry()?.tunnel(&spec.name)?,
+        };
+        if let Some(record) = known.filter(|_| !anew) {
             draft::check_equal(&record, spec)?;
-            let have = underlay::have(&mut netlink, &record)?;
-            return Ok(plan::steps(&record, &have));
+            return amend::Amendment::new(ctx, &record, amend::extended(&record, spec))?.steps(ctx);
         }
-        let drafted = draft::new(ctx, &mut netlink, spec)?;
+        let drafted = draft::new(ctx, &mut ctx.host_netlink()?, spec, *ovs, anew)?;
         drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
-        Ok(plan::steps(&drafted.record, &drafted.have))
+        Ok(drafted.steps)
+    })
+}
+
+/// netpipe's tunnels on this host, with those of [`ovs_tunnel::unrecorded`] if Open vSwitch answers.
+pub fn records(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    let unrecorded = ovs_tunnel::unrecorded(ctx).unwrap_or_default();
+    Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
+}
+
+/// One of [`records`].
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
+    match ctx.registry()?.tunnel(name)? {
+        None => Ok(ovs_tunnel::unrecorded(ctx)?
+            .into_iter()
+            .find(|one| one.name == *name)),
+        found => Ok(found),
+    }
+}
+
+/// Refuses the name of a mesh's link, which only commands about the whole tunnel may change.
+pub(crate) fn refuse_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
+    let mut all = ctx.registry()?.tunnels()?.into_iter();
+    let mesh = all.find(|one| one.name != *name && one.has_link(name.as_str()));
+    mesh.map_or(Ok(()), |TunnelRecord { name: mesh, .. }| {
+        Err(
+            Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).hint(format!(
+                "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
+            )),
+        )
     })
 }
 
@@ -128,13 +180,12 @@ pub fn restore(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     let _lock = ctx.lock_tunnel(&record.name)?;
     let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
     let mut netlink = ctx.host_netlink()?;
-    let have = underlay::have(&mut netlink, record)?;
     let pending = TunnelRecord {
         state: State::Pending,
         removing: false,
         ..record.clone()
     };
-    let steps = plan::steps(&pending, &have);
+    let steps = upkeep::steps(ctx, &mut netlink, &pending, &pending)?;
     install(ctx, &mut netlink, &steps, &pending).map(drop)
 }
 
@@ -159,33 +210,30 @@ pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
 pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     while_doing(&format!("cannot remove tunnel `{name}`"), || {
         let _lock = ctx.lock_tunnel(name)?;
-        match ctx.registry()?.tunnel(name)? {
-            Some(record) => {
-                lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
-            }
-            None => {
-                refuse_foreign(ctx, name)?;
-                ovs_tunnel::del(ctx, name)
-            }
+        if ctx.registry()?.tunnel(name)?.is_none() {
+            refuse_foreign(ctx, name)?;
+            ovs_tunnel::adopt(ctx, name)?;
         }
+        let Some(record) = ctx.registry()?.tunnel(name)? else {
+            return Ok(false);
+        };
+        lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
     })
 }
 
 pub fn dry_run_del(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
-    let Some(record) = ctx.registry()?.tunnel(name)? else {
-        refuse_foreign(ctx, name)?;
-        let port = ovs_tunnel::teardown(ctx, name)?;
-        let steps = port.map(|(_, steps)| steps).unwrap_or_default();
-        return Ok(commands(&steps, ""));
+    let Some(record) = find(ctx, name)? else {
+        return refuse_foreign(ctx, name).map(|()| Vec::new());
     };
     let steps = upkeep::teardown_steps(ctx, &record)?;
     Ok(commands(&steps, ""))
 }
 
 fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
+    refuse_peer_link(ctx, name)?;
     let found = tunnel::find(&mut ctx.host_netlink()?, name.as_str());
     match found.or_failed(|| format!("cannot look up the link `{name}`"))? {
-        None => Ok(()),
+        None => ovs_tunnel::refuse_foreign(ctx, name),
         Some(found) if holder::is_unrecorded(ctx, &found)? => {
             Err(Error::conflict("it has lost its record").hint("`netpipe gc` removes it"))
         }
@@ -201,17 +249,31 @@ fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
 pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
     let found = tunnel::list(&mut ctx.host_netlink()?);
     let mut found = found.or_failed(|| "cannot list tunnels".into())?;
+    // The kernel's tunnels are listed even if Open vSwitch does not answer.
+    let mut ports = ovs_tunnel::list(ctx).unwrap_or_else(|error| {
+        ctx.warn(format!("without those of Open vSwitch: {error}"));
+        Vec::new()
+    });
     let mut all = Vec::new();
     for record in ctx.registry()?.each_tunnel()? {
         match record {
             Ok(record) => {
-                let own = |one: &SeenTunnel| one.link.alias.as_ref() == Some(&record.mark());
-                let at = found.iter().position(own);
-                let found = at.map(|at| found.swap_remove(at));
+                let links = record.links();
+                let is_link = |one: &mut SeenTunnel| {
+                    links.iter().any(|link| one.link.alias == Some(link.mark()))
+                };
+                let is_port = |one: &mut TunnelPort| one.owned && record.has_link(&one.name);
+                let own = Vec::from_iter(found.extract_if(.., is_link));
+                let own_ports = Vec::from_iter(ports.extract_if(.., is_port));
+                let is_whole = own.len() + own_ports.len() == links.len();
                 all.push(Listed {
+                    found: own
+                        .into_iter()
+                        .find(|one| is_whole && one.link.alias == Some(record.mark())),
+                    port: own_ports
+                        .into_iter()
+                        .find(|one| is_whole && one.name == record.name.as_str()),
                     record: Some(record),
-                    found,
-                    port: None,
                 });
             }
             Err((_, error)) => ctx.warn(error.to_string()),
@@ -221,14 +283,10 @@ pub fn list(ctx: &Context) -> Result<Vec<Listed>> {
         found: Some(found),
         ..Listed::default()
     }));
-    // The kernel's tunnels are listed even if Open vSwitch does not answer.
-    match ovs_tunnel::list(ctx) {
-        Ok(ports) => all.extend(ports.into_iter().map(|port| Listed {
-            port: Some(port),
-            ..Listed::default()
-        })),
-        Err(error) => ctx.warn(format!("without those of Open vSwitch: {error}")),
-    }
+    all.extend(ports.into_iter().map(|port| Listed {
+        port: Some(port),
+        ..Listed::default()
+    }));
     all.sort_by(|one, other| one.name().cmp(other.name()));
     Ok(all)
 }

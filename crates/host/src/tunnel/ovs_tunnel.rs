@@ -1,24 +1,22 @@
-//! Tunnels that are ports of an Open vSwitch bridge. They have no record, because its database
-//! keeps them across a reboot; a mark identifies them as netpipe's.
+//! Tunnels that are ports of an Open vSwitch bridge.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::port_mtu;
+use super::{draft, mtu};
 use crate::bridge::ovs_owner::OWN_TUNNEL;
 use crate::bridge::{host_bridge, owner};
 use netpipe_base::{Error, Result};
-use netpipe_context::messages::{planned, while_doing};
-use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_plan::kind::bridge::ignore_ra;
 use netpipe_plan::kind::ovs as plan;
 use netpipe_plan::{OvsStep, Side, Step};
 use netpipe_registry::record::auto_bridge;
-use netpipe_resolve::ovs::{self, OvsBridge, TUNNEL_TAG, tunnel_kind};
-use netpipe_resolve::underlay::{self, Underlay};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_resolve::ovs::{self, OvsBridge, tunnel_kind};
+use netpipe_resolve::underlay;
 use netpipe_spec::{
-    Encap, IfName, LinkKind, LinkSpec, PortVlan, TunnelKind, TunnelSpec, VlanId, shown,
+    Encap, IfName, LinkKind, LinkSpec, PortVlan, PortVlans, TunnelKind, TunnelSpec, VlanId, shown,
 };
 use netpipe_sys::ovsdb::{self, NewPort, Port};
 use netpipe_sys::sysctl;
@@ -26,11 +24,8 @@ use netpipe_sys::sysctl;
 /// The default TTL of both Open vSwitch and netpipe's requests.
 const USUAL_TTL: u8 = 64;
 
-#[derive(Debug)]
-pub struct Added {
-    pub mtu: u32,
-    pub made: bool,
-}
+/// The options of an interface that its record decides (ovs-vswitchd.conf.db(5), "Tunnel Options").
+const OWN_OPTIONS: [&str; 6] = ["remote_ip", "local_ip", "key", "dst_port", "ttl", "tos"];
 
 #[derive(Debug)]
 pub struct TunnelPort {
@@ -44,56 +39,17 @@ pub struct TunnelPort {
     pub error: Option<String>,
 }
 
-pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
-    let added = while_doing(&format!("cannot add tunnel `{}`", spec.name), || {
-        let _lock = ctx.lock_tunnel(&spec.name)?;
-        let bridge = spec.bridge.as_ref();
-        let _bridge = bridge.map(|name| ctx.lock_bridge(name)).transpose()?;
-        let (steps, mtu) = steps(ctx, spec)?;
-        let made = !steps.is_empty();
-        owner::made_for(ctx, &spec.name, made, || {
-            run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)
-        })?;
-        Ok(Added { mtu, made })
-    })?;
-    if let Some(bridge) = &spec.bridge {
-        port_mtu::fit(ctx, bridge, spec.vlan, added.mtu);
-    }
-    crate::firewall::warn(ctx, |survey| {
-        survey.tunnel(spec.name.as_str(), &spec.encap(spec.local), &[])
-    });
-    Ok(added)
-}
-
-pub fn dry_run(ctx: &Context, spec: &TunnelSpec) -> Result<Vec<String>> {
-    let doing = format!("cannot add tunnel `{}`", spec.name);
-    planned(&doing, || Ok(steps(ctx, spec)?.0))
-}
-
-fn steps(ctx: &Context, spec: &TunnelSpec) -> Result<(Vec<Step>, u32)> {
-    check(spec)?;
-    let mut netlink = ctx.host_netlink()?;
-    let below = underlay::find(&mut netlink, spec)?;
-    let mtu = spec.encap(below.local).mtu_over(below.mtu);
-    let mtu = mtu.saturating_sub(TUNNEL_TAG);
-    let bridge = bridge(ctx, spec)?;
-    let port = port(spec, &bridge.name);
-    let mut client = ctx.switch()?;
-    if let Some((of, found)) = ovsdb::port_of(&mut client, spec.name.as_str())? {
-        return match is_same(&port, &of, &found) {
-            true => Ok((Vec::new(), mtu)),
-            false => Err(taken(&of, &found)),
-        };
-    }
-    if let Some(link) = links::find(&mut netlink, &spec.name)? {
-        return Err(underlay::foreign(&link));
-    }
-    if ctx.registry()?.tunnel(&spec.name)?.is_some() {
-        return Err(Error::conflict("another tunnel of that name is recorded")
-            .hint("see `netpipe tunnel list`"));
-    }
-    warn_of_wider_ports(ctx, &bridge, &below, mtu)?;
-    let db = bridge.db.clone();
+/// As `plan::tunnel::steps`. With `anew`, the tunnel's present ports are ignored.
+pub(super) fn steps(
+    ctx: &Context,
+    earlier: &TunnelRecord,
+    record: &TunnelRecord,
+    anew: bool,
+) -> Result<Vec<Step>> {
+    let Some(name) = &record.bridge else {
+        return Ok(Vec::new());
+    };
+    let bridge = bridge(ctx, name)?;
     let mut steps = Vec::new();
     if bridge.found.is_none() {
         let store = Some(ctx.store_id()?);
@@ -102,8 +58,69 @@ fn steps(ctx: &Context, spec: &TunnelSpec) -> Result<(Vec<Step>, u32)> {
         steps.extend(plan::make(&bridge, store, mac, None, accept_ra.as_deref()));
     }
     steps.extend(unfinished(ctx, &bridge)?);
-    steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
-    Ok((steps, mtu))
+    let mut client = ctx.switch()?;
+    // A new port gets the VLANs of the one before it, which may not all be recorded.
+    let mut vlan = None;
+    for link in record.links() {
+        let (db, mut port) = (bridge.db.clone(), port(&link, name));
+        let found = ovsdb::port_of(&mut client, link.name.as_str())?.filter(|_| !anew);
+        vlan = found.as_ref().map_or(vlan, |(_, found)| found.vlan());
+        port.vlan = wanted_vlan(earlier, record, vlan.clone());
+        port.protected = record.is_mesh();
+        match found {
+            Some((of, found)) if of != name.as_str() || found.mark() != Some(OWN_TUNNEL) => {
+                return Err(taken(&of, &found));
+            }
+            Some((_, found)) => {
+                let interface = found.interface().cloned().unwrap_or_default();
+                // The same value can be written in several ways.
+                let is_same = encap(link.encap.kind, &interface.options)
+                    == encap(link.encap.kind, &port.options);
+                let stays =
+                    |(key, _): &(String, String)| is_same || !OWN_OPTIONS.contains(&key.as_str());
+                port.options
+                    .extend(interface.options.clone().into_iter().filter(stays));
+                port.protected |= found.protected && !earlier.is_mesh();
+                let before = NewPort {
+                    kind: Some(interface.kind),
+                    options: interface.options,
+                    vlan: vlan.clone(),
+                    protected: found.protected,
+                    ..port.clone()
+                };
+                let (port, before) = (Box::new(port), Box::new(before));
+                steps.extend((port != before).then_some(Step::Ovs(OvsStep::SetPort {
+                    db,
+                    port,
+                    before,
+                })));
+            }
+            None => match links::find(&mut ctx.host_netlink()?, &link.name)?.filter(|_| !anew) {
+                Some(other) => return Err(underlay::foreign(&other)),
+                None => steps.push(Step::Ovs(OvsStep::AddPort { db, port })),
+            },
+        }
+    }
+    Ok(steps)
+}
+
+/// The recorded VLANs, with those that the port has `now` from somebody else.
+fn wanted_vlan(
+    earlier: &TunnelRecord,
+    record: &TunnelRecord,
+    now: Option<PortVlan>,
+) -> Option<PortVlan> {
+    if record.vlans.is_empty() {
+        return record
+            .vlan
+            .map(PortVlan::Access)
+            .or(now.filter(|_| earlier.vlans.is_empty()));
+    }
+    let others = earlier
+        .vlans
+        .revert_on(now.as_ref().map(PortVlans::from).unwrap_or_default(), None);
+    let all = record.vlans.apply_to(others, None).as_trunk();
+    all.or_else(|| record.vlans.trunk()).map(PortVlan::Trunk)
 }
 
 /// The steps that finish an automatic bridge left by a killed command.
@@ -123,7 +140,7 @@ fn unfinished(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
 }
 
 /// Refuses options that only kernel tunnels support.
-fn check(spec: &TunnelSpec) -> Result<()> {
+pub(super) fn check(spec: &TunnelSpec) -> Result<()> {
     let (what, hint) = match spec {
         TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
         TunnelSpec { dev: Some(_), .. } => (
@@ -145,12 +162,9 @@ fn check(spec: &TunnelSpec) -> Result<()> {
     Err(Error::usage(format!("a tunnel of Open vSwitch {what}")).hint(hint))
 }
 
-fn bridge(ctx: &Context, spec: &TunnelSpec) -> Result<OvsBridge> {
-    let name = spec.bridge.clone().ok_or_else(|| {
-        Error::usage("a tunnel of Open vSwitch needs --bridge").hint("see `netpipe bridge list`")
-    })?;
+pub(super) fn bridge(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
     let mut netlink = ctx.host_netlink()?;
-    let found = links::find(&mut netlink, &name)?;
+    let found = links::find(&mut netlink, name)?;
     let link = LinkSpec {
         kind: Some(LinkKind::Ovs),
         name: name.clone(),
@@ -161,51 +175,50 @@ fn bridge(ctx: &Context, spec: &TunnelSpec) -> Result<OvsBridge> {
     })
 }
 
-/// The port for a request (ovs-vswitchd.conf.db(5), "Tunnel Options").
-fn port(spec: &TunnelSpec, bridge: &IfName) -> NewPort {
-    let encap = spec.encap(spec.local);
+/// The port of one link, without its VLANs.
+fn port(link: &TunnelRecord, bridge: &IfName) -> NewPort {
+    let encap = &link.encap;
     let inherited = |number: u8, inherit: u8| match number == inherit {
         true => "inherit".to_owned(),
         false => number.to_string(),
     };
-    let options = [
-        ("remote_ip", encap.remote.map(|ip| ip.to_string())),
-        ("local_ip", spec.local.map(|ip| ip.to_string())),
-        ("key", encap.id.map(|id| id.to_string())),
-        ("dst_port", spec.port.map(|port| port.0.to_string())),
-        (
-            "ttl",
-            Some(inherited(encap.ttl, 0)).filter(|_| encap.ttl != USUAL_TTL),
-        ),
-        (
-            "tos",
-            Some(inherited(encap.tos, 1)).filter(|_| encap.tos != 0),
-        ),
+    let values = [
+        encap.remote.map(|ip| ip.to_string()),
+        encap
+            .local
+            .filter(|_| link.chosen_local.is_none())
+            .map(|ip| ip.to_string()),
+        encap.id.map(|id| id.to_string()),
+        encap
+            .port
+            .filter(|_| encap.port != encap.kind.usual_port())
+            .map(|port| port.to_string()),
+        Some(inherited(encap.ttl, 0)).filter(|_| encap.ttl != USUAL_TTL),
+        Some(inherited(encap.tos, 1)).filter(|_| encap.tos != 0),
     ];
     let set = |(key, value): (&str, Option<String>)| Some((key.to_owned(), value?));
-    let kind = match spec.kind {
+    // Linux drops UDP over IPv6 without a checksum.
+    let checksum = (encap.is_over_ipv6() && !encap.kind.is_gre()).then(|| "true".into());
+    let kind = match encap.kind {
         TunnelKind::Vxlan => "vxlan",
         TunnelKind::Geneve => "geneve",
-        TunnelKind::Gre | TunnelKind::Gretap | TunnelKind::Ip6gretap => "gre",
+        _ if encap.is_over_ipv6() => "ip6gre",
+        _ => "gre",
     };
     NewPort {
         bridge: bridge.clone(),
-        name: spec.name.clone(),
+        name: link.name.clone(),
         kind: Some(kind.into()),
-        options: options.into_iter().filter_map(set).collect(),
-        vlan: spec.vlan.map(PortVlan::Access),
+        options: OWN_OPTIONS
+            .into_iter()
+            .zip(values)
+            .chain([("csum", checksum)])
+            .filter_map(set)
+            .collect(),
+        vlan: None,
+        protected: false,
         mark: OWN_TUNNEL.into(),
     }
-}
-
-fn is_same(wanted: &NewPort, bridge: &str, found: &Port) -> bool {
-    let interface = found.interface();
-    bridge == wanted.bridge.as_str()
-        && found.mark() == Some(OWN_TUNNEL)
-        && found.is_in(wanted.vlan.as_ref())
-        && interface.is_some_and(|interface| {
-            Some(&interface.kind) == wanted.kind.as_ref() && interface.options == wanted.options
-        })
 }
 
 fn taken(bridge: &str, found: &Port) -> Error {
@@ -220,79 +233,85 @@ fn taken(bridge: &str, found: &Port) -> Error {
     }
 }
 
-/// Warns about ports whose MTU exceeds the tunnel's: Open vSwitch drops large packets silently.
-fn warn_of_wider_ports(
-    ctx: &Context,
-    bridge: &OvsBridge,
-    below: &Underlay,
-    mtu: u32,
-) -> Result<()> {
-    let name = bridge.name.as_str();
-    let links = links::list(&mut ctx.host_netlink()?)?;
-    let bridges = ovsdb::bridges(&mut ctx.switch()?)?;
-    let ports = bridges.iter().find(|one| one.name == name);
-    let own = port_mtu::ends(ctx, &bridge.name)?;
-    let is_wider = |port: &&Port| {
-        !own.iter().any(|end| end.as_str() == port.name)
-            && links
-                .iter()
-                .any(|link| link.name == port.name && link.mtu > mtu && link.name != below.link)
-    };
-    let ports = ports.into_iter().flat_map(|bridge| bridge.others());
-    let wider = ports.filter(is_wider);
-    let wider: Vec<_> = wider
-        .map(|port| format!("`{}`", shown(&port.name)))
-        .collect();
-    if !wider.is_empty() {
-        ctx.warn(format!(
-            "these ports of `{name}` have a larger MTU than the tunnel's {mtu}: {}; the tunnel \
-             drops their longer packets: give them the MTU {mtu}",
-            wider.join(", ")
-        ));
-    }
-    Ok(())
+pub(super) fn delete(ctx: &Context, link: &TunnelRecord) -> Step {
+    Step::Ovs(OvsStep::DelPort {
+        db: ctx.ovs_db(),
+        name: link.name.clone(),
+        mark: OWN_TUNNEL.into(),
+    })
 }
 
-/// The steps that remove a tunnel's port, and its bridge if that is automatic and unused. None if
-/// there is no such port.
-pub fn teardown(ctx: &Context, name: &IfName) -> Result<Option<(IfName, Vec<Step>)>> {
+/// The steps that remove a tunnel's ports, and its bridge if that is automatic and unused.
+pub(super) fn teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     if !ctx.has_switch() {
-        return Ok(None);
+        ctx.warn(format!(
+            "Open vSwitch does not run, so only the record of `{}` is removed",
+            record.name
+        ));
+        return Ok(Vec::new());
     }
-    let Some((bridge, port)) = ovsdb::port_of(&mut ctx.switch()?, name.as_str())? else {
-        return Ok(None);
-    };
-    if port.mark() != Some(OWN_TUNNEL) {
-        return Err(Error::conflict("it is not netpipe's, so it stays")
-            .hint(format!("remove it yourself: ovs-vsctl del-port {name}")));
-    }
-    let (db, bridge): (_, IfName) = (ctx.ovs_db(), bridge.parse()?);
-    let mut steps = vec![Step::Ovs(OvsStep::DelPort {
-        db: db.clone(),
-        name: name.clone(),
-        mark: OWN_TUNNEL.into(),
-    })];
-    if !ctx.registry()?.link_is_used(&bridge)? {
+    let mut steps = Vec::from_iter(record.links().iter().map(|link| delete(ctx, link)));
+    if let Some(bridge) = &record.bridge
+        && !ctx.registry()?.link_is_used(bridge)?
+    {
         steps.push(Step::Ovs(OvsStep::DelBridge {
-            db,
+            db: ctx.ovs_db(),
             name: bridge.clone(),
             mark: auto_bridge(Some(ctx.store_id()?)),
             only_unused: true,
         }));
     }
-    Ok(Some((bridge, steps)))
+    Ok(steps)
 }
 
-pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
-    let Some((bridge, _)) = teardown(ctx, name)? else {
-        return Ok(false);
-    };
-    let _bridge = ctx.lock_bridge(&bridge)?;
-    let Some((_, steps)) = teardown(ctx, name)? else {
-        return Ok(false);
-    };
-    run_or_undo(ctx, &mut ctx.host_netlink()?, &steps)?;
-    owner::forget(ctx, name).map(|_| true)
+pub(super) fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
+    if ctx.has_switch()
+        && let Some((_, port)) = ovsdb::port_of(&mut ctx.switch()?, name.as_str())?
+        && port.mark() != Some(OWN_TUNNEL)
+    {
+        return Err(Error::conflict("it is not netpipe's, so it stays")
+            .hint(format!("remove it yourself: ovs-vsctl del-port {name}")));
+    }
+    Ok(())
+}
+
+/// The tunnels that have only netpipe's mark, as releases up to 0.4.0 made them, as if they were recorded.
+pub fn unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    let (recorded, mut all) = (ctx.registry()?.tunnels()?, Vec::new());
+    for mut port in list(ctx)? {
+        let is_unrecorded = port.owned && !recorded.iter().any(|one| one.has_link(&port.name));
+        let (true, Ok(name)) = (is_unrecorded, port.name.parse()) else {
+            continue;
+        };
+        port.encap.learning = port.encap.kind == TunnelKind::Vxlan;
+        let mut record = TunnelRecord {
+            ovs: true,
+            bridge: port.bridge.parse().ok(),
+            vlan: port.vlan,
+            mtu: port.mtu.unwrap_or(u16::MAX.into()),
+            // Those releases noted it in a bridge record with the tunnel's name.
+            topology: owner::of(ctx, &name)?.and_then(|note| note.topology),
+            ..draft::bare_record(ctx, &name, port.encap)?
+        };
+        if record.encap.local.is_none() {
+            let path = mtu::narrowest_path(&mut ctx.host_netlink()?, &record);
+            record.chosen_local = path.and_then(|path| path.local);
+            record.encap.local = record.chosen_local;
+        }
+        all.push(record);
+    }
+    Ok(all)
+}
+
+/// Records the tunnel if it is one of [`unrecorded`].
+pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
+    if ctx.registry()?.tunnel(name)?.is_none()
+        && let Some(record) = super::find(ctx, name)?
+    {
+        ctx.registry()?.put_new(&record)?;
+        owner::forget(ctx, name)?;
+    }
+    Ok(())
 }
 
 pub fn list(ctx: &Context) -> Result<Vec<TunnelPort>> {
@@ -312,7 +331,7 @@ pub fn list(ctx: &Context) -> Result<Vec<TunnelPort>> {
             all.push(TunnelPort {
                 name: port.name.clone(),
                 bridge: bridge.name.clone(),
-                vlan: port.tag.and_then(VlanId::new),
+                vlan: port.vlan().and_then(|vlan| vlan.access()),
                 encap: encap(kind, &interface.options),
                 mtu: ovs::through_tunnel(&mut netlink, interface),
                 owned: port.mark() == Some(OWN_TUNNEL),

@@ -10,7 +10,8 @@ use netpipe_context::undo::commit_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, VlanId};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6};
 
 /// The host ends that [`fit`] adjusts.
 pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
@@ -18,10 +19,13 @@ pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
     Ok(users.filter_map(|record| record.host_ifname).collect())
 }
 
-/// Lowers and records the MTU of a bridge's attachments, or of those in `vlan`. The caller must
+/// Lowers and records the MTU of the attachments that a tunnel may carry. The caller must
 /// hold no bridge or tunnel lock, because target locks come first. A failure is only a warning,
 /// since the tunnel works anyway.
-pub fn fit(ctx: &Context, bridge: &IfName, vlan: Option<VlanId>, mtu: u32) {
+pub fn fit(ctx: &Context, tunnel: &TunnelRecord) {
+    let (Some(bridge), vlan, mtu) = (&tunnel.bridge, tunnel.vlan, tunnel.mtu) else {
+        return;
+    };
     let users = ctx.registry().and_then(|all| all.users_of(bridge));
     let users = users.unwrap_or_else(|error| {
         ctx.warn(format!(

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{holder, lock_bridge_of};
+use super::{draft, holder, lock_bridge_of, ovs_tunnel};
 use crate::lifecycle::{self, Resource};
 use crate::subnets;
 use netpipe_base::{Context as _, Error, Result};
@@ -10,32 +10,47 @@ use netpipe_context::messages::not_so;
 use netpipe_context::undo::{done, run_or_undo};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_plan::{Step, TunnelStep, tunnel as plan};
+use netpipe_plan::{LanStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::keys;
 use netpipe_registry::lifecycle::Lifecycle;
-use netpipe_registry::record::{State, VERSION, decode};
-use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_resolve::underlay::{self, Have, Source};
-use netpipe_spec::IfName;
+use netpipe_registry::record::decode;
+use netpipe_registry::tunnel::{TunnelRecord, peer_link};
+use netpipe_resolve::underlay::{self, Source};
+use netpipe_spec::{IfName, VlanEdits};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::{fdb, tunnel};
+use netpipe_sys::tunnel::{self, SeenTunnel};
+use netpipe_sys::{bridge_vlan, fdb};
+
+/// The steps that bring the host to `record`, and take away what only `earlier` has set up on its links.
+pub(super) fn steps(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    earlier: &TunnelRecord,
+    record: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    match record.ovs {
+        true => ovs_tunnel::steps(ctx, earlier, record, false),
+        false => Ok(plan::steps(
+            earlier,
+            record,
+            &underlay::have_links(netlink, record)?,
+        )),
+    }
+}
 
 /// Describes how the kernel differs from the record, by the steps that a repair would run.
 pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::refuse_elsewhere(ctx, record)?;
     let mut netlink = ctx.host_netlink()?;
-    let have = underlay::have(&mut netlink, record)?;
     let name = &record.name;
-    let mut lines = if have.tunnel.is_none() {
-        vec![format!("the link `{name}` is missing")]
-    } else if !plan::is_as_recorded(record, &have) {
-        vec![format!("the link `{name}` has other ends than recorded")]
-    } else {
+    let mut lines = broken_links(ctx, &mut netlink, record)?;
+    if lines.is_empty() {
         let routes = subnets::restore(&mut netlink, name, &record.addresses)?;
-        let steps = plan::steps(record, &have);
-        steps.iter().chain(&routes).map(not_so).collect()
-    };
+        let mut steps = steps(ctx, &mut netlink, record, record)?;
+        steps.retain(|step| !matches!(step, Step::Lan(LanStep::SetAdmin { .. })));
+        lines.extend(steps.iter().chain(&routes).map(not_so));
+    }
     lines.extend(subnets::unusable(&mut netlink, name, &record.addresses)?);
     match underlay::source(&mut netlink, record)? {
         Source::Recorded => {}
@@ -49,6 +64,39 @@ pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     Ok(lines)
 }
 
+fn broken_links(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<Vec<String>> {
+    if record.ovs {
+        let ports = ovs_tunnel::list(ctx)?
+            .into_iter()
+            .filter(|port| record.has_link(&port.name));
+        return Ok(ports
+            .filter_map(|port| Some(format!("Open vSwitch: {}", port.error?)))
+            .collect());
+    }
+    let links = record
+        .links()
+        .into_iter()
+        .zip(underlay::have_links(netlink, record)?);
+    let broken = links.filter(|(link, have)| !plan::is_as_recorded(link, have));
+    let lines = broken.map(|(TunnelRecord { name, .. }, have)| match have.tunnel {
+        None => format!("the link `{name}` is missing"),
+        Some(_) => format!("the link `{name}` has other ends than recorded"),
+    });
+    Ok(lines.collect())
+}
+
+/// Whether a link belongs to the mesh of this name.
+fn is_peer_link(found: &SeenTunnel, mesh: &str) -> bool {
+    found
+        .encap
+        .remote
+        .is_some_and(|peer| peer_link(mesh, peer) == found.link.name)
+}
+
 fn lost(local: IpAddr) -> String {
     format!("it sends from {local}, which is no address of this host")
 }
@@ -60,7 +108,8 @@ pub fn unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let found = tunnel::list(&mut ctx.host_netlink()?);
     let mut names = Vec::new();
     for found in found.or_failed(|| "cannot list tunnels".into())? {
-        if !unreadable.contains(&found.link.name) && holder::is_unrecorded(ctx, &found)? {
+        let owns = |name: &String| *name == found.link.name || is_peer_link(&found, name);
+        if !unreadable.iter().any(owns) && holder::is_unrecorded(ctx, &found)? {
             names.push(found.link.name);
         }
     }
@@ -93,6 +142,14 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
         Some(found) if holder::is_unrecorded(ctx, &found)? => found,
         _ => return Ok(()),
     };
+    let tunnels = tunnel::list(&mut netlink).or_failed(cannot)?;
+    if tunnels
+        .iter()
+        .any(|mesh| is_peer_link(&found, &mesh.link.name))
+    {
+        // It is recorded together with the mesh's first link.
+        return Ok(());
+    }
     let key = keys::tunnel(&ctx.host, name);
     if let Some(value) = ctx.records.journal_records().get(&key) {
         return ctx
@@ -108,27 +165,28 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
     addresses.retain(|one| one.link == found.link.index && !one.link_scope && !one.temporary);
     let mut peers = fdb::list(&mut netlink, found.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != found.encap.remote && !peer.is_multicast());
+    let further = tunnels
+        .iter()
+        .filter(|one| is_peer_link(one, name.as_str()));
+    peers.extend(further.filter_map(|one| one.encap.remote));
+    let mut vlans = VlanEdits::default();
+    if let Some(bridge) = all
+        .iter()
+        .find(|it| Some(it.index) == found.link.master && it.vlan_filtering)
+    {
+        let now = bridge_vlan::get(&mut netlink, found.link.index).or_failed(cannot)?;
+        vlans = vlans.after_command(&now.all(), &now, bridge.default_pvid);
+    }
     ctx.registry()?.put_new(&TunnelRecord {
-        version: VERSION,
-        host: ctx.host.clone(),
-        name: name.clone(),
-        state: State::Active,
-        boot_id: ctx.boot_id()?.to_owned(),
-        host_cookie: ctx.host_cookie,
-        store: ctx.store_id()?,
-        chosen_local: None,
         dev: named(found.dev),
         mac: found.link.mac,
         mtu: found.link.mtu,
+        fragments: found.fragments,
         bridge: named(found.link.master),
-        vlan: None,
-        bridge_mtu: None,
+        vlans,
         addresses: addresses.iter().map(|one| one.ip).collect(),
-        routes: Vec::new(),
         peers,
-        removing: false,
-        topology: None,
-        encap: found.encap,
+        ..draft::bare_record(ctx, name, found.encap)?
     })
 }
 
@@ -162,7 +220,11 @@ impl Resource for TunnelRecord {
         lock_bridge_of(ctx, self.bridge.as_ref())
     }
 
-    fn make(&self, _ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
+    fn bridge(&self) -> Option<&IfName> {
+        self.bridge.as_ref()
+    }
+
+    fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let mut record = self.clone();
         // A pending record is judged as it was written.
         if !self.is_unfinished()
@@ -170,7 +232,7 @@ impl Resource for TunnelRecord {
         {
             record.encap.local = Some(to);
         }
-        Ok(plan::steps(&record, &underlay::have(netlink, self)?))
+        steps(ctx, netlink, &record, &record)
     }
 
     fn unmake(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -179,7 +241,17 @@ impl Resource for TunnelRecord {
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
         let _bridge = self.lock_more(ctx)?;
-        let (record, _) = complete(ctx, netlink, self)?;
+        let record = renewed(ctx, netlink, self)?;
+        if record != *self {
+            ctx.registry()?.swap(self, &record)?;
+        }
+        let steps = steps(ctx, netlink, &record, &record)?;
+        run_or_undo(ctx, netlink, &steps).map_err(|error| holder::name(ctx, &record, error))?;
+        if let Some(why) = broken_links(ctx, netlink, &record)?.pop() {
+            return Err(
+                Error::failed(why).hint(format!("recreate it: netpipe tunnel del {}", self.name))
+            );
+        }
         let routes = subnets::restore(netlink, &record.name, &record.addresses)?;
         run_or_undo(ctx, netlink, &routes)?;
         crate::direct_route::admit(ctx, &record.name);
@@ -210,30 +282,18 @@ pub fn known(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     Ok(lifecycle::recover(ctx, &mut ctx.host_netlink()?, &record)?.remaining())
 }
 
-/// Creates a tunnel's missing parts. Returns the updated record and whether anything was missing.
-/// The caller also holds the bridge's lock.
-pub fn complete(
+/// The record from which its links are recreated: with this boot's id, the host's address, and the
+/// bridge's current MTU, which removing the tunnel restores.
+pub(super) fn renewed(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-) -> Result<(TunnelRecord, bool)> {
-    let have = underlay::have(netlink, record)?;
-    let source = underlay::source(netlink, record)?;
-    let record = renewed(ctx, record, &have, source)?;
-    let steps = plan::steps(&record, &have);
-    run_or_undo(ctx, netlink, &steps).map_err(|error| holder::name(ctx, &record, error))?;
-    Ok((record, !steps.is_empty()))
-}
-
-/// Updates the record before its link is recreated: with this boot's id, the host's address, and the
-/// bridge's current MTU, which removing the tunnel restores.
-fn renewed(
-    ctx: &Context,
-    record: &TunnelRecord,
-    have: &Have,
-    source: Source,
 ) -> Result<TunnelRecord> {
-    let lowered = plan::lowered(have.bridge.as_ref(), record.mtu);
+    let bridge = record
+        .bridge
+        .as_ref()
+        .map(|name| links::find(netlink, name));
+    let lowered = plan::lowered(bridge.transpose()?.flatten().as_ref(), record.mtu);
     // A bridge MTU from an earlier boot is stale.
     let same_boot = record.boot_id == ctx.boot_id()?;
     let noted = record.bridge_mtu.filter(|_| same_boot);
@@ -243,16 +303,16 @@ fn renewed(
         bridge_mtu: noted.or(lowered),
         ..record.clone()
     };
-    if let Source::Moved { to, .. } = source {
+    if let Source::Moved { to, .. } = underlay::source(netlink, record)? {
         after.encap.local = Some(to);
-    }
-    if after != *record {
-        ctx.registry()?.swap(record, &after)?;
     }
     Ok(after)
 }
 
 pub fn teardown_steps(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
+    if record.ovs {
+        return ovs_tunnel::teardown(ctx, record);
+    }
     // A bridge with foreign ports stays anyway. One with recorded attachments is removed with the
     // last of them.
     let used = match &record.bridge {

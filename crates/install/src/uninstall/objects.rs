@@ -57,8 +57,8 @@ pub(super) fn all(ctx: &Context) -> Result<Vec<Object>> {
     all.extend(routes.map(|record| Object::Route(record.subnet)));
     let tunnels = registry.each_tunnel()?.into_iter().flatten();
     all.extend(tunnels.map(|record| Object::Tunnel(record.name)));
-    let of_switch = ovs_tunnel::list(ctx)?.into_iter().filter(|port| port.owned);
-    all.extend(of_switch.filter_map(|port| port.name.parse().ok().map(Object::Tunnel)));
+    let of_switch = ovs_tunnel::unrecorded(ctx)?.into_iter();
+    all.extend(of_switch.map(|record| Object::Tunnel(record.name)));
     let mut bridges = bridges(ctx)?;
     for (name, spec) in registry.readable_networks()? {
         if !ctx.records.is_shared() {
@@ -80,7 +80,11 @@ fn bridges(ctx: &Context) -> Result<BTreeSet<IfName>> {
     let recorded = ctx
         .registry()?
         .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
-    let mut all = BTreeSet::from_iter(recorded.into_iter().flatten().map(|record| record.name));
+    let recorded = recorded
+        .into_iter()
+        .flatten()
+        .filter(BridgeRecord::owns_bridge);
+    let mut all = BTreeSet::from_iter(recorded.map(|record| record.name));
     let mut marked = links::list(&mut ctx.host_netlink()?)?;
     marked.retain(|link| link.is_bridge() && link.alias.as_deref() == Some(OWN_BRIDGE));
     all.extend(marked.iter().filter_map(|link| link.name.parse().ok()));

@@ -8,7 +8,6 @@ use super::Check;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::firewall::Survey;
-use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_host::{bridge, direct_route};
 use netpipe_spec::LinkKind;
 use netpipe_tenants::ports::every_host::{self, Share};
@@ -85,7 +84,7 @@ fn recorded(
         firewall::ports(survey, &served, &record)?;
     }
     firewall::fabric_ports(survey, &served, &Share::of_host(ctx)?.forwards)?;
-    for tunnel in registry.tunnels()? {
+    for tunnel in netpipe_host::tunnel::records(ctx)? {
         let name = tunnel.name.as_str();
         survey.tunnel(name, &tunnel.encap, &tunnel.peers)?;
         tunnel
@@ -98,11 +97,6 @@ fn recorded(
         .filter(|route| route.firewall)
     {
         survey.route(route.dev.as_str(), route.subnet)?;
-    }
-    if ctx.has_switch() {
-        for port in ovs_tunnel::list(ctx)?.iter().filter(|port| port.owned) {
-            survey.tunnel(&port.name, &port.encap, &[])?;
-        }
     }
     Ok(())
 }

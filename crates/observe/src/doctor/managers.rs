@@ -30,7 +30,7 @@ fn advice(ctx: &Context) -> Result<Vec<Advice>> {
     }
     let bridges = registry.singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
-    bridges.retain(|bridge| !with_addresses.contains(&bridge.name));
+    bridges.retain(|bridge| bridge.owns_bridge() && !with_addresses.contains(&bridge.name));
     for bridge in &bridges {
         for nic in bridge.made.iter().flat_map(|made| &made.ports) {
             all.extend(port::plain_advice(ctx, &bridge.name, nic));
@@ -42,6 +42,7 @@ fn advice(ctx: &Context) -> Result<Vec<Advice>> {
     own.extend(
         tunnels
             .iter()
+            .filter(|it| !it.ovs)
             .map(|it| (it.name.as_str(), it.encap.link_kind())),
     );
     all.extend(manager::catch_all(&own));

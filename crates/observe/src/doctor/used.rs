@@ -19,7 +19,7 @@ pub struct Used {
 impl Used {
     pub fn read(ctx: &Context) -> Result<Self> {
         let (registry, served) = (ctx.registry()?, lookup::networks(ctx)?);
-        let tunnels = registry.tunnels()?.into_iter();
+        let tunnels = registry.tunnels()?.into_iter().filter(|it| !it.ovs);
         let of_fabric = ctx.overlay().map(|overlay| match overlay.transport {
             Transport::Gre => Feature::Gretap.kind(),
             _ => Feature::Vxlan.kind(),

@@ -9,7 +9,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, LinkKind};
+use netpipe_spec::{Encap, LinkKind, PortVlan};
 
 pub(super) struct End {
     host: String,
@@ -24,15 +24,25 @@ pub(super) struct End {
 
 impl End {
     fn of(record: TunnelRecord, state: State) -> Self {
+        let kind = if record.ovs {
+            LinkKind::Ovs
+        } else {
+            LinkKind::Bridge
+        };
+        let trunk = record
+            .port_vlans()
+            .and_then(|all| Some(PortVlan::Trunk(all.as_trunk()?)));
         Self {
             host: record.host,
             name: record.name.to_string(),
             encap: record.encap,
             peers: record.peers,
-            bridge: record
-                .bridge
-                .map(|name| (name.to_string(), LinkKind::Bridge)),
-            vlan: record.vlan.map(|id| id.to_string()),
+            bridge: record.bridge.map(|name| (name.to_string(), kind)),
+            vlan: record
+                .vlan
+                .map(PortVlan::Access)
+                .or(trunk)
+                .map(|it| it.to_string()),
             addresses: record.addresses.iter().map(ToString::to_string).collect(),
             state,
         }
@@ -78,31 +88,16 @@ impl End {
 /// All tunnel ends: this host's with their kernel state, other hosts' as recorded.
 pub(super) fn ends(ctx: &Context, recorded: Vec<TunnelRecord>) -> Result<Vec<End>> {
     let mut ends = Vec::new();
+    let own = tunnel::records(ctx)?;
     for listed in tunnel::list(ctx)? {
-        let state = match &listed.found {
-            Some(found) if found.link.up => State::Up,
-            Some(_) => State::Down,
+        let of_port = listed.port.as_ref().map(|port| port.error.is_none());
+        let state = match listed.found.as_ref().map(|found| found.link.up).or(of_port) {
+            Some(true) => State::Up,
+            Some(false) => State::Down,
             None => State::Missing,
         };
-        if let Some(record) = listed.record {
-            ends.push(End::of(record, state));
-        }
-        if let Some(port) = listed.port.filter(|port| port.owned) {
-            ends.push(End {
-                host: ctx.host.clone(),
-                name: port.name,
-                encap: port.encap,
-                peers: Vec::new(),
-                bridge: Some((port.bridge, LinkKind::Ovs)),
-                vlan: port.vlan.map(|id| id.to_string()),
-                addresses: Vec::new(),
-                state: if port.error.is_some() {
-                    State::Down
-                } else {
-                    State::Up
-                },
-            });
-        }
+        let record = own.iter().find(|one| one.name.as_str() == listed.name());
+        ends.extend(record.map(|record| End::of(record.clone(), state)));
     }
     let others = recorded
         .into_iter()

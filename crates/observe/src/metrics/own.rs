@@ -205,9 +205,12 @@ fn tunnels(ctx: &Context, text: &mut Text) -> Result<()> {
     let name = "netpipe_tunnel_up";
     let help = "Whether a recorded tunnel is in the kernel and up.";
     text.metric(Kind::Gauge, name, help);
-    for record in ctx.registry()?.each_tunnel()?.into_iter().flatten() {
-        let link = links::find(&mut ctx.host_netlink()?, &record.name)?;
-        let up = link.is_some_and(|link| link.up && link.alias == Some(record.mark()));
+    for record in ctx.registry()?.tunnels()?.iter().filter(|it| !it.ovs) {
+        let mut up = true;
+        for own in record.links() {
+            let link = links::find(&mut ctx.host_netlink()?, &own.name)?;
+            up &= link.is_some_and(|link| link.up && link.alias == Some(own.mark()));
+        }
         text.sample(
             name,
             &Labels::of(&[("tunnel", record.name.as_str())]),

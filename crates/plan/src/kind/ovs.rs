@@ -3,7 +3,7 @@
 
 use super::bridge::{ignore_ra, pinned_mac};
 use super::{USUAL_MTU, Wanted, pair};
-use crate::{OvsStep, Side, Step};
+use crate::{OvsStep, Side, Step, port_security};
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge};
 use netpipe_resolve::ovs::OvsBridge;
@@ -12,11 +12,9 @@ use netpipe_sys::ovsdb::{NewBridge, NewPort};
 
 /// The steps that give the target a link into the bridge, without addresses yet. The port
 /// is in the switch before the target's end is up, so that what it announces is switched.
-///
-/// # Errors
-/// Never for the record of an attachment to such a bridge: it names the host's end.
 pub fn steps(wanted: &Wanted<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let record = wanted.record;
+    port_security::check_switch(record, bridge)?;
     let (host_ifname, _) = record.host_end()?;
     let mut steps = match bridge.found {
         None => make_for(record, bridge, wanted.accept_ra),
@@ -31,6 +29,7 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &OvsBridge) -> Result<Vec<Step>> {
             dev: record.owner.ifname.clone(),
         }));
     }
+    steps.extend(port_security::open(record));
     steps.extend(plug_in(record));
     Ok(steps)
 }
@@ -83,6 +82,7 @@ pub fn plug_in(record: &AttachmentRecord) -> Option<Step> {
             kind: None,
             options: [].into(),
             vlan: record.vlan.clone(),
+            protected: false,
             mark: record.mark(),
         },
     }))

@@ -10,7 +10,7 @@ mod write;
 
 pub use attachment::{AttachmentItem, write_config};
 pub use problem::{Problem, Problems, Spot};
-pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem};
+pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem, VlanItem};
 pub use write::{Fill, Part};
 
 use crate::{is_name, name};
@@ -23,7 +23,7 @@ const VERSION: &str = "1";
 /// The keys of a file.
 static KEYS: Keys = Keys::new(|| {
     reader::keys(
-        "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments",
+        "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments vlan/vlans",
     )
 });
 
@@ -41,6 +41,8 @@ pub struct Topology {
     pub networks: Vec<NetworkItem>,
     pub bridges: Vec<BridgeItem>,
     pub tunnels: Vec<TunnelItem>,
+    /// The VLANs of ports other than the file's tunnels.
+    pub vlans: Vec<VlanItem>,
     /// Attachments, those of one target in the order of the file.
     pub attachments: Vec<AttachmentItem>,
 }
@@ -74,13 +76,22 @@ impl Topology {
             ),
         });
         found.need("version", "start the file with version: 1", problems);
-        let topology = Self {
+        let mut topology = Self {
             name: found.one("name", problems),
             networks: sections::networks(found.node("network"), problems),
             bridges: sections::bridges(found.node("bridge"), problems),
             tunnels: sections::tunnels(found.node("tunnel"), problems),
+            vlans: sections::vlans(found.node("vlan"), problems),
             attachments: attachment::read(found.node("attachment"), problems),
         };
+        for TunnelItem { spec, .. } in &mut topology.tunnels {
+            let is_own = |item: &mut VlanItem| {
+                item.port == spec.name && spec.bridge.as_ref() == Some(&item.bridge)
+            };
+            for item in topology.vlans.extract_if(.., is_own) {
+                spec.vlans = spec.vlans.and(&item.edits);
+            }
+        }
         agree::check(&topology, problems);
         Some(topology)
     }

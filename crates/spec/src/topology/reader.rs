@@ -198,12 +198,26 @@ impl<'n> Fields<'n> {
         key: &str,
         problems: &mut Problems,
     ) -> Option<T> {
+        self.joined(key, ", ", problems)
+    }
+
+    /// One text, or a list of the parts between its separators.
+    pub fn joined<T: FromStr<Err = Error>>(
+        &self,
+        key: &str,
+        separator: &str,
+        problems: &mut Problems,
+    ) -> Option<T> {
         let (node, before) = (self.node(key)?, problems.count());
         let entries = self.all_parsed(key, problems, |text| Ok(text.to_owned()));
         if problems.count() > before {
             return None;
         }
-        problems.sift(node.spot, &self.path_of(key), entries.join(", ").parse())
+        problems.sift(
+            node.spot,
+            &self.path_of(key),
+            entries.join(separator).parse(),
+        )
     }
 
     /// Whether a switch is on.

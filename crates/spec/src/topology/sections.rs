@@ -5,8 +5,8 @@ use super::reader::{Fields, Keys, each, fields, join, keys, seconds, value};
 use super::tree::{Entry, Node, Value};
 use crate::{
     AddressRange, Datapath, Exit, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName,
-    NetworkRequest, NetworkSpec, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec, VlanChoice,
-    VlanProtocol, destination, ip, is_ovs_name, subnet,
+    NetworkRequest, NetworkSpec, PortVlans, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec,
+    VlanChoice, VlanEdits, VlanProtocol, destination, ip, is_ovs_name, subnet,
 };
 use netpipe_base::Error;
 
@@ -14,7 +14,7 @@ use netpipe_base::Error;
 pub(super) static NETWORK: Keys = Keys::new(|| {
     keys(
         "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6 \
-         default-route in out exit",
+         default-route port-security in out exit",
     )
 });
 
@@ -29,10 +29,13 @@ static PORT: Keys = Keys::new(|| keys("name take-address confirm"));
 /// The keys of a tunnel.
 pub(super) static TUNNEL: Keys = Keys::new(|| {
     keys(
-        "kind local remote group key vni bridge vlan dev ttl tos port mtu no-learning
+        "kind local remote/remotes group key vni bridge vlan trunk dev ttl tos port mtu no-learning
          address/addresses route/routes peer/peers",
     )
 });
+
+/// The keys of a port's VLANs.
+static VLAN: Keys = Keys::new(|| keys("bridge tagged untagged pvid no-default"));
 
 /// A network of a file.
 #[derive(Debug, Clone)]
@@ -77,8 +80,14 @@ pub struct PortItem {
 pub struct TunnelItem {
     pub spot: Spot,
     pub spec: TunnelSpec,
-    /// Further hosts that get what is for everybody.
-    pub peers: Vec<std::net::IpAddr>,
+}
+
+/// The VLANs of a bridge port.
+#[derive(Debug, Clone)]
+pub struct VlanItem {
+    pub bridge: IfName,
+    pub port: IfName,
+    pub edits: VlanEdits,
 }
 
 /// Reads a section that maps names to things.
@@ -129,6 +138,7 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
             layer2: found.flag("layer2", problems),
             nat: found.flag("nat", problems),
             default_route: found.flag("default-route", problems),
+            port_security: found.flag("port-security", problems),
             inbound: found.access_list("in", problems),
             outbound: found.access_list("out", problems),
         };
@@ -271,20 +281,13 @@ pub(super) fn tunnels(node: Option<&Node>, problems: &mut Problems) -> Vec<Tunne
         let before = problems.count();
         let name: Option<IfName> = problems.sift(entry.spot, path, entry.key.parse());
         let found = fields(&entry.node, path, &TUNNEL, problems)?;
-        let peers = found.several_parsed("peer", problems, ip);
         let spec = tunnel(&found, name, problems)?;
-        if !peers.is_empty() && spec.kind != TunnelKind::Vxlan {
-            let error = Error::usage(format!("a {} tunnel has no peers", spec.kind))
-                .hint("only vxlan reaches several hosts");
-            found.refuse("peer", problems, error);
-        }
         if problems.count() > before {
             return None;
         }
         Some(TunnelItem {
             spot: entry.spot,
             spec: problems.sift(found.spot, path, spec.validated())?,
-            peers,
         })
     })
 }
@@ -295,11 +298,15 @@ fn tunnel(found: &Fields<'_>, name: Option<IfName>, problems: &mut Problems) -> 
     found.need("kind", hint, problems);
     let ttl: Option<Ttl> = found.one("ttl", problems);
     let tos: Option<Tos> = found.one("tos", problems);
+    let mut remotes = found.several_parsed("remote", problems, ip).into_iter();
     Some(TunnelSpec {
         kind: kind?,
         name: name?,
         local: found.parsed("local", problems, ip),
-        remote: found.parsed("remote", problems, ip),
+        remote: remotes.next(),
+        peers: remotes
+            .chain(found.several_parsed("peer", problems, ip))
+            .collect(),
         group: found.parsed("group", problems, ip),
         key: found.one("key", problems),
         vni: found.one("vni", problems),
@@ -311,7 +318,34 @@ fn tunnel(found: &Fields<'_>, name: Option<IfName>, problems: &mut Problems) -> 
         learning: !found.flag("no-learning", problems),
         bridge: found.one("bridge", problems),
         vlan: found.one("vlan", problems),
+        vlans: VlanEdits::of_trunk(found.joined("trunk", ",", problems)),
         addresses: found.several("address", problems),
         routes: found.several_parsed("route", problems, destination),
+    })
+}
+
+pub(super) fn vlans(node: Option<&Node>, problems: &mut Problems) -> Vec<VlanItem> {
+    named(node, "vlans", problems, |entry, path, problems| {
+        let port = problems.sift(entry.spot, path, entry.key.parse());
+        let found = fields(&entry.node, path, &VLAN, problems)?;
+        found.need("bridge", "specify the port's bridge", problems);
+        let mut added = PortVlans::default();
+        for (key, untagged) in [("tagged", false), ("untagged", true)] {
+            added.add(
+                &found.joined(key, ",", problems).unwrap_or_default(),
+                untagged,
+            );
+        }
+        added.pvid = found.one("pvid", problems);
+        if added.pvid.is_some_and(|id| !added.contains(id)) {
+            let error = Error::usage("the port is not in this VLAN");
+            found.refuse("pvid", problems, error.hint("add it to `untagged`"));
+        }
+        let no_default = found.flag("no-default", problems);
+        Some(VlanItem {
+            bridge: found.one("bridge", problems)?,
+            port: port?,
+            edits: VlanEdits { added, no_default },
+        })
     })
 }

@@ -38,6 +38,7 @@ pub struct NewPort {
     pub options: BTreeMap<String, String>,
     /// Its VLANs; none for a port that carries all, tagged as they are.
     pub vlan: Option<PortVlan>,
+    pub protected: bool,
     pub mark: String,
 }
 
@@ -87,6 +88,7 @@ impl NewPort {
         let mut row = json!({
             "name": name,
             "interfaces": value::named("interface"),
+            "protected": self.protected,
             "external_ids": marked(&self.mark),
         });
         vlan::write(self.vlan.as_ref(), &mut row);
@@ -136,6 +138,28 @@ pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
         .map_err(|error| taken_back(error, delete_port(client, &port.name, &port.mark)))
 }
 
+/// Changes a port in place, so that it keeps the settings that netpipe does not know.
+pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result<()> {
+    let name = port.name.as_str();
+    let updates = |to: &NewPort| {
+        let mut row = json!({ "protected": to.protected });
+        if port.vlan != before.vlan {
+            for column in ["tag", "trunks", "vlan_mode"] {
+                row[column] = value::from_set([]);
+            }
+            vlan::write(to.vlan.as_ref(), &mut row);
+        }
+        let interface = json!({ "type": to.kind, "options": value::from_map(&to.options) });
+        [("Port", row), ("Interface", interface)].map(|(table, row)| {
+            json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
+        })
+    };
+    let cannot = format!("cannot change the port `{name}`");
+    let config = commit(client, &updates(port))?.map_err(|why| taken_or_failed(&cannot, why))?;
+    await_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
+        .map_err(|error| taken_back(error, commit(client, &updates(before)).map(|_| true)))
+}
+
 /// Deletes a port that has this mark; whether it was there. Another port of that name is
 /// somebody else's, and stays. No signal ends the wait.
 pub fn delete_port(client: &mut Client, name: &IfName, mark: &str) -> Result<bool> {
@@ -143,7 +167,7 @@ pub fn delete_port(client: &mut Client, name: &IfName, mark: &str) -> Result<boo
     let Some((_, port)) = read::port_of(client, name.as_str())? else {
         return Ok(false);
     };
-    if port.mark() != Some(mark) {
+    if !port.is_of(mark) {
         tracing::info!(%name, "another port has the name, so it stays");
         return Ok(false);
     }

@@ -9,7 +9,9 @@ mod transport;
 mod value;
 mod vlan;
 
-pub use change::{NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port, set_mark};
+pub use change::{
+    NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port, set_mark, set_port,
+};
 pub use client::{Client, Refusal};
 pub use read::{Bridge, Facts, Interface, MARK_KEY, Port, bridges, facts, port_of};
 pub use vlan::columns;

@@ -32,6 +32,8 @@ pub struct Port {
     pub trunks: Vec<u16>,
     /// `access`, `trunk`, `native-tagged`…, if the database says so.
     pub vlan_mode: Option<String>,
+    /// Whether it exchanges no frames with other protected ports.
+    pub protected: bool,
     pub external_ids: BTreeMap<String, String>,
     pub interfaces: Vec<Interface>,
 }
@@ -65,6 +67,17 @@ impl Bridge {
 }
 
 impl Port {
+    /// Whether it belongs to the owner of this mark. The port of a Docker network keeps the mark from before Docker
+    /// named the container, whose target is `docker-` and the endpoint's id.
+    pub fn is_of(&self, mark: &str) -> bool {
+        let is_id = |id: &str| id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        let is_early = |(host, rest): (&str, &str)| {
+            mark.starts_with(&format!("{host}/")) && rest.split('/').next().is_some_and(is_id)
+        };
+        self.mark()
+            .is_some_and(|own| own == mark || own.rsplit_once("/docker-").is_some_and(is_early))
+    }
+
     pub fn mark(&self) -> Option<&str> {
         self.external_ids.get(MARK_KEY).map(String::as_str)
     }
@@ -95,7 +108,7 @@ pub struct Facts {
 
 const BRIDGE: &str = "_uuid name datapath_type external_ids stp_enable";
 const PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
-const PORT: &str = "_uuid name tag trunks vlan_mode external_ids interfaces";
+const PORT: &str = "_uuid name tag trunks vlan_mode protected external_ids interfaces";
 const INTERFACE: &str = "_uuid name type options external_ids error ofport";
 
 /// The kinds of interface that lead to another host (ovs-vswitchd.conf.db(5)).
@@ -196,7 +209,7 @@ fn ask(client: &mut Client, operations: &[Value]) -> Result<Vec<Value>> {
     client.transact(operations)?.map_err(|refusal| {
         Error::failed(format!("cannot read the database at `{}`", client.remote()))
             .because(refusal)
-            .hint("it may be older than Open vSwitch 2.4, or belong to another program")
+            .hint("it may be older than Open vSwitch 2.7, or belong to another program")
     })
 }
 
@@ -245,6 +258,7 @@ pub(super) fn port_with(row: &Value, interfaces: &mut BTreeMap<String, Interface
             .filter_map(vlan)
             .collect(),
         vlan_mode: value::optional(&row["vlan_mode"]).map(text),
+        protected: row["protected"] == true,
         external_ids: value::map(&row["external_ids"]),
         interfaces: references(&row["interfaces"])
             .iter()

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::read::Port;
 use super::value;
-use netpipe_spec::{PortVlan, VlanId, VlanSet};
+use netpipe_spec::{PortVlan, PortVlans, VlanId, VlanSet};
 
 /// The mode of a trunk. Without a native VLAN, frames that have no tag are dropped.
 fn mode(native: Option<VlanId>) -> &'static str {
@@ -44,6 +44,18 @@ pub(super) fn write(vlan: Option<&PortVlan>, row: &mut Value) {
 }
 
 impl Port {
+    /// Its one VLAN, or its list; none if it carries all.
+    pub fn vlan(&self) -> Option<PortVlan> {
+        let tag = self.tag.and_then(VlanId::new);
+        if let Some(access) = tag.map(PortVlan::Access).filter(|it| self.is_in(Some(it))) {
+            return Some(access);
+        }
+        let mut vlans = PortVlans::default_of(tag);
+        let listed = self.trunks.iter().copied().filter_map(VlanId::new);
+        vlans.tagged = listed.filter(|id| Some(*id) != tag).collect();
+        vlans.as_trunk().map(PortVlan::Trunk)
+    }
+
     pub fn is_in(&self, vlan: Option<&PortVlan>) -> bool {
         let is_mode = |wanted: &[&str]| match self.vlan_mode.as_deref() {
             None => true,

@@ -12,7 +12,6 @@ use netpipe_exec::fault;
 use netpipe_host::address::{Taker, occupied};
 use netpipe_host::bridge::{self, NewBridge, ovs_bridge};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::compose::{
     AddressKey, BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim,
 };
@@ -75,7 +74,16 @@ pub(super) fn up(
         },
     };
     match work.run(wanted, was_up) {
-        Ok(()) => Ok(work.outcome),
+        Ok(()) => {
+            if let (Some(bridge), Some((_, spec))) = (&wanted.bridge, &wanted.network)
+                && wanted.addresses.iter().any(|it| it.ip.is_none())
+            {
+                let segment =
+                    netpipe_registry::segment::Segment::new(&bridge.link.name, wanted.vlan);
+                netpipe_host::address::unshared::warn(ctx, &segment, spec);
+            }
+            Ok(work.outcome)
+        }
         Err(error) => Err(work.roll_back(known.as_ref().filter(|_| was_up), error)),
     }
 }
@@ -164,7 +172,7 @@ fn tunnel_claim(
 ) -> Result<TunnelClaim> {
     Ok(TunnelClaim {
         name: spec.name.clone(),
-        made: known.is_some_and(|claim| claim.made) || !tunnel_is_there(ctx, spec)?,
+        made: known.is_some_and(|claim| claim.made) || tunnels::find(ctx, &spec.name)?.is_none(),
         encap: known.and_then(|claim| claim.encap.clone()),
     })
 }
@@ -198,14 +206,6 @@ fn bridge_claim(
     // An automatic bridge becomes permanent, as with `bridge add`.
     claim.made = own || (found.ours && !found.stays);
     Ok(claim)
-}
-
-fn tunnel_is_there(ctx: &Context, spec: &TunnelSpec) -> Result<bool> {
-    if ctx.registry()?.tunnel(&spec.name)?.is_some() {
-        return Ok(true);
-    }
-    let ports = ovs_tunnel::list(ctx)?;
-    Ok(ports.iter().any(|port| port.name == spec.name.as_str()))
 }
 
 struct Work<'a> {
@@ -290,22 +290,13 @@ impl Work<'_> {
     }
 
     fn tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let bridge = self.outcome.record.bridge.as_ref();
-        // A layer 3 tunnel is not a bridge port, so it is always a kernel tunnel.
-        let switched = spec.bridge.is_some() && bridge.is_some_and(|bridge| bridge.ovs);
-        let (mtu, made, encap) = if switched {
-            let added = ovs_tunnel::add(self.ctx, spec)?;
-            (added.mtu, added.made, None)
-        } else {
-            let added = tunnels::add(self.ctx, spec)?;
-            (added.record.mtu, added.made, Some(added.record.encap))
-        };
+        let tunnels::Added { record, made } = tunnels::add(self.ctx, spec)?;
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }
-        self.outcome.mtu = Some(mtu);
+        self.outcome.mtu = Some(record.mtu);
         if let Some(claim) = &mut self.outcome.record.tunnel {
-            claim.encap = encap;
+            claim.encap = Some(record.encap);
         }
         Ok(())
     }

@@ -192,6 +192,7 @@ fn in_switch(
         kind: None,
         options: [].into(),
         vlan,
+        protected: false,
         mark: router.mark.clone(),
     };
     steps.push(Step::Ovs(OvsStep::AddPort {

@@ -1,10 +1,11 @@
 //! Compares and applies a file's networks, bridges and tunnels.
 
 use super::survey::Survey;
-use super::{Assessed, Change, Fate, Report, bridges, networks, tunnels};
+use super::{Assessed, Change, Fate, Report, bridges, networks, tunnels, vlans};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::{self, NewBridge};
+use netpipe_host::bridge::{self, NewBridge, vlan};
+use netpipe_spec::topology::VlanItem;
 
 #[derive(Debug)]
 pub(super) enum Task {
@@ -12,13 +13,15 @@ pub(super) enum Task {
     Bridge(Box<bridges::Wanted>),
     /// Creates or completes a tunnel; with `anew`, deletes the existing one first.
     Tunnel(Box<tunnels::Wanted>),
+    Vlan(Box<VlanItem>),
 }
 
 /// The sections in order. Each is assessed after the previous ones were applied.
-pub(super) const SECTIONS: [fn(&Survey<'_>) -> Assessed<Task>; 4] = [
+pub(super) const SECTIONS: [fn(&Survey<'_>) -> Assessed<Task>; 5] = [
     |survey| networks(survey, false),
     bridges,
     tunnels,
+    vlans,
     |survey| networks(survey, true),
 ];
 
@@ -82,6 +85,11 @@ fn tunnels(survey: &Survey<'_>) -> Assessed<Task> {
     gather(assessed, Task::Tunnel)
 }
 
+fn vlans(survey: &Survey<'_>) -> Assessed<Task> {
+    let items = survey.topology.vlans.iter();
+    gather(items.map(|item| vlans::assess(survey, item)), Task::Vlan)
+}
+
 fn gather<T>(
     assessed: impl ExactSizeIterator<Item = Option<(Change, Result<T>)>>,
     task: fn(Box<T>) -> Task,
@@ -98,6 +106,7 @@ fn act(ctx: &Context, task: &Task) -> Result<()> {
         Task::Network(wanted) => networks::make(ctx, wanted),
         Task::Bridge(wanted) => bridges::make(ctx, wanted),
         Task::Tunnel(wanted) => tunnels::make(ctx, wanted),
+        Task::Vlan(it) => vlan::replace(ctx, &it.bridge, &it.port, &it.edits, false).map(drop),
     }
 }
 
@@ -106,5 +115,6 @@ pub(super) fn commands(survey: &Survey<'_>, task: &Task) -> Result<Vec<String>> 
         Task::Network(wanted) => networks::commands(survey.ctx, wanted),
         Task::Bridge(wanted) => Ok(wanted.commands.clone()),
         Task::Tunnel(wanted) => tunnels::commands(survey, wanted),
+        Task::Vlan(item) => vlans::commands(survey, item),
     }
 }

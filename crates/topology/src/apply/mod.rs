@@ -1,4 +1,4 @@
-//! Applies a topology file: networks, bridges, tunnels, then attachments. Each change runs the same
+//! Applies a topology file: networks, bridges, tunnels, VLANs, then attachments. Each change runs the same
 //! operation as the single command. This module compares the file with the records, and adds the
 //! order; how the host differs from a record, and its repair, are the reconciler's.
 //!
@@ -17,6 +17,7 @@ mod run;
 mod settle;
 mod survey;
 mod tunnels;
+mod vlans;
 
 use std::time::Duration;
 
@@ -72,6 +73,7 @@ pub enum Sort {
     Network,
     Bridge,
     Tunnel,
+    Vlan,
     Attachment,
 }
 
@@ -81,6 +83,7 @@ impl Sort {
             Self::Network => "networks",
             Self::Bridge => "bridges",
             Self::Tunnel => "tunnels",
+            Self::Vlan => "vlans",
             Self::Attachment => "attachments",
         }
     }

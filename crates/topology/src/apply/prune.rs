@@ -8,17 +8,18 @@ use netpipe_attach::detach::{self, Which, preview};
 use netpipe_attach::stray;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, ovs_bridge, ovs_owner, port};
+use netpipe_host::bridge::{self, ovs_bridge, ovs_owner, port, vlan};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::ovs_tunnel;
 use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, Owner};
-use netpipe_spec::{IfName, NetworkName, Target, TopologyName};
+use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
 use netpipe_tenants::ipam::network;
 
 #[derive(Debug, Default)]
 pub(super) struct Leaving {
     attachments: Vec<(Target, Which, Vec<AttachmentRecord>)>,
     tunnels: Vec<IfName>,
+    /// The bridges and ports whose recorded VLANs go.
+    vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
     pub networks: Vec<NetworkName>,
     /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
@@ -27,7 +28,7 @@ pub(super) struct Leaving {
 }
 
 impl Leaving {
-    /// Adds the bridges and tunnels that are marked as netpipe's and have no record.
+    /// Adds the bridges that are marked as netpipe's and have no record.
     fn add_unrecorded(&mut self, survey: &Survey<'_>) -> Result<()> {
         let all = links::list(&mut survey.ctx.host_netlink()?)?;
         let kept = all.iter().filter(|link| link.is_bridge());
@@ -39,24 +40,6 @@ impl Leaving {
             let own = own.filter(|found| ovs_owner::is_ours(&found.bridge));
             let own = own.filter_map(|found| found.bridge.name.parse().ok());
             self.bridges.extend(own);
-            let ports = ovs_tunnel::list(survey.ctx)?.into_iter();
-            let ports = ports.filter(|port| port.owned);
-            let ports = ports.filter_map(|port| port.name.parse().ok());
-            self.tunnels.extend(ports);
-        }
-        Ok(())
-    }
-
-    /// Moves Open vSwitch's tunnel ports, which are recorded like bridges, to the list of tunnels.
-    fn part_ports(&mut self, survey: &Survey<'_>) -> Result<()> {
-        let ctx = survey.ctx;
-        let mut netlink = ctx.host_netlink()?;
-        for name in std::mem::take(&mut self.bridges) {
-            let has_link = links::find(&mut netlink, &name)?.is_some();
-            match !has_link && ovs_tunnel::teardown(ctx, &name)?.is_some() {
-                true => self.tunnels.push(name),
-                false => self.bridges.push(name),
-            }
         }
         Ok(())
     }
@@ -81,12 +64,30 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
     let tunnels = tunnels.filter(|record| is_meant(record.topology.as_ref()));
     leaving.tunnels = tunnels.map(|record| record.name.clone()).collect();
     let noted = survey.bridges.iter();
-    let noted = noted.filter(|note| is_meant(note.topology.as_ref()));
+    let noted = noted.filter(|note| note.owns_bridge() && is_meant(note.topology.as_ref()));
     leaving.bridges = noted.map(|note| note.name.clone()).collect();
     if all {
         leaving.add_unrecorded(survey)?;
     }
-    leaving.part_ports(survey)?;
+    // Earlier releases noted the topology of an Open vSwitch tunnel in a bridge record.
+    leaving
+        .bridges
+        .retain(|name| !leaving.tunnels.contains(name));
+    for bridge in &survey.bridges {
+        for one in bridge
+            .port_vlans
+            .iter()
+            .filter(|one| is_meant(one.topology.as_ref()))
+        {
+            if !topology
+                .vlans
+                .iter()
+                .any(|it| it.bridge == bridge.name && it.port == one.port)
+            {
+                leaving.vlans.push((bridge.name.clone(), one.port.clone()));
+            }
+        }
+    }
     for names in [&mut leaving.tunnels, &mut leaving.bridges] {
         names.retain(|name| !is_named(name));
         names.sort();
@@ -219,6 +220,10 @@ impl Leaving {
             return;
         }
         remove_networks(ctx, self.served(false), report);
+        for (bridge, port) in &self.vlans {
+            let done = ctx.unless_stopped(|| remove_vlans(ctx, bridge, port, false));
+            report.note(removal(Sort::Vlan, port), done.map(drop));
+        }
         for name in &self.bridges {
             let done = ctx.unless_stopped(|| remove_bridge(ctx, name));
             report.note(removal(Sort::Bridge, name), done);
@@ -246,7 +251,13 @@ impl Leaving {
             (change, Ok(vec![format!("netpipe network del {name}")]))
         };
         early.extend(self.served(true).map(network));
-        let late = self.served(false).map(network).chain(bridges);
+        let vlans = self.vlans.iter().map(|(bridge, port)| {
+            (
+                removal(Sort::Vlan, port),
+                remove_vlans(ctx, bridge, port, true),
+            )
+        });
+        let late = self.served(false).map(network).chain(vlans).chain(bridges);
         (early, late.chain(self.plain().map(network)).collect())
     }
 }
@@ -276,6 +287,15 @@ fn note_all(changes: impl Iterator<Item = Change>, done: Result<()>, report: &mu
             (true, None) => report.changes.push((change, super::Fate::NotBegun)),
         }
     }
+}
+
+fn remove_vlans(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    dry_run: bool,
+) -> Result<Vec<String>> {
+    vlan::replace(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
 fn remove_bridge(ctx: &Context, name: &IfName) -> Result<()> {

@@ -75,7 +75,11 @@ impl<'a> Survey<'a> {
                 Some(_) => registry.numbers()?,
                 None => Numbers::default(),
             },
-            tunnels: registry.tunnels()?,
+            // Open vSwitch may hang, so it is asked only if its tunnels matter.
+            tunnels: match topology.tunnels.is_empty() && options.prune == Prune::No {
+                true => registry.tunnels()?,
+                false => netpipe_host::tunnel::records(ctx)?,
+            },
             bridges: bridges.into_iter().flatten().collect(),
             leaving: Vec::new(),
             are_networks_made: false,

@@ -1,81 +1,64 @@
 //! Compares and applies a file's tunnels.
 
-use std::net::IpAddr;
-
 use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::Result;
-use netpipe_context::Context;
-use netpipe_host::bridge::ovs_bridge;
+use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
-use netpipe_host::tunnel::ovs_tunnel;
-use netpipe_reconcile::{Id, Kind};
+use netpipe_host::tunnel::amend::{self, Amendment};
+use netpipe_reconcile::Kind;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::TunnelItem;
-use netpipe_spec::{TunnelKind, TunnelSpec, listed};
+use netpipe_spec::{TunnelSpec, VlanEdits, listed};
 
 /// A tunnel as the file defines it.
 #[derive(Debug)]
 pub(super) struct Wanted {
     spec: TunnelSpec,
-    switched: bool,
     anew: bool,
-    peers: Vec<IpAddr>,
-    /// Peers that were removed from the file.
-    leaving: Vec<IpAddr>,
+    /// Whether it loses the peers and VLANs that the file lacks.
+    prunes: bool,
     /// Set if it is recorded as the file defines it, so that it is repaired and not added.
     repairs: Option<Repairs>,
 }
 
+impl Wanted {
+    /// The record with the file's peers and VLANs.
+    fn amended(&self, record: &TunnelRecord) -> TunnelRecord {
+        let mut kept = record.clone();
+        if self.prunes {
+            kept.peers
+                .retain(|peer| self.spec.remotes().any(|host| host == *peer));
+            // A file that says nothing of VLANs leaves those of `vlan add` alone.
+            if !self.spec.vlans.is_empty() || record.vlans.no_default {
+                kept.vlans = VlanEdits::default();
+            }
+        }
+        amend::extended(&kept, &self.spec)
+    }
+}
+
 fn described(spec: &TunnelSpec) -> String {
-    let to = spec.remote.or(spec.group).or(spec.local);
-    let to = to.map(|ip| format!(" to {ip}")).unwrap_or_default();
-    format!("{}{to}", spec.kind)
+    let first = spec.remote.or(spec.group).or(spec.local);
+    format!(
+        "{} to {}",
+        spec.kind,
+        listed(first.iter().chain(&spec.peers))
+    )
 }
 
 /// The change that a tunnel needs, if any.
 pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, Result<Wanted>)> {
-    let mut spec = item.spec.clone();
     let name = &item.spec.name;
-    let mut change = Change::new(Action::Add, Sort::Tunnel, name, described(&spec));
-    let switched = match is_switched(survey, &spec) {
-        Ok(switched) => switched,
-        Err(error) => return Some((change, Err(error))),
-    };
-    if switched && spec.kind == TunnelKind::Gre {
-        // Open vSwitch's gre carries Ethernet frames.
-        spec.kind = TunnelKind::Gretap;
-    }
-    let mut wanted = Wanted {
-        spec,
-        switched,
+    let mut change = Change::new(Action::Add, Sort::Tunnel, name, described(&item.spec));
+    let wanted = Wanted {
+        spec: item.spec.clone(),
         anew: false,
-        peers: item.peers.clone(),
-        leaving: Vec::new(),
+        prunes: false,
         repairs: None,
     };
-    if switched {
-        match ovs_tunnel::dry_run(survey.ctx, &wanted.spec) {
-            Ok(commands) if commands.is_empty() => {
-                change.action = Action::Change;
-                return match switch_repairs(survey.ctx, &wanted.spec) {
-                    Ok(repairs) if repairs.is_empty() => None,
-                    Ok(repairs) => {
-                        change.reasons.clone_from(&repairs.reasons);
-                        wanted.repairs = Some(repairs);
-                        Some((change, Ok(wanted)))
-                    }
-                    Err(error) => Some((change, Err(error))),
-                };
-            }
-            Err(error) if !is_coming(survey, &wanted.spec) => return Some((change, Err(error))),
-            _ => {}
-        }
-    }
-    let mut known = survey.tunnels.iter();
-    let known = known.find(|record| record.name == *name);
-    let Some(record) = known.filter(|_| !switched) else {
+    let Some(record) = survey.tunnels.iter().find(|record| record.name == *name) else {
         return Some((change, Ok(wanted)));
     };
     change.action = Action::Change;
@@ -91,6 +74,8 @@ fn compare_tunnel(
     mut change: Change,
 ) -> Option<(Change, Result<Wanted>)> {
     let own = survey.is_own(record.topology.as_ref());
+    wanted.prunes = survey.prunes(own);
+    let after = wanted.amended(record);
     if let Some(difference) = tunnels::difference(record, &wanted.spec) {
         change.reasons.push(difference.to_string());
         if !own && !survey.options.replace {
@@ -98,18 +83,25 @@ fn compare_tunnel(
                 difference.while_doing(&format!("cannot change tunnel `{}`", item.spec.name));
             return Some((change, Err(error.hint("or pass --replace to recreate it"))));
         }
+        if item.spec.vlans.is_empty()
+            && item.spec.vlan.is_none()
+            && item.spec.bridge == record.bridge
+        {
+            wanted.spec.vlans = after.vlans;
+        }
         wanted.anew = true;
         return Some((change, Ok(wanted)));
     }
-    if survey.prunes(own) {
-        let gone = record.peers.iter().filter(|ip| !item.peers.contains(ip));
-        wanted.leaving = gone.copied().collect();
-    }
-    let new = item.peers.iter().filter(|ip| !record.peers.contains(ip));
+    let new = after.peers.iter().filter(|ip| !record.peers.contains(ip));
     let new = new.map(|ip| format!("it has no peer {ip}"));
-    let gone = wanted.leaving.iter();
+    let gone = record.peers.iter().filter(|ip| !after.peers.contains(ip));
     let gone = gone.map(|ip| format!("it has the peer {ip}"));
     change.reasons.extend(new.chain(gone));
+    if after.vlans != record.vlans {
+        change
+            .reasons
+            .push(format!("its VLANs are {}", record.vlans.added));
+    }
     let mut repairs = Repairs::default();
     if let Err(error) = repairs.compare(survey.ctx, Kind::Tunnel, record) {
         return Some((change, Err(error)));
@@ -125,54 +117,22 @@ fn compare_tunnel(
     (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
 }
 
-/// Open vSwitch's complaints about a tunnel that its database has.
-fn switch_repairs(ctx: &Context, spec: &TunnelSpec) -> Result<Repairs> {
-    let kind = Kind::SwitchTunnel;
-    let key = format!("tunnel {}", spec.name).into();
-    let mut repairs = Repairs::default();
-    if let Some(object) = (Id { kind, key }).find(ctx)? {
-        repairs.compare(ctx, kind, &*object)?;
-    }
-    Ok(repairs)
-}
-
-fn is_switched(survey: &Survey<'_>, spec: &TunnelSpec) -> Result<bool> {
-    let Some(bridge) = &spec.bridge else {
-        return Ok(false);
-    };
-    let mut bridges = survey.topology.bridges.iter();
-    match bridges.find(|item| item.name == *bridge) {
-        Some(item) => Ok(item.ovs),
-        None => ovs_bridge::is_meant(survey.ctx, bridge),
-    }
-}
-
-/// Whether the tunnel's bridge is defined in the file and does not exist yet.
-fn is_coming(survey: &Survey<'_>, spec: &TunnelSpec) -> bool {
-    spec.bridge.iter().any(|name| survey.is_coming(name))
-}
-
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
-    let spec = &wanted.spec;
-    match (&wanted.repairs, wanted.switched) {
-        (Some(repairs), true) => return repairs.run(ctx, Kind::SwitchTunnel),
-        (None, true) => return ovs_tunnel::add(ctx, spec).map(drop),
-        (Some(repairs), false) => repairs.run(ctx, Kind::Tunnel)?,
-        (None, false) => add(ctx, spec, wanted.anew)?,
+    match &wanted.repairs {
+        Some(repairs) => repairs.run(ctx, Kind::Tunnel)?,
+        None => add(ctx, &wanted.spec, wanted.anew)?,
     }
-    for peer in &wanted.peers {
-        tunnels::add_peer(ctx, &spec.name, *peer)?;
-    }
-    for peer in &wanted.leaving {
-        tunnels::del_peer(ctx, &spec.name, *peer)?;
-    }
-    Ok(())
+    let draft = |record: &TunnelRecord| Amendment::new(ctx, record, wanted.amended(record));
+    let doing = format!("cannot change tunnel `{}`", wanted.spec.name);
+    messages::while_doing(&doing, || {
+        amend::change(ctx, &wanted.spec.name, draft).map(drop)
+    })
 }
 
 /// Adds a tunnel; with `anew`, in the place of the recorded one, which is restored on failure.
 fn add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<()> {
     let before = match anew {
-        true => ctx.registry()?.tunnel(&spec.name)?,
+        true => tunnels::find(ctx, &spec.name)?,
         false => None,
     };
     if before.is_some() {
@@ -199,6 +159,8 @@ fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     let alone = TunnelSpec {
         bridge: None,
         vlan: None,
+        vlans: VlanEdits::default(),
+        peers: Vec::new(),
         ..wanted.spec.clone()
     };
     let mut commands = tunnels::preview(ctx, &alone, wanted.anew)?;
@@ -218,25 +180,31 @@ pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<Strin
     if wanted.anew {
         commands.extend(tunnels::dry_run_del(ctx, name)?);
     }
-    let coming = is_coming(survey, spec);
-    match (&wanted.repairs, wanted.switched, coming) {
-        (Some(repairs), ..) => commands.extend(repairs.commands(ctx)?),
-        (None, true, true) => commands.push(format!(
-            "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
-            listed(&spec.bridge),
-            spec.kind
-        )),
-        (None, true, false) => commands.extend(ovs_tunnel::dry_run(ctx, spec)?),
-        (None, false, true) => commands.extend(without_bridge(ctx, wanted)?),
-        (None, false, false) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
-    }
-    let fdb = |verb: &str, ip: &IpAddr| {
-        format!("bridge fdb {verb} 00:00:00:00:00:00 dev {name} dst {ip} self")
-    };
+    let mut bridges = survey.topology.bridges.iter();
+    let coming =
+        bridges.find(|it| Some(&it.name) == spec.bridge.as_ref() && survey.is_coming(&it.name));
     let known = survey.tunnels.iter().find(|one| one.name == *name);
-    let has = |ip: &&IpAddr| !wanted.anew && known.is_some_and(|one| one.peers.contains(ip));
-    let new = wanted.peers.iter().filter(|ip| !has(ip));
-    commands.extend(new.map(|ip| fdb("append", ip)));
-    commands.extend(wanted.leaving.iter().map(|ip| fdb("del", ip)));
+    match (known.filter(|_| wanted.repairs.is_some()), coming) {
+        (Some(record), _) => {
+            let steps = Amendment::new(ctx, record, wanted.amended(record))?.steps(ctx)?;
+            commands.extend(messages::commands(&steps, ""));
+        }
+        (None, None) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
+        (None, Some(bridge)) => {
+            commands.extend(match bridge.ovs {
+                true => vec![format!(
+                    "ovs-vsctl add-port {} {name} -- set Interface {name} type={}",
+                    bridge.name, spec.kind
+                )],
+                false => without_bridge(ctx, wanted)?,
+            });
+            commands.extend(super::vlans::on_new_port(name, false, &spec.vlans));
+            commands.extend(
+                spec.peers
+                    .iter()
+                    .map(|ip| format!("netpipe tunnel peer add {name} {ip}")),
+            );
+        }
+    }
     Ok(commands)
 }

@@ -226,7 +226,7 @@ pub const ROWS: &[Row] = &[
     ),
     (
         "version: 1\ntunnels: {t1: {kind: gretap, remote: 192.0.2.2, peer: 192.0.2.3}}\n",
-        "a gretap tunnel has no peers",
+        "a gretap tunnel without a bridge has no peers",
         "vxlan",
     ),
     (

@@ -190,7 +190,7 @@ pub const ROWS: &[Bad<'_>] = &[
     add!(
         ["gre", "t0", "--remote", "192.0.1.2"],
         2,
-        "--remote `192.0.1.2` is an address of this host",
+        "the remote end 192.0.1.2 is an address of this host",
         ""
     ),
     add!(

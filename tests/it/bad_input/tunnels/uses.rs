@@ -224,7 +224,7 @@ pub const ROWS: &[Bad<'_>] = &[
     bad(
         &["tunnel", "peer", "add", "vx9", "192.0.1.2"],
         2,
-        "it is an address of this host",
+        "the remote end 192.0.1.2 is an address of this host",
         "",
     ),
     bad(

@@ -85,6 +85,7 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
             make(ctx, &mut netlink, request, earlier.as_ref(), false)?
         }
     };
+    super::recorded_vlans::restore(ctx, &request.bridge)?;
     // The port is made, so a failure to look must not fail the command.
     if let Ok(Some(record)) = of(ctx, &request.bridge, &request.nic)
         && let Ok(Some(advice)) = advice(ctx, &record)
@@ -303,6 +304,7 @@ pub fn del(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
 
 /// Drops a port from its bridge's recorded options. Returns whether it was listed.
 fn forget_plain(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+    super::recorded_vlans::forget(ctx, bridge, nic)?;
     let mut was_one = false;
     owner::change(ctx, bridge, |made| {
         was_one = made.ports.contains(nic);

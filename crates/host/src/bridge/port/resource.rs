@@ -53,6 +53,10 @@ impl Resource for PortRecord {
         ctx.lock_port(&self.bridge, &self.nic)
     }
 
+    fn bridge(&self) -> Option<&IfName> {
+        Some(&self.bridge)
+    }
+
     fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let facts = facts::read(ctx, netlink, &self.bridge, &self.nic)?;
         if managers::is_stranded(self, &facts) {

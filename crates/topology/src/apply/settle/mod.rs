@@ -116,6 +116,8 @@ fn names(topology: &mut Topology) -> Vec<&mut IfName> {
     }
     let tunnels = topology.tunnels.iter_mut();
     all.extend(tunnels.filter_map(|item| item.spec.bridge.as_mut()));
+    let vlans = topology.vlans.iter_mut();
+    all.extend(vlans.flat_map(|item| [&mut item.bridge, &mut item.port]));
     for item in &mut topology.attachments {
         if let LinkArg::Link(link) = &mut item.link {
             all.extend([&mut link.name, &mut item.request.link.name]);

@@ -1,0 +1,108 @@
+//! The VLANs in a Linux bridge's record. Those of a port that is away wait for its return. Callers that
+//! change anything hold the bridge's lock.
+
+use super::{filtering, host_bridge, owner};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::undo::run_or_undo;
+use netpipe_plan::{Step, VlanStep};
+use netpipe_registry::bridge::{BridgeRecord, RecordedVlans};
+use netpipe_spec::{IfName, VlanEdits};
+
+/// The bridge's record, and the same with other edits for one port.
+pub(super) fn with_edits(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    edits: VlanEdits,
+) -> Result<(Option<BridgeRecord>, BridgeRecord)> {
+    let before = owner::of(ctx, bridge)?;
+    let mut after = before
+        .clone()
+        .unwrap_or_else(|| BridgeRecord::new(&ctx.host, bridge));
+    match after.port_vlans.iter_mut().find(|one| one.port == *port) {
+        Some(known) => known.edits = edits,
+        None => after.port_vlans.push(RecordedVlans {
+            port: port.clone(),
+            edits,
+            topology: ctx.origin.topology().cloned(),
+        }),
+    }
+    after.port_vlans.retain(|one| !one.edits.is_empty());
+    Ok((before, after))
+}
+
+/// The steps that give the ports their recorded VLANs. A command names its port, with the edits that
+/// no longer hold.
+pub(super) fn steps(
+    ctx: &Context,
+    record: &BridgeRecord,
+    outdated: Option<(&IfName, &VlanEdits)>,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    if record.port_vlans.is_empty() && outdated.is_none() {
+        return Ok(steps);
+    }
+    let Some(mut bridge) = host_bridge::find(ctx, &record.name)? else {
+        return Ok(steps);
+    };
+    let (netlink, default) = (&mut ctx.host_netlink()?, bridge.link.default_pvid);
+    let members = filtering::members(netlink)?;
+    let mut needs_filtering = false;
+    for link in std::mem::take(&mut bridge.ports)
+        .into_iter()
+        .chain([bridge.link.clone()])
+    {
+        let (Ok(port), own) = (link.name.parse::<IfName>(), link.index == bridge.link.index) else {
+            continue;
+        };
+        let member = members.iter().find(|one| one.index == link.index);
+        let before = member.map(|one| one.vlans.clone()).unwrap_or_default();
+        let mut wanted = before.clone();
+        if let Some((_, edits)) = outdated.filter(|(name, _)| **name == port) {
+            wanted = edits.revert_on(wanted, default);
+        }
+        match record.vlans_of(&port) {
+            Some(recorded) => {
+                wanted = recorded.edits.apply_to(wanted, default);
+                needs_filtering |= !recorded.edits.added.is_empty();
+            }
+            // Filtering must not cut these off.
+            None => bridge.ports.extend((!own).then_some(link)),
+        }
+        if wanted != before {
+            steps.push(Step::Vlan(VlanStep::SetPortVlans {
+                port,
+                own,
+                wanted,
+                before,
+            }));
+        }
+    }
+    if needs_filtering && bridge.is_ours() {
+        match filtering::turn_on(
+            netlink,
+            &record.name,
+            Some(&bridge.link),
+            &bridge.ports,
+            None,
+        ) {
+            Ok(more) => steps.extend(more),
+            // Only warn: `vlan add` is how users fix the ports that would be cut off, one by one.
+            Err(error) => ctx.warn_once(format!("VLAN filtering stays off: {error}")),
+        }
+    }
+    Ok(steps)
+}
+
+pub(super) fn restore(ctx: &Context, bridge: &IfName) -> Result<()> {
+    owner::of(ctx, bridge)?.map_or(Ok(()), |record| {
+        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps(ctx, &record, None)?)
+    })
+}
+
+/// Drops the record of a port that has left the bridge.
+pub(super) fn forget(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
+    let (before, after) = with_edits(ctx, bridge, port, VlanEdits::default())?;
+    owner::recorded(ctx, before.as_ref(), &after, || Ok(()))
+}

@@ -1,0 +1,134 @@
+//! Checks the peers and VLANs that a tunnel gets, whichever command brings them.
+
+use std::net::IpAddr;
+
+use super::{holder, ovs_tunnel};
+use crate::bridge::{filtering, host_bridge};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_resolve::underlay;
+use netpipe_spec::{BridgeFlag, IfName, check_end};
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// The most peers of the kernel's VXLAN, since each flooded frame is sent once to each.
+const MOST_PEERS: usize = 1024;
+
+/// The most peers that have a bridge port each.
+const MOST_PORTS: usize = 63;
+
+/// Refuses what cannot work among the things that `before` lacks, and returns warnings.
+pub(super) fn check(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    before: Option<&TunnelRecord>,
+    record: &TunnelRecord,
+) -> Result<Vec<String>> {
+    let most = if record.is_mesh() {
+        MOST_PORTS
+    } else {
+        MOST_PEERS
+    };
+    if record.peers.len() > most {
+        return Err(Error::failed(format!("it can have {most} peers at most"))
+            .hint("use vxlan with a multicast group"));
+    }
+    let is_new = |host: &IpAddr| before.is_none_or(|it| it.remotes().all(|known| known != *host));
+    let mut warnings = Vec::new();
+    for peer in record.peers.iter().filter(|peer| is_new(peer)) {
+        warnings.extend(check_peer(netlink, record, *peer)?);
+    }
+    for link in record.links().iter().filter(|_| !record.ovs) {
+        if before.is_none() || link.encap.remote.iter().any(is_new) {
+            holder::refuse(ctx, netlink, record, &link.encap)?;
+        }
+    }
+    let is_same =
+        before.is_some_and(|it| it.vlans == record.vlans && !record.peers.iter().any(is_new));
+    if let Some(bridge) = record.bridge.as_ref().filter(|_| !is_same) {
+        warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
+    }
+    Ok(warnings)
+}
+
+fn check_peer(
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+    peer: IpAddr,
+) -> Result<Option<String>> {
+    check_end("the peer", peer, "specify another host's address")?;
+    if peer.is_ipv6() != record.encap.is_over_ipv6() {
+        return Err(
+            Error::usage("the tunnel's other ends are of another address family")
+                .hint("specify an address of that family"),
+        );
+    }
+    let routed = match underlay::path_to(netlink, record, peer) {
+        Ok(path) => path
+            .local
+            .filter(|_| record.chosen_local.is_some() && !record.ovs),
+        Err(error) if error.kind() == Kind::Usage || record.is_mesh() => return Err(error),
+        // The route to a VXLAN peer may come later.
+        Err(_) => None,
+    };
+    let differ = routed
+        .zip(record.encap.as_kept().local)
+        .filter(|(routed, local)| routed != local);
+    Ok(differ.map(|(routed, local)| format!("the tunnel sends from {local} to all hosts, so {peer} must specify that address, not {routed}")))
+}
+
+fn check_bridge(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+    name: &IfName,
+) -> Result<Option<String>> {
+    let has_stp = if record.ovs {
+        if !record.vlans.is_empty() && record.vlans.trunk().is_none() {
+            return Err(Error::conflict(
+                "a trunk of Open vSwitch needs a tagged VLAN, and only its PVID can be untagged",
+            )
+            .hint("remove the tunnel, and add it again with --vlan or another --trunk"));
+        }
+        ovs_tunnel::bridge(ctx, name)?
+            .found
+            .is_some_and(|found| found.stp)
+    } else if let Some(found) = host_bridge::find(ctx, name)? {
+        if record.port_vlans().is_some() {
+            filtering::refuse_foreign(&found.link)?;
+            // Planning the change refuses it if a port would be cut off.
+            filtering::turn_on(netlink, name, Some(&found.link), &found.ports, None)?;
+        }
+        found.link.stp
+    } else {
+        false
+    };
+    let registry = ctx.registry()?;
+    if record.is_mesh() {
+        if has_stp {
+            return Err(Error::conflict(format!("`{name}` runs the spanning tree protocol (STP), which would separate two hosts of a mesh"))
+                .hint("a mesh has no loop: use a bridge without --stp"));
+        }
+        let isolated =
+            registry.users_where(name, |it| it.bridge_flags.contains(&BridgeFlag::Isolated))?;
+        if let Some(one) = isolated.first() {
+            return Err(Error::conflict(format!(
+                "`{}` has an isolated port in `{name}`, which would reach no host of a mesh",
+                one.owner.target
+            ))
+            .hint("turn portIsolation off, or use vxlan"));
+        }
+    }
+    let mut others = registry
+        .tunnels()?
+        .into_iter()
+        .filter(|it| it.name != record.name && it.bridge == record.bridge);
+    let rival = others.find(|it| has_stp && it.port_vlans() != record.port_vlans());
+    Ok(rival.map(|other| {
+        format!(
+            "the spanning tree (STP) of `{name}` ignores VLANs: if `{}` and `{}` lead to the same hosts, it blocks one \
+             of them, and cuts its VLANs off; use one tunnel with --trunk instead",
+            other.name, record.name
+        )
+    }))
+}

@@ -1,0 +1,122 @@
+//! What `vlan add` and `vlan del` have set up is restored, and what others have set up stays.
+
+use std::fs;
+
+use crate::support::wan::Wan;
+use crate::support::{Host, Run, needs};
+
+const NIC: &str = "ip link add eth1 type veth peer name switch1";
+
+fn vlans(host: &Host, port: &str) -> String {
+    host.sh(&format!(
+        "bridge vlan show dev {port} | tail -n +2 | xargs | cut -s -d ' ' -f 2-"
+    ))
+    .trim()
+    .to_owned()
+}
+
+fn with_file(host: &Host, command: &str, file: &str) -> Run {
+    let path = host.directory().join("site.yaml");
+    fs::write(&path, file).unwrap();
+    host.netpipe(format!("{command} -f {}", path.display()))
+        .status(0)
+}
+
+#[test]
+fn vlans_come_back_after_a_reboot_and_from_a_topology() {
+    if !needs("vlan_filtering") || !needs("gretap") {
+        return;
+    }
+    for port in ["bridge add br0 --port eth1", "bridge port add br0 eth1"] {
+        let wan = Wan::new(2, 1500);
+        let [host, other] = [0, 1].map(|nth| &wan.hosts[nth].host);
+        host.sh(NIC);
+        for command in [
+            "tunnel add gretap wan --remote 192.0.3.2 --bridge br0",
+            port,
+            "vlan add br0 eth1 10,20",
+            "vlan add br0 eth1 5 --pvid --untagged",
+            "vlan del br0 eth1 1,20",
+            "vlan add br0 br0 10",
+            "vlan add br0 wan 10 --untagged",
+        ] {
+            host.netpipe(command).status(0);
+        }
+        let has_them = |host: &Host| {
+            assert_eq!(vlans(host, "eth1"), "5 PVID Egress Untagged 10");
+            assert_eq!(vlans(host, "br0"), "1 PVID Egress Untagged 10");
+            assert_eq!(
+                vlans(host, "wan"),
+                "1 PVID Egress Untagged 10 Egress Untagged"
+            );
+            host.sh("ip -d link show br0 | grep 'vlan_filtering 1'");
+            host.netpipe("check").status(0);
+        };
+        host.sh("bridge vlan del dev eth1 vid 10");
+        host.netpipe("check")
+            .status(1)
+            .stdout_has("the VLANs of port `eth1`");
+        host.sh("ip link del br0 && ip link del wan");
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+        host.rewrite(|text| text.replace(boot.trim(), "earlier"));
+        host.netpipe("check --host --repair").status(0);
+        has_them(host);
+
+        let file = host.netpipe("export").status(0).out;
+        other.sh(NIC);
+        with_file(other, "plan", &file).stdout_has("bridge vlan add dev eth1 vid 10");
+        with_file(other, "apply", &file);
+        has_them(other);
+        with_file(other, "apply", &file).stdout_has("0 added, 0 changed");
+    }
+}
+
+#[test]
+fn vlans_without_a_record_are_never_removed() {
+    if !needs("vlan_filtering") || !needs("gretap") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.sh(&format!(
+        "{NIC} && ip link add lan0 type bridge vlan_filtering 1 && ip link set eth1 master lan0 && \
+         bridge vlan add dev eth1 vid 30"
+    ));
+    let file = "version: 1\nname: site\ntunnels: {wan: {kind: gretap, remote: 192.0.2.2, bridge: lan0, trunk: 10}}\n";
+    with_file(
+        host,
+        "apply",
+        &format!("{file}vlans: {{eth1: {{bridge: lan0, tagged: 10, no-default: true}}}}"),
+    );
+    host.sh("bridge vlan add dev wan vid 30");
+    host.netpipe("check").status(0);
+    // Another TTL makes the repair create the tunnel anew.
+    host.sh("bridge vlan del dev eth1 vid 10 && ip link set wan type gretap ttl 9");
+    host.netpipe("check --repair").status(0);
+    assert_eq!([vlans(host, "eth1"), vlans(host, "wan")], ["10 30"; 2]);
+    with_file(host, "apply --prune", file).stdout_has("1 removed");
+    assert_eq!(vlans(host, "eth1"), "1 PVID Egress Untagged 30");
+    host.netpipe("vlan del lan0 wan 30").stdout_has("removed");
+    assert_eq!(vlans(host, "wan"), "10");
+}
+
+#[test]
+fn the_record_goes_with_the_port() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = Host::new();
+    host.netpipe("bridge add br0").status(0);
+    let before = host.store();
+    for (first, command) in [
+        ("ip link del eth1", "vlan del br0 eth1 10"),
+        ("true", "bridge port del br0 eth1"),
+    ] {
+        host.sh(&format!("{NIC} && ip link set eth1 master br0"));
+        host.netpipe("vlan add br0 eth1 10").status(0);
+        assert_ne!(host.store(), before);
+        host.sh(first);
+        host.netpipe(command).status(0);
+        assert_eq!(host.store(), before);
+    }
+}
