@@ -27,12 +27,15 @@ Find a fault:
   denied        Show the connections that access lists have denied
   doctor        Check in detail that this host can run netpipe
 
-Add an interface to a running container:
-  attach        Connect it: netpipe attach web br0 10.0.0.5/24
+Bridges, VLANs and tunnels:
+  attach        Connect a container: netpipe attach web br0 10.0.0.5/24
   detach        Disconnect it
+  bridge        Add, list and remove Linux and Open vSwitch bridges
+  vlan          Set the VLANs of a port; for a container, use attach --vlan 10
+  tunnel        Connect a bridge to other hosts with GRE, VXLAN or Geneve
 
 Help:
-  netpipe help commands  List all commands: bridges, VLANs, tunnels, kv and more
+  netpipe help commands  List all commands: ip, shape, apply, kv and more
   netpipe help COMMAND   Show a command's examples and options
   netpipe help TOPIC     options, store, files, environment, exit-status
 

@@ -30,9 +30,9 @@ fenced() {
 block() {
   local text
   text=$(fenced sh "$1" "$2") || return
-  text=$(sed -E -e "${3-}" -e 's/^([a-z][a-z0-9]*)# +/on \1 /' <<<"$text") || return
-  echo "--- $1: ${text:?the sed script has left nothing}" >&2
-  bash -e -o pipefail -c "$text"
+  text=$(sed -E -e "${3-}" <<<"$text") || return
+  echo "${text:?the sed script has left nothing}" >&2
+  bash -e -o pipefail -c "$(sed -E 's/^([a-z][a-z0-9]*)# +/on \1 /' <<<"$text")"
 }
 
 # start LOG COMMAND…: runs a command that does not end, as in a second terminal. Its output goes to the file LOG.
@@ -43,11 +43,11 @@ start() {
 
 # retry COMMAND…: repeats a command until it succeeds, and prints the output of the last attempt.
 retry() {
-  local end=$((SECONDS + 120)) output
-  until output=$("$@" 2>"$WORK/errors.$BASHPID"); do
+  local end=$((SECONDS + 120)) errors=$WORK/errors.$BASHPID output
+  until output=$("$@" 2>"$errors"); do
     if ((SECONDS > end)); then
       echo "still failing: $*"$'\n'"$output" >&2
-      cat "$WORK"/errors.* "$WORK"/*.log >&2
+      cat "$errors" "$WORK"/*.log >&2
       return 1
     fi
     sleep 0.3

@@ -89,8 +89,13 @@ fn every_page_is_run(tested: &[&str]) {
         "pages with commands, and pages with a test in {}",
         file!()
     );
-    // The index has no commands, and those of the figures are benchmarks.
-    let exempt = ["docs/README.md", "docs/figures.md", "docs/tutorial.md"];
+    // The index has no commands, and those of the figures are benchmarks. The others have only `sh` blocks.
+    let exempt = [
+        "docs/README.md",
+        "docs/figures.md",
+        "docs/site.md",
+        "docs/tutorial.md",
+    ];
     for page in others.into_iter().filter(|it| !exempt.contains(&&**it)) {
         let features = blocks(&page).of_features;
         assert!(!features.is_empty(), "{page} has no example that is run");

@@ -5,7 +5,7 @@
 //! block can move within its page. A third argument is a sed script, which fills in placeholders such as `IMAGE`, or
 //! selects the lines that a reader would type into a second terminal.
 //!
-//! Scenes that need systemd or an engine run on a machine that boots (tests/boot/pages.rs). The others run in
+//! Scenes that need systemd run on a machine that boots (tests/boot/pages.rs). The others run in
 //! namespaces, under a kernel that has their features (`links::pages`).
 //!
 //! tests/pages/elsewhere.txt lists the remaining blocks, each with the test that runs it or with the reason why no test
@@ -31,7 +31,12 @@ pub fn scene(name: &str) {
     let reader = Reader::with_interface();
     let script = format!("tests/pages/{name}");
     let words = ["--pid", "--fork", "--kill-child", "--mount-proc", &script];
-    let call = reader.call("unshare", words).env("DISPOSABLE_HOST", "yes");
+    let programs = ["NETPIPE_TEST_COMPOSE", "NETPIPE_ENGINE_PATH"].into_iter();
+    let programs = programs.filter_map(|name| Some((name, std::env::var_os(name)?)));
+    let call = reader
+        .call("unshare", words)
+        .envs(programs)
+        .env("DISPOSABLE_HOST", "yes");
     Run::wait(call.spawn_piped(), name, LONGEST).status(0);
 }
 

@@ -1,5 +1,6 @@
 //! What the documentation shows of each kind of link, where the kernel has it.
 
+use crate::checkout::provided;
 use crate::docs::scenes::scene;
 use crate::docs::{features_of_pages, page_shows_feature};
 use crate::support::needs;
@@ -68,5 +69,29 @@ fn sh_blocks_for_vlans_gre_and_netem() {
 fn sh_block_for_a_tenant_on_a_trunk() {
     if needs("vlan_filtering") && needs("vlan") && needs("nftables") {
         scene("trunk.sh");
+    }
+}
+
+/// Without nftables, the scene leaves out port security and DNS.
+#[test]
+fn the_site_survives_an_update_and_a_reboot() {
+    provided("NETPIPE_TEST_COMPOSE");
+    if needs("vlan_filtering") && needs("gretap") {
+        scene("site.sh");
+    }
+}
+
+#[test]
+fn a_docker_network_of_the_site_resolves_its_own_tenant() {
+    provided("NETPIPE_TEST_COMPOSE");
+    if needs("nftables") {
+        scene("site-dns.sh");
+    }
+}
+
+#[test]
+fn sh_blocks_of_the_site_as_a_fabric() {
+    if needs("vlan_filtering") && needs("gre") && needs("nftables") {
+        scene("site-fabric.sh");
     }
 }

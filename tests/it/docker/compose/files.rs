@@ -93,15 +93,12 @@ fn every_project_is_whole() {
         )
         .env("HOME", host.directory())
         .env("PATH", "/usr/bin:/bin")
-        .env("LOCAL", "192.0.2.1")
-        .env("REMOTE", "192.0.2.2")
-        .env("ADDRESS", "10.70.0.1/24")
         .directory(&path)
         .run()
         .status(0)
         .stderr("");
     }
-    assert_eq!(count, 4);
+    assert_eq!(count, 2);
 }
 
 /// So are those that docs/compose.md shows.
@@ -110,12 +107,13 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let page = fs::read_to_string(root().join("docs/compose.md")).unwrap();
     let blocks = page.split("```yaml\n").skip(1);
     let whole: Vec<_> = blocks.filter(|it| it.starts_with("services:")).collect();
-    assert_eq!(whole.len(), 3);
+    assert_eq!(whole.len(), 4);
     let host = Host::new();
     for block in whole {
         let (project, _) = block.split_once("```").unwrap();
         let compose = provided("NETPIPE_TEST_COMPOSE");
         let call = Call::new(host.place(), compose, "-p shop -f - config");
+        let call = call.directory(root().join("examples/compose/provider"));
         let run = call.env("HOME", host.directory()).input(project).run();
         run.status(0).stderr("");
     }

@@ -1,11 +1,10 @@
-//! examples/compose/provider/gre: one subnet on two hosts, each with an engine of its own.
+//! gre.yaml: one subnet on two hosts, each with an engine of its own.
 
 use std::path::Path;
 
 use super::project::{Project, import_image};
-use crate::checkout::root;
 use crate::docker::engine::{Engine, Private};
-use crate::support::{Host, Namespaces, has, ovs, stream};
+use crate::support::{Host, Namespaces, needs_no, ovs, stream};
 
 /// The way between two hosts, which goes with the value.
 pub struct Underlay<'a>(&'a Host);
@@ -50,11 +49,6 @@ fn start_switch(host: &Host, nth: u32) {
     ));
 }
 
-fn settings(file: &str) -> String {
-    let directory = root().join("examples/compose/provider/gre");
-    directory.join(file).display().to_string()
-}
-
 /// The network namespace of a service's container.
 fn place(project: &Project<'_>, engine: &Engine) -> Namespaces {
     let id = project.does("ps -q node").out;
@@ -81,14 +75,16 @@ fn two_hosts_share_a_subnet() {
     }
     let before = links(&two);
     let datapath = if ovs::in_kernel() { "" } else { "netdev" };
-    let example = |engine, host, file: &str| {
-        Project::example(engine, host, "gre", &["ovs.yaml"])
+    let example = |engine, host, nth: u32| {
+        Project::of_test(engine, host, "gre", &["ovs.yaml"])
             .with("BRIDGE", "ovs:sw-wan")
             .with("DATAPATH", datapath)
-            .with("COMPOSE_ENV_FILES", settings(file))
+            .with("LOCAL", format!("192.0.2.{nth}"))
+            .with("REMOTE", format!("192.0.2.{}", 3 - nth))
+            .with("ADDRESS", format!("10.70.0.{nth}/24"))
     };
-    let here = example(&engine, &one, "one.env");
-    let there = example(&other, &two, "two.env");
+    let here = example(&engine, &one, 1);
+    let there = example(&other, &two, 2);
     here.does("up -d");
     there.does("up -d");
     for again in [false, true] {
@@ -123,6 +119,9 @@ fn links(host: &Host) -> String {
 /// A kernel without the kind refuses it, and what the provider says of it is what Compose shows.
 #[test]
 fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
+    if !needs_no("gretap") {
+        return;
+    }
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
@@ -130,24 +129,16 @@ fn a_tunnel_that_the_kernel_cannot_make_fails_the_project() {
         "ip link add wan1 type veth peer name wan2 && ip link set wan2 up && \
              ip address add 198.51.100.1/24 dev wan1 && ip link set wan1 up",
     );
-    let project = Project::example(&engine, &host, "gre", &[])
+    let project = Project::of_test(&engine, &host, "gre", &[])
         .with("BRIDGE", "br-wan")
         .with("LOCAL", "198.51.100.1")
         .with("REMOTE", "198.51.100.2")
         .with("ADDRESS", "10.70.0.1/24");
     let run = project.compose("up -d");
-    match has("gretap") {
-        true => {
-            run.status(0);
-            project.is_wired(2);
-        }
-        false => {
-            assert_ne!(run.code(), Some(0));
-            run.stderr_has("kernel has no gretap support")
-                .stderr_has("modprobe ip_gre");
-            assert_eq!(host.store(), []);
-        }
-    }
+    assert_ne!(run.code(), Some(0));
+    run.stderr_has("kernel has no gretap support")
+        .stderr_has("modprobe ip_gre");
+    assert_eq!(host.store(), []);
     project.does("down -t 1");
     project.is_gone();
     project.has_no("br-wan");

@@ -34,6 +34,13 @@ impl<'a> Project<'a> {
         Self::of_files(engine, host, files)
     }
 
+    /// The same with NAME.yaml of this directory.
+    pub fn of_test(engine: &'a Engine, host: &'a Host, name: &str, more: &[&str]) -> Self {
+        let mut project = Self::example(engine, host, name, more);
+        project.files[0] = root().join(format!("tests/it/docker/compose/{name}.yaml"));
+        project
+    }
+
     /// A project of these lines of YAML.
     pub fn new(engine: &'a Engine, host: &'a Host, text: &str) -> Self {
         let mut project = Self::of_files(engine, host, Vec::new());

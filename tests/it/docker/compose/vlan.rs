@@ -1,22 +1,20 @@
-//! examples/compose/provider/vlan: tenants of one bridge. It is run on an Open vSwitch, whose daemon can
-//! do what the running kernel may lack; with VLANs of a Linux bridge the same is done in
-//! tests/it/links/vlan_isolation.rs, and all of the project here where the kernel has them.
+//! vlan.yaml: the provider's tenants on one Open vSwitch bridge, whose daemon can do what the running kernel may
+//! lack. tests/pages/site.sh has tenants on Linux bridges.
 
 use super::project::{Project, import_image};
 use crate::docker::engine::Engine;
-use crate::support::{has, ovs};
+use crate::support::ovs;
 
-fn tenants(bridge: &str, datapath: &str) {
+#[test]
+fn tenants_on_an_open_vswitch_never_meet() {
+    let datapath = if ovs::in_kernel() { "" } else { "netdev" };
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
-    if bridge.starts_with("ovs:") {
-        host.start_ovs();
-    }
-    let project = Project::example(&engine, &host, "vlan", &["ovs.yaml"])
-        .with("BRIDGE", bridge)
+    host.start_ovs();
+    let project = Project::of_test(&engine, &host, "vlan", &["ovs.yaml"])
+        .with("BRIDGE", "ovs:sw-tenants")
         .with("DATAPATH", datapath);
-    let link = bridge.trim_start_matches("ovs:");
     project.does("up -d");
     for again in [false, true] {
         if again {
@@ -43,32 +41,6 @@ fn tenants(bridge: &str, datapath: &str) {
     assert_eq!((states.len(), bridges), (2, 1), "{made}");
     project.does("down -t 1");
     project.is_gone();
-    project.has_no(link);
-    if host.ovs_rundir().is_some() {
-        assert_eq!(host.vsctl("list-br"), "");
-    }
-}
-
-#[test]
-fn tenants_on_an_open_vswitch_never_meet() {
-    let datapath = if ovs::in_kernel() { "" } else { "netdev" };
-    tenants("ovs:sw-tenants", datapath);
-}
-
-/// Beside an engine there is no emulated machine: where the kernel has no VLANs of bridges, this
-/// is what becomes of a hook that fails, and the test above is the one of the tenants.
-#[test]
-fn tenants_on_a_linux_bridge_never_meet() {
-    if has("vlan_filtering") {
-        return tenants("br-tenants", "");
-    }
-    let engine = Engine::docker();
-    let host = engine.host();
-    import_image(&engine, &host);
-    let project = Project::example(&engine, &host, "vlan", &[]).with("BRIDGE", "br-tenants");
-    let run = project.compose("up -d");
-    assert_ne!(run.code(), Some(0), "{run:?}");
-    project.does("down -t 1");
-    project.is_gone();
-    project.has_no("br-tenants");
+    project.has_no("sw-tenants");
+    assert_eq!(host.vsctl("list-br"), "");
 }

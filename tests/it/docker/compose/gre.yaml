@@ -1,5 +1,5 @@
 # One subnet on two hosts: each has a bridge, and a GRE tunnel to the other host in it. The same
-# project runs on both; what differs is in one.env and two.env.
+# project runs on both; LOCAL, REMOTE and ADDRESS differ.
 name: wan
 
 services:
@@ -13,8 +13,8 @@ services:
         subnet: 10.70.0.0/24
         tunnel: gre-wan
         kind: gretap
-        local: ${LOCAL?give the address of this host, as in one.env}
-        remote: ${REMOTE?give the address of the other host, as in one.env}
+        local: ${LOCAL?give the address of this host}
+        remote: ${REMOTE?give the address of the other host}
         key: 7070
 
   node:
@@ -24,12 +24,12 @@ services:
     command: httpd -f -p 80
 
   netpipe:
-    extends: { file: ../netpipe.yaml, service: netpipe }
+    extends: { file: ../../../../examples/compose/provider/netpipe.yaml, service: netpipe }
     depends_on:
       net: { condition: service_started }
       node: { condition: service_started, restart: true }
     post_start:
       # The link's MTU is what the tunnel leaves.
-      - command: [sh, -c, "netpipe attach ${COMPOSE_PROJECT_NAME}-node-1 $$NET_LINK ${ADDRESS?as in one.env}"]
+      - command: [sh, -c, "netpipe attach ${COMPOSE_PROJECT_NAME}-node-1 $$NET_LINK ${ADDRESS?}"]
     pre_stop:
       - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-node-1"]

@@ -33,7 +33,7 @@ services:
   emca-db: *tenant
 
   netpipe:
-    extends: { file: ../netpipe.yaml, service: netpipe }
+    extends: { file: ../../../../examples/compose/provider/netpipe.yaml, service: netpipe }
     depends_on:
       acme: { condition: service_started }
       emca: { condition: service_started }

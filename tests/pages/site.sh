@@ -1,0 +1,119 @@
+#!/usr/bin/env bash
+# The site of docs/site.md. `scripts/demo --site` runs this scene too, so people read its output.
+# shellcheck source=tests/pages/lib.bash
+. "$(dirname "$0")/lib.bash"
+# shellcheck source=tests/pages/docker-hosts.bash
+. "$ROOT/tests/pages/docker-hosts.bash"
+hosts=(h1 h2 h3)
+
+say() { printf '\n# %s\n' "$*"; }
+
+# inside HOST TENANT SCRIPT
+inside() { on "$1" docker exec "site-$2-1" sh -ec "$3"; }
+
+# prints TEXT COMMAND…: shows the command's output, and claims that it is TEXT.
+prints() {
+  local output
+  output=$("${@:2}") && echo "$output" && [[ $output == "$1" ]]
+}
+
+# downloads_from HOST…: there, each tenant gets the name and a file of megabytes from each of its own servers.
+downloads_from() {
+  local name tenant
+  for name; do
+    for tenant in acme emca; do
+      retry inside "$name" "$tenant" "for n in 1 2 3; do
+        timeout 5 wget -qO- 10.0.0.\$n | grep -x $tenant-h\$n
+        timeout 60 wget -qO- 10.0.0.\$n/bin/busybox | cmp - /bin/busybox
+      done" | xargs echo "$tenant-$name downloads a large file from"
+    done
+  done
+}
+
+# is_isolated HOST: of that host's servers, only emca's reaches the address that only emca has.
+is_isolated() {
+  retry inside "$1" emca 'ping -c 1 -W 1 10.0.0.99' >/dev/null
+  shows ' 0 packets received' inside "$1" acme 'ping -c 1 -W 1 10.0.0.99 || true'
+  echo "emca-$1 reaches 10.0.0.99, and acme-$1 does not"
+}
+
+# is_guarded HOST: acme's server there cannot send from an address that netpipe has not given it.
+is_guarded() {
+  has_nftables || return 0
+  shows ' 0 packets received' on "$1" netpipe exec site-acme-1 -- sh -ec 'ip address add 10.0.0.77/32 dev lo
+    busybox ping -c 1 -W 2 -I 10.0.0.77 10.0.0.1 || true; ip address del 10.0.0.77/32 dev lo'
+  echo "acme-$1 cannot send from another address"
+}
+
+say "Three hosts, each with Docker, Compose and a member of the shared store"
+for name in "${hosts[@]}"; do host "$name" "192.0.2.${name#h}/24"; done
+block docs/site.md 'h1# cp h1.env'
+block docs/site.md 'h1# netpipe kv certs' >/dev/null
+for name in h2 h3; do cp -a h1/etc/netpipe "$name/etc"; done
+for name in "${hosts[@]}"; do
+  echo "$name# netpipe setup --kv … --member -- …"
+  retry on "$name" block docs/site.md '. ./.env' >/dev/null
+  start_member "$name"
+done
+retry on h1 netpipe kv endpoint health >/dev/null
+for name in "${hosts[@]}"; do start_agent "$name"; done
+
+say "Two tenants with one subnet, each in its VLAN"
+without=
+if ! has_nftables; then
+  echo "# This kernel lacks parts of nftables, so --port-security, DNS and Docker's firewall are left out"
+  without='s/ --port-security//'
+fi
+block docs/site.md 'h1# netpipe network add acme' "$without"
+
+say "Compose's hooks create the GRE mesh, and attach the containers"
+hooks=$(fenced yaml docs/site.md '  netpipe:')
+[[ $(<h1/compose/site/compose.yaml) == *"$hooks" ]]
+echo "$hooks"
+block docs/site.md 'h1# docker compose up'
+
+say "Each tenant finds its own servers, at the same addresses"
+downloads_from "${hosts[@]}"
+prints $'acme-h3\nemca-h3' block docs/site.md 'h1# docker compose exec'
+shows '^1454$' inside h1 acme 'cat /sys/class/net/eth1/mtu; ping -c 1 -s 1426 10.0.0.3'
+retry shows '^ok' on h1 netpipe status >/dev/null
+block docs/site.md 'h1# netpipe ls'
+
+say "No tenant reaches the other"
+on h1 sh -ec 'netpipe netns add printer; netpipe attach netns:printer net:emca 10.0.0.99/24'
+is_isolated h1
+is_isolated h2
+is_guarded h2
+
+if has_nftables; then
+  say "On a Docker network, a container resolves its own tenant's names"
+  prints acme-h3 block docs/site.md 'h1# docker network create' '2s|$| >/dev/null|'
+  shows NXDOMAIN on h1 docker run --rm --network acme busybox sh -c 'nslookup printer.netpipe.internal || true'
+  on h1 docker network rm acme >/dev/null
+fi
+
+say "An updated service keeps its network"
+old=$(on h2 docker inspect -f '{{.Id}}' site-acme-1)
+block docs/site.md 'h2# docker compose up'
+omits "$old" on h2 docker inspect -f '{{.Id}}' site-acme-1
+downloads_from h2
+is_isolated h2
+is_guarded h2
+
+say "h3 loses power, and boots again"
+power_cycle h3
+downloads_from h3
+is_isolated h3
+is_guarded h3
+for name in "${hosts[@]}"; do
+  echo "$name# netpipe status | grep ^ok"
+  retry on "$name" bash -o pipefail -c 'netpipe status | tee /dev/stderr | grep ^ok'
+done
+
+say "Remove the site from each host"
+on h1 netpipe detach netns:printer
+for name in "${hosts[@]}"; do
+  on "$name" block docs/site.md 'docker compose down'
+  omits br0 on "$name" ip link
+done
+omits '10\.0\.0\.' on h1 netpipe ip list
