@@ -16,7 +16,7 @@ const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
 /// under "Options".
 const GROUPS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
-attach: Interface: ifname host-ifname mac mtu sysctl
+attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
 attach: VLAN: vlan trunk svlan vlan-filtering
 attach: On a network interface of the host: mode source-mac host-shim take-default-route pkey
 attach: Veth pair between two containers: peer-ifname peer-address peer-mac
@@ -27,13 +27,13 @@ tunnel-add: Ends: local remote group dev
 tunnel-add: Encapsulation: key vni ttl tos port no-learning
 tunnel-add: Bridge: bridge vlan
 tunnel-add: Addresses and routes: address route
-network-add: Bridge: bridge vlan
+network-add: Bridge: bridge vlan port-security
 network-add: Addresses: subnet gateway default-route range exclude
 network-add: Access lists: in out no-in no-out
 shape: Bandwidth: rate burst latency
 shape: Delay and loss: delay jitter loss duplicate corrupt reorder
 compose-up: Bridge: bridge bridge-address bridge-mtu bridge-port stp vlan-filtering datapath vlan
-compose-up: Network: network subnet gateway range exclude address in out
+compose-up: Network: network subnet gateway range exclude address port-security in out
 compose-up: Tunnel: tunnel kind local remote group key vni dev
 compose-up: Tunnel: ttl tos port mtu learning tunnel-address route";
 

@@ -91,6 +91,10 @@ pub struct Add {
     /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` chooses a free VLAN
     #[arg(long, value_name = "N")]
     vlan: Option<VlanChoice>,
+    /// Let containers send only from their own MAC and IP addresses, and never as a router or DHCP
+    /// server; requires --bridge
+    #[arg(long)]
+    port_security: bool,
     /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
     /// or --nat: a free subnet]
     #[arg(long = "subnet", value_name = "SUBNET")]
@@ -186,8 +190,11 @@ impl Run for Network {
                 out.json(&all);
                 let is_wide = view.spec.is_served();
                 out.table(&columns(&head(is_wide)), [row(&view, is_wide)]);
-                if view.spec.has_lists() {
+                if view.spec.has_lists() || view.spec.port_security {
                     out.line("");
+                }
+                if view.spec.port_security {
+                    out.field("security", "port security by default");
                 }
                 for (key, text) in view.spec.lists().texts() {
                     text.into_iter().for_each(|text| out.field(key, text));
@@ -222,6 +229,7 @@ impl Add {
         let spec = NetworkSpec {
             tenant: self.tenant.clone(),
             default_route: self.default_route,
+            port_security: self.port_security,
             bridge: self.bridge.clone(),
             vlan: self.vlan.and_then(VlanChoice::id),
             subnets: self.subnets.clone(),

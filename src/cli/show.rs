@@ -107,6 +107,8 @@ fn on_the_host(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {
         field("at home", format!("{link} {mac} {was} {held}"));
     }
     field("vlan", commas(&record.vlan));
+    let word = |on| format!("port security {}", if on { "on" } else { "off" });
+    field("security", commas(record.port_security.map(word)));
     if let Some(nic) = &record.nic {
         field("svlan", commas(nic.svlan));
         field("on", nic.parent.to_string());

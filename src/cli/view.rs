@@ -63,6 +63,8 @@ view! {
         mode: Option<LinkMode> = mode(record),
         /// The MACs it accepts, in mode `source`.
         source_macs: &'a [Mac] = nic.map_or(&[], |nic| &nic.sources),
+        #[serde(skip_serializing_if = "Option::is_none")]
+        port_security: Option<bool> = record.port_security,
         host_shim: Option<String> = shim_name(record),
         #[serde(skip_serializing_if = "Option::is_none")]
         peer: Option<PeerView<'a>> = record.peer.as_ref().map(PeerView::from),

@@ -18,6 +18,7 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
     let target = Netns::from_fd(create().unwrap(), "target").unwrap();
     let pair = |n: u8, master, bridge: &str| {
         Step::AddVeth(VethPair {
+            up: true,
             host_ifname: format!("port{n}").parse().unwrap(),
             host_mac: Mac([2, 0, 0, 0, 0, n]),
             bridge: Some(bridge.parse().unwrap()),

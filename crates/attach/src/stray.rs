@@ -18,6 +18,7 @@ use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{
     IfName, LinkKind, NetworkName, NetworkSpec, PortVlan, Target, TenantName, VlanId, shown,
 };
+use netpipe_sys::firewall::PortTable;
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
@@ -293,6 +294,8 @@ impl Stray {
             gateways,
             ..AttachmentRecord::minimal(owner, plug.kind, &plug.link, link)?
         };
+        let table = record.host_ifname.as_ref().map(PortTable);
+        record.port_security = table.is_some_and(|it| it.is_present()).then_some(true);
         let spec = ctx.registry()?.network(&network)?;
         if let Some(spec) = spec.filter(|it| it.tenant.is_some() && served::is_member(&record, it))
         {

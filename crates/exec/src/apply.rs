@@ -7,16 +7,17 @@ use crate::dhcp::Unanswered;
 use crate::{fault, pretend};
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::nic_step::NicStep;
+use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::{LanStep, Side, Step, teardown};
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::dhcp::Given;
-use netpipe_sys::firewall::Rule;
+use netpipe_sys::firewall::{PortTable, Rule};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::ovsdb::Client;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{firewall, link, netns_file, process, sysctl};
+use netpipe_sys::{firewall, link, netns_file, process, qdisc, sysctl};
 
 /// The steps that could not be done or undone, each with the reason.
 pub type Leftover = Vec<(Step, Error)>;
@@ -140,6 +141,16 @@ impl<'a> Executor<'a> {
         done.or_failed(|| format!("cannot set `{setting}`"))
     }
 
+    fn secure(&mut self, port: &SecuredPort) -> Result<()> {
+        // Frames that tc sends through an ifb skip the table (`skb_skip_tc_classify`). CNI's `bandwidth` would do
+        // that, but fails if this qdisc exists. An error means that it exists already, or that the kernel has none.
+        let name = &port.name;
+        let _ = self.with_link(Side::Host, name, qdisc::set_ingress)?;
+        let written = PortTable(name).write(&port.chains());
+        let written = written.or_failed(|| format!("cannot enforce port security on `{name}`"));
+        written.map_err(|error| error.hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
+    }
+
     /// Does one step; whether it changed anything, so that undo takes back no more than
     /// was done.
     pub(super) fn apply(&mut self, step: &Step) -> Result<bool> {
@@ -167,6 +178,12 @@ impl<'a> Executor<'a> {
             Step::SetSysctl { side, setting, .. } => self.set(*side, setting).map(|()| true),
             Step::AddRules(rules) => add_rules(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
+            Step::SecurePort { port, .. } => self.secure(port).map(|()| true),
+            // Its undo is needed even if there was no table yet.
+            Step::DelUnusedPortTable(port) => PortTable(port)
+                .delete_unused(self.host)
+                .map(|()| true)
+                .or_failed(|| format!("cannot remove the port security of `{port}`")),
             Step::AwaitForwarding { port } => self.await_forwarding(port),
             Step::AddNetns { name } => netns_file::add(name).map(|()| true),
             Step::DelNetns { name } => netns_file::delete(name),

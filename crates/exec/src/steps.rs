@@ -117,7 +117,7 @@ impl Executor<'_> {
             name: &pair.host_ifname,
             index: None,
             master,
-            up: true,
+            up: pair.up,
             mac: pair.host_mac,
             mtu: pair.mtu,
             peer_name: &pair.ifname,

@@ -69,6 +69,8 @@ impl Step {
             Self::DelRoute(route) => format!("{enter} {}", route_command("del", route)),
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),
+            Self::SecurePort { port, .. } => table_command("write", &port.name),
+            Self::DelUnusedPortTable(port) => table_command("delete any leftover of", port),
             Self::AwaitForwarding { port } => {
                 format!("# wait for state forwarding: bridge link show dev {port}")
             }
@@ -145,12 +147,18 @@ fn flag_command(name: &IfName, flag: BridgeFlag, on: bool) -> String {
     format!("ip link set {name}{of_port} {flag} {state}")
 }
 
+fn table_command(verb: &str, port: &IfName) -> String {
+    let name = netpipe_sys::firewall::PortTable(port).name();
+    format!("# {verb} the nftables table netdev {name}")
+}
+
 fn veth_command(pair: &VethPair, enter: &str) -> String {
     let VethPair {
         host_ifname,
         host_mac,
         bridge,
         master: _,
+        up,
         mtu,
         ifname,
         mac,
@@ -158,9 +166,10 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
     let netns = netns_of(enter);
     let master = bridge.as_ref().map(|bridge| format!(" master {bridge}"));
     let master = master.unwrap_or_default();
+    let up = if *up { "up" } else { "down" };
     format!(
         "ip link add {host_ifname} address {host_mac} mtu {mtu} numtxqueues 1 numrxqueues 1\
-         {master} up type veth peer name {ifname} address {mac} mtu {mtu} \
+         {master} {up} type veth peer name {ifname} address {mac} mtu {mtu} \
          numtxqueues 1 numrxqueues 1 netns {netns}"
     )
 }

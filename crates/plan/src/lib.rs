@@ -17,6 +17,7 @@ pub mod ovs_step;
 pub mod phys_step;
 pub mod policy_step;
 pub mod port;
+pub mod port_security;
 pub mod router;
 pub mod router_step;
 pub mod shape;

@@ -13,6 +13,7 @@ use crate::nic_step::NicStep;
 use crate::ovs_step::OvsStep;
 use crate::phys_step::PhysStep;
 use crate::policy_step::PolicyStep;
+use crate::port_security::SecuredPort;
 use crate::router_step::{RouterStep, Within};
 use crate::shape::ShapeStep;
 use crate::tunnel_step::TunnelStep;
@@ -33,6 +34,8 @@ pub struct VethPair {
     pub bridge: Option<IfName>,
     /// That bridge's index when the plan was made, if it was there.
     pub master: Option<u32>,
+    /// Whether the host's end is up from the start.
+    pub up: bool,
     pub mtu: u32,
     pub ifname: IfName,
     pub mac: Mac,
@@ -57,7 +60,7 @@ pub enum Step {
         mac: Option<Mac>,
         mark: String,
     },
-    /// Makes a veth pair between host and target, the host's end up in its bridge.
+    /// Makes a veth pair between host and target, the host's end in its bridge.
     AddVeth(VethPair),
     AddLink(NewLink),
     /// Deletes a link if it is the one that was made: names alone are no proof, for
@@ -136,6 +139,13 @@ pub enum Step {
     /// Lets a bridge's own traffic pass the host's firewall: one transaction.
     AddRules(Vec<BridgeRule>),
     DelRules(Vec<BridgeRule>),
+    /// Writes a port's table. Without `before` it has no inverse, so that an undo never opens a port.
+    SecurePort {
+        port: SecuredPort,
+        before: Option<SecuredPort>,
+    },
+    /// Deletes the table of a port that does not exist. It precedes a new port, and is its own inverse.
+    DelUnusedPortTable(IfName),
     /// Waits until a port of the host forwards: with the spanning tree it listens and
     /// learns first, and what is announced meanwhile is lost.
     AwaitForwarding {
@@ -250,7 +260,12 @@ impl Step {
             | Self::SetMtu { .. }
             | Self::SetMac { .. }
             | Self::Rename { .. }
+            | Self::DelUnusedPortTable(_)
             | Self::SetSysctl { .. } => step,
+            Self::SecurePort { port, before } => Self::SecurePort {
+                port: before?,
+                before: Some(port),
+            },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag {
                 name,

@@ -5,7 +5,7 @@ use ipnetwork::IpNetwork;
 use crate::ipoib_step::IpoibStep;
 use crate::kind::{self, ovs};
 use crate::nic_step::{HostRoute, NicStep};
-use crate::{Side, Step, default_routes, lease, policy_step};
+use crate::{Side, Step, default_routes, lease, policy_step, port_security};
 use netpipe_base::Result;
 use netpipe_registry::on_nic::Shim;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge};
@@ -36,6 +36,7 @@ pub fn leave(record: &AttachmentRecord) -> Result<Vec<Step>> {
         _ => {
             let mut steps: Vec<_> = ovs::plug_out(record).into_iter().collect();
             steps.push(link(record));
+            steps.extend(port_security::forget(record));
             steps
         }
     })

@@ -14,6 +14,7 @@ mod object;
 mod orphans;
 mod ovs_orphans;
 mod pass;
+mod port_security;
 mod records;
 mod router;
 mod services;

@@ -114,6 +114,9 @@ pub struct AttachmentRecord {
     pub filters: bool,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub bridge_flags: Vec<BridgeFlag>,
+    /// False if it has declined its network's default.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub port_security: Option<bool>,
     #[serde(skip_serializing_if = "Ipoib::is_plain", default)]
     pub ipoib: Ipoib,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -236,6 +239,7 @@ impl AttachmentRecord {
             link: request.link.name.clone(),
             vlan: request.port_vlan(),
             bridge_flags: request.bridge_flags.clone(),
+            port_security: request.wants_port_security(),
             ipoib: request.ipoib(),
             publish: request.publish.clone(),
             aliases: request.aliases.clone(),
@@ -324,6 +328,8 @@ impl AttachmentRecord {
             source_macs: nic.map(|nic| nic.sources.clone()).unwrap_or_default(),
             host_shim: nic.is_some_and(|nic| nic.host_shim),
             vlan_filtering: self.filters,
+            port_security: self.has_port_security(),
+            no_port_security: self.port_security == Some(false),
             peer_ifname: peer.map(|peer| peer.ifname.clone()),
             peer_addresses: far.collect(),
             peer_mac: peer.map(|peer| MacSpec(peer.mac)),
@@ -380,6 +386,10 @@ impl AttachmentRecord {
                 self.owner
             ))),
         }
+    }
+
+    pub fn has_port_security(&self) -> bool {
+        self.port_security == Some(true)
     }
 
     /// The one VLAN that it is in without a tag, if it has one of its own.

@@ -25,6 +25,9 @@ pub const VERSION: u32 = 1;
 /// such a network without them.
 const VERSION_WITH_LISTS: u32 = 2;
 
+/// The same for port security and release 0.4.0.
+const VERSION_WITH_PORT_SECURITY: u32 = 3;
+
 const OWN_START: &[u8] = br#"{"version":1,"#;
 
 /// The alias of a bridge made by `netpipe bridge add`: it stays until `bridge del`.
@@ -144,7 +147,7 @@ pub fn decode<T: for<'de> Deserialize<'de>>(key: &[u8], value: &[u8]) -> Result<
     };
     let is_network = || crate::keys::parse_network(key).is_some();
     let newest = match version > VERSION && is_network() {
-        true => VERSION_WITH_LISTS,
+        true => VERSION_WITH_PORT_SECURITY,
         false => VERSION,
     };
     if version > newest {
@@ -186,6 +189,9 @@ pub struct NetworkRecord {
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept_off: Vec<KeptOff>,
+    /// Whether the Compose service that created it has left it to those of other hosts. The last one removes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
 }
@@ -199,6 +205,7 @@ fn with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::E
         spec: &'s NetworkSpec,
     }
     let version = match spec.is_restricted() {
+        _ if spec.port_security => VERSION_WITH_PORT_SECURITY,
         true => VERSION_WITH_LISTS,
         false => VERSION,
     };
@@ -243,7 +250,7 @@ mod tests {
         assert!(encode(&record).unwrap().starts_with(br#"{"version":2,"#));
         record.spec.exit = None;
         assert!(encode(&record).unwrap().starts_with(OWN_START));
-        assert!(decode::<NetworkRecord>(key, br#"{"version":3}"#).is_err());
+        assert!(decode::<NetworkRecord>(key, br#"{"version":4}"#).is_err());
     }
 
     #[test]

@@ -184,6 +184,7 @@ impl Attachment {
             return Err(Error::usage(format!("the sysctl `{key}` is given twice")));
         }
         self.check_nic()?;
+        self.check_port_security(self.link.kind)?;
         self.check_peer()?;
         Publish::check_all(&self.publish)?;
         ServiceName::check_all(&self.services)?;

@@ -14,8 +14,9 @@ use ipnetwork::IpNetwork;
 use crate::options;
 use crate::{
     AddressSpec, Alias, Attachment, DhcpClientId, DhcpHostname, DhcpOptions, DhcpTimeout, IfName,
-    InList, Ipoib, LinkArg, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList, Pkey,
-    PortVlan, Publish, RouteSpec, ServiceName, StaticAddress, Sysctl, Trunk, VlanId, ip, subnet,
+    InList, Ipoib, LinkArg, LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, NicMode, OutList,
+    Pkey, PortVlan, Publish, RouteSpec, ServiceName, StaticAddress, Sysctl, Trunk, VlanId, ip,
+    subnet,
 };
 use netpipe_base::{Error, Result};
 
@@ -74,6 +75,13 @@ options! {
         /// is removed
         #[arg(long)]
         vlan_filtering: bool,
+        /// Let the container send only from its own MAC and IP addresses, and never as a router or
+        /// DHCP server; requires a bridge [default: the network's setting]
+        #[arg(long)]
+        port_security: bool,
+        /// Exempt the container from its network's --port-security
+        #[arg(long, conflicts_with = "port_security")]
+        no_port_security: bool,
         /// The interface in the other container [default: the first free ethN, from eth1]
         #[arg(long, value_name = "NAME")]
         peer_ifname: Option<IfName>,
@@ -169,8 +177,8 @@ options! {
         #[arg(long)]
         no_firewall: bool,
         /// Recreate the interface if it differs by more than additional addresses. The new
-        /// interface has only the options of this command, but keeps its access lists, services and
-        /// shaping; its other addresses are freed
+        /// interface has only the options of this command, but keeps its access lists, services,
+        /// port security and shaping; its other addresses are freed
         #[arg(long)]
         replace: bool,
     }
@@ -194,6 +202,23 @@ impl LinkConfig {
         }
         self.vlan = self.vlan.or(network);
         Ok(())
+    }
+
+    /// Whether port security is requested or declined. None leaves it to the network.
+    pub fn wants_port_security(&self) -> Option<bool> {
+        (self.port_security || self.no_port_security).then_some(self.port_security)
+    }
+
+    /// Refuses port security on a trunk, and on a kind of link whose frames pass no port of the host.
+    pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
+        let what = match kind.filter(|kind| !kind.has_host_end()) {
+            _ if !self.port_security => return Ok(()),
+            Some(kind) => format!("a {kind} link"),
+            None if self.trunk.is_some() => "a trunk".into(),
+            None => return Ok(()),
+        };
+        let why = format!("port security cannot be enforced on {what}");
+        Err(Error::usage(why).hint("use a bridge with at most one VLAN, or --no-port-security"))
     }
 
     pub fn nic_mode(&self) -> Option<NicMode> {
@@ -266,6 +291,8 @@ impl Diff {
         let has_default = has.default_route || !has.gateways.is_empty();
         self.conflict(asked.default_route && !has_default, "it has no default route");
         self.conflict(asked.host_shim && !has.host_shim, "it has no host shim");
+        self.conflict(asked.port_security && !has.port_security, "it has no port security");
+        self.conflict(asked.no_port_security && has.port_security, "it has port security");
         self.missing(&asked.source_macs, &has.source_macs, "it does not accept frames from {}");
         self.missing(&asked.publish, &has.publish, "it does not publish {}");
         self.missing(&asked.aliases, &has.aliases, "it has no alias `{}`");
@@ -288,6 +315,10 @@ impl Diff {
             self.surplus(&[], has_vlan.as_slice(), "it is in VLAN {}");
         }
         self.extra(has.host_shim && !asked.host_shim, "it has a host shim");
+        if asked.wants_port_security().is_none() {
+            self.extra(has.port_security, "it has port security");
+            self.extra(has.no_port_security, "it is exempt from port security");
+        }
         self.surplus(&asked.source_macs, &has.source_macs, "it accepts frames from {}");
         if are_pairs {
             self.surplus(&asked.peer_addresses, &has.peer_addresses, "its other end has the address {}");
@@ -366,6 +397,8 @@ ipoib:ib0 none | --pkey=0x8001 | its partition is the parent's, not 0x8001 |
 br0 dhcp | --dhcp-client-id=id | its DHCP client id is the owner's, not id |
 br0 dhcp | --dhcp-hostname=true | its DHCP host name is the owner's, not true |
 br0 dhcp | --dhcp-timeout=5 | |
+br0 none | --port-security | it has no port security | it has port security
+br0 none | --no-port-security | | it is exempt from port security
 br0 none | --mac=U:web | its MAC is 02: |
 br0 none | --mtu=1400 | its MTU is 1500, not 1400 |
 br0 10.0.0.5/24 fd00::5/64 | --gateway=10.0.0.1,fd00::1 | it has no default route via 10.0.0.1 \

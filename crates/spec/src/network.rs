@@ -156,6 +156,9 @@ pub struct NetworkSpec {
     /// Whether each container gets a default route by the gateway, as in a network that is served.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub default_route: bool,
+    /// Whether each new attachment gets port security, unless it declines.
+    #[serde(skip_serializing_if = "std::ops::Not::not", default)]
+    pub port_security: bool,
     /// The list `in` of each container that has none of its own.
     #[serde(rename = "in", skip_serializing_if = "Option::is_none", default)]
     pub inbound: Option<InList>,
@@ -202,6 +205,9 @@ impl NetworkSpec {
             return Err(
                 error.hint("specify it with --gateway, or make the host the router with --nat")
             );
+        }
+        if self.port_security && self.bridge.is_none() {
+            return Err(Error::usage("port security needs a bridge").hint("pass --bridge as well"));
         }
         self.check_served()?;
         self.lists().check(&"the network", &self)?;

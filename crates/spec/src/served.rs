@@ -89,6 +89,7 @@ impl NetworkRequest {
             (asked.layer2, known.layer2),
             (asked.nat, known.nat),
             (asked.default_route, known.default_route),
+            (asked.port_security, known.port_security),
             (self.auto_vlan, known.vlan.is_some()),
             (self.ipv6, has_ipv6),
         ];

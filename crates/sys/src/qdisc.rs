@@ -328,6 +328,12 @@ pub fn set_tbf(netlink: &mut NetlinkSocket, link: u32, below: bool, tbf: &Tbf) -
     replace(netlink, message(link, TBF, parent), "tbf", tbf_options(tbf))
 }
 
+/// Gives a link an empty ingress qdisc (`TC_H_INGRESS` in linux/pkt_sched.h).
+pub fn set_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
+    let place = message(link, 0xffff_0000, 0xffff_fff1);
+    replace(netlink, place, "ingress", Vec::new())
+}
+
 /// Takes the root of a link away, with all below it: the kernel's default comes back. Whether
 /// it was there.
 pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {

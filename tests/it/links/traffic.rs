@@ -34,7 +34,7 @@ pub struct Sniffer {
 }
 
 /// Stands in front of the mark in a frame's payload.
-const MARK: &[u8] = b"netpipe-frame-";
+pub const MARK: &[u8] = b"netpipe-frame-";
 
 impl Sniffer {
     /// Sees from now on.
@@ -89,8 +89,11 @@ impl Seen {
         if frame.get(12..14) == Some(&[0x08, 0x06]) {
             *self.arps.entry(sender).or_default() += 1;
         }
-        // Behind at most two tags and the type.
-        let found = frame.windows(MARK.len()).take(32).position(|at| at == MARK);
+        // Behind at most two tags, IPv6 and a few short headers.
+        let found = frame
+            .windows(MARK.len())
+            .take(128)
+            .position(|at| at == MARK);
         let mark = found.and_then(|at| frame.get(at + MARK.len()));
         self.marks.extend(mark);
     }
@@ -113,6 +116,10 @@ pub fn send(container: &Container, ifname: &str, to: Mac, tags: &[(u16, u16)], m
     frame.extend(MARK);
     frame.push(mark);
     frame.resize(80, 0);
+    send_frame(container, ifname, &frame);
+}
+
+pub fn send_frame(container: &Container, ifname: &str, frame: &[u8]) {
     container.place().run(|| {
         let kind = (AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC);
         let socket = socket(kind.0, kind.1, kind.2, None).unwrap();

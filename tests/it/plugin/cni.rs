@@ -254,7 +254,7 @@ cniVersion=null ADD web blue => 1 version 0.1.0
 vlann=10 ADD web blue => 7 no option `vlann`
 address="10.0.0.5/99" ADD web blue => 7 10.0.0.5/99
 bridge=null ADD web blue => 7 names no link
-macspoofchk=true ADD web blue => 2 `macspoofchk`
+linkInContainer=true ADD web blue => 2 `linkInContainer`
 ipam={"subnet":"10.0.0.0/24"} ADD web blue => 7 no `type`
 ipam={"type":"netpipe","rangeEnds":1} ADD web blue => 7 no option `rangeEnds`
 mtu=1400 ADD ../web blue => 4 CNI_CONTAINERID

@@ -6,7 +6,7 @@ mod lists;
 use ipnetwork::IpNetwork;
 
 use crate::access::labels;
-use crate::attach::compare::{counterpart, keep_shape};
+use crate::attach::compare::{counterpart, keep_lasting};
 use crate::attach::{self, Change, Outcome};
 use crate::change::remove;
 use crate::check;
@@ -152,7 +152,7 @@ fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> 
     request.replace = true;
     let own = before.addresses.iter().map(IpNetwork::ip);
     request.ranges = own.map(AddressRange::from).collect();
-    attach::anew(ctx, &keep_shape(&request, before), None)
+    attach::anew(ctx, &keep_lasting(&request, before), None)
 }
 
 /// Pins a request to the interface that an earlier start created from the same options, even if

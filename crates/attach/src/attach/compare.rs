@@ -155,8 +155,8 @@ pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
 }
 
 /// The attachment that a request refers to. The first match counts: the named interface, a record that
-/// satisfies the request, one that differs only in prefix lengths, and one in the same network if the
-/// request only adds ports, aliases, access lists or services.
+/// satisfies the request, one that differs only in prefix lengths or in port security, and one in the same
+/// network if the request only adds ports, aliases, access lists or services.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -178,7 +178,16 @@ pub fn counterpart<'r>(
     let offering = || compared().find(is_same_place);
     let satisfying = compared().filter(|(record, _)| satisfies(request, record));
     let satisfying = satisfying.min_by_key(|(_, difference)| difference.is_update());
-    satisfying.or_else(resized).or_else(offering)
+    let secured = || {
+        request.wants_port_security()?;
+        let mut plain = request.clone();
+        (plain.config.port_security, plain.config.no_port_security) = (false, false);
+        compared().find(|(record, _)| satisfies(&plain, record))
+    };
+    satisfying
+        .or_else(resized)
+        .or_else(secured)
+        .or_else(offering)
 }
 
 pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
@@ -204,11 +213,13 @@ pub fn keep_lists(mut request: Attachment, before: &AttachmentRecord) -> Attachm
     request
 }
 
-/// Copies the replaced attachment's shape into the request. Shaping is set by its own command, and
-/// lasts until it is cleared or changed.
-pub fn keep_shape(request: &Attachment, before: &AttachmentRecord) -> Attachment {
+/// Copies the replaced attachment's shape and port security into the request. Both last until they are
+/// cleared or changed, but a container's start says anew whether it wants port security.
+pub fn keep_lasting(request: &Attachment, before: &AttachmentRecord) -> Attachment {
     let mut request = request.clone();
     request.shape = request.shape.or(before.shape);
+    request.port_security |=
+        before.has_port_security() && !request.no_port_security && request.at_start.is_none();
     if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
         let named = request.config.peer_ifname.as_ref();
         if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {

@@ -25,7 +25,7 @@ use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::segment::Networks;
 use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{Attachment, IfName, LinkKind, Mac, NetworkSpec, NicMode};
+use netpipe_spec::{Attachment, BridgeFlag, IfName, LinkKind, Mac, NetworkSpec, NicMode};
 use netpipe_sys::firewall::BridgeRule;
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
@@ -88,6 +88,7 @@ impl Draft {
         let (mut attach_point, rules) = (segment.attach_point, segment.rules);
         let owner = owner(ctx, site, request, records)?;
         let on_nic = check_link(request, &attach_point)?;
+        refuse_isolation(ctx, request)?;
         let home = home(ctx, site, request, &attach_point, &owner)?;
         let peer = request
             .peer
@@ -133,6 +134,12 @@ impl Draft {
         }
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
+        if network.as_ref().is_some_and(|it| it.port_security) {
+            record.port_security.get_or_insert(true);
+        }
+        if record.has_port_security() {
+            record.config().check_port_security(Some(record.kind))?;
+        }
         served::join(&mut record, network.as_ref())?;
         let lists = labels::complete(ctx, site.place, record.lists())?.on(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
@@ -414,6 +421,20 @@ fn leasing(request: &Attachment, kind: LinkKind) -> Result<Leasing> {
             ..Leasing::default()
         }),
     }
+}
+
+/// The ports of a mesh are isolated too, and a bridge forwards nothing between two such ports.
+fn refuse_isolation(ctx: &Context, request: &Attachment) -> Result<()> {
+    if !request.bridge_flags.contains(&BridgeFlag::Isolated) {
+        return Ok(());
+    }
+    for tunnel in ctx.registry()?.tunnels()? {
+        if tunnel.is_mesh() && tunnel.bridge.as_ref() == Some(&request.link.name) {
+            let why = format!("an isolated port cannot use the mesh `{}`", tunnel.name);
+            return Err(Error::conflict(why).hint("leave `portIsolation` out"));
+        }
+    }
+    Ok(())
 }
 
 fn refuse_taken(site: &Site<'_>, ifname: &IfName) -> Result<()> {

@@ -170,7 +170,7 @@ fn plug(
 
 /// The request that replaces an attachment, pinned to its interface.
 fn in_place_of(request: &Attachment, record: &AttachmentRecord) -> Attachment {
-    let mut request = compare::keep_lists(compare::keep_shape(request, record), record);
+    let mut request = compare::keep_lists(compare::keep_lasting(request, record), record);
     request.config.services = compare::wanted_services(&request, record);
     request.ifname = Some(record.owner.ifname.clone());
     request

@@ -193,9 +193,11 @@ fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     }
 }
 
-/// A record without the routes that [`route`] has added.
+/// A record without the routes that [`route`] has added, and without its network's port security.
 pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
     let mut asked = record.clone();
+    let is_default = spec.is_some_and(|spec| spec.port_security);
+    asked.port_security.take_if(|on| *on && is_default);
     // A metric needs its gateway beside it, unless the link is named by its network.
     let is_given =
         |spec: &NetworkSpec| spec.default_route && record.metric.is_none_or(|it| it == BEHIND);

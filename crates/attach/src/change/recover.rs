@@ -10,7 +10,7 @@ use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::done;
 use netpipe_exec::Executor;
-use netpipe_plan::{Step, teardown};
+use netpipe_plan::{Step, port_security, teardown};
 use netpipe_registry::Taken;
 use netpipe_registry::lifecycle::Phase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
@@ -168,7 +168,9 @@ fn roll_back(
         }
         Phase::Extending => {
             let before = without_additions(record);
-            take_down(ctx, site, record, &before, &teardown::extension(record)?)?;
+            let mut steps = teardown::extension(record)?;
+            steps.extend(port_security::secure(&before, Some(record)));
+            take_down(ctx, site, record, &before, &steps)?;
             Ok(Recovered::Shortened(before))
         }
         _ => {

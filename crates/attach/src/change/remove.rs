@@ -13,7 +13,7 @@ use netpipe_exec::{Executor, Leftover, fault};
 use netpipe_host::bridge::{filtering, host_bridge};
 use netpipe_host::dns::guard;
 use netpipe_plan::kind::ovs as plan;
-use netpipe_plan::{Side, Step, lease, teardown};
+use netpipe_plan::{Side, Step, lease, port_security, teardown};
 use netpipe_registry::ends::moved_from;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::{AttachmentRecord, Owner, State};
@@ -151,7 +151,8 @@ fn leave_host(
     record: &AttachmentRecord,
 ) -> Result<Leftover> {
     let registry = ctx.registry()?;
-    let mut failed = Leftover::new();
+    let table = port_security::forget(record);
+    let mut failed = Executor::new(host, None, &ctx.interrupt).run_all(table.as_slice());
     if !record.restoring {
         let steps = filtering::last_user(ctx, host, record, std::slice::from_ref(record))?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));

@@ -38,6 +38,8 @@ pub fn may_be_meant(record: &AttachmentRecord, inside: &Inside, drift: &Drift) -
     use Drift::{Mac, Mtu, NoRoute, Overtaken, Shape, Sysctl};
     is_chained(record)
         && match drift {
+            // Port security lets no other MAC pass.
+            Mac(_) if record.has_port_security() => false,
             Mac(_) | Mtu(..) | Overtaken(_) | Shape(..) | Sysctl(..) => true,
             NoRoute(missing, _) => is_moved(record, inside, *missing),
             _ => false,

@@ -2,6 +2,7 @@
 
 use ipnetwork::IpNetwork;
 
+use super::names;
 use netpipe_base::{Error, Result};
 use netpipe_host::bridge::host_bridge;
 use netpipe_plan::addressing::{self, DefaultRoute, Families};
@@ -14,7 +15,7 @@ use netpipe_resolve::Inside;
 use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::Address;
-use netpipe_sys::firewall::BridgeRule;
+use netpipe_sys::firewall::{BridgeRule, PortTable};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
@@ -64,6 +65,13 @@ pub fn steps(
     };
     let enter = wanted.far.as_ref().map(|far| far.enter);
     let mut steps = kind::steps(&wanted)?;
+    // A name that the user chose may still have the table of a stopped container.
+    if let Some(port) = &record.host_ifname
+        && (record.has_port_security()
+            || !names::is_end(port.as_str()) && PortTable(port).is_present())
+    {
+        steps.insert(0, Step::DelUnusedPortTable(port.clone()));
+    }
     // Shape before the link is up, so that no packet leaves unshaped.
     steps.extend(shape::steps(record, enter)?);
     steps.extend(addressing_steps(

@@ -42,16 +42,12 @@ const FLAGS: [(&str, BridgeFlag); 3] = [
 ];
 
 /// The switches that netpipe can only leave off, each with what to do instead.
-const ONLY_OFF: [(&str, &str); 3] = [
+const ONLY_OFF: [(&str, &str); 2] = [
     (
         "disableContainerInterface",
         "netpipe sets the interface up: leave the key out",
     ),
     ("linkInContainer", "name a network interface of the host"),
-    (
-        "macspoofchk",
-        "netpipe does not filter by source MAC: leave the key out",
-    ),
 ];
 
 /// The kernel's length of a macvlan's queue for broadcasts (`MACVLAN_DEFAULT_BC_QUEUE_LEN` in
@@ -187,6 +183,9 @@ impl Keys {
         for (key, flag) in FLAGS {
             self.flags.extend(is_on(all, key)?.then_some(flag));
         }
+        if is_on(all, "macspoofchk")? {
+            all.insert("port-security".into(), true.into());
+        }
         let gateway = Gateway {
             is_default: is_on(all, "isDefaultGateway")?,
             replaces: is_on(all, "forceAddress")?,
@@ -294,7 +293,7 @@ mod tests {
 "vlan": 5, "preserveDefaultVlan": true => `preserveDefaultVlan`: true is not supported
 "master": "eth0", "bcqueuelen": 5000 => `bcqueuelen`: 5000 is not supported
 "master": "eth0", "linkInContainer": true => `linkInContainer`: true
-"macspoofchk": true => `macspoofchk`: true
+"macspoofchk": true => {"bridge": "cni0", "port-security": true}
 "disableContainerInterface": true => `disableContainerInterface`: true
 "hairpinMode": "yes" => `hairpinMode`: invalid type
 "bridge": "b", "master": "eth0" => `master` names a second link beside `bridge`"#;

@@ -2,7 +2,7 @@
 
 use super::{USUAL_MTU, Wanted, pair};
 use crate::vlan_step::VlanStep;
-use crate::{Side, Step};
+use crate::{Side, Step, port_security};
 use netpipe_base::Result;
 use netpipe_registry::record::{OWN_BRIDGE, auto_bridge, is_auto_bridge};
 use netpipe_resolve::host::Bridge;
@@ -134,5 +134,6 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &Bridge) -> Result<Vec<Step>> {
         }));
     }
     steps.push(Step::mark(Side::Host, host_ifname, record.mark()));
+    steps.extend(port_security::open(record));
     Ok(steps)
 }

@@ -64,6 +64,7 @@ fn pair(record: &AttachmentRecord, bridge: Option<IfName>, master: Option<u32>) 
         host_mac,
         bridge,
         master,
+        up: !record.has_port_security(),
         mtu: record.mtu,
         ifname: record.owner.ifname.clone(),
         mac: record.mac,

@@ -54,6 +54,7 @@ pub const NFTA_FIB_F_PRESENT: u32 = 1 << 5;
 pub const NFTA_FIB_F_SADDR: u32 = 1;
 pub const NFTA_FIB_RESULT: u16 = 2;
 pub const NFTA_GEN_ID: u16 = 1;
+pub const NFTA_HOOK_DEV: u16 = 3;
 pub const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub const NFTA_HOOK_PRIORITY: u16 = 2;
 pub const NFTA_IMMEDIATE_DATA: u16 = 2;
@@ -119,6 +120,7 @@ pub const NFTA_SOCKET_KEY: u16 = 1;
 /// Every message names its table by this attribute.
 pub const NFTA_TABLE: u16 = 1;
 pub const NFTA_TABLE_FLAGS: u16 = 2;
+pub const NFTA_TABLE_HANDLE: u16 = 4;
 pub const NFTA_TABLE_USE: u16 = 3;
 pub const NFTA_TABLE_USERDATA: u16 = 6;
 pub const NFTA_TARGET_NAME: u16 = 1;

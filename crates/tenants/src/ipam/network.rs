@@ -45,6 +45,7 @@ pub fn add_for(
         max_connections: None,
         users: users.iter().map(ToString::to_string).collect(),
         kept_off: Vec::new(),
+        compose: false,
         topology: ctx.origin.topology().cloned(),
     };
     let admit = |spec: &NetworkSpec| {
@@ -106,7 +107,8 @@ pub fn admit_new(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Resul
 fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
     access::admit::admit_defaults(ctx, name, None, spec)?;
     exit::admit::admit(ctx, name, spec)?;
-    refuse_members(ctx, name, spec.tenant.is_some())?;
+    refuse_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
+    refuse_members(ctx, name, spec.port_security, "port security")?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
 
@@ -126,9 +128,9 @@ fn added(ctx: &Context, name: &NetworkName, spec: &NetworkSpec, by_user: bool) {
     }
 }
 
-/// Refuses to change who is on a network while containers are: they would be in another place than it.
-fn refuse_members(ctx: &Context, name: &NetworkName, moves: bool) -> Result<()> {
-    if !moves {
+/// Refuses to give a network `what` while it has containers, which would not follow.
+fn refuse_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) -> Result<()> {
+    if !changes {
         return Ok(());
     }
     let taken = ctx.registry()?.taken(Some(name))?;
@@ -136,7 +138,7 @@ fn refuse_members(ctx: &Context, name: &NetworkName, moves: bool) -> Result<()> 
         return Ok(());
     };
     Err(Error::conflict(format!(
-        "{ip} is in use in network `{name}`, which would get another gateway"
+        "{ip} is in use in network `{name}`, which would get {what}"
     ))
     .hint(format!(
         "see `netpipe ip list {name}`; detach the containers first"
@@ -162,7 +164,10 @@ pub fn admit_change(
     };
     let stays =
         has_same_place && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
-    refuse_members(ctx, name, (old.is_served() || spec.is_served()) && !stays)
+    let secures = spec.port_security && !old.port_security;
+    refuse_members(ctx, name, secures, "port security")?;
+    let moves = (old.is_served() || spec.is_served()) && !stays;
+    refuse_members(ctx, name, moves, "another gateway")
 }
 
 /// Replaces a network that is still as the caller saw it, and has the host follow.

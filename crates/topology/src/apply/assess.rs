@@ -116,7 +116,7 @@ fn item_of(
     match (&verdict, record) {
         (Verdict::Anew, Some(record)) => {
             if survey.options.prune == Prune::No {
-                request = compare::keep_shape(&request, record);
+                request = compare::keep_lasting(&request, record);
             }
             let Lists { inbound, outbound } = wanted_lists(survey, &request, record);
             (request.config.inbound, request.config.outbound) = (inbound, outbound);

@@ -141,6 +141,7 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
             ("subnets", listed(&spec.subnets)),
             ("gateways", listed(&spec.gateways)),
             ("default route", word(spec.default_route, "yes")),
+            ("port security", word(spec.port_security, "yes")),
             ("layer 2", word(spec.layer2, "yes")),
             ("ranges", listed(&spec.ranges)),
             ("exclude", listed(&spec.exclude)),
@@ -191,6 +192,7 @@ fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
     words.extend(spec.subnets.iter().map(|one| format!("--subnet {one}")));
     words.extend(spec.gateways.iter().map(|one| format!("--gateway {one}")));
     words.extend(spec.default_route.then(|| "--default-route".into()));
+    words.extend(spec.port_security.then(|| "--port-security".into()));
     words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
     words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
     words.extend(spec.lists().options());

@@ -8,7 +8,7 @@ use netpipe_context::targets::site::Site;
 use netpipe_host::bridge::host_bridge::accept_ra;
 use netpipe_plan::kind::bridge;
 use netpipe_plan::nic_step::NicStep;
-use netpipe_plan::{Side, Step, VlanStep, default_routes, shape, veth_step};
+use netpipe_plan::{Side, Step, VlanStep, default_routes, port_security, shape, veth_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_sys::route::DevRoute;
@@ -68,6 +68,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             wanted: (**should).clone(),
             before: (**is).clone(),
         })],
+        Drift::Unsecured(_) => Vec::from_iter(port_security::secure(record, None)),
         Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {

@@ -21,7 +21,7 @@ use netpipe_host::bridge::filtering;
 use netpipe_host::dns::guard;
 use netpipe_host::firewall;
 use netpipe_plan::kind::ovs;
-use netpipe_plan::{Step, default_routes, lease, policy_step, teardown};
+use netpipe_plan::{Step, default_routes, lease, policy_step, port_security, teardown};
 use netpipe_registry::record::{AttachmentRecord, State};
 use netpipe_resolve::Inside;
 use netpipe_resolve::host::AttachPoint;
@@ -244,6 +244,7 @@ fn taking_down(
         LinkKind::Phys => phys::call_back(ctx, site, record, pending)?,
         _ => steps.push(teardown::link(record)),
     }
+    steps.extend(port_security::forget(record));
     Ok(steps)
 }
 

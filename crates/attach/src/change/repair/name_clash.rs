@@ -40,7 +40,7 @@ pub fn renamed(
         if record.host_ifname == Some(names::host_ifname(&record.owner, cookie)?) {
             after.host_ifname = Some(names::host_ifname(&after.owner, cookie)?);
         }
-        let link = [teardown::link(record)];
+        let link = teardown::leave(record)?;
         let mut host = ctx.host_netlink()?;
         done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&link))?;
     } else {

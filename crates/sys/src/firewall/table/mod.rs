@@ -5,6 +5,7 @@
 //! | small | [`SeenTable::read`] | [`SeenTable::difference`] | [`NftTable::write`], [`Edit::apply`](super::Edit::apply) |
 //! | large | [`OpenTable`], in parts | [`Patch::between`] | [`Patch::apply`] |
 //! | owned by a socket | | | [`OwnTable`] |
+//! | of one port | | [`PortTable::has_chains`] | [`PortTable::write`] |
 //!
 //! Others can flush a table, or save and restore it, and nft then writes other expressions for the same rule. So a
 //! rule is identified by its comment, which ends with a digest of what netpipe wrote.
@@ -13,6 +14,7 @@ mod batch;
 mod compare;
 mod generation;
 mod owned;
+mod port;
 mod read;
 mod timed;
 mod write;
@@ -30,6 +32,7 @@ use crate::netlink::attribute::Writer;
 pub use compare::{Difference, Patch, Pieces};
 pub use generation::remembering;
 pub use owned::OwnTable;
+pub use port::PortTable;
 pub use read::{OpenTable, SeenTable};
 pub use timed::Counted;
 
@@ -48,6 +51,7 @@ pub enum Layer {
     /// Has only the hooks for input and output.
     Arp = NFPROTO_ARP,
     Bridge = NFPROTO_BRIDGE,
+    Netdev = NFPROTO_NETDEV,
 }
 
 impl fmt::Display for Layer {

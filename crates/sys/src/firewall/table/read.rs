@@ -163,7 +163,7 @@ impl OpenTable {
 }
 
 /// A rule's comment, which is empty if it has none.
-fn comment(rule: Attributes<'_>) -> String {
+pub(super) fn comment(rule: Attributes<'_>) -> String {
     let comment = rule.find(NFTA_RULE_USERDATA).and_then(stored_comment);
     comment.unwrap_or_default().to_owned()
 }

@@ -164,6 +164,12 @@ pub enum Term {
     NotProtocol(u8),
     /// From this offset behind the IP header on, its bits in the first bytes are those of the second.
     Bits(u32, Vec<u8>, Vec<u8>),
+    /// Its Ethernet header has these bytes at this offset. A VLAN tag counts as part of the header.
+    Frame(u32, Vec<u8>),
+    /// The same for its header of IP or ARP.
+    Header(u32, Vec<u8>),
+    /// Its IP header has any of these 16 bits set at this offset.
+    AnyHeaderBit(u32, u16),
     /// The data of a UDP datagram begin with these bytes.
     Datagram(Vec<u8>),
     /// A socket of this host would take the packet.

@@ -12,7 +12,6 @@ use crate::firewall::rule::Family;
 use crate::firewall::set::{Type, Verdict};
 use crate::firewall::uapi::*;
 use crate::netlink::attribute::{Writer, octets};
-use netpipe_spec::Mac;
 
 /// The most bytes that nft compares at once.
 const COMPARED: usize = 16;
@@ -131,6 +130,13 @@ impl Term {
                 keep_bits(list, mask);
                 compare(list, NFT_CMP_EQ, value);
             }
+            Self::Frame(at, ref bytes) => has_bytes(list, NFT_PAYLOAD_LL_HEADER, at, bytes),
+            Self::Header(at, ref bytes) => has_bytes(list, NFT_PAYLOAD_NETWORK_HEADER, at, bytes),
+            Self::AnyHeaderBit(offset, mask) => {
+                load(list, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
+                keep_bits(list, &mask.to_be_bytes());
+                compare(list, NFT_CMP_NEQ, &[0; 2]);
+            }
             Self::Datagram(ref bytes) => {
                 for (at, part) in (UDP_HEADER..).step_by(COMPARED).zip(bytes.chunks(COMPARED)) {
                     transport_is(list, at, part);
@@ -139,7 +145,7 @@ impl Term {
             Self::Mark(mark) => mark.write(list),
             Self::HasSocket => has_socket(list),
             Self::Hops(family, least, most) => hops_between(list, family, least, most),
-            Self::ToMac(mac) => to_mac(list, mac),
+            Self::ToMac(mac) => has_bytes(list, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
             Self::ArpSender(ip, prefix) => arp_sender(list, ip, prefix),
             Self::NotPriority(priority) => {
                 load_meta(list, NFT_META_PRIORITY, 0);
@@ -365,9 +371,9 @@ fn set_header(list: &mut Writer, offset: u32, bytes: &[u8], checksum: Option<u32
     });
 }
 
-fn to_mac(list: &mut Writer, mac: Mac) {
-    load(list, NFT_PAYLOAD_LL_HEADER, 0, 6);
-    compare(list, NFT_CMP_EQ, &mac.0);
+fn has_bytes(list: &mut Writer, base: u32, offset: u32, bytes: &[u8]) {
+    load(list, base, offset, bytes.len() as u32);
+    compare(list, NFT_CMP_EQ, bytes);
 }
 
 fn arp_sender(list: &mut Writer, ip: Ipv4Addr, prefix: u8) {

@@ -1,0 +1,136 @@
+//! Port security: the frames that a container may send into its bridge.
+//!
+//! The offsets are those of RFC 791 (IPv4), RFC 8200 (IPv6), RFC 826 (ARP) and RFC 4861 (neighbour discovery).
+
+use std::net::IpAddr;
+
+use crate::{Side, Step};
+use netpipe_base::{Error, Result};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::ovs::OvsBridge;
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::firewall::Term::{Accept, AnyHeaderBit, Bits, Drop, Frame, Header, Jump, Port};
+use netpipe_sys::firewall::{At, End, NftChain, Term, Transport::Udp};
+
+const ICMP: u8 = 1;
+const IGMP: u8 = 2;
+const TCP: u8 = 6;
+const FRAGMENT: u8 = 44;
+const ICMP6: u8 = 58;
+
+/// A port, and the sources that its container may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SecuredPort {
+    pub name: IfName,
+    mac: Mac,
+    addresses: Vec<IpAddr>,
+}
+
+impl SecuredPort {
+    pub fn of(record: &AttachmentRecord) -> Option<Self> {
+        let name = record.host_ifname.as_ref();
+        let name = name.filter(|_| record.has_port_security())?.clone();
+        let mac @ Mac([a, b, c, d, e, f]) = record.mac;
+        // RFC 4291 appendix A.
+        let id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+        let link_local = IpAddr::V6((0xfe80 << 112 | u128::from(id)).into());
+        let own = record.all_addresses().map(|own| own.ip());
+        let addresses = own.chain([link_local]).collect();
+        Some(Self {
+            name,
+            mac,
+            addresses,
+        })
+    }
+
+    /// TCP from the first address passes two rules. A tagged frame has none of the accepted EtherTypes.
+    pub fn chains(&self) -> [NftChain; 3] {
+        let own = |kind: u16| Frame(6, [&self.mac.0[..], &kind.to_be_bytes()].concat());
+        let from4 = |ip: [u8; 4]| vec![own(0x0800), Header(12, ip.into())];
+        let from6 = |ip: [u8; 16]| vec![own(0x86dd), Header(8, ip.into())];
+        let arp = |ip: [u8; 4]| {
+            let sender = Header(8, [&self.mac.0[..], &ip].concat());
+            vec![own(0x0806), Header(2, vec![8, 0, 6, 4]), sender, Accept]
+        };
+        let message = |of, kind| vec![Term::Protocol(of), Bits(0, vec![0xff], vec![kind])];
+        let rule = |start: Vec<Term>, rest: &[Term]| [&start, rest].concat();
+
+        // Later fragments have no ports or types, and are useless without the first.
+        let mut ipv4 = vec![
+            vec![Header(9, vec![TCP]), Accept],
+            vec![AnyHeaderBit(6, 0x1fff), Accept],
+        ];
+        let mut ipv6 = vec![
+            vec![Header(6, vec![TCP]), Accept],
+            vec![Header(6, vec![FRAGMENT]), AnyHeaderBit(42, 0xfff8), Accept],
+        ];
+        // A host without an address asks for one, probes it, and joins groups for that.
+        let dhcp = rule(
+            from4([0; 4]),
+            &[
+                Port(Udp, End::Source, 68),
+                Port(Udp, End::Destination, 67),
+                Accept,
+            ],
+        );
+        let (mut sources, mut rare) = (Vec::new(), vec![arp([0; 4]), dhcp]);
+        let unaddressed = |kind| [from6([0; 16]), message(ICMP6, kind), vec![Accept]].concat();
+        rare.extend([131, 133, 135, 143].map(unaddressed));
+        for ip in &self.addresses {
+            match ip {
+                IpAddr::V4(ip) => {
+                    sources.push(rule(from4(ip.octets()), &[Jump("from-ipv4")]));
+                    rare.push(arp(ip.octets()));
+                }
+                IpAddr::V6(ip) => {
+                    sources.push(rule(from6(ip.octets()), &[Jump("from-ipv6")]));
+                    let target = Bits(8, vec![0xff; 16], ip.octets().into());
+                    ipv6.push(rule(message(ICMP6, 136), &[target, Accept]));
+                }
+            }
+        }
+        // Multicast queries, redirects, and advertisements of routers or of other neighbours.
+        let of_routers = [(IGMP, 0x11), (IGMP, 0x30), (ICMP, 5), (ICMP, 9)];
+        ipv4.extend(of_routers.map(|(of, kind)| rule(message(of, kind), &[Drop])));
+        ipv6.extend([130, 134, 136, 137, 151].map(|kind| rule(message(ICMP6, kind), &[Drop])));
+        for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
+            rules.push(vec![Port(Udp, End::Source, dhcp_server), Drop]);
+            rules.push(vec![Port(Udp, End::Destination, dhcp_client), Drop]);
+            // This fails if the transport header is hidden in a later fragment (RFC 7113).
+            rules.push(vec![Bits(0, vec![0], vec![0]), Accept]);
+        }
+        let all = [sources, rare, vec![vec![Drop]]].concat();
+        [
+            NftChain::branch("from-ipv4", ipv4),
+            NftChain::branch("from-ipv6", ipv6),
+            // Ahead of flowtables, which forward at this hook.
+            NftChain::base("sources", At::Prerouting, -500, all),
+        ]
+    }
+}
+
+/// The userspace datapath reads frames from a packet socket, which gets them before any filter.
+pub fn check_switch(record: &AttachmentRecord, bridge: &OvsBridge) -> Result<()> {
+    if record.has_port_security() && bridge.is_userspace() {
+        let why = "port security cannot be enforced on the userspace datapath of Open vSwitch";
+        return Err(Error::usage(why).hint("use a Linux bridge, or the datapath `system`"));
+    }
+    Ok(())
+}
+
+/// The steps that secure a new port, which is down until then.
+pub(crate) fn open(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
+    let up = SecuredPort::of(record).map(|port| Step::up(Side::Host, &port.name));
+    secure(record, None).into_iter().chain(up)
+}
+
+/// The step that writes the port's table, unless it stays as `before`.
+pub fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
+    let (port, before) = (SecuredPort::of(record)?, before.and_then(SecuredPort::of));
+    (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
+}
+
+/// The step that follows the deletion of the port.
+pub fn forget(record: &AttachmentRecord) -> Option<Step> {
+    SecuredPort::of(record).map(|port| Step::DelUnusedPortTable(port.name))
+}

@@ -1,0 +1,157 @@
+//! The table follows its attachment.
+
+use super::frames::{assert_secured, sources};
+use super::{SECURED, scene, tables};
+use crate::converge::agent::Agent;
+use crate::dhcp::server::{Lan, Script, gives, good};
+use crate::support::{needs, scene::reboot};
+
+#[test]
+fn the_port_is_down_until_it_is_secured() {
+    let Some((host, ..)) = scene() else { return };
+    let before = host.snapshot();
+    let command = format!("{SECURED} --host-ifname end0");
+    let mut secured = 0;
+    for nth in 2..8 {
+        host.call(&command)
+            .fault(&format!("kill:{nth}"))
+            .run()
+            .killed();
+        if host.sh("ip -br link show up").contains("end0") {
+            assert_eq!(tables(&host), 1, "step {nth}");
+            secured += 1;
+        }
+        host.netpipe("detach netns:web").status(0);
+        host.call(&command)
+            .fault(&format!("fail:{nth}"))
+            .run()
+            .status(1);
+        before.assert_same(&host.snapshot());
+    }
+    assert!(secured > 0);
+}
+
+#[test]
+fn repairs_and_the_agent_restore_it() {
+    let Some((host, web, peer)) = scene() else {
+        return;
+    };
+    host.netpipe(format!("{SECURED} --host-ifname end0"))
+        .status(0);
+    for damage in [
+        "flush ruleset",
+        "insert rule netdev netpipe-port-end0 sources accept",
+        "add table netdev netpipe-port-end0 { flags dormant; }",
+    ] {
+        host.sh(&format!("nft '{damage}'"));
+        host.netpipe("check")
+            .status(1)
+            .stdout_has("port security of `end0` is missing");
+        host.netpipe("check --repair").status(0);
+        assert_secured(&web, &peer);
+    }
+    let agent = Agent::settled(&host);
+    host.sh("nft flush ruleset");
+    agent.awaits("repaired", "port security");
+    assert_secured(&web, &peer);
+}
+
+#[test]
+fn it_returns_with_the_container_and_goes_with_it() {
+    let Some((host, mut web, peer)) = scene() else {
+        return;
+    };
+    host.netpipe(SECURED).status(0);
+    for reboots in [false, true] {
+        host.remove(web);
+        if reboots {
+            host.sh("nft flush ruleset");
+            reboot(&host);
+            peer.sh("ip link del eth1");
+        }
+        web = host.container("web");
+        host.netpipe("check --repair").status(0);
+        assert_secured(&web, &peer);
+        assert_eq!(tables(&host), 1);
+    }
+    host.netpipe("gc").status(0);
+    assert_eq!(tables(&host), 1);
+    web.sh("ip link del eth1");
+    host.netpipe("gc")
+        .status(0)
+        .stdout_has("the port no longer exists");
+    assert_eq!(tables(&host), 0);
+}
+
+#[test]
+fn the_next_port_of_that_name_inherits_nothing() {
+    let Some((host, web, _peer)) = scene() else {
+        return;
+    };
+    host.netpipe(format!("{SECURED} --host-ifname end0"))
+        .status(0);
+    web.sh("ip link del eth1");
+    let next = host.container("next");
+    host.netpipe("attach netns:next br0 10.0.0.7/24 --host-ifname end0")
+        .status(0);
+    assert!(next.comes_to_reach("10.0.0.9"));
+}
+
+#[test]
+fn added_addresses_pass_and_a_replacement_stays_secured() {
+    let Some((host, web, peer)) = scene() else {
+        return;
+    };
+    host.netpipe(SECURED).status(0);
+    let all = ["10.0.0.5", "10.0.0.6", "10.0.0.7"];
+    let command = "attach netns:web br0 10.0.0.6/24 -i eth1";
+    host.call(command).fault("fail:2").run().status(1);
+    assert_secured(&web, &peer);
+    host.call(command).fault("kill:2").run().killed();
+    host.netpipe("gc").status(0);
+    assert_secured(&web, &peer);
+    for (options, passing) in [
+        ("", &all[..2]),
+        (" --mtu 1400 --replace", &all[1..2]),
+        (" --no-port-security --replace", &all[..]),
+    ] {
+        host.netpipe(format!("{command}{options}")).status(0);
+        assert_eq!(sources(&web, "eth1", &peer, &all), passing, "{options}");
+    }
+}
+
+#[test]
+fn a_leased_address_passes_while_it_is_leased() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let lan = Lan::new();
+    let passing = || sources(&lan.blue, "eth1", &lan.srv, &["10.9.0.50", "10.9.0.60"]);
+    let server = Script::start(&lan.srv, gives([10, 9, 0, 50], good(600)));
+    lan.netpipe("attach netns:blue br0 dhcp --port-security")
+        .status(0);
+    assert_eq!(passing(), ["10.9.0.50"]);
+    lan.netpipe("dhcp release netns:blue").status(0);
+    server.awaits(7);
+    assert!(passing().is_empty());
+    server.now(gives([10, 9, 0, 60], good(600)));
+    lan.netpipe("dhcp renew netns:blue").status(0);
+    assert_eq!(passing(), ["10.9.0.60"]);
+    lan.netpipe("check").status(0);
+}
+
+#[test]
+fn addresses_from_dhcpv6_and_slaac_pass() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let lan = Lan::new();
+    let _server = lan.dnsmasq("--dhcp-range=fd09::100,fd09::200,slaac,64,600 --enable-ra");
+    lan.netpipe("attach netns:blue br0 dhcp6 slaac --port-security")
+        .status(0);
+    let leases = lan.leases();
+    for lease in [&leases[0], &leases[1]] {
+        let (ip, _) = lease["address"].as_str().unwrap().split_once('/').unwrap();
+        assert!(lan.srv.comes_to_reach(ip), "{ip}");
+    }
+}

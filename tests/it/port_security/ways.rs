@@ -1,0 +1,158 @@
+//! The ways to ask for port security, and the refusals.
+
+use serde_json::json;
+
+use super::frames::{assert_secured, sources};
+use super::{SECURED, scene, tables};
+use crate::plugin::{cni::Runtime, docker_calls, netavark};
+use crate::support::{Host, has, needs};
+
+#[test]
+fn a_networks_default_survives_export_and_apply() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let [first, second] = [super::host(), super::host()];
+    let ends = [&first, &second].map(|host| (host.container("web"), host.container("peer")));
+    for line in [
+        "compose --project-name=p up --bridge=br0 --network=lan --subnet=10.0.0.0/24 --port-security=true net",
+        "network add lan --bridge br0 --subnet 10.0.0.0/24 --port-security",
+        "attach netns:web br0 10.0.0.5/24 fd00::5/64",
+        "attach netns:peer net:lan 10.0.0.9/24 --no-port-security",
+    ] {
+        first.netpipe(line).status(0);
+    }
+    first
+        .netpipe("network show lan")
+        .stdout_has("port security by default");
+    let file = first.netpipe("export").status(0).out;
+    second.call("apply -f -").input(&file).run().status(0);
+    for (host, (web, peer)) in [&first, &second].into_iter().zip(&ends) {
+        assert_secured(web, peer);
+        assert_eq!(tables(host), 1);
+    }
+    second
+        .call("apply -f - --prune=all")
+        .input(&file)
+        .run()
+        .status(0)
+        .stdout_lacks("netns:");
+}
+
+#[test]
+fn cni_netavark_and_dockers_driver_secure_their_ports() {
+    let Some((host, web, peer)) = scene() else {
+        return;
+    };
+    let holds = || {
+        assert!(web.comes_to_reach("10.0.0.9"));
+        assert_eq!(
+            sources(&web, "eth0", &peer, &["10.0.0.5", "10.0.0.6"]),
+            ["10.0.0.5"]
+        );
+    };
+    let ipam = json!({ "type": "static", "addresses": [{ "address": "10.0.0.5/24" }] });
+    let cni = Runtime::new(
+        &host,
+        &json!({ "cniVersion": "1.0.0", "bridge": "br0", "macspoofchk": true, "ipam": ipam }),
+    );
+    let mut next = Runtime::new(
+        &host,
+        &json!({ "cniVersion": "1.0.0", "egressRate": 8_000_000, "egressBurst": 800_000 }),
+    );
+    next.config["prevResult"] = cni.add("web", &web);
+    next.call("bandwidth", "ADD", "web", &web.path())
+        .run()
+        .status(1)
+        .stdout_has(if has("ifb") { "ingress qdisc" } else { "link" });
+    holds();
+    cni.run("DEL", "web", &web.path()).status(0);
+
+    let options = json!({ "bridge": "br0", "port-security": "true" });
+    let network = json!({
+        "name": "lan", "id": "f00d", "driver": "netpipe", "subnets": [{ "subnet": "10.0.0.0/24" }],
+        "ipv6_enabled": false, "internal": false, "dns_enabled": false, "options": options,
+    });
+    let network = netavark::call(&host, "create", &network).status(0).json();
+    let request = netavark::request(&network, ("web", "web"), &json!(["10.0.0.5"]));
+    netavark::call(&host, &format!("setup {}", web.path()), &request).status(0);
+    holds();
+    netavark::call(&host, &format!("teardown {}", web.path()), &request).status(0);
+
+    let (_agent, socket) = docker_calls::agent(&host);
+    let id = "7".repeat(64);
+    let network = json!({ "NetworkID": id, "Options": { "com.docker.network.generic": options } });
+    docker_calls::call(&socket, "CreateNetwork", &network);
+    let endpoint = docker_calls::connect(&host, &socket, &id, (&web, "10.0.0.5"));
+    holds();
+    docker_calls::call(&socket, "DeleteEndpoint", &endpoint);
+    assert_eq!(tables(&host), 0);
+}
+
+#[test]
+fn it_is_refused_where_it_cannot_hold() {
+    let host = Host::new();
+    host.start_ovs();
+    host.container("web");
+    host.container("peer");
+    host.sh("ip link add eth0 up type veth peer name eth9");
+    for line in [
+        "bridge add ovs:soft --datapath netdev",
+        "network add lan --bridge br1 --subnet 10.1.0.0/24 --port-security",
+        "attach netns:peer br0 10.0.0.9/24",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    let before = host.snapshot();
+    for (line, status, why) in [
+        ("attach netns:web eth0 none", 2, "on a macvlan link"),
+        ("attach netns:web phys:eth9 none", 2, "on a phys link"),
+        ("attach netns:web veth:netns:peer none", 2, "on a veth link"),
+        ("attach netns:web br0 none --trunk 10,20", 2, "on a trunk"),
+        ("attach netns:web ovs:soft none", 2, "userspace datapath"),
+        ("network add shop --tenant acme", 2, "needs a bridge"),
+        (
+            "network add br0 --bridge br0 --subnet 10.0.0.0/24",
+            3,
+            "would get port security",
+        ),
+    ] {
+        host.netpipe(format!("{line} --port-security"))
+            .status(status)
+            .stderr_has(why);
+    }
+    host.netpipe("attach netns:web eth0 auto --network lan")
+        .status(2)
+        .stderr_has("on a macvlan link");
+    if !has("nftables_netdev") {
+        host.netpipe(SECURED)
+            .status(1)
+            .stderr_has("CONFIG_NF_TABLES_NETDEV");
+    }
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn cnis_port_isolation_is_refused_beside_a_mesh() {
+    if !needs("gretap") {
+        return;
+    }
+    let host = Host::new();
+    let web = host.container("web");
+    host.sh("ip link add eth0 up type veth peer name eth9 && ip address add 192.0.2.1/24 dev eth0");
+    host.netpipe("tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.3 --bridge br0")
+        .status(0);
+    let on = |bridge| {
+        Runtime::new(
+            &host,
+            &json!({ "bridge": bridge, "portIsolation": true, "address": "10.0.0.5/24" }),
+        )
+    };
+    let before = host.snapshot();
+    on("br0")
+        .run("ADD", "web", &web.path())
+        .status(1)
+        .stdout_has("cannot use the mesh `wan`");
+    before.assert_same(&host.snapshot());
+    on("br1").add("web", &web);
+}
