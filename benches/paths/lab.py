@@ -6,9 +6,9 @@ The namespace of this program is their router, and also the outside.
 import contextlib
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from machines import Machine, machine
 from run import sh
 
 ONE_HOST, BETWEEN, PORT, OUTBOUND = "one host", "between hosts", "published port", "outbound"
+BRIDGE = "attached bridge"
 FAMILIES = ("IPv4", "IPv6")
 NETWORKS, CONTAINERS = 10, 3  # that a populated host has more, and the containers of each
 TEN_NAMES = "80 from " + " ".join([*(f"other{nth}" for nth in range(9)), "guarded-client"])
@@ -74,8 +75,14 @@ class Host:
         netns = f"/proc/{self.pid}/root/proc/{found['State']['Pid']}/ns/net"
         return End(netns, (own["IPAddress"], own["GlobalIPv6Address"]), name)
 
-    def add_bridge(self, name: str, _: int) -> None:
-        self.run(f"docker network create --ipv6 {name}")
+    def attach(self, bridge: int, nth: int, options: str) -> End:
+        end = self.start("none", f"{bridge}-{nth}")
+        ipv4, ipv6 = f"10.{bridge}.0.{nth}", f"fd00:{bridge}::{nth}"
+        self.run(f"netpipe attach {end.name} br{bridge} {ipv4}/24 {ipv6}/64 {options}")
+        return replace(end, addresses=(ipv4, ipv6))
+
+    def add_bridge(self, name: str, nth: int) -> None:
+        self.run(f"docker network create --ipv6 --subnet fd01:{nth}::/64 {name}")
 
     def add_tenant(self, name: str, nth: int) -> None:
         subnets = f"--subnet 10.{nth}.0.0/24 --subnet fd00:{nth}::/64"
@@ -113,7 +120,19 @@ class Lab:
         host = self.boot(number)
         host.add_bridge("plain", 0)
         self.single.append((host, host.add_bridge))
-        self.ways[number] = host.plain_ways("plain", "Docker", 8080)
+        ways = host.plain_ways("plain", "Docker", 8080)
+        self.ways[number] = [*ways, replace(ways[0], row=BRIDGE)]
+
+    def bridges(self, number: int, program: str) -> None:
+        host = self.boot(number, program)
+        self.ways[number] = []
+        for bridge, label, options, base in (
+            (1, "netpipe", "", ""),
+            (2, "netpipe, a twin", "", "netpipe"),
+            (3, "netpipe, port security", "--port-security", "netpipe"),
+        ):
+            client, near = (host.attach(bridge, nth, options) for nth in (2, 3))
+            self.ways[number].append(Way(BRIDGE, label, client, near, near.addresses, base=base))
 
     def swarm(self, number: int) -> None:
         first, second = self.boot(number), self.boot(number + 1)
@@ -180,15 +199,20 @@ class Lab:
 
 
 @contextlib.contextmanager
-def lab(program: str, older: str | None) -> Iterator[Lab]:
+def lab(program: str, older: str | None, rows: Collection[str]) -> Iterator[Lab]:
+    """Boots the machines for these rows."""
     sh(f"""ip link set lo up; sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
         ip address add {OUTSIDE.addresses[0]} dev lo
         ip address add {OUTSIDE.addresses[1]} dev lo""")
     with contextlib.ExitStack() as stack:
         made = Lab(stack)
-        jobs = [partial(made.docker, 1), partial(made.swarm, 2)]
+        jobs = [partial(made.docker, 1)]
+        if BRIDGE in rows:
+            jobs.append(partial(made.bridges, 10, program))
+        if BETWEEN in rows:
+            jobs.append(partial(made.swarm, 2))
         for number, build, path in ((4, "netpipe", program), (7, "older", older)):
-            if path:
+            if path and any(row != BRIDGE for row in rows):
                 jobs.append(partial(made.netpipe, number, path, build))
                 jobs.append(partial(made.fabric, number + 1, path, build))
         together(*jobs)

@@ -1,4 +1,4 @@
-"""The kernel's work for a tenant's packets, beside Docker's and Swarm's. See scripts/bench."""
+"""The kernel's work for netpipe's packets, beside Docker's and Swarm's. See scripts/bench."""
 
 import os
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 sys.path.insert(1, f"{sys.path[0]}/../attach")
 sys.path.insert(2, f"{sys.path[0]}/../fabric")
-from lab import BETWEEN, FAMILIES, ONE_HOST, OUTBOUND, PORT, Way, lab
+from lab import BETWEEN, BRIDGE, FAMILIES, ONE_HOST, OUTBOUND, PORT, Way, lab
 from report import Result, arguments, asked, conclude, goal
 from run import fail, sh
 from table import LEGEND, Costs, rate, table
@@ -18,6 +18,7 @@ LEAST = {
     (EMPTY, ONE_HOST, "netpipe"): 0.80,
     (EMPTY, ONE_HOST, "netpipe, a list"): 0.97,
     (EMPTY, ONE_HOST, "netpipe, a service"): 0.97,
+    (EMPTY, BRIDGE, "netpipe, port security"): 0.90,
     (EMPTY, BETWEEN, "netpipe"): 0.85,
     (EMPTY, PORT, "netpipe"): 0.86,
     (EMPTY, OUTBOUND, "netpipe"): 0.86,
@@ -58,15 +59,20 @@ def main() -> None:
     program, rounds = f"{args.dir}/exchange", args.rounds
     sh(f"gcc -O2 -Wall -Wextra -o {program} benches/paths/exchange.c")
     results: list[Result] = [(LEGEND, [])]
-    rows = {EMPTY: (ONE_HOST, BETWEEN, PORT, OUTBOUND), POPULATED: (ONE_HOST, PORT, OUTBOUND)}
-    with lab(args.bin, args.beside) as made:
-        for state, names in rows.items():
-            wanted = [
-                (made.row(name), family)
-                for name in names
-                for family in (0, 1)
-                if asked(f"{name}, {FAMILIES[family]}, {state}", args.only)
-            ]
+    rows = {
+        EMPTY: (ONE_HOST, BRIDGE, BETWEEN, PORT, OUTBOUND),
+        POPULATED: (ONE_HOST, PORT, OUTBOUND),
+    }
+    chosen = [
+        (state, name, family)
+        for state, names in rows.items()
+        for name in names
+        for family in (0, 1)
+        if asked(f"{name}, {FAMILIES[family]}, {state}", args.only)
+    ]
+    with lab(args.bin, args.beside, {name for _, name, _ in chosen}) as made:
+        for state in rows:
+            wanted = [(made.row(name), family) for of, name, family in chosen if of == state]
             if wanted and state == POPULATED:
                 made.populate()
             results += [measure(program, ways, state, family, rounds) for ways, family in wanted]

@@ -110,8 +110,9 @@ def main() -> None:
     sh(f"""mount --mkdir -t tmpfs apps {root}; tar -C {root} -xf {args.image}
         cp -a /dev/null /dev/urandom {root}/dev""")
     results: list[Result] = [(LEGEND, [])]
-    with lab(args.bin, args.beside) as made:
-        for row in (ONE_HOST, BETWEEN, PORT, OUTBOUND):
+    rows = (ONE_HOST, BETWEEN, PORT, OUTBOUND)
+    with lab(args.bin, args.beside, rows) as made:
+        for row in rows:
             if asked(f"nginx, {row}", args.only):
                 results.append(requests(root, made.row(row), rounds))
         for row in (ONE_HOST, BETWEEN):
