@@ -95,7 +95,8 @@ impl StepChooser {
             hosts.pop();
         }
         let over_ipv6 = self.random.u8(..3) == 0;
-        let can_fragment = kind != "gretap" || !over_ipv6;
+        // VXLAN and Geneve answer a larger packet with "fragmentation needed".
+        let can_fragment = kind == "gretap" && !over_ipv6;
         let mtu = self.one_of(&[None, None, None, Some(1400), can_fragment.then_some(1500)]);
         let design = TunnelDesign {
             id: self.tunnels.len() + 1,

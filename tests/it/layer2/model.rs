@@ -180,7 +180,7 @@ impl ModelBridge {
                 port.pvid = Some(*vlan);
                 self.filtering = true;
             }
-            TunnelAdd(design, remotes) => self.add_tunnel(design, remotes),
+            TunnelAdd(design, remotes) => self.add_tunnel(design, remotes)?,
             TunnelDel(id) => self.remove(PortName::Tunnel(*id))?,
             PeerAdd(design, peer) => {
                 let remotes = &mut self.ports.get_mut(&PortName::Tunnel(design.id))?.remotes;
@@ -219,11 +219,12 @@ impl ModelBridge {
         Some(())
     }
 
-    /// A repetition adds the remotes and the trunk's VLANs that are missing.
-    fn add_tunnel(&mut self, design: &TunnelDesign, remotes: &[usize]) {
+    /// A repetition names a known remote, and adds the remotes and the trunk's VLANs that are missing.
+    fn add_tunnel(&mut self, design: &TunnelDesign, remotes: &[usize]) -> Option<()> {
         let name = PortName::Tunnel(design.id);
-        self.add(name, &design.tagging);
-        let port = self.ports.get_mut(&name).unwrap();
+        let is_new = self.add(name, &design.tagging).is_some();
+        let port = self.ports.get_mut(&name)?;
+        only_if(is_new || remotes.iter().any(|it| port.remotes.contains(it)))?;
         port.tunnel = Some(design.clone());
         for remote in remotes {
             if !port.remotes.contains(remote) {
@@ -233,6 +234,7 @@ impl ModelBridge {
         if let Tagging::Trunk(vlans) = &design.tagging {
             port.vlans.extend(vlans.iter().map(|vlan| (*vlan, true)));
         }
+        Some(())
     }
 
     /// A port whose VLANs `netpipe vlan` may change.
