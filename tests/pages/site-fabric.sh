@@ -7,7 +7,7 @@ ip address flush dev eth0
 for n in 1 2; do host "h$n" "192.0.2.$n/24"; done
 
 # `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` with its options, and `join`.
-token=$(block docs/site.md 'h1# netpipe fabric add' '1!d; s/add (.*) h2 h3/init \1 --json/' | jq -r .token)
+token=$(retry block docs/site.md 'h1# netpipe fabric add' '1!d; s/add (.*) h2 h3/init \1 --json/' | jq -r .token)
 agent h1
 retry shows 'fabric over gre' on h2 netpipe fabric join "$token"
 agent h2

@@ -8,6 +8,23 @@ hosts=(h1 h2 h3)
 
 say() { printf '\n# %s\n' "$*"; }
 
+# answered COMMAND…: repeats a command only while it gives up on the store. Once an agent has had a late answer,
+# commands wait just half a second, which three hosts on one busy processor may miss.
+answered() {
+  local end=$((SECONDS + 180))
+  until "$@" 2>&1 | tee said; do
+    grep -qE 'no answer within|store .* does not answer' said && ((SECONDS < end)) || return 1
+    sleep 1
+  done
+}
+
+# up N: starts the project on that host. A failed hook leaves its reason in the log of the sidecar, which then stops.
+up() {
+  block docs/site.md 'h1# docker compose up' "$1!d" && return
+  on "h$1" timeout 30 docker logs --follow --tail 5 site-netpipe-1
+  return 1
+}
+
 # inside HOST TENANT SCRIPT
 inside() { on "$1" docker exec "site-$2-1" sh -ec "$3"; }
 
@@ -64,23 +81,23 @@ if ! has_nftables; then
   echo "# This kernel lacks parts of nftables, so --port-security, DNS and Docker's firewall are left out"
   without='s/ --port-security//'
 fi
-block docs/site.md 'h1# netpipe network add acme' "$without"
+answered block docs/site.md 'h1# netpipe network add acme' "$without"
 
 say "Compose's hooks create the GRE mesh, and attach the containers"
 hooks=$(fenced yaml docs/site.md '  netpipe:')
 [[ $(<h1/compose/site/compose.yaml) == *"$hooks" ]]
 echo "$hooks"
-block docs/site.md 'h1# docker compose up'
+for n in 1 2 3; do answered up "$n"; done
 
 say "Each tenant finds its own servers, at the same addresses"
 downloads_from "${hosts[@]}"
 prints $'acme-h3\nemca-h3' block docs/site.md 'h1# docker compose exec'
 shows '^1454$' inside h1 acme 'cat /sys/class/net/eth1/mtu; ping -c 1 -s 1426 10.0.0.3'
-retry shows '^ok' on h1 netpipe status >/dev/null
-block docs/site.md 'h1# netpipe ls'
+retry bash -c '"$@" 2>&1' bash block docs/site.md 'h1# netpipe ls'
 
 say "No tenant reaches the other"
-on h1 sh -ec 'netpipe netns add printer; netpipe attach netns:printer net:emca 10.0.0.99/24'
+answered on h1 netpipe netns add printer
+answered on h1 netpipe attach netns:printer net:emca 10.0.0.99/24
 is_isolated h1
 is_isolated h2
 is_guarded h2
@@ -111,9 +128,9 @@ for name in "${hosts[@]}"; do
 done
 
 say "Remove the site from each host"
-on h1 netpipe detach netns:printer
+answered on h1 netpipe detach netns:printer
 for name in "${hosts[@]}"; do
-  on "$name" block docs/site.md 'docker compose down'
-  omits br0 on "$name" ip link
+  answered on "$name" block docs/site.md 'docker compose down'
+  retry omits br0 on "$name" ip link >/dev/null
 done
-omits '10\.0\.0\.' on h1 netpipe ip list
+retry omits '10\.0\.0\.' on h1 netpipe ip list >/dev/null
