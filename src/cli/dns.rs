@@ -100,7 +100,7 @@ impl Dns {
         match &self.name {
             None => names.all().collect(),
             Some(name) => match name.parse() {
-                Ok(ip) => names.of_address(ip).into_iter().collect(),
+                Ok(ip) => names.holder_for(ip, None).into_iter().collect(),
                 Err(_) => {
                     let tasks = || all.withheld.tasks(names, name);
                     names.find(name, None).or_else(tasks).unwrap_or_default()

@@ -226,12 +226,8 @@ impl Names {
         })
     }
 
-    pub fn of_address(&self, address: IpAddr) -> Option<&Named> {
-        self.holder_for(address, None)
-    }
-
     /// Separate segments may have the same address: the client's has it then, or else the first by host and name.
-    pub(super) fn holder_for(&self, address: IpAddr, client: Option<&Link>) -> Option<&Named> {
+    pub fn holder_for(&self, address: IpAddr, client: Option<&Link>) -> Option<&Named> {
         let Some(all) = self.by_address.0.get(&address) else {
             return self.services.of_address(address);
         };
@@ -405,12 +401,12 @@ mod tests {
         let mut names = names();
         let address = "10.0.0.5".parse().unwrap();
         names.edit_one(Edit::Add, named("app", "blue", "10.0.0.5"));
-        assert_eq!(names.of_address(address).unwrap().name, "app");
+        assert_eq!(names.holder_for(address, None).unwrap().name, "app");
         names.edit_one(Edit::Remove, named("app", "blue", "10.0.0.5"));
-        assert_eq!(names.of_address(address).unwrap().name, "web");
+        assert_eq!(names.holder_for(address, None).unwrap().name, "web");
         assert_eq!(names.find("app", None), None);
         names.edit_one(Edit::Remove, named("web", "lab", "10.0.0.5"));
-        assert_eq!(names.of_address(address), None);
+        assert_eq!(names.holder_for(address, None), None);
     }
 
     #[test]

@@ -85,7 +85,7 @@ fn known_names() {
             let RData::A(A { address }) = record.rdata else {
                 panic!("{record:?}");
             };
-            let holder = names.of_address(IpAddr::V4(Ipv4Addr::from(address)));
+            let holder = names.holder_for(IpAddr::V4(Ipv4Addr::from(address)), None);
             assert!(name.to_lowercase().starts_with(&holder.unwrap().name));
         }
     });

@@ -16,6 +16,7 @@ const ICMP: u8 = 1;
 const IGMP: u8 = 2;
 const TCP: u8 = 6;
 const FRAGMENT: u8 = 44;
+const AH: u8 = 51;
 const ICMP6: u8 = 58;
 
 /// A port, and the sources that its container may use.
@@ -63,7 +64,14 @@ impl SecuredPort {
         let mut ipv6 = vec![
             vec![Header(6, vec![TCP]), Accept],
             vec![Header(6, vec![FRAGMENT]), AnyHeaderBit(42, 0xfff8), Accept],
+            // nftables does not look behind this header.
+            vec![Term::Protocol(AH), Drop],
+            // A first fragment without data.
+            vec![Header(4, vec![0, 8, FRAGMENT]), Drop],
         ];
+        // More extension headers could push the transport header into a later fragment (RFC 7113), and nftables
+        // would take the frame's padding for it.
+        ipv6.extend([0, 43, FRAGMENT, 60].map(|next| vec![Term::FragmentOf(next), Drop]));
         // A host without an address asks for one, probes it, and joins groups for that.
         let dhcp = rule(
             from4([0; 4]),
@@ -96,7 +104,7 @@ impl SecuredPort {
         for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
             rules.push(vec![Port(Udp, End::Source, dhcp_server), Drop]);
             rules.push(vec![Port(Udp, End::Destination, dhcp_client), Drop]);
-            // This fails if the transport header is hidden in a later fragment (RFC 7113).
+            // This fails if the frame ends before the transport header.
             rules.push(vec![Bits(0, vec![0], vec![0]), Accept]);
         }
         let all = [sources, rare, vec![vec![Drop]]].concat();

@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use crate::networks::Decoded;
+use crate::record::AttachmentRecord;
 use crate::segment::Segment;
-use netpipe_spec::{IfName, NetworkName, VlanId};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, PortVlans, VlanId};
 use netpipe_sys::link::Link;
 
 /// The alternative names of this host's links, as far as they were looked up, and the networks that
@@ -75,6 +76,19 @@ impl Names {
         let links = self.links.borrow();
         let link = links.others.get(&segment.link).unwrap_or(&segment.link);
         Segment::new(link, segment.vlan.filter(|id| Some(*id) != self.pvid(link)))
+    }
+
+    /// Whether an attachment is on the bridge and VLAN of a network with port security, in any address space.
+    pub fn is_secured_by(&self, record: &AttachmentRecord, spec: &NetworkSpec) -> bool {
+        let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
+            return false;
+        };
+        let secured = self.canonical(&Segment::new(bridge, spec.vlan));
+        let is_there = |vlan| self.canonical(&Segment::new(&record.link, vlan)) == secured;
+        match &record.vlan {
+            Some(own) => PortVlans::from(own).all().ids().map(Some).any(is_there),
+            None => is_there(None),
+        }
     }
 
     /// The address spaces that are named after the link of a canonical segment.

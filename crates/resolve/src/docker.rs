@@ -82,7 +82,7 @@ impl Container {
 
 #[derive(Debug)]
 pub struct Engine {
-    socket: PathBuf,
+    pub(super) socket: PathBuf,
     client: Option<Client>,
     /// The container that it is starting: until that has started, its files are read.
     starting: Option<Rc<Starting>>,
@@ -218,10 +218,6 @@ impl Engine {
     pub fn address(&self) -> String {
         let real = self.socket.canonicalize();
         real.as_ref().unwrap_or(&self.socket).display().to_string()
-    }
-
-    pub(super) fn recorded(&self) -> String {
-        endpoint::recorded(&self.socket).display().to_string()
     }
 
     /// Whether it is the engine at this socket.

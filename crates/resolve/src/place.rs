@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use nix::sys::inotify::Inotify;
 
-use crate::cgroup;
 use crate::docker::{Container, Engine};
 use crate::labels::LinkLabels;
+use crate::{cgroup, endpoint};
 use netpipe_base::{Context, Error, Kind, Result};
 use netpipe_spec::{Alias, Health, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -216,7 +216,7 @@ impl Place {
                 .hostname
                 .filter(|it| it.len() < 12 && !it.is_empty() || !container.id.starts_with(it)),
             container: Some(container.id),
-            engine: Some(engine.recorded()),
+            engine: Some(endpoint::recorded(&engine.socket).display().to_string()),
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,

@@ -209,12 +209,26 @@ impl LinkConfig {
         (self.port_security || self.no_port_security).then_some(self.port_security)
     }
 
-    /// Refuses port security on a trunk, and on a kind of link whose frames pass no port of the host.
+    /// Refuses port security on a trunk, on a kind of link whose frames pass no port of the host, and with a
+    /// link-local address that does not follow from the MAC.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
+        let own = self.ifname.as_ref().map_or("all", IfName::as_str);
+        let is_random = |it: &Sysctl| {
+            let is = |key| {
+                ["all", "default", own]
+                    .iter()
+                    .any(|dev| it.key == format!("net/ipv6/conf/{dev}/{key}"))
+            };
+            is("stable_secret") || is("addr_gen_mode") && !matches!(it.value.trim(), "0" | "1")
+        };
         let what = match kind.filter(|kind| !kind.has_host_end()) {
             _ if !self.port_security => return Ok(()),
             Some(kind) => format!("a {kind} link"),
             None if self.trunk.is_some() => "a trunk".into(),
+            None if self.sysctls.iter().any(is_random) => {
+                let why = "port security would block a random or stable-privacy link-local address";
+                return Err(Error::usage(why).hint("leave out addr_gen_mode and stable_secret"));
+            }
             None => return Ok(()),
         };
         let why = format!("port security cannot be enforced on {what}");

@@ -156,6 +156,11 @@ impl Export<'_> {
         let all = ctx
             .registry()?
             .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
+        for (_, port, vlans) in bridge::vlan::unrecorded(ctx)? {
+            ctx.warn(format!(
+                "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
+            ));
+        }
         for record in all
             .into_iter()
             .flatten()
@@ -225,7 +230,7 @@ impl Export<'_> {
             if record.detaching || is_engines || !self.takes(record.topology.as_ref()) {
                 continue;
             }
-            let out = attachment(&record, &networks, &mtus)?;
+            let out = attachment(ctx, &record, &networks, &mtus)?;
             let target = targets.entry(key(ctx, &record.owner.target)?);
             target.or_default().push(out.into());
         }
@@ -375,13 +380,15 @@ fn tunnel(record: &TunnelRecord) -> Fill {
 }
 
 fn attachment(
+    ctx: &Context,
     record: &AttachmentRecord,
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<Fill> {
     let mut all = networks.iter();
     let own = all.find(|(name, _)| record.network.as_ref() == Some(name));
-    let asked = served::as_asked(record, own.map(|(_, spec)| spec));
+    let specs = networks.iter().map(|(_, spec)| spec);
+    let asked = served::as_asked(ctx, record, own.map(|(_, spec)| spec), specs);
     let own = own.filter(|(_, spec)| served::is_member(record, spec));
     let (kind, name) = (None, record.link.clone());
     let link = LinkSpec { kind, name };

@@ -63,6 +63,7 @@ fn samples(mac: Mac) -> [Vec<Sample>; 2] {
     let icmp = |kind| [kind, 0, 0, 0, 0, 0, 0, 0];
     let about = |kind, ip| [&icmp(kind)[..], &v6(ip)].concat();
     let tagged = |tag: [u8; 4]| [&mac[..], &tag, &own4(6, &[0; 20])[6..]].concat();
+    let padded = |next, body: &[u8]| { let mut frame = own6(next, body); frame[13] = body.len() as u8; frame };
     let allowed = vec![
         ("TCP", own4(6, &[0; 20])),
         ("UDP", own4(17, &udp(9, 9))),
@@ -98,6 +99,10 @@ fn samples(mac: Mac) -> [Vec<Sample>; 2] {
         ("the same behind options", own6(60, &[[58, 0, 1, 4, 0, 0, 0, 0], icmp(134)].concat())),
         ("the same in a fragment", own6(44, &[[58, 0, 0, 1, 0, 0, 0, 2], icmp(134)].concat())),
         ("an incomplete header chain", own6(44, &[60, 0, 0, 1, 0, 0, 0, 3, 58, 9, 1, 4, 0, 0, 0, 0])),
+        ("headers up to the padding", padded(44, &[60, 0, 0, 1, 0, 0, 0, 4, 58, 0, 1, 4, 0, 0, 0, 0])),
+        ("the same after options", padded(60, &[[44, 0, 1, 4, 0, 0, 0, 0], [60, 0, 0, 1, 0, 0, 0, 5], [58, 0, 1, 4, 0, 0, 0, 0]].concat())),
+        ("an empty first fragment", padded(44, &[58, 0, 0, 1, 0, 0, 0, 6])),
+        ("a router advertisement behind AH", own6(51, &[[58, 2, 0, 0, 0, 0, 1, 0], [0; 8], icmp(134)].concat())),
         ("another's advertisement", own6(58, &about(136, "fd00::6"))),
         ("a VLAN tag", tagged([0x81, 0, 0, 10])),
         ("a priority tag", tagged([0x81, 0, 0, 0])),

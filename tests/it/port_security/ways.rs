@@ -37,6 +37,33 @@ fn a_networks_default_survives_export_and_apply() {
         .run()
         .status(0)
         .stdout_lacks("netns:");
+
+    // The default holds in every address space of the segment, and an exception lasts until it is pruned.
+    for (line, secured) in [
+        ("network add other --bridge br0 --subnet 10.2.0.0/24", 1),
+        ("attach netns:web br0 10.3.0.5/24 -i eth2 --no-register", 2),
+        (
+            "attach netns:web br0 10.2.0.5/24 -i eth3 --network other",
+            3,
+        ),
+        ("attach netns:web br0 none -i eth4", 4),
+        (
+            "attach netns:peer net:lan 10.0.0.9/24 -i eth1 --mtu 1400 --replace",
+            4,
+        ),
+    ] {
+        second.netpipe(line).status(0);
+        assert_eq!(tables(&second), secured, "{line}");
+    }
+    let file = second.netpipe("export").status(0).out;
+    assert_eq!(file.matches(" port-security").count(), 1, "{file}");
+    let file = file.replace("no-port-security: true", "no-port-security: false");
+    let pruned = second
+        .call("apply -f - --prune=all --replace")
+        .input(&file)
+        .run();
+    pruned.status(0).stdout_lacks("netns:web");
+    assert_eq!(tables(&second), 5);
 }
 
 #[test]
@@ -51,6 +78,11 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
             ["10.0.0.5"]
         );
     };
+    let bare = json!({ "cniVersion": "1.0.0", "bridge": "br0", "macspoofchk": true, "ipam": {} });
+    let refused = Runtime::new(&host, &bare)
+        .call("netpipe", "ADD", "web", &web.path())
+        .run();
+    refused.stdout_has("this network assigns none");
     let ipam = json!({ "type": "static", "addresses": [{ "address": "10.0.0.5/24" }] });
     let cni = Runtime::new(
         &host,
@@ -65,6 +97,11 @@ fn cni_netavark_and_dockers_driver_secure_their_ports() {
         .run()
         .status(1)
         .stdout_has(if has("ifb") { "ingress qdisc" } else { "link" });
+    holds();
+    let mac = crate::links::traffic::mac(&web, "eth0");
+    web.sh("ip link set eth0 address 02:00:00:00:00:66 && ip address flush dev eth0");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(crate::links::traffic::mac(&web, "eth0"), mac);
     holds();
     cni.run("DEL", "web", &web.path()).status(0);
 
@@ -100,6 +137,7 @@ fn it_is_refused_where_it_cannot_hold() {
         "bridge add ovs:soft --datapath netdev",
         "network add lan --bridge br1 --subnet 10.1.0.0/24 --port-security",
         "attach netns:peer br0 10.0.0.9/24",
+        "attach netns:peer br2 none",
     ] {
         host.netpipe(line).status(0);
     }
@@ -110,6 +148,21 @@ fn it_is_refused_where_it_cannot_hold() {
         ("attach netns:web veth:netns:peer none", 2, "on a veth link"),
         ("attach netns:web br0 none --trunk 10,20", 2, "on a trunk"),
         ("attach netns:web ovs:soft none", 2, "userspace datapath"),
+        (
+            "attach netns:web br0 none --sysctl net.ipv6.conf.eth1.addr_gen_mode=3",
+            2,
+            "link-local",
+        ),
+        (
+            "attach netns:web br0 none --sysctl net.ipv6.conf.default.stable_secret=::1",
+            2,
+            "link-local",
+        ),
+        (
+            "network add two --bridge br2 --subnet 10.2.0.0/24",
+            3,
+            "`netns:peer` would stay",
+        ),
         ("network add shop --tenant acme", 2, "needs a bridge"),
         (
             "network add br0 --bridge br0 --subnet 10.0.0.0/24",

@@ -19,6 +19,15 @@ const PODMAN_NFT: &str =
     "nft \"table inet netavark { chain FORWARD { type filter hook forward priority 0
     $ip daddr $subnet ct state established,related accept; $ip saddr $subnet accept; }; }\"";
 
+/// The rules of CNI's plugin `firewall` for one container.
+const CNI: &str =
+    "$ipt -N CNI-FORWARD || true; $ipt -I FORWARD -m comment --comment CNI -j CNI-FORWARD
+    $ipt -A CNI-FORWARD -d ${2}5 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+    $ipt -A CNI-FORWARD -s ${2}5 -j ACCEPT";
+
+/// Docker 28.0.0 jumps by an ipset. A mark needs no such module, and is equally unknown to netpipe.
+const UNDECIDED: &str = "$ipt -N DOCKER; $ipt -A FORWARD -m mark --mark 7 -j DOCKER";
+
 const LIBVIRT: &str = "$ipt -I FORWARD -o $br -j REJECT; $ipt -I FORWARD -i $br -j ACCEPT";
 
 /// Adds a bridge with these rules, and behind it the machine of the same name at 10.`number`.0.5.
@@ -37,13 +46,20 @@ fn bridge(site: &Site, backend: &str, name: &str, number: u8, rules: &str) {
 
 fn with_lan(backend: &str, machines: &str) -> Site {
     let mut site = Site::new();
-    for name in machines.split(' ').chain(["br-lan", "pods"]) {
+    for name in machines
+        .split(' ')
+        .chain(["br-lan", "pods", "cni4", "cni6"])
+    {
         site.container(name);
     }
     site.host
         .sh("cd /proc/sys/net; echo 1 >ipv4/ip_forward; echo 1 >ipv6/conf/all/forwarding");
-    bridge(&site, backend, "br-lan", 20, "");
+    bridge(&site, backend, "br-lan", 20, UNDECIDED);
     bridge(&site, backend, "pods", 21, PODMAN);
+    for (name, number, family) in [("cni4", 26, "ip"), ("cni6", 27, "ip6")] {
+        let rules = format!("if [ $ip = {family} ]; then {CNI}; fi");
+        bridge(&site, backend, name, number, &rules);
+    }
     site
 }
 
@@ -61,7 +77,8 @@ fn holds(site: &Site, rows: &[&str], closed: &[(&str, u8)]) {
         .iter()
         .chain(&usual)
         .map(|row| format!("a1 {row}\nn1 {row}\n"));
-    let closed = closed.iter().chain(&[("pods", 21)]).map(|(name, number)| {
+    let always = [("pods", 21), ("cni4", 26), ("cni6", 27)];
+    let closed = closed.iter().chain(&always).map(|(name, number)| {
         let to = format!("10.{number}.0.5:80");
         format!("host {to} {name}\na1 {to} -\nn1 {to} -\n")
     });

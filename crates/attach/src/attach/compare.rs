@@ -218,8 +218,10 @@ pub fn keep_lists(mut request: Attachment, before: &AttachmentRecord) -> Attachm
 pub fn keep_lasting(request: &Attachment, before: &AttachmentRecord) -> Attachment {
     let mut request = request.clone();
     request.shape = request.shape.or(before.shape);
-    request.port_security |=
-        before.has_port_security() && !request.no_port_security && request.at_start.is_none();
+    if request.wants_port_security().is_none() && request.at_start.is_none() {
+        request.port_security = before.has_port_security();
+        request.no_port_security = before.port_security == Some(false);
+    }
     if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {
         let named = request.config.peer_ifname.as_ref();
         if canonical(&wanted.target) == end.target && named.is_none_or(|name| *name == end.ifname) {

@@ -134,7 +134,8 @@ impl Draft {
         }
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
         let network = common.network(record.network.as_ref())?;
-        if network.as_ref().is_some_and(|it| it.port_security) {
+        let all = common.networks.iter().map(|(_, spec)| spec);
+        if served::is_secured(ctx, &record, network.as_ref(), all) {
             record.port_security.get_or_insert(true);
         }
         if record.has_port_security() {

@@ -9,6 +9,7 @@ use crate::link::names;
 use crate::multihomed::{self, BEHIND, INTERNAL};
 use crate::publish;
 use netpipe_base::{Error, Result};
+use netpipe_context::Context;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Attachment, IfName, LinkKind, NetworkName, NetworkSpec, VlanId};
@@ -193,10 +194,26 @@ fn add_gateways(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     }
 }
 
-/// A record without the routes that [`route`] has added, and without its network's port security.
-pub fn as_asked(record: &AttachmentRecord, spec: Option<&NetworkSpec>) -> AttachmentRecord {
+/// Whether its own network, or another one on its segment, asks for port security.
+pub(super) fn is_secured<'n>(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    own: Option<&NetworkSpec>,
+    mut all: impl Iterator<Item = &'n NetworkSpec>,
+) -> bool {
+    own.is_some_and(|spec| spec.port_security)
+        || all.any(|spec| ctx.records.link_names.is_secured_by(record, spec))
+}
+
+/// A record without the routes that [`route`] has added, and without the port security of any network.
+pub fn as_asked<'n>(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    spec: Option<&NetworkSpec>,
+    all: impl Iterator<Item = &'n NetworkSpec>,
+) -> AttachmentRecord {
     let mut asked = record.clone();
-    let is_default = spec.is_some_and(|spec| spec.port_security);
+    let is_default = is_secured(ctx, record, spec, all);
     asked.port_security.take_if(|on| *on && is_default);
     // A metric needs its gateway beside it, unless the link is named by its network.
     let is_given =

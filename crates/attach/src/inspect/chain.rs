@@ -71,6 +71,7 @@ pub fn as_left<'r>(record: &'r AttachmentRecord, inside: &Inside) -> Cow<'r, Att
     }
     let mut left = record.clone();
     let link = inside.link(&record.owner.ifname);
+    let link = link.filter(|_| !record.has_port_security());
     left.mac = link.and_then(|link| link.mac).unwrap_or(record.mac);
     let table = |to: IpNetwork| table_of(record, inside, to.is_ipv4());
     for default in default_routes::recorded(record) {

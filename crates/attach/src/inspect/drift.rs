@@ -108,7 +108,7 @@ impl fmt::Display for Drift {
             Self::NotInBridge(name) => write!(f, "the host's end is not in bridge `{name}`"),
             Self::NoRouterPort(tenant) => write!(f, "the router of `{tenant}` has no port for it"),
             Self::NoFiltering(name) => write!(f, "bridge `{name}` has VLAN filtering off"),
-Self::Unsecured(name) => write!(f, "port security of `{name}` is missing or changed"),
+            Self::Unsecured(name) => write!(f, "port security of `{name}` is missing or changed"),
             Self::NoFlag(name, flag) => write!(f, "`{name}` has `{flag}` off"),
             Self::Vlans(name, is, should) => {
                 write!(f, "the VLANs of `{name}` are {is}, not {should}")

@@ -1,8 +1,8 @@
-//! The IPv4 addresses that the rules of others name.
+//! The addresses that the rules of others name.
 
 use std::net::IpAddr;
 
-use ipnetwork::Ipv4Network;
+use ipnetwork::IpNetwork;
 
 use super::nft::Nft;
 use super::uapi::*;
@@ -11,19 +11,20 @@ use crate::netlink::attribute::Attributes;
 use netpipe_base::Result;
 use netpipe_spec::MARK;
 
-/// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched.
-pub fn addresses() -> Result<Vec<(End, IpAddr)>> {
+/// Each address that a rule compares one of a packet's with; for a subnet its first. Sets are not searched, and
+/// IPv6 subnets may be missing.
+pub fn addresses(family: Family) -> Result<Vec<(End, IpAddr)>> {
     let of_nft = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
-        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| in_rule(rule))
+        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| in_rule(rule, family))
     })?;
-    let listing = legacy::listing(Family::V4)?.unwrap_or_default();
+    let listing = legacy::listing(family)?.unwrap_or_default();
     let lines = listing.lines().filter(|line| !line.contains(MARK));
     Ok(Vec::from_iter(
         lines.flat_map(in_line).chain(of_nft.concat()),
     ))
 }
 
-fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
+fn in_rule(rule: Attributes<'_>, family: Family) -> Option<Vec<(End, IpAddr)>> {
     let is_marked = rule.0.windows(MARK.len()).any(|it| it == MARK.as_bytes());
     if is_marked || rule.string(NFTA_TABLE)?.starts_with(table::PREFIX) {
         return None;
@@ -35,7 +36,7 @@ fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
         match element.string(NFTA_EXPR_NAME)? {
             "payload" => {
                 let place = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET].map(|it| data.be32(it));
-                let source = [NFT_PAYLOAD_NETWORK_HEADER, End::Source.offset(Family::V4)];
+                let source = [NFT_PAYLOAD_NETWORK_HEADER, End::Source.offset(family)];
                 end = if place == source.map(Some) {
                     End::Source
                 } else {
@@ -46,6 +47,9 @@ fn in_rule(rule: Attributes<'_>) -> Option<Vec<(End, IpAddr)>> {
             "cmp" => {
                 // A prefix of whole bytes is compared without the rest.
                 let (value, mut ip) = (data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)?, [0; 4]);
+                if family == Family::V6 {
+                    return Some((end, <[u8; 16]>::try_from(value).ok()?.into()));
+                }
                 ip.get_mut(..value.len())?.copy_from_slice(value);
                 Some((end, ip.into()))
             }
@@ -70,6 +74,6 @@ fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
             } else {
                 End::Destination
             };
-            Some((end, value.parse::<Ipv4Network>().ok()?.ip().into()))
+            Some((end, value.parse::<IpNetwork>().ok()?.ip()))
         })
 }

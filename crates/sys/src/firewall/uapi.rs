@@ -41,6 +41,7 @@ pub const NFTA_DYNSET_SREG_KEY: u16 = 4;
 pub const NFTA_DYNSET_TIMEOUT: u16 = 6;
 pub const NFTA_EXPR_DATA: u16 = 2;
 pub const NFTA_EXPR_NAME: u16 = 1;
+pub const NFTA_EXTHDR_DREG: u16 = 1;
 pub const NFTA_EXTHDR_LEN: u16 = 4;
 pub const NFTA_EXTHDR_OFFSET: u16 = 3;
 pub const NFTA_EXTHDR_OP: u16 = 6;

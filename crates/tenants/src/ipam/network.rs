@@ -109,6 +109,7 @@ fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result
     exit::admit::admit(ctx, name, spec)?;
     refuse_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
     refuse_members(ctx, name, spec.port_security, "port security")?;
+    refuse_open_ports(ctx, spec)?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
 
@@ -145,6 +146,21 @@ fn refuse_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) 
     )))
 }
 
+/// Refuses port security for a segment on which attachments of this host would stay without it.
+fn refuse_open_ports(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
+    let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
+        return Ok(());
+    };
+    let mut open = ctx.registry()?.users_of(&ctx.link_name(bridge)?)?;
+    open.retain(|it| it.port_security.is_none() && ctx.records.link_names.is_secured_by(it, spec));
+    if open.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(open.iter().map(|it| format!("`{}`", it.owner.target))).join(", ");
+    let why = format!("{names} would stay on `{bridge}` without port security");
+    Err(Error::conflict(why).hint("detach each, or attach it with --port-security --replace"))
+}
+
 /// Refuses a change that the network's containers would not survive.
 pub fn admit_change(
     ctx: &Context,
@@ -166,6 +182,9 @@ pub fn admit_change(
         has_same_place && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
     let secures = spec.port_security && !old.port_security;
     refuse_members(ctx, name, secures, "port security")?;
+    if secures || !has_same_place {
+        refuse_open_ports(ctx, spec)?;
+    }
     let moves = (old.is_served() || spec.is_served()) && !stays;
     refuse_members(ctx, name, moves, "another gateway")
 }

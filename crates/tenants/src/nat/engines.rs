@@ -1,4 +1,4 @@
-//! Keeps containers out of the networks of Podman, and of Docker before 28. These rely on FORWARD's policy, which
+//! Keeps containers out of the networks of Podman, CNI, and Docker before 28. These rely on FORWARD's policy, which
 //! netpipe's rules undo. Their bridges may have any name, so they are known by the engine's rules.
 
 use crate::rules::{branch, bridge, rule};
@@ -7,14 +7,15 @@ use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
 use netpipe_host::dns::server::is_engines;
 use netpipe_host::lent::Lent;
-use netpipe_sys::firewall::End::Destination;
+use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Drop};
 use netpipe_sys::firewall::{
-    Element, Field, Flow, NftChain, Probe, SeenTable, Set, Type, Value, Verdict,
+    self, Element, Family, Field, Flow, NftChain, Probe, SeenTable, Value, Verdict,
 };
 use netpipe_sys::link;
 
-const BRIDGES: &str = "bridges";
+pub(super) const BRIDGES: &str = "bridges";
+const OF_CNI: &str = "CNI-FORWARD";
 const ONLY_LISTED: &str = "only_listed_bridges";
 
 /// The bridges into which containers may open connections.
@@ -44,6 +45,18 @@ impl BridgeGuard {
             subnets.extend(held.iter().map(|it| (it.link, it.ip)));
             subnets.extend(routes.iter().map(|it| (it.link, it.destination)));
             ways_out.extend(routes.iter().filter(|it| it.is_default()).map(|it| it.link));
+            // CNI's plugin `firewall` has rules for single containers, so their addresses are samples too.
+            if let Some(any) = held.first().map(|it| it.ip.ip())
+                && let jumps =
+                    probe.verdicts(&Flow::routed("", any, "", any), "filter", "FORWARD")?
+                && jumps.contains(&Verdict::Jump(OF_CNI.into()))
+            {
+                for (end, ip) in firewall::addresses(Family::of(any))? {
+                    let near = held.iter().filter(|it| end == Source && it.ip.contains(ip));
+                    let nearest = near.max_by_key(|it| it.ip.prefix());
+                    subnets.extend(nearest.map(|it| (it.link, ip.into())));
+                }
+            }
         }
         let [_, local] = crate::rules::link_local();
         let gateways = lent.iter().flat_map(|it| &it.addresses).map(|(_, ip)| ip);
@@ -54,12 +67,13 @@ impl BridgeGuard {
         let (mut closed, mut has_older_docker) = (Vec::new(), false);
         for link in link::bridges(&mut host).or_failed(|| "cannot list the bridges".into())? {
             let (name, mut is_routed) = (link.name, false);
-            let (mut is_dockers, mut is_podmans) = (false, false);
+            let (mut is_dockers, mut is_others) = (false, false);
             for (_, subnet) in subnets.iter().filter(|(index, _)| *index == link.index) {
                 let flow = Flow::routed(&name, subnet.ip(), &name, subnet.ip());
                 let mut of = |table, chain| probe.verdicts(&flow, table, chain);
                 is_dockers |= of("filter", "FORWARD")?.contains(&Verdict::Jump("DOCKER".into()));
-                is_podmans |= of("filter", "NETAVARK_FORWARD")?.contains(&Verdict::Accept)
+                is_others |= of("filter", "NETAVARK_FORWARD")?.contains(&Verdict::Accept)
+                    || of("filter", OF_CNI)?.contains(&Verdict::Accept)
                     || of("netavark", "FORWARD")?.contains(&Verdict::Accept);
                 is_routed = true;
             }
@@ -68,9 +82,9 @@ impl BridgeGuard {
             let is_shared = ways_out.contains(&link.index) || open.contains(&name);
             // Docker writes its rules after it has created the bridge. libvirt's rules need no help.
             let is_named = is_engines(&name) && !name.starts_with("virbr");
-            if is_shared || is_routed && !(is_dockers || is_podmans || is_named) {
+            if is_shared || is_routed && !(is_dockers || is_others || is_named) {
                 open.push(name);
-            } else if is_podmans && !name.starts_with("podman") {
+            } else if is_others && !name.starts_with("podman") {
                 closed.push(name);
             }
         }
@@ -80,10 +94,6 @@ impl BridgeGuard {
             has_older_docker,
             elements: listed.into_iter().map(element).collect(),
         })
-    }
-
-    pub(super) fn set() -> Set {
-        Set::new(BRIDGES, &[Type::Link], &[])
     }
 
     pub(super) fn chain(&self) -> NftChain {

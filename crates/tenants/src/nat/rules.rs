@@ -5,7 +5,7 @@ use std::net::Ipv6Addr;
 
 use ipnetwork::IpNetwork;
 
-use super::engines::BridgeGuard;
+use super::engines::{BRIDGES, BridgeGuard};
 use super::tunnels;
 use crate::rules::{
     DSTNAT, FILTER, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge, chain,
@@ -18,7 +18,7 @@ use netpipe_plan::router::names::{UPLINKS, prefixed};
 use netpipe_spec::{IfName, StoreId};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Transport};
+use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Set, Transport, Type};
 
 /// The bridges of engines that their names give away. [`BridgeGuard`] finds the others.
 const ENGINES: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
@@ -76,7 +76,7 @@ impl Nat {
             sets: [
                 PortMap::sets(),
                 tunnels::sets(),
-                vec![BridgeGuard::set()],
+                vec![Set::new(BRIDGES, &[Type::Link], &[])],
                 counted.unwrap_or_default(),
             ]
             .concat(),

@@ -113,7 +113,8 @@ fn is_named(ctx: &Context) -> Result<bool> {
     let named = rules.iter().flat_map(ends);
     let mut named = named.filter_map(|(end, subnet)| Some((end, subnet?.ip())));
     // Rules that cannot be read may name it.
-    let in_firewall = || firewall::addresses().map_or(was_used, |all| all.into_iter().any(counts));
+    let of_rules = || firewall::addresses(firewall::Family::V4);
+    let in_firewall = || of_rules().map_or(was_used, |all| all.into_iter().any(counts));
     Ok(named.any(counts) || in_firewall())
 }
 

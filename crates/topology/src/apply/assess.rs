@@ -313,7 +313,8 @@ fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord)
             .network
             .as_ref()
             .and_then(|name| survey.network(name));
-        let asked = served::as_asked(record, network.map(|known| &known.spec));
+        let all = survey.networks.iter().map(|(_, known)| &known.spec);
+        let asked = served::as_asked(survey.ctx, record, network.map(|known| &known.spec), all);
         found.conflicts.extend(difference(request, &asked).extras);
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.

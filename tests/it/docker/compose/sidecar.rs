@@ -83,6 +83,17 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
     // A user's command is no hook: it shows its own error, and the sidecar stays to run `pre_stop`.
     let run = project.exec("netpipe", "netpipe network show other");
     run.stderr_has("no network `other`");
+    // Nor does it stop for a health check, or for a failure that a script tolerates.
+    let sidecar = project.does("ps -q netpipe").out;
+    let exec = |line| engine.client(&format!("exec {} {line}", sidecar.trim()));
+    exec("netpipe --json network show other").stderr_has("no network `other`");
+    project
+        .exec(
+            "netpipe",
+            "echo 'netpipe attach x net:other || true' >/run/sidecar/hook",
+        )
+        .status(0);
+    exec("sh /run/sidecar/hook").status(0).stderr_has("error: ");
     project.does("down -t 1");
     project.netpipe("network del side").status(0);
     project.is_gone();

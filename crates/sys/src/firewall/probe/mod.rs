@@ -81,12 +81,13 @@ impl Probe {
         Ok(found)
     }
 
-    /// The verdicts that one chain may have for a routed flow, in either backend.
+    /// The verdicts that one chain certainly has for a routed flow, in either backend.
     pub fn verdicts(&mut self, flow: &Flow, table: &str, chain: &str) -> Result<Vec<Verdict>> {
         let mut found = Vec::new();
         self.each_table(flow, NfCall::default(), |_, base, walk| {
             if base.table == table {
-                found.extend((walk.rules)(chain)?.into_iter().map(|it| it.verdict));
+                let certain = (walk.rules)(chain)?.into_iter().filter(|it| it.is_certain);
+                found.extend(certain.map(|it| it.verdict));
             }
             Ok(())
         })?;

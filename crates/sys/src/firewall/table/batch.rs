@@ -90,8 +90,8 @@ impl<'a> TableBatch<'a> {
         }
     }
 
-    /// Creates an empty chain, with the hook of `like` if that has one.
-    pub(super) fn new_chain(&mut self, name: &str, like: Option<&NftChain>) {
+    /// Creates an empty chain, with the hook of `like` if that has one. A hook at a `port` drops by default.
+    pub(super) fn new_chain(&mut self, name: &str, like: Option<&NftChain>, port: Option<&str>) {
         let layer = self.layer;
         self.push(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
             body.string(NFTA_CHAIN_NAME, name);
@@ -110,9 +110,15 @@ impl<'a> TableBatch<'a> {
                 Layer::Inet | Layer::Bridge | Layer::Netdev => at as u32,
             };
             body.string(NFTA_CHAIN_TYPE, kind);
+            if port.is_some() {
+                body.be32(NFTA_CHAIN_POLICY, NF_DROP);
+            }
             body.nest(NFTA_CHAIN_HOOK, |hook| {
                 hook.be32(NFTA_HOOK_HOOKNUM, number);
                 hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
+                if let Some(port) = port {
+                    hook.string(NFTA_HOOK_DEV, port);
+                }
             });
         });
     }

@@ -29,7 +29,7 @@ impl OwnTable {
         batch.new_table(None);
         batch.new_sets(sets);
         for chain in chains {
-            batch.new_chain(chain.name, Some(chain));
+            batch.new_chain(chain.name, Some(chain), None);
             for rule in &chain.rules {
                 batch.new_rule(chain.name, &rule.terms, None);
             }

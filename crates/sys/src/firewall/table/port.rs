@@ -3,8 +3,6 @@
 //! Each port has its own table, so ports need no common lock. The table outlasts the port, and recent kernels
 //! apply it to the next link of that name.
 
-use netlink_packet_core::NLM_F_CREATE;
-
 use super::batch::TableBatch;
 use super::{Layer, NftChain, NftTable, read};
 use crate::firewall::expr::stored_comment;
@@ -78,17 +76,7 @@ impl PortTable<'_> {
         }
         batch.new_table(Some(self.0.as_str()));
         for chain in chains {
-            batch.push(NFT_MSG_NEWCHAIN, NLM_F_CREATE, |body| {
-                body.string(NFTA_CHAIN_NAME, chain.name);
-                if let Some((_, priority)) = chain.hook {
-                    body.be32(NFTA_CHAIN_POLICY, NF_DROP);
-                    body.nest(NFTA_CHAIN_HOOK, |hook| {
-                        hook.be32(NFTA_HOOK_HOOKNUM, libc::NF_NETDEV_INGRESS.cast_unsigned());
-                        hook.be32(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
-                        hook.string(NFTA_HOOK_DEV, self.0.as_str());
-                    });
-                }
-            });
+            batch.new_chain(chain.name, Some(chain), Some(self.0.as_str()));
             for (rule, comment) in chain.rules.iter().zip(comments(chain)) {
                 batch.new_rule(chain.name, &rule.terms, Some(&comment));
             }

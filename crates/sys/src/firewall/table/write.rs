@@ -98,7 +98,7 @@ impl Patch {
         batch.delete_elements(&self.edit.gone);
         for (name, _) in &self.written {
             if !self.flushed.contains(name) {
-                batch.new_chain(name, table.chain(name));
+                batch.new_chain(name, table.chain(name), None);
             }
         }
         for (name, rules) in &self.written {
@@ -163,7 +163,7 @@ impl Layer {
         let chain = NftChain::base("trial", At::Output, 0, Vec::new());
         let mut trial = TableBatch::new(self, "netpipe-trial");
         trial.new_table(Some(""));
-        trial.new_chain(chain.name, Some(&chain));
+        trial.new_chain(chain.name, Some(&chain), None);
         let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial.requests.into_iter()));
         !outcome.is_err_and(|error| matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP))
     }

@@ -170,6 +170,8 @@ pub enum Term {
     Header(u32, Vec<u8>),
     /// Its IP header has any of these 16 bits set at this offset.
     AnyHeaderBit(u32, u16),
+    /// It has an IPv6 fragment header with this next header.
+    FragmentOf(u8),
     /// The data of a UDP datagram begin with these bytes.
     Datagram(Vec<u8>),
     /// A socket of this host would take the packet.

@@ -132,6 +132,7 @@ impl Term {
             }
             Self::Frame(at, ref bytes) => has_bytes(list, NFT_PAYLOAD_LL_HEADER, at, bytes),
             Self::Header(at, ref bytes) => has_bytes(list, NFT_PAYLOAD_NETWORK_HEADER, at, bytes),
+            Self::FragmentOf(next) => is_fragment_of(list, next),
             Self::AnyHeaderBit(offset, mask) => {
                 load(list, NFT_PAYLOAD_NETWORK_HEADER, offset, 2);
                 keep_bits(list, &mask.to_be_bytes());
@@ -567,6 +568,16 @@ fn clamp_mss(list: &mut Writer) {
         data.be32(NFTA_EXTHDR_OP, NFT_EXTHDR_OP_TCPOPT);
         data.be32(NFTA_EXTHDR_SREG, NFT_REG_1);
     });
+}
+
+fn is_fragment_of(list: &mut Writer, next: u8) {
+    expression(list, "exthdr", |data| {
+        data.put(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8]);
+        data.be32(NFTA_EXTHDR_OFFSET, 0);
+        data.be32(NFTA_EXTHDR_LEN, 1);
+        data.be32(NFTA_EXTHDR_DREG, NFT_REG_1);
+    });
+    compare(list, NFT_CMP_EQ, &[next]);
 }
 
 fn bitwise(list: &mut Writer, register: u32, mask: &[u8], flipped: &[u8]) {
