@@ -3,7 +3,7 @@
 //! afterwards. After any interruption, the record shows how to continue.
 
 use crate::address::of_link::{self, Stage};
-use crate::bridge::loops;
+use crate::bridge::recorded_vlans::settle_ports;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::commands;
@@ -44,7 +44,7 @@ pub trait Resource: Single + Clone {
     /// The steps that remove the parts present in the kernel.
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// The bridge in which a new one could close a loop.
+    /// The bridge that it joins.
     fn bridge(&self) -> Option<&IfName> {
         None
     }
@@ -185,11 +185,14 @@ pub fn install<T: Resource>(
     of_link::admit_listed(ctx, &new, Stage::Planned)?;
     ctx.registry()?.replace(earlier, record)?;
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
-    let joined = record.bridge().filter(|_| earlier.is_none());
     let outcome = fault::point("the reservation")
         .and_then(|()| of_link::admit_listed(ctx, &new, Stage::Recorded))
         .and_then(|()| executor.run(steps))
-        .and_then(|()| joined.map_or(Ok(()), |bridge| loops::refuse(ctx, bridge)))
+        .and_then(|()| {
+            record.bridge().map_or(Ok(()), |it| {
+                settle_ports(ctx, &mut executor, it, earlier.is_none())
+            })
+        })
         .and_then(|()| activate(ctx, record))
         .and_then(|active| fault::point("the commit").map(|()| active));
     let error = match outcome {

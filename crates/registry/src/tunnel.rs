@@ -14,7 +14,8 @@ use crate::single::{Single, entries, read};
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::{
-    Encap, IfName, Mac, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits, VlanId,
+    Encap, IfName, Mac, OvsdbRemote, PortVlans, StoreId, TopologyName, TunnelKind, VlanEdits,
+    VlanId,
 };
 use netpipe_store::{KeyValue, Op, Txn};
 
@@ -54,6 +55,9 @@ pub struct TunnelRecord {
     /// Whether it consists of ports of Open vSwitch, and not of links.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub ovs: bool,
+    /// That switch's database, if the command has named one.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub ovs_db: Option<OvsdbRemote>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -80,6 +84,10 @@ impl TunnelRecord {
     /// The other ends: hosts, or a multicast group.
     pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
         self.encap.remote.iter().chain(&self.peers).copied()
+    }
+
+    pub fn has_remote(&self, host: IpAddr) -> bool {
+        self.remotes().any(|known| known == host)
     }
 
     /// Whether it has a bridge port for each of several hosts. Those ports are isolated from each other,

@@ -67,7 +67,9 @@ impl VlanEdits {
         let keeps_usual = |id| is_usual(id) && !(self.no_default && self.added.contains(id));
         let no_default = default.is_some_and(|id| !keeps_usual(id));
         let mut own = self.added.all().and(named);
-        own.insert_all(&default.filter(|_| no_default).into_iter().collect());
+        // Without the default VLAN, untagged frames need the one that has replaced it.
+        let untagged = default.into_iter().chain(now.pvid);
+        own.insert_all(&untagged.filter(|_| no_default).collect());
         let mut added = now.clone();
         added.remove(&now.all().without(&own));
         Self { added, no_default }

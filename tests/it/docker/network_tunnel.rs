@@ -55,6 +55,10 @@ fn networks_in_two_vlans_share_the_trunk_of_a_mesh() {
         ))
         .status(1)
         .stderr_has("lacks the network's VLAN 30");
+    site.engine
+        .client(&format!("network create -d netpipe {options} lost"))
+        .status(1)
+        .stderr_has("carries only the VLANs 10,20");
     site.engine.client("network rm acme").status(0);
     let trunks = site
         .host

@@ -142,8 +142,9 @@ impl<'a> BridgedHosts<'a> {
             host.vsctl(&line);
             self.tell(nth, &format!("ovs-vsctl {line}"));
         } else {
-            // No repair brings hardware back.
+            // No repair brings hardware back, or starts a NIC that somebody has stopped.
             let line = line.replace("del nic0", "set nic0 nomaster");
+            let line = line.replace("nic0 down", "nic0 nomaster");
             host.sh(&line);
             self.tell(nth, &line);
         }

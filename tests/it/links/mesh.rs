@@ -229,6 +229,10 @@ fn every_way_builds_the_same(site: &Site, bridge: &str) {
     let less = file("remote: 192.0.2.2, trunk: 10");
     apply(site, "", &less).stdout_has("1 unchanged");
     mesh.assert_same_kernel(&state());
+    for file in [&file("remote: 192.0.2.2, trunk: 10, ttl: 9"), &less] {
+        apply(site, "", file).stdout_has("1 changed");
+    }
+    mesh.assert_same_kernel(&state());
     apply(site, "--prune", &less).stdout_has("1 changed");
     single.assert_same_kernel(&state());
 }
@@ -280,4 +284,45 @@ fn an_older_tunnel_of_open_vswitch_is_mended_and_keeps_its_settings() {
     site.host.vsctl("del-port wan");
     site.netpipe("check --repair").status(0);
     assert_eq!(site.host.vsctl("list-ports ovs0"), "wan\n");
+}
+
+#[test]
+fn a_new_peer_keeps_the_recorded_bridge_and_the_mtu() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.netpipe("bridge add br0 --stp").status(0);
+    host.netpipe("tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0")
+        .status(0);
+    host.sh("ip link del wan && ip link del br0 && ip route add 192.0.3.2 via 192.0.1.1 mtu 1300");
+    host.netpipe("tunnel peer add wan 192.0.3.2")
+        .status(0)
+        .stderr_has("1450 bytes will be fragmented");
+    host.sh("ip -d -o link show br0 | grep 'mtu 1450 .* stp_state 1'");
+}
+
+#[test]
+fn a_repair_finds_the_tunnels_own_switch_and_does_not_widen_a_trunk() {
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.start_ovs();
+    let database = host.ovs_rundir().unwrap().join("db.sock");
+    host.netpipe(format!(
+        "--ovs-db unix:{} tunnel add gretap wan --remote 192.0.2.2,192.0.3.2 --bridge ovs0",
+        database.display()
+    ))
+    .status(0);
+    host.netpipe("bridge add ovs0 --stp").status(3);
+    host.vsctl("del-port wan");
+    host.vsctl(&format!(
+        "set Port {} trunks=10",
+        host.vsctl("list-ports ovs0").trim()
+    ));
+    host.call("check --repair")
+        .env("OVS_RUNDIR", "/nowhere")
+        .run()
+        .status(0);
+    assert_eq!(host.vsctl("get Port wan trunks"), "[10]\n");
 }

@@ -62,6 +62,7 @@ fn vlans_come_back_after_a_reboot_and_from_a_topology() {
         host.netpipe("check --host --repair").status(0);
         has_them(host);
 
+        host.sh("ip link show eth1 | grep -w UP");
         let file = host.netpipe("export").status(0).out;
         other.sh(NIC);
         with_file(other, "plan", &file).stdout_has("bridge vlan add dev eth1 vid 10");
@@ -96,6 +97,10 @@ fn vlans_without_a_record_are_never_removed() {
     assert_eq!([vlans(host, "eth1"), vlans(host, "wan")], ["10 30"; 2]);
     with_file(host, "apply --prune", file).stdout_has("1 removed");
     assert_eq!(vlans(host, "eth1"), "1 PVID Egress Untagged 30");
+    for keys in ["[192.0.2.2, 192.0.3.2]", "192.0.3.2", "192.0.3.2, ttl: 9"] {
+        with_file(host, "apply --prune", &file.replace("192.0.2.2", keys)).stdout_has("1 changed");
+        assert_eq!(vlans(host, "wan"), "10 30");
+    }
     host.netpipe("vlan del lan0 wan 30").stdout_has("removed");
     assert_eq!(vlans(host, "wan"), "10");
 }
@@ -119,4 +124,63 @@ fn the_record_goes_with_the_port() {
         host.netpipe(command).status(0);
         assert_eq!(host.store(), before);
     }
+}
+
+#[test]
+fn a_topology_gives_ports_their_vlans_before_they_can_close_a_loop() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let host = Host::new();
+    host.sh(&format!(
+        "{NIC} && ip link set eth1 up && ip link set switch1 up"
+    ));
+    host.netpipe("bridge add br0 --port eth1 --port switch1")
+        .status(3)
+        .stderr_has("loop");
+    with_file(
+        &host,
+        "apply",
+        "version: 1\nbridges: {br0: {port: [eth1, switch1]}}\n\
+         vlans: {eth1: {bridge: br0, tagged: 10, no-default: true}}",
+    );
+    assert_eq!(vlans(&host, "eth1"), "10");
+    for id in [5, 6] {
+        with_file(
+            &host,
+            "apply",
+            &format!("version: 1\nvlans: {{eth1: {{bridge: br0, untagged: {id}, pvid: {id}}}}}"),
+        );
+    }
+    assert_eq!(vlans(&host, "eth1"), "6 PVID Egress Untagged 10");
+    host.netpipe("vlan add br0 eth1 7 --pvid --untagged")
+        .stderr_has("vlan del br0 eth1 6");
+}
+
+#[test]
+fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
+    if !needs("vlan_filtering") || !needs("gretap") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.sh(NIC);
+    host.netpipe("bridge add br0 --vlan-filtering --port eth1")
+        .status(0);
+    host.sh("bridge vlan add dev eth1 vid 5 pvid untagged && bridge vlan del dev eth1 vid 1");
+    host.sh("ip link set br0 type bridge vlan_filtering 0");
+    host.netpipe("check --repair").status(0);
+    host.netpipe("export")
+        .stderr_has("left out: VLANs of `eth1`");
+    let advice = "vlan add br0 eth1 5 --untagged";
+    host.netpipe("doctor").stdout_has(advice);
+    host.netpipe(advice).status(0);
+    host.sh("ip link del br0");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(vlans(host, "eth1"), "5 PVID Egress Untagged");
+    host.sh("ip link del eth1");
+    host.netpipe("tunnel add gretap eth1 --remote 192.0.2.2 --bridge br0 --trunk 20")
+        .status(0);
+    host.netpipe("check --repair").status(0);
+    assert_eq!(vlans(host, "eth1"), "20");
 }

@@ -166,6 +166,12 @@ impl Adding<'_> {
     ) -> Result<(NetworkName, NetworkSpec, Option<Lock>), Refused> {
         let (ctx, keys) = (self.ctx, &self.network.keys);
         let is_bare = args.addresses.iter().all(|it| *it == AddressSpec::None);
+        if is_bare && args.options.port_security {
+            let why = "port security passes only known addresses, and this network assigns none";
+            return Err(Error::usage(why)
+                .hint("add `ipam`, or leave `macspoofchk` out")
+                .into());
+        }
         let masquerades = keys.masquerades && !is_bare;
         let lock = masquerades.then(|| engine_nat::lock(ctx)).transpose()?;
         let (link, name, mut network) = self.network.registered(ctx, args)?;

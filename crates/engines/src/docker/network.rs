@@ -144,7 +144,7 @@ fn tunnel(
         let all = trunk.tagged().ids().chain(trunk.native());
         spec.vlans.added.tagged = all.filter(|id| *id != VlanId::DEFAULT).collect();
     }
-    Ok(spec)
+    tunnel::refuse_trunk(ctx, &spec).map(|()| spec)
 }
 
 /// Plans a container's link, so that wrong options fail now and not at the first start.

@@ -10,7 +10,7 @@ pub mod ovs_owner;
 mod ovs_trunk;
 pub mod owner;
 pub mod port;
-mod recorded_vlans;
+pub(crate) mod recorded_vlans;
 pub mod repair;
 pub mod vlan;
 
@@ -89,9 +89,8 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
         // An automatic bridge that becomes permanent counts as new, and so joins this topology.
         owner::made_as(ctx, wanted, !is_permanent(&mark), || {
             addresses::admit(ctx, wanted, &new, Stage::Recorded)?;
-            run_unless_loop(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
+            run_on_bridge(ctx, &wanted.name, &steps, !wanted.ports.is_empty())
         })?;
-        recorded_vlans::restore(ctx, &wanted.name)?;
         crate::direct_route::admit(ctx, &wanted.name);
         warn_of_managers(ctx, wanted, mark.is_none());
         crate::firewall::warn(ctx, |survey| survey.bridge(wanted.name.as_str(), &[]));
@@ -102,14 +101,14 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
     })
 }
 
-/// Runs steps atomically. If they `connect` something to the bridge, a loop undoes them.
-fn run_unless_loop(ctx: &Context, bridge: &IfName, steps: &[Step], connect: bool) -> Result<()> {
+/// Runs steps and restores the ports' VLANs, atomically. If they `connect` something to the bridge, a loop undoes them.
+fn run_on_bridge(ctx: &Context, bridge: &IfName, steps: &[Step], connect: bool) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-    let mut done = executor.run(steps);
-    if connect && !steps.is_empty() {
-        done = done.and_then(|()| loops::refuse(ctx, bridge));
-    }
+    let probes = connect && !steps.is_empty();
+    let done = executor
+        .run(steps)
+        .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, bridge, probes));
     commit_or_undo(executor, done, || Ok(()))
 }
 

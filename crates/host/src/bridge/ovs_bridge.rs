@@ -143,6 +143,9 @@ fn check_equal(found: &OvsBridgeState, wanted: &NewBridge) -> Result<()> {
     {
         differs.push(format!("its MAC is not {mac}"));
     }
+    if wanted.stp && !found.bridge.stp {
+        differs.push("it is not running the spanning tree protocol".into());
+    }
     let userspace = |kind| kind == Datapath::Netdev;
     if (wanted.datapath).is_some_and(|kind| userspace(kind) != found.bridge.is_userspace()) {
         differs.push("its datapath is of another type".into());
@@ -277,8 +280,7 @@ impl Switched {
         let mark = record.mark();
         let mut ports = self.0.iter().flat_map(Bridge::others);
         ports.any(|port| {
-            record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name)
-                && port.is_of(&mark)
+            record.host_ifname.as_ref().map(IfName::as_str) == Some(&port.name) && port.is_of(&mark)
         })
     }
 

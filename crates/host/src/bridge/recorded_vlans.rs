@@ -1,10 +1,10 @@
 //! The VLANs in a Linux bridge's record. Those of a port that is away wait for its return. Callers that
 //! change anything hold the bridge's lock.
 
-use super::{filtering, host_bridge, owner};
+use super::{filtering, host_bridge, loops, owner};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::undo::run_or_undo;
+use netpipe_exec::Executor;
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::bridge::{BridgeRecord, RecordedVlans};
 use netpipe_spec::{IfName, VlanEdits};
@@ -63,12 +63,13 @@ pub(super) fn steps(
             wanted = edits.revert_on(wanted, default);
         }
         match record.vlans_of(&port) {
-            Some(recorded) => {
+            // A tunnel may have taken the name of a port that is gone.
+            Some(recorded) if super::vlan::tunnel_of(ctx, &record.name, &port)?.is_none() => {
                 wanted = recorded.edits.apply_to(wanted, default);
                 needs_filtering |= !recorded.edits.added.is_empty();
             }
             // Filtering must not cut these off.
-            None => bridge.ports.extend((!own).then_some(link)),
+            _ => bridge.ports.extend((!own).then_some(link)),
         }
         if wanted != before {
             steps.push(Step::Vlan(VlanStep::SetPortVlans {
@@ -95,14 +96,24 @@ pub(super) fn steps(
     Ok(steps)
 }
 
-pub(super) fn restore(ctx: &Context, bridge: &IfName) -> Result<()> {
-    owner::of(ctx, bridge)?.map_or(Ok(()), |record| {
-        run_or_undo(ctx, &mut ctx.host_netlink()?, &steps(ctx, &record, None)?)
-    })
+/// Gives the ports that have just joined their VLANs. With `probes`, fails if the bridge has a loop then.
+pub(crate) fn settle_ports(
+    ctx: &Context,
+    executor: &mut Executor<'_>,
+    bridge: &IfName,
+    probes: bool,
+) -> Result<()> {
+    if let Some(record) = owner::of(ctx, bridge)? {
+        executor.run(&steps(ctx, &record, None)?)?;
+    }
+    match probes {
+        true => loops::refuse(ctx, bridge),
+        false => Ok(()),
+    }
 }
 
 /// Drops the record of a port that has left the bridge.
-pub(super) fn forget(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
+pub(crate) fn forget(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<()> {
     let (before, after) = with_edits(ctx, bridge, port, VlanEdits::default())?;
     owner::recorded(ctx, before.as_ref(), &after, || Ok(()))
 }

@@ -10,7 +10,6 @@ use crate::lifecycle::refuse_made_elsewhere;
 use crate::{bridge, subnets};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::messages::{commands, not_so};
-use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_plan::{LanStep, OvsStep, Side, Step};
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
@@ -55,8 +54,7 @@ pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
     owner::change(ctx, name, |made| {
         (made.boot_id, made.host_cookie) = (boot_id, host_cookie);
     })?;
-    run_or_undo(ctx, &mut ctx.host_netlink()?, &lack.steps)?;
-    recorded_vlans::restore(ctx, name)?;
+    bridge::run_on_bridge(ctx, name, &lack.steps, false)?;
     drop(lock);
     crate::direct_route::admit(ctx, name);
     if lack.is_gone() && before.made.is_some_and(|made| made.compose) {
@@ -148,6 +146,14 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
         name,
         &made.addresses,
     )?);
+    // A NIC that no network manager configures is down after a boot. Later, somebody may have meant that.
+    let mut starts = Vec::new();
+    if made.boot_id != ctx.boot_id()? {
+        for port in &wanted.ports {
+            let is_down = !links::there(&mut ctx.host_netlink()?, port)?.up;
+            starts.extend(is_down.then(|| Step::up(Side::Host, port)));
+        }
+    }
     let mut steps = match made.ovs {
         true => of_switch(ctx, wanted)?,
         false => of_kernel(ctx, wanted)?,
@@ -157,6 +163,7 @@ fn lack(ctx: &Context, record: &BridgeRecord) -> Result<Lack> {
         name,
         &made.addresses,
     )?);
+    steps.extend(starts);
     Ok(Lack { steps, lost })
 }
 
@@ -195,6 +202,7 @@ fn of_switch(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
     if found.is_some() {
         // Open vSwitch persists these settings itself.
         (wanted.mac, wanted.mtu, wanted.datapath) = (None, None, None);
+        wanted.stp = false;
     }
     ovs_bridge::add_steps(ctx, found.as_ref(), &wanted)
 }
@@ -204,6 +212,8 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
         return add_steps(ctx, None, &wanted);
     };
     let mut steps = Vec::new();
+    // Recorded VLAN filtering keeps tenants apart, so it returns whichever port that cuts off.
+    found.ports.clear();
     // The host's network manager makes the bridge with the host's addresses, if it comes first.
     if found.link.alias.is_none() && has_taken_addresses(ctx, &wanted.name)? {
         found.link.alias = Some(OWN_BRIDGE.into());

@@ -9,11 +9,14 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::messages::{commands, while_doing};
 use netpipe_context::{Context, links};
 use netpipe_plan::Step;
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::port::PortRecord;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanSet};
 use netpipe_sys::bridge_vlan::Membership;
-use netpipe_sys::link::{self, Link};
+use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// A requested change to a port's VLANs.
@@ -75,7 +78,8 @@ pub fn change(ctx: &Context, way: Way, wanted: &Change, dry_run: bool) -> Result
     })
 }
 
-/// Like [`change`], but replaces all recorded edits of a Linux bridge's port.
+/// Like [`change`], but replaces all recorded edits of a Linux bridge's port. A port that is missing gets
+/// them when it joins.
 pub fn replace(
     ctx: &Context,
     bridge: &IfName,
@@ -83,17 +87,12 @@ pub fn replace(
     edits: &VlanEdits,
     dry_run: bool,
 ) -> Result<Vec<String>> {
-    while_doing(
-        &format!("cannot set the VLANs of `{name}` of `{bridge}`"),
-        || {
-            edit(ctx, bridge, name, dry_run, |_| {
-                if !edits.is_empty() {
-                    find_port(ctx, bridge, name)?;
-                }
-                Ok(edits.clone())
-            })
-        },
-    )
+    let derive = |_: &mut VlanEdits| match find_port(ctx, bridge, name) {
+        Err(error) if error.kind() != Kind::NotFound && !edits.is_empty() => Err(error),
+        _ => Ok(edits.clone()),
+    };
+    let doing = format!("cannot set the VLANs of `{name}` of `{bridge}`");
+    while_doing(&doing, || edit(ctx, bridge, name, dry_run, derive))
 }
 
 /// The edits in the record of a tunnel, or else of the bridge.
@@ -107,7 +106,11 @@ pub fn recorded(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdi
         .unwrap_or_default())
 }
 
-fn tunnel_of(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Option<TunnelRecord>> {
+pub(super) fn tunnel_of(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<Option<TunnelRecord>> {
     crate::tunnel::refuse_peer_link(ctx, port)?;
     Ok(ctx
         .registry()?
@@ -149,7 +152,7 @@ fn edit(
     steps = recorded_vlans::steps(ctx, &after, Some((port, &outdated)))?;
     if !dry_run {
         owner::recorded(ctx, before.as_ref(), &after, || {
-            super::run_unless_loop(ctx, bridge, &steps, grows)
+            super::run_on_bridge(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
         if let Err(error) = amend::fit_plain_port(ctx, bridge, port, edits) {
@@ -174,7 +177,7 @@ fn vlans_of(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
 }
 
 /// A Linux bridge, and that of its ports whose VLANs a command may set.
-fn find_port(ctx: &Context, bridge: &IfName, name: &IfName) -> Result<(LinuxBridge, Link)> {
+pub fn find_port(ctx: &Context, bridge: &IfName, name: &IfName) -> Result<(LinuxBridge, Link)> {
     let found = host_bridge::existing(ctx, bridge)?;
     filtering::refuse_foreign(&found.link)?;
     let link = match name == bridge {
@@ -199,6 +202,13 @@ fn edit_linux_port(
         Way::Add => added(&before, wanted)?,
         Way::Del => removed(&before, wanted, &bridge, &port)?,
     };
+    if let Some(old) = before
+        .pvid
+        .filter(|old| after.pvid != Some(*old) && after.untagged.contains(*old))
+    {
+        let Change { bridge, port, .. } = wanted;
+        ctx.warn(format!("`{port}` still gets the frames of VLAN {old}; to stop that: netpipe vlan del {bridge} {port} {old}"));
+    }
     Ok(edits.after_command(&wanted.vlans, &after, default))
 }
 
@@ -344,31 +354,29 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<Listed>> {
     Ok(listed)
 }
 
-/// The tagged VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
+/// The VLANs that a reboot would erase, by bridge and port: netpipe restores these ports, and has
 /// no record of the VLANs.
-pub fn unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, VlanSet)>> {
-    let mut members = members(&mut ctx.host_netlink()?)?;
-    members.retain(|member| !member.vlans.tagged.is_empty());
-    let (registry, mut all) = (ctx.registry()?, Vec::new());
-    for member in members {
-        let bridge = link::get_by_index(&mut ctx.host_netlink()?, member.bridge)
-            .ok()
-            .flatten();
-        let (Some(Ok(bridge)), Ok(port)) = (bridge.map(|it| it.name.parse()), member.name.parse())
-        else {
-            continue;
-        };
-        let made = owner::of(ctx, &bridge)?.and_then(|it| it.made);
-        if made.is_some_and(|made| port == bridge || made.ports.contains(&port))
-            || super::port::records_of(ctx, &bridge)?
-                .iter()
-                .any(|it| it.nic == port)
-            || registry.tunnel(&port)?.is_some_and(|it| it.vlan.is_none())
-        {
-            let lost = member
-                .vlans
-                .tagged
-                .without(&recorded(ctx, &bridge, &port)?.added.all());
+pub fn unrecorded(ctx: &Context) -> Result<Vec<(IfName, IfName, PortVlans)>> {
+    let (registry, netlink) = (ctx.registry()?, &mut ctx.host_netlink()?);
+    let tunnels = registry
+        .tunnels()?
+        .into_iter()
+        .filter(|it| it.vlan.is_none());
+    let mut ports = Vec::from_iter(tunnels.filter_map(|it| Some((it.bridge?, it.name))));
+    let nics = registry.singles::<PortRecord>(&keys::ports(&ctx.host))?;
+    ports.extend(nics.into_iter().flatten().map(|it| (it.bridge, it.nic)));
+    let bridges = registry.singles(&keys::bridges(&ctx.host))?;
+    for BridgeRecord { name, made, .. } in bridges.into_iter().flatten() {
+        let own = made.iter().flat_map(|it| it.ports.iter().chain([&name]));
+        ports.extend(own.map(|port| (name.clone(), port.clone())));
+    }
+    let mut all = Vec::new();
+    for (bridge, port) in ports {
+        let filtering = links::find(netlink, &bridge)?.filter(|it| it.vlan_filtering);
+        if let Some((master, link)) = filtering.zip(links::find(netlink, &port)?) {
+            let mut lost = vlans_of(netlink, &link)?;
+            lost.remove(&recorded(ctx, &bridge, &port)?.added.all());
+            lost.remove(&master.default_pvid.into_iter().collect());
             all.extend((!lost.is_empty()).then_some((bridge, port, lost)));
         }
     }

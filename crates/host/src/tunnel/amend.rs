@@ -1,7 +1,7 @@
 //! Changes the peers and the VLANs of an existing tunnel.
 
 use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, upkeep};
-use crate::bridge::loops;
+use crate::bridge::{loops, repair};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{commit_or_undo, run_or_undo};
@@ -14,7 +14,7 @@ use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 pub fn extended(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut after = record.clone();
     for host in spec.remotes() {
-        if after.remotes().all(|known| known != host) {
+        if !after.has_remote(host) {
             after.peers.push(host);
         }
     }
@@ -87,9 +87,7 @@ impl Amendment {
         let (before, after) = (&self.before, &self.after);
         let (registry, steps) = (ctx.registry()?, self.steps(ctx)?);
         let (removals, rest) = steps.split_at(self.removals(ctx).len());
-        let grows = after
-            .remotes()
-            .any(|host| before.remotes().all(|known| known != host))
+        let grows = after.remotes().any(|host| !before.has_remote(host))
             || !after.vlans.added.all().is_within(&before.vlans.added.all());
         let mut netlink = ctx.host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
@@ -136,6 +134,9 @@ pub fn change(
     name: &IfName,
     draft: impl FnOnce(&TunnelRecord) -> Result<Amendment>,
 ) -> Result<Added> {
+    if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
+        repair::revive(ctx, &bridge)?;
+    }
     let changed = {
         let _lock = ctx.lock_tunnel(name)?;
         ovs_tunnel::adopt(ctx, name)?;

@@ -74,6 +74,7 @@ pub fn new(
         dev: spec.dev.clone(),
         mac: (spec.kind.has_frames() && !ovs).then(|| Mac::derived(seed.as_bytes())),
         ovs,
+        ovs_db: ctx.ovs_db.clone().filter(|_| ovs),
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
@@ -122,6 +123,7 @@ pub(super) fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<
         asked_mtu: None,
         fragments: false,
         ovs: false,
+        ovs_db: None,
         bridge: None,
         vlan: None,
         vlans: VlanEdits::default(),
@@ -194,7 +196,18 @@ pub fn check_equal(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
         .filter(|(_, have, asked)| have != asked)
         .map(|(what, have, asked)| format!("its {what} is {have}, not {asked}"))
         .collect();
-    refuse_different(&differs, "tunnel", &record.name)
+    refuse_different(&differs, "tunnel", &record.name).map_err(|error| {
+        match spec
+            .remotes()
+            .find(|host| record.bridge.is_some() && !record.has_remote(*host))
+        {
+            Some(host) => error.hint(format!(
+                "or add that host: netpipe tunnel peer add {} {host}",
+                record.name
+            )),
+            None => error,
+        }
+    })
 }
 
 fn row<T: ToString>(
@@ -217,7 +230,8 @@ fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, Strin
     let addresses: Vec<IpNetwork> = spec.addresses.iter().map(|one| one.ip).collect();
     let have = &record.encap;
     let mut asked = spec.encap(spec.local.or(have.local));
-    if spec.remotes().any(|host| Some(host) == have.remote) {
+    let is_known = |host| Some(host) == have.remote || record.is_mesh() && record.has_remote(host);
+    if spec.remotes().any(is_known) {
         asked.remote = have.remote;
     }
     // A trunk can get more VLANs, but untagged frames stay in theirs.

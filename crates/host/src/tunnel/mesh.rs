@@ -33,7 +33,7 @@ pub(super) fn check(
         return Err(Error::failed(format!("it can have {most} peers at most"))
             .hint("use vxlan with a multicast group"));
     }
-    let is_new = |host: &IpAddr| before.is_none_or(|it| it.remotes().all(|known| known != *host));
+    let is_new = |host: &IpAddr| before.is_none_or(|it| !it.has_remote(*host));
     let mut warnings = Vec::new();
     for peer in record.peers.iter().filter(|peer| is_new(peer)) {
         warnings.extend(check_peer(netlink, record, *peer)?);
@@ -90,7 +90,7 @@ fn check_bridge(
             )
             .hint("remove the tunnel, and add it again with --vlan or another --trunk"));
         }
-        ovs_tunnel::bridge(ctx, name)?
+        ovs_tunnel::bridge(&ovs_tunnel::context_of(ctx, record), name)?
             .found
             .is_some_and(|found| found.stp)
     } else if let Some(found) = host_bridge::find(ctx, name)? {

@@ -125,6 +125,9 @@ fn add_inner(ctx: &Context, spec: &TunnelSpec, ovs: bool) -> Result<Added> {
     }
     let drafted = draft::new(ctx, &mut netlink, spec, ovs, false)?;
     let record = install(ctx, &mut netlink, &drafted.steps, &drafted.record)?;
+    if let Some(name) = &record.bridge {
+        bridge::recorded_vlans::forget(ctx, name, &record.name)?;
+    }
     drafted.warnings.into_iter().for_each(|text| ctx.warn(text));
     Ok(Added { record, made: true })
 }
@@ -160,6 +163,22 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
             .into_iter()
             .find(|one| one.name == *name)),
         found => Ok(found),
+    }
+}
+
+/// Refuses the tunnel of a network without a VLAN if it exists as a trunk that drops such frames.
+pub fn refuse_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
+    let trunk = ctx
+        .registry()?
+        .tunnel(&spec.name)?
+        .and_then(|it| it.vlans.trunk());
+    match trunk.filter(|it| it.native().is_none() && spec.vlans.is_empty()) {
+        None => Ok(()),
+        Some(trunk) => Err(Error::conflict(format!(
+            "the tunnel `{}` carries only the VLANs {trunk}",
+            spec.name
+        ))
+        .hint("specify the options `vlan` and `trunk`, or another key or VNI")),
     }
 }
 

@@ -6,7 +6,7 @@ use super::port_mtu;
 use crate::bridge::host_bridge::is_ours;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_registry::tunnel::{TunnelRecord, is_tunnels};
 use netpipe_resolve::ovs::TUNNEL_TAG;
 use netpipe_resolve::underlay::{self, Underlay};
 use netpipe_spec::{LEAST_MTU_OF_IPV6, Mtu, TunnelKind, shown};
@@ -74,18 +74,14 @@ pub(super) fn choose(
             .hint("leave --mtu out, or use IPv4 between the hosts"));
         }
         record.fragments = record.encap.kind.is_gre() && !record.encap.is_over_ipv6();
-        warnings.push(format!(
-            "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {room} for \
-             the tunnel",
-            below.link, below.mtu
-        ));
+        warnings.push(fragmented(record, &below));
     }
     warnings.extend(wider_ports(ctx, netlink, record, &below)?);
     Ok(warnings)
 }
 
-/// Makes room for a new VLAN tag or a narrower path, and returns a warning. A tunnel that was too large
-/// before keeps its MTU if it can send fragments.
+/// Makes room for a new VLAN tag, and returns a warning. For a path that is too narrow anyway, the
+/// tunnel sends fragments if it can, because the other hosts keep their MTU.
 pub(super) fn adjust(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -96,16 +92,22 @@ pub(super) fn adjust(
     let Some(below) = below.filter(|below| record.mtu > room(record, below)) else {
         return Ok(None);
     };
-    let was_too_large =
-        narrowest_path(netlink, before).is_some_and(|path| before.mtu > room(before, &path));
-    if (was_too_large || before.fragments) && !record.ovs && !drops_large_frames(record) {
+    if before.mtu > room(before, &below) && !record.ovs && !drops_large_frames(record) {
         record.fragments = record.encap.kind.is_gre();
-        return Ok(None);
+        return Ok((record != before).then(|| fragmented(record, &below)));
     }
     record.asked_mtu.get_or_insert(before.mtu);
     record.mtu = room(record, &below);
     refuse_too_small(record, &below)?;
     wider_ports(ctx, netlink, record, &below)
+}
+
+fn fragmented(record: &TunnelRecord, below: &Underlay) -> String {
+    let (mtu, room) = (record.mtu, room(record, below));
+    format!(
+        "packets of {mtu} bytes will be fragmented on `{}`, whose MTU of {} leaves {room} for the tunnel",
+        below.link, below.mtu
+    )
 }
 
 fn refuse_too_small(record: &TunnelRecord, below: &Underlay) -> Result<()> {
@@ -141,7 +143,7 @@ fn wider_ports(
         return Ok(None);
     };
     let mut switches = if record.ovs {
-        ovsdb::bridges(&mut ctx.switch()?)?
+        ovsdb::bridges(&mut super::ovs_tunnel::context_of(ctx, record).switch()?)?
     } else {
         Vec::new()
     };
@@ -151,11 +153,10 @@ fn wider_ports(
         None => link.master == Some(bridge.index),
     };
     let own = port_mtu::ends(ctx, name)?;
-    let is_own = |port: &str| own.iter().any(|end| end.as_str() == port) || record.has_link(port);
-    let wider = all
-        .iter()
-        .filter(is_port)
-        .filter(|port| port.mtu > mtu && !is_own(&port.name));
+    let is_own = |port: &str| own.iter().any(|end| end.as_str() == port);
+    let wider = all.iter().filter(is_port).filter(|port| {
+        port.mtu > mtu && !is_own(&port.name) && !port.alias.as_deref().is_some_and(is_tunnels)
+    });
     let wider: Vec<_> = wider
         .map(|port| format!("`{}`", shown(&port.name)))
         .collect();

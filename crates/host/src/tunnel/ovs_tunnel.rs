@@ -39,6 +39,19 @@ pub struct TunnelPort {
     pub error: Option<String>,
 }
 
+/// The context with the tunnel's own switch.
+pub(super) fn context_of(ctx: &Context, record: &TunnelRecord) -> Context {
+    let mut own = ctx.clone();
+    own.ovs_db = record.ovs_db.clone().or(own.ovs_db);
+    own
+}
+
+pub(super) fn ports_of(ctx: &Context, record: &TunnelRecord) -> Result<Vec<TunnelPort>> {
+    let mut all = list(&context_of(ctx, record))?;
+    all.retain(|port| record.has_link(&port.name));
+    Ok(all)
+}
+
 /// As `plan::tunnel::steps`. With `anew`, the tunnel's present ports are ignored.
 pub(super) fn steps(
     ctx: &Context,
@@ -49,6 +62,7 @@ pub(super) fn steps(
     let Some(name) = &record.bridge else {
         return Ok(Vec::new());
     };
+    let ctx = &context_of(ctx, record);
     let bridge = bridge(ctx, name)?;
     let mut steps = Vec::new();
     if bridge.found.is_none() {
@@ -59,12 +73,18 @@ pub(super) fn steps(
     }
     steps.extend(unfinished(ctx, &bridge)?);
     let mut client = ctx.switch()?;
-    // A new port gets the VLANs of the one before it, which may not all be recorded.
-    let mut vlan = None;
+    let mut all = Vec::new();
     for link in record.links() {
+        all.push((
+            ovsdb::port_of(&mut client, link.name.as_str())?.filter(|_| !anew),
+            link,
+        ));
+    }
+    // A new port gets the VLANs of the others, which may not all be recorded.
+    let of_any = all.iter().find_map(|(found, _)| found.as_ref()?.1.vlan());
+    for (found, link) in all {
         let (db, mut port) = (bridge.db.clone(), port(&link, name));
-        let found = ovsdb::port_of(&mut client, link.name.as_str())?.filter(|_| !anew);
-        vlan = found.as_ref().map_or(vlan, |(_, found)| found.vlan());
+        let vlan = found.as_ref().map_or(of_any.clone(), |(_, it)| it.vlan());
         port.vlan = wanted_vlan(earlier, record, vlan.clone());
         port.protected = record.is_mesh();
         match found {
@@ -235,7 +255,7 @@ fn taken(bridge: &str, found: &Port) -> Error {
 
 pub(super) fn delete(ctx: &Context, link: &TunnelRecord) -> Step {
     Step::Ovs(OvsStep::DelPort {
-        db: ctx.ovs_db(),
+        db: context_of(ctx, link).ovs_db(),
         name: link.name.clone(),
         mark: OWN_TUNNEL.into(),
     })
@@ -243,6 +263,7 @@ pub(super) fn delete(ctx: &Context, link: &TunnelRecord) -> Step {
 
 /// The steps that remove a tunnel's ports, and its bridge if that is automatic and unused.
 pub(super) fn teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
+    let ctx = &context_of(ctx, record);
     if !ctx.has_switch() {
         ctx.warn(format!(
             "Open vSwitch does not run, so only the record of `{}` is removed",
@@ -286,6 +307,7 @@ pub fn unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
         port.encap.learning = port.encap.kind == TunnelKind::Vxlan;
         let mut record = TunnelRecord {
             ovs: true,
+            ovs_db: ctx.ovs_db.clone(),
             bridge: port.bridge.parse().ok(),
             vlan: port.vlan,
             mtu: port.mtu.unwrap_or(u16::MAX.into()),

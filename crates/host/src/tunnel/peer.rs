@@ -31,7 +31,7 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
             let mut after = record.clone();
             after
                 .peers
-                .extend(record.remotes().all(|known| known != host).then_some(host));
+                .extend((!record.has_remote(host)).then_some(host));
             Amendment::new(ctx, record, after)
         })?;
         crate::firewall::warn(ctx, |survey| {
@@ -49,7 +49,7 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     let mut existed = false;
     let draft = |record: &TunnelRecord| {
         let is_there = reached(ctx, record)?.contains(&host);
-        let is_recorded = record.remotes().any(|known| known == host);
+        let is_recorded = record.has_remote(host);
         existed = is_there || is_recorded;
         let mut after = record.clone();
         after.peers.retain(|known| *known != host);
@@ -79,7 +79,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
     let unrecorded = reached
         .iter()
         .copied()
-        .filter(|host| record.remotes().all(|known| known != *host));
+        .filter(|host| !record.has_remote(*host));
     let peers = record.remotes().chain(unrecorded).map(|host| Peer {
         host,
         is_default: Some(host) == record.encap.remote,
@@ -92,9 +92,7 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
 fn reached(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> {
     record.encap.kind.check_peers(record.bridge.is_some())?;
     if record.ovs {
-        let ports = ovs_tunnel::list(ctx)?
-            .into_iter()
-            .filter(|port| record.has_link(&port.name));
+        let ports = ovs_tunnel::ports_of(ctx, record)?.into_iter();
         return Ok(ports.filter_map(|port| port.encap.remote).collect());
     }
     let links = underlay::have_links(&mut ctx.host_netlink()?, record)?.into_iter();

@@ -70,9 +70,7 @@ fn broken_links(
     record: &TunnelRecord,
 ) -> Result<Vec<String>> {
     if record.ovs {
-        let ports = ovs_tunnel::list(ctx)?
-            .into_iter()
-            .filter(|port| record.has_link(&port.name));
+        let ports = ovs_tunnel::ports_of(ctx, record)?.into_iter();
         return Ok(ports
             .filter_map(|port| Some(format!("Open vSwitch: {}", port.error?)))
             .collect());

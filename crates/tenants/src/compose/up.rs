@@ -160,6 +160,9 @@ fn claims(
     }
     if let Some(spec) = &wanted.tunnel {
         let claim = known.and_then(|known| known.tunnel.as_ref());
+        if claim.is_none() && wanted.network.is_some() {
+            tunnels::refuse_trunk(ctx, spec)?;
+        }
         record.tunnel = Some(tunnel_claim(ctx, claim, spec)?);
     }
     Ok(record)

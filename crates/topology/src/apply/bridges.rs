@@ -115,7 +115,11 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         if keeps_record {
             wanted.gone = gone(ctx, item, made)?;
             wanted.more = more;
-            wanted.repairs.compare(ctx, Kind::Bridge, record)?;
+            // The file's VLANs may have changed the record since the survey.
+            let now = bridge::owner::of(ctx, name)?;
+            wanted
+                .repairs
+                .compare(ctx, Kind::Bridge, now.as_ref().unwrap_or(record))?;
         }
     }
     if let Some(more) = &mut wanted.more {

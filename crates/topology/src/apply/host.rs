@@ -20,8 +20,8 @@ pub(super) enum Task {
 pub(super) const SECTIONS: [fn(&Survey<'_>) -> Assessed<Task>; 5] = [
     |survey| networks(survey, false),
     bridges,
-    tunnels,
     vlans,
+    tunnels,
     |survey| networks(survey, true),
 ];
 
@@ -44,7 +44,9 @@ impl Later {
 pub(super) fn make(survey: &Survey<'_>, report: &mut Report) -> Later {
     let ctx = survey.ctx;
     let mut later = Vec::new();
-    for section in SECTIONS {
+    // VLANs are recorded before their ports join, which could otherwise close a loop in the default VLAN.
+    let [networks, bridges, vlans, tunnels, served] = SECTIONS;
+    for section in [networks, vlans, bridges, tunnels, served] {
         let (tasks, same) = section(survey);
         report.unchanged += same;
         for (change, task) in tasks {

@@ -1,4 +1,4 @@
-//! Applies a topology file: networks, bridges, tunnels, VLANs, then attachments. Each change runs the same
+//! Applies a topology file: networks, bridges, VLANs, tunnels, then attachments. Each change runs the same
 //! operation as the single command. This module compares the file with the records, and adds the
 //! order; how the host differs from a record, and its repair, are the reconciler's.
 //!

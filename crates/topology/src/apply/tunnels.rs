@@ -5,6 +5,7 @@ use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::Result;
 use netpipe_context::{Context, messages};
+use netpipe_host::bridge::vlan;
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::tunnel::amend::{self, Amendment};
 use netpipe_reconcile::Kind;
@@ -30,6 +31,13 @@ impl Wanted {
         if self.prunes {
             kept.peers
                 .retain(|peer| self.spec.remotes().any(|host| host == *peer));
+            let is_first_gone = self
+                .spec
+                .remotes()
+                .all(|it| Some(it) != record.encap.remote);
+            if is_first_gone && kept.is_mesh() {
+                kept.encap.remote = Some(kept.peers.remove(0));
+            }
             // A file that says nothing of VLANs leaves those of `vlan add` alone.
             if !self.spec.vlans.is_empty() || record.vlans.no_default {
                 kept.vlans = VlanEdits::default();
@@ -83,18 +91,28 @@ fn compare_tunnel(
                 difference.while_doing(&format!("cannot change tunnel `{}`", item.spec.name));
             return Some((change, Err(error.hint("or pass --replace to recreate it"))));
         }
-        if item.spec.vlans.is_empty()
-            && item.spec.vlan.is_none()
-            && item.spec.bridge == record.bridge
+        // The new tunnel keeps the peers and tagged VLANs that only pruning removes, if it can have them.
+        let mut kept = item.spec.clone();
+        kept.peers.extend(after.peers);
+        match kept.vlans.is_empty() {
+            true => kept.vlans = after.vlans,
+            false => kept.vlans.added.tagged = after.vlans.added.tagged,
+        }
+        let unrecorded = vlan::unrecorded(survey.ctx).unwrap_or_default().into_iter();
+        for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
+            kept.vlans.added.add(&vlans.tagged, false);
+        }
+        if let Ok(kept) = kept.validated()
+            && kept.bridge == record.bridge
         {
-            wanted.spec.vlans = after.vlans;
+            wanted.spec = kept;
         }
         wanted.anew = true;
         return Some((change, Ok(wanted)));
     }
     let new = after.peers.iter().filter(|ip| !record.peers.contains(ip));
     let new = new.map(|ip| format!("it has no peer {ip}"));
-    let gone = record.peers.iter().filter(|ip| !after.peers.contains(ip));
+    let gone = record.remotes().filter(|ip| !after.has_remote(*ip));
     let gone = gone.map(|ip| format!("it has the peer {ip}"));
     change.reasons.extend(new.chain(gone));
     if after.vlans != record.vlans {

@@ -23,11 +23,15 @@ pub(super) fn assess(survey: &Survey<'_>, item: &VlanItem) -> Option<(Change, Re
     let topology = record.and_then(|one| one.vlans_of(&item.port)?.topology.as_ref());
     let mut wanted = item.clone();
     if !survey.prunes(survey.is_own(topology)) {
-        wanted.edits = recorded.and(&item.edits);
+        // A new PVID replaces the old one, whose tenant's frames would still leave the port.
+        let mut kept = recorded.clone();
+        let replaced = item.edits.added.pvid.and(recorded.added.pvid);
+        kept.added.remove(&replaced.into_iter().collect());
+        wanted.edits = kept.and(&item.edits);
     }
-    let is_done =
-        wanted.edits == recorded && commands(survey, &wanted).is_ok_and(|it| it.is_empty());
-    (!is_done).then_some((change, Ok(wanted)))
+    let commands = commands(survey, &wanted);
+    let is_done = wanted.edits == recorded && commands.as_ref().is_ok_and(Vec::is_empty);
+    (!is_done).then(|| (change, commands.map(|_| wanted)))
 }
 
 pub(super) fn commands(survey: &Survey<'_>, item: &VlanItem) -> Result<Vec<String>> {
@@ -39,11 +43,11 @@ pub(super) fn commands(survey: &Survey<'_>, item: &VlanItem) -> Result<Vec<Strin
     let is_in_file = survey.topology.bridges.iter().any(|one| {
         one.name == *bridge && (port == bridge || one.ports.iter().any(|it| it.name == *port))
     });
-    match vlan::replace(survey.ctx, bridge, port, edits, true) {
+    match vlan::find_port(survey.ctx, bridge, port) {
         Err(error) if error.kind() == Kind::NotFound && is_in_file => {
             Ok(on_new_port(port, port == bridge, edits))
         }
-        commands => commands,
+        found => found.and_then(|_| vlan::replace(survey.ctx, bridge, port, edits, true)),
     }
 }
 

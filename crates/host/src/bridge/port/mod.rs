@@ -85,7 +85,6 @@ fn add_inner(ctx: &Context, request: &Request) -> Result<Added> {
             make(ctx, &mut netlink, request, earlier.as_ref(), false)?
         }
     };
-    super::recorded_vlans::restore(ctx, &request.bridge)?;
     // The port is made, so a failure to look must not fail the command.
     if let Ok(Some(record)) = of(ctx, &request.bridge, &request.nic)
         && let Ok(Some(advice)) = advice(ctx, &record)
