@@ -247,7 +247,7 @@ fn is_reply(from: IpAddr, packet: &[u8], EchoTag { id, nth }: EchoTag) -> bool {
 
 /// Why a tunnel's packets are sent back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rebuff {
+pub enum Rejection {
     /// Nothing takes the protocol, the port or GRE's key. A firewall's rule may say the same.
     Unexpected,
     Prohibited,
@@ -255,7 +255,7 @@ pub enum Rebuff {
 
 /// Sends packets as the tunnel does, with a content that the other end drops, and waits for an ICMP error about them.
 /// Linux sends one error a second (icmp(7), `icmp_ratelimit`), so those about the tunnel's own packets count too.
-pub fn rebuff(encap: &Encap, to: IpAddr, tries: u32) -> Option<Rebuff> {
+pub fn probe_tunnel(encap: &Encap, to: IpAddr, tries: u32) -> Option<Rejection> {
     let (family, icmp) = family_of(to);
     let errors = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
     let (kind, protocol) = match encap.port {
@@ -275,7 +275,7 @@ pub fn rebuff(encap: &Encap, to: IpAddr, tries: u32) -> Option<Rebuff> {
     (0..tries).find_map(|_| {
         sendto(fd, &packet, &peer, MsgFlags::MSG_DONTWAIT).ok()?;
         hear(&errors, PATIENCE / 2, |heard| {
-            rebuff_in(heard, to, encap.port, &header)
+            parse_rejection(heard, to, encap.port, &header)
         })
         .ok()
     })
@@ -297,7 +297,12 @@ fn header(encap: &Encap) -> Vec<u8> {
 }
 
 /// Reads an ICMP error (RFC 792, RFC 4443), if it quotes a packet to that address, with that UDP port or GRE header.
-fn rebuff_in(heard: &[u8], to: IpAddr, port: Option<u16>, header: &[u8]) -> Option<Rebuff> {
+fn parse_rejection(
+    heard: &[u8],
+    to: IpAddr,
+    port: Option<u16>,
+    header: &[u8],
+) -> Option<Rejection> {
     let (icmp, quoted) = match to {
         IpAddr::V4(ip) if heard.get(44..48)? == ip.octets() => (&heard[20..], &heard[48..]),
         IpAddr::V6(ip) if heard.get(32..48)? == ip.octets() => (heard, &heard[48..]),
@@ -308,8 +313,8 @@ fn rebuff_in(heard: &[u8], to: IpAddr, port: Option<u16>, header: &[u8]) -> Opti
         None => quoted.starts_with(header),
     };
     match (to.is_ipv4(), icmp[0], icmp[1]) {
-        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if is_ours => Some(Rebuff::Unexpected),
-        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if is_ours => Some(Rebuff::Prohibited),
+        (true, 3, 2 | 3) | (false, 1, 4) | (false, 4, 1) if is_ours => Some(Rejection::Unexpected),
+        (true, 3, 9 | 10 | 13) | (false, 1, 1 | 5 | 6) if is_ours => Some(Rejection::Prohibited),
         _ => None,
     }
 }
@@ -380,8 +385,8 @@ mod tests {
             [0x20, 0, 0x65, 0x58, 0, 0, 0, 7],
         );
         let mut error = [&[0; 20][..], &[3, 3], &[0; 22], &to.octets(), &header].concat();
-        let read = |error: &[u8]| super::rebuff_in(error, to.into(), None, &header);
-        assert_eq!(read(&error), Some(super::Rebuff::Unexpected));
+        let read = |error: &[u8]| super::parse_rejection(error, to.into(), None, &header);
+        assert_eq!(read(&error), Some(super::Rejection::Unexpected));
         assert!((0..error.len()).all(|end| read(&error[..end]).is_none()));
         error[55] = 8;
         assert_eq!(read(&error), None);

@@ -49,17 +49,18 @@ impl Outlet<'_> {
 }
 
 /// Sends a broadcast by each outlet, and returns the position of the first whose link sees the same frame twice more.
-/// Once is no loop: two VLANs may be joined somewhere.
-pub fn circling(outlets: &[Outlet<'_>], interrupt: &Interrupt) -> Option<usize> {
+/// Once is no loop: two VLANs may be joined somewhere. `expects_storm` allows a long wait on a busy segment.
+pub fn find_loop(
+    outlets: &[Outlet<'_>],
+    expects_storm: bool,
+    interrupt: &Interrupt,
+) -> Option<usize> {
     // The newest links are the likeliest to have closed a loop.
     let links = BTreeSet::from_iter(outlets.iter().map(|it| it.link.index));
-    let taps = links
-        .iter()
-        .rev()
-        .take(4)
-        .map(|it| listener(*it, EXPERIMENT, false));
+    let newest = links.iter().rev().take(4);
+    let taps = newest.map(|it| open_socket(*it, EXPERIMENT, false));
     let mut taps = Option::<Vec<_>>::from_iter(taps).filter(|all| !all.is_empty())?;
-    let socket = listener(0, EXPERIMENT, true)?;
+    let socket = open_socket(0, EXPERIMENT, true)?;
     let token = crate::dhcp::number().to_be_bytes();
     let seen = RefCell::new(BTreeSet::new());
     let is_back = |frame: &[u8], link: usize| {
@@ -77,19 +78,16 @@ pub fn circling(outlets: &[Outlet<'_>], interrupt: &Interrupt) -> Option<usize> 
             frame.resize(60, 0);
             outlet.send(&socket, frame);
         }
-        hear(&socket, wait, interrupt, is_back)
+        receive(&socket, wait, interrupt, is_back)
     });
     let found = found.or_else(|| {
         let is_busy = |tap| (0..STORM).all(|_| nix::unistd::read(tap, &mut [0]).is_ok());
         let was_seen = !seen.borrow().is_empty();
-        let late = (was_seen || taps.iter().any(is_busy))
-            .then(|| hear(&socket, LATE, interrupt, is_back))?;
-        let link = taps.iter().find_map(mirrored).filter(|_| !was_seen);
-        late.or_else(|| {
-            outlets
-                .iter()
-                .position(|it| Some(it.link.index as usize) == link)
-        })
+        let late = (was_seen || expects_storm && taps.iter().any(is_busy))
+            .then(|| receive(&socket, LATE, interrupt, is_back));
+        let link = taps.iter().find_map(find_storm).filter(|_| !was_seen);
+        let is_on_link = |it: &Outlet<'_>| Some(it.link.index as usize) == link;
+        late.flatten().or(outlets.iter().position(is_on_link))
     });
     taps.push(socket);
     close_in_background(taps);
@@ -97,7 +95,7 @@ pub fn circling(outlets: &[Outlet<'_>], interrupt: &Interrupt) -> Option<usize> 
 }
 
 /// The link on which one broadcast has passed in both directions. That shows a storm whose full queues drop the probes.
-fn mirrored(tap: &OwnedFd) -> Option<usize> {
+fn find_storm(tap: &OwnedFd) -> Option<usize> {
     let (mut seen, mut frame) = (BTreeMap::new(), [0; 64]);
     for _ in 0..1000 {
         frame.fill(0);
@@ -122,10 +120,8 @@ pub fn is_answered(
     interrupt: &Interrupt,
 ) -> Option<bool> {
     let link = asked.first()?.0.link;
-    let (socket, own) = (
-        listener(link.index, libc::ETH_P_ARP as u16, true)?,
-        link.mac?,
-    );
+    let own = link.mac?;
+    let socket = open_socket(link.index, libc::ETH_P_ARP as u16, true)?;
     let is_answer =
         |frame: &[u8], _| sender(frame).filter(|(from, _)| asked.iter().any(|(_, ip)| from == ip));
     let found = ROUNDS.into_iter().any(|wait| {
@@ -136,7 +132,7 @@ pub fn is_answered(
             }
             outlet.send(&socket, frame);
         }
-        hear(&socket, wait * 2, interrupt, is_answer).is_some()
+        receive(&socket, wait * 2, interrupt, is_answer).is_some()
     });
     close_in_background(vec![socket]);
     Some(found)
@@ -144,7 +140,7 @@ pub fn is_answered(
 
 /// A socket for the frames of one type, tagged or not, or else for all other broadcasts and multicasts. Link 0 is every
 /// link. Only a socket for all protocols sees a port's frames before its bridge takes them.
-fn listener(link: u32, kind: u16, is_wanted: bool) -> Option<OwnedFd> {
+fn open_socket(link: u32, kind: u16, is_wanted: bool) -> Option<OwnedFd> {
     let length = |is_taken| if is_taken { 64 } else { 0 };
     let mut filter = [
         op(BPF_LD | BPF_H | BPF_ABS, 12, 0, 0),
@@ -161,7 +157,7 @@ fn listener(link: u32, kind: u16, is_wanted: bool) -> Option<OwnedFd> {
 }
 
 /// Waits for the first frame that `pick` accepts, given the index of its link.
-fn hear<T>(
+fn receive<T>(
     socket: &OwnedFd,
     wait: Duration,
     interrupt: &Interrupt,

@@ -87,18 +87,28 @@ impl Tunnelled {
             .stdout_has(piece);
     }
 
-    /// Runs the commands of a remedy on the host that it names.
+    /// Claims a problem whose remedy is to create `wan` again with a setting, and does so.
+    #[track_caller]
+    fn recreate(&self, problem: &str, setting: &str, options: &str) {
+        let hint = self.tells("problems", problem);
+        assert!(
+            hint.contains(&format!("on `h1`: create `wan` again with {setting},")),
+            "{hint}"
+        );
+        self.ok(1, "tunnel del wan");
+        self.ok(1, &format!("tunnel add {options}"));
+    }
+
+    /// Runs the command of a remedy on the host that it names.
     #[track_caller]
     fn follow(&self, fix: &str) {
-        let (nth, lines) = fix
+        let (nth, line) = fix
             .split_once("on `h")
             .unwrap()
             .1
             .split_once("`: ")
             .unwrap();
-        for line in lines.split(" && ") {
-            self.ok(nth.parse().unwrap(), line.strip_prefix("netpipe ").unwrap());
-        }
+        self.ok(nth.parse().unwrap(), line.strip_prefix("netpipe ").unwrap());
     }
 }
 
@@ -111,11 +121,17 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
     site.tunnel(1, 2, "vxlan wan --vni 7001 --bridge br0");
     site.tells("problems", "192.0.2.2 refuses the packets of tunnel `wan`");
     site.tunnel(2, 1, "vxlan wan --vni 7010 --bridge br0 --mtu 1400");
-    site.follow(&site.tells("problems", "has key 7001, and `wan` of host `h2` has 7010"));
-    site.follow(&site.tells(
-        "problems",
+    let options = "vxlan wan --vni 7010 --bridge br0 --remote 192.0.2.2";
+    site.recreate(
+        "has key 7001, and `wan` of host `h2` has 7010",
+        "key 7010",
+        options,
+    );
+    site.recreate(
         "has the MTU 1450, and `wan` of host `h2` has 1400",
-    ));
+        "--mtu 1400",
+        &format!("{options} --mtu 1400"),
+    );
     site.tunnel(3, 2, "vxlan wan --vni 7010 --bridge br0 --mtu 1400");
     site.ok(2, "tunnel peer add wan 192.0.3.2");
     site.follow(&site.tells("warnings", "does not have host `h3`"));
@@ -126,7 +142,26 @@ fn the_remedies_for_a_key_an_mtu_and_a_member_lead_to_a_healthy_mesh() {
         .stdout_has("tunnel to 192.0.3.2");
     site.wan
         .router("iptables -w 10 -A FORWARD -p udp -d 192.0.3.2 -j DROP");
-    site.tells("problems", "192.0.3.2 answers, but nothing comes back");
+    site.tells("warnings", "192.0.3.2 answers, but nothing comes back");
+}
+
+#[test]
+fn bridge_names_and_silent_containers_are_only_warnings() {
+    let site = Tunnelled::new(2, true);
+    for (from, to) in PAIR {
+        site.guest(from, "a", &format!("br{from}"));
+        site.tunnel(from, to, &format!("vxlan wan --vni 1 --bridge br{from}"));
+    }
+    site.wan.hosts[1].host.container("other");
+    site.ok(2, "attach netns:other br1 10.0.0.9/24");
+    site.tells("warnings", "joins `br1` with `br2`");
+    site.ok(1, "trace netns:a1 netns:a2");
+    site.stops("netns:other", "joins `br1` with `br2`");
+    site.sh(
+        2,
+        "echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore; ip -n a2 address flush to 10.0.0.2",
+    );
+    site.tells("warnings", "unless its containers are stopped");
 }
 
 #[test]
@@ -205,7 +240,32 @@ fn without_a_store_only_what_packets_prove_is_told() {
         site.sh(2, "echo 1 > /proc/sys/net/ipv4/conf/all/arp_ignore");
         site.is_well();
         site.wan.router("ip link set to2 mtu 1400");
-        site.follow(&site.tells("problems", "carries only 1400"));
+        if over_ipv6 {
+            let hint = site.tells("problems", "carries only 1400");
+            let mtu = hint
+                .split_once("--mtu ")
+                .unwrap()
+                .1
+                .split_once(',')
+                .unwrap()
+                .0;
+            let remote = site.wan.hosts[1].ip(true);
+            site.ok(1, "tunnel del wan");
+            site.ok(
+                1,
+                &format!(
+                    "tunnel add gretap wan --key 7 --remote {remote} --bridge br0 --mtu {mtu}"
+                ),
+            );
+        } else {
+            assert!(
+                site.tells("problems", "carries only 1400")
+                    .contains("repeat `tunnel add`")
+            );
+            site.sh(2, "ip route add 192.0.1.2 via 192.0.2.1 mtu 1400");
+            (1..=2).for_each(|nth| add(nth, 7));
+            site.is_well();
+        }
         site.ok(1, "trace netns:a1 10.0.0.2");
     }
 }
@@ -231,6 +291,21 @@ fn a_trunk_that_lacks_a_vlan_or_its_record_is_named() {
     site.tells("warnings", "which a reboot loses: 10");
     assert!(site.findings(2, &["problems"]).is_empty());
     site.follow(&fix);
+    site.sh(1, "bridge vlan add dev wan vid 30 pvid untagged");
+    site.follow(&format!(
+        "on `h1`: {}",
+        site.tells("warnings", "a reboot loses: 30")
+    ));
+    assert!(
+        site.sh(1, "bridge vlan show dev wan")
+            .contains("30 PVID Egress Untagged")
+    );
+    site.ok(2, "tunnel del wan");
+    site.ok(2, "tunnel add gretap other --key 9 --remote 192.0.2.1");
+    let fix = site.tells("problems", "no other end of tunnel `wan`");
+    assert!(fix.ends_with("--trunk 10,20,native=30"), "{fix}");
+    site.follow(&fix);
+    site.ok(2, "tunnel del other");
     site.is_well();
     site.ok(1, "trace netns:a1 netns:a2");
     site.stops("netns:b2", "are in separate networks");
@@ -291,11 +366,23 @@ fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
             &format!("gretap wan --key {from} --bridge ovs0 --trunk 10"),
         );
     }
-    site.follow(&site.tells("problems", "has key 1, and `wan` of host `h2` has 2"));
+    site.recreate(
+        "has key 1, and `wan` of host `h2` has 2",
+        "key 2",
+        "gretap wan --key 2 --bridge ovs0 --trunk 10 --remote 192.0.2.2",
+    );
     until("the switch does not forward", || {
         site.run(1, "trace netns:a1 netns:a2").succeeded()
     });
     site.is_well();
+    site.wan.router("ip link set to2 mtu 1400");
+    let hint = site.tells("problems", "carries only 1400");
+    let (_, options) = hint.split_once("with its --ifname and ").unwrap();
+    site.ok(
+        1,
+        &format!("attach netns:a1 ovs0 10.0.0.1/24 --vlan 10 --ifname eth1 {options}"),
+    );
+    assert!(site.findings(1, &["problems"]).is_empty());
     let second = "gretap second --key 8 --bridge ovs0 --vlan 10";
     site.tunnel(2, 1, second);
     let run = site.run(1, &format!("tunnel add {second} --remote 192.0.2.2"));

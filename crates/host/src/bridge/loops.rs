@@ -14,7 +14,7 @@ pub const REMEDY: &str = "join three or more hosts with one tunnel that has seve
     or give the bridges --stp";
 
 /// The most VLANs that are probed on one port.
-const MOST: usize = 32;
+const MAX_VLANS: usize = 32;
 
 /// A bridge as it forwards now.
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl LivePort {
 /// Fails with a conflict if broadcasts circle through the bridge. A bridge that cannot be probed passes.
 pub fn refuse(ctx: &Context, bridge: &IfName) -> Result<()> {
     let live = LiveBridge::read(ctx, bridge.as_str()).filter(|it| !it.link.stp);
-    match live.and_then(|it| it.circling(&ctx.interrupt)) {
+    match live.and_then(|it| it.find_loop(false, &ctx.interrupt)) {
         Some(proof) => Err(Error::conflict(format!("it would close a loop: {proof}")).hint(REMEDY)),
         None => ctx.interrupt.check(),
     }
@@ -69,7 +69,7 @@ impl LiveBridge {
             let ports = Vec::from_iter(bridge.others().map(|port| LivePort {
                 name: port.name.clone(),
                 link: None,
-                vlans: vlans_of(port),
+                vlans: port.vlans(),
                 is_isolated: port.protected,
                 is_container: !matches!(
                     PortOwner::of(port),
@@ -82,11 +82,10 @@ impl LiveBridge {
         let vlans = vlans.transpose().ok()?.unwrap_or_default();
         let ports = link::ports(&mut netlink, link.index).ok()?.into_iter();
         let ports = Vec::from_iter(ports.map(|port| {
+            let own = vlans.iter().find(|it| it.index == port.index);
             LivePort {
                 name: port.name.clone(),
-                vlans: vlans
-                    .iter()
-                    .find_map(|it| (it.index == port.index).then(|| it.vlans.clone())),
+                vlans: own.map(|it| it.vlans.clone()),
                 is_isolated: port.flags.contains(&BridgeFlag::Isolated),
                 // The NIC of a host that is a container itself is a veth too.
                 is_container: port.peer_elsewhere
@@ -133,18 +132,18 @@ impl LiveBridge {
                 .into_iter()
                 .chain(named.ids().chain(rest.ids()).map(Some));
             let vlans = vlans.filter(|vlan| port.carries(*vlan) && self.ways_of(*vlan).any(feeds));
-            all.extend(vlans.take(MOST).map(|vlan| (port, vlan)));
+            all.extend(vlans.take(MAX_VLANS).map(|vlan| (port, vlan)));
         }
         all
     }
 
     /// Probes for a loop, and describes the proof.
-    pub fn circling(&self, interrupt: &Interrupt) -> Option<String> {
+    pub fn find_loop(&self, expects_storm: bool, interrupt: &Interrupt) -> Option<String> {
         let mut all = self.suspects();
         all.sort_by_key(|(_, vlan)| *vlan);
         all.dedup_by_key(|(port, vlan)| (self.outlet(port, *vlan).link.index, *vlan));
         let outlets = Vec::from_iter(all.iter().map(|(port, vlan)| self.outlet(port, *vlan)));
-        let (port, vlan) = all[segment_probe::circling(&outlets, interrupt)?];
+        let (port, vlan) = all[segment_probe::find_loop(&outlets, expects_storm, interrupt)?];
         let by = port.link.as_ref().map(|it| format!(" by `{}`", it.name));
         let vlan = vlan.map(|id| format!(" in VLAN {id}")).unwrap_or_default();
         let (name, by) = (&self.link.name, by.unwrap_or_default());
@@ -154,33 +153,9 @@ impl LiveBridge {
     }
 }
 
-/// The VLANs of a port of Open vSwitch; none for one that takes all frames as they are
-/// (ovs-vswitchd.conf.db(5), "VLAN Configuration").
-pub fn vlans_of(port: &ovsdb::Port) -> Option<PortVlans> {
-    let mode = port.vlan_mode.as_deref();
-    let tag = port
-        .tag
-        .and_then(VlanId::new)
-        .filter(|_| mode != Some("trunk"));
-    // VLAN 0 stands for frames without a tag.
-    if tag.is_none() && (port.trunks.is_empty() || port.trunks.contains(&0)) {
-        return None;
-    }
-    let mut vlans = PortVlans::default_of(tag);
-    if tag.is_none() || mode.is_some_and(|mode| mode.starts_with("native")) {
-        vlans.tagged = port
-            .trunks
-            .iter()
-            .copied()
-            .filter_map(VlanId::new)
-            .collect();
-    }
-    Some(vlans)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{LiveBridge, LivePort, MOST, PortVlans};
+    use super::{LiveBridge, LivePort, MAX_VLANS, PortVlans};
 
     /// The VLANs that are probed on ports with these trunks and isolation.
     fn probed(ports: &[(&str, bool)]) -> Vec<u16> {
@@ -213,7 +188,7 @@ mod tests {
         assert!(probed(&[("10", true), ("10", true)]).is_empty());
         assert_eq!(probed(&[("10,20", true), ("20,30", false)]), [20, 20]);
         let wide = probed(&[("1-4094", false), ("1-4094", false), ("3000", false)]);
-        assert_eq!(wide.len(), 2 * MOST + 1);
+        assert_eq!(wide.len(), 2 * MAX_VLANS + 1);
         assert_eq!(wide[..2], [1, 3000]);
     }
 }

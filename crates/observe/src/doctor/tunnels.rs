@@ -7,7 +7,7 @@ use super::Check;
 use crate::tunnels::compare::TunnelFault;
 use crate::tunnels::probe::Crossing;
 use crate::tunnels::site::{DEFAULT, HostVlan};
-use crate::tunnels::{SeenTunnels, blocked_way, running_loop};
+use crate::tunnels::{SeenTunnels, check_loop, check_stp};
 use netpipe_context::Context;
 use netpipe_host::bridge::{loops, vlan};
 use netpipe_host::tunnel;
@@ -21,12 +21,13 @@ const AT_ONCE: usize = 64;
 pub fn examine(ctx: &Context) -> Vec<Check> {
     let has_any = tunnel::records(ctx).is_ok_and(|all| !all.is_empty());
     let seen = has_any.then(|| SeenTunnels::read(ctx).ok()).flatten();
-    let mut all = seen.map(|seen| faults(ctx, &seen)).unwrap_or_default();
-    for (bridge, port, ids) in vlan::unrecorded(ctx).unwrap_or_default() {
-        let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
-        all.push(
-            TunnelFault::new(what, format!("netpipe vlan add {bridge} {port} {ids}")).risk_if(true),
-        );
+    let mut all = seen.map(|seen| find_faults(ctx, &seen)).unwrap_or_default();
+    for (bridge, port, lost) in vlan::unrecorded(ctx).unwrap_or_default() {
+        for (ids, option) in [(lost.tagged, ""), (lost.untagged, " --untagged")] {
+            let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
+            let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
+            all.extend((!ids.is_empty()).then(|| TunnelFault::new(what, hint).risk_if(true)));
+        }
     }
     let mut told = BTreeSet::new();
     all.retain(|it| told.insert(it.what.clone()));
@@ -38,22 +39,18 @@ pub fn examine(ctx: &Context) -> Vec<Check> {
     all.into_iter().map(check).collect()
 }
 
-fn faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
+fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     let mut crossings = seen.crossings(ctx);
     // A link that is missing or down is among the differences from the records.
-    crossings.retain(|it| {
-        it.port
-            .map_or(it.ours.record.bridge.is_none(), |(_, port)| {
-                port.link.iter().all(|it| it.up)
-            })
+    crossings.retain(|it| match it.port {
+        Some((_, port)) => port.link.iter().all(|link| link.up),
+        None => it.ours.record.bridge.is_none(),
     });
     let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
     let (mut all, loops) = thread::scope(|scope| {
-        let loops = scope.spawn(|| at_once(&bridges, |it| running_loop(it, interrupt)));
-        (
-            at_once(&crossings, Crossing::fault),
-            loops.join().unwrap_or_default(),
-        )
+        let loops = scope.spawn(|| probe_all(&bridges, |it| check_loop(it, interrupt)));
+        let faults = probe_all(&crossings, Crossing::find_fault);
+        (faults, loops.join().unwrap_or_default())
     });
     // In a storm, the other probes are lost.
     if !loops.is_empty() {
@@ -61,17 +58,17 @@ fn faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     }
     crossings.dedup_by_key(|it| &it.ours.record.name);
     for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
-        let mut vlans = seen.site.used(ours);
+        let mut vlans = seen.site.used_vlans(ours);
         vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT));
         all.extend(vlans.into_iter().find_map(|vlan| match bridge.link.stp {
-            true => blocked_way(bridge, vlan),
-            false => cycle(ctx, seen, ours.at(vlan)),
+            true => check_stp(bridge, vlan),
+            false => find_recorded_loop(ctx, seen, ours.at(vlan)),
         }));
     }
     all
 }
 
-fn at_once<T: Sync>(
+fn probe_all<T: Sync>(
     all: &[T],
     probe: impl Fn(&T) -> Option<TunnelFault> + Sync,
 ) -> Vec<TunnelFault> {
@@ -85,14 +82,16 @@ fn at_once<T: Sync>(
 }
 
 /// Detects a loop that is only in the records, as it is while one of its hosts is off.
-fn cycle(ctx: &Context, seen: &SeenTunnels, start: HostVlan<'_>) -> Option<TunnelFault> {
+fn find_recorded_loop(
+    ctx: &Context,
+    seen: &SeenTunnels,
+    start: HostVlan<'_>,
+) -> Option<TunnelFault> {
     let reached = Some(seen.site.flood(start)).filter(|all| all.contains(&start))?;
     let registry = ctx.registry().ok()?;
     let made = |it: &HostVlan<'_>| {
-        registry
-            .single::<BridgeRecord>(&keys::bridge(it.0, it.1?))
-            .ok()??
-            .made
+        let key = keys::bridge(it.0, it.1?);
+        registry.single::<BridgeRecord>(&key).ok()??.made
     };
     let hosts = listed(BTreeSet::from_iter(reached.iter().map(|it| it.0)));
     let what = format!(

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::end::{End, Leaving};
 use super::{Stop, Walk};
 use crate::connections;
-use crate::tunnels::compare::network;
+use crate::tunnels::compare::describe_network;
 use netpipe_base::Result;
 use netpipe_spec::LinkKind;
 use netpipe_sys::firewall::{self, Stopping};
@@ -162,7 +162,7 @@ fn whole(walk: &Walk<'_>, leaving: &Leaving, port: Option<u16>) -> Result<Option
         true => port.map_or(Ok(None), |port| listens(walk, Some(leaving), port)),
         false => walk
             .between_hosts()?
-            .or_else(|| walk.narrow_tunnel())
+            .or_else(|| walk.find_narrow_tunnel())
             .map_or_else(|| too_large(walk, leaving), Ok)
             .map(Some),
     }
@@ -371,7 +371,7 @@ fn another(walk: &Walk<'_>, leaving: &Leaving, expected: Option<Stop>) -> Result
     });
     let own = own.or(far.map(|it| it.mac));
     let expected = expected.or_else(|| {
-        let (name, network) = (&far?.owner.target, network(far?));
+        let (name, network) = (&far?.owner.target, describe_network(far?));
         let why =
             format!("`{name}` does not answer in this segment: it is on {network} of its host");
         let hint =
@@ -411,7 +411,9 @@ fn unanswered(walk: &Walk<'_>, leaving: &Leaving) -> Result<Option<Stop>> {
         return Ok(None);
     }
     if walk.if_unanswered.is_some() {
-        return Ok(walk.dead_tunnel().or_else(|| walk.if_unanswered.clone()));
+        return Ok(walk
+            .find_dead_tunnel()
+            .or_else(|| walk.if_unanswered.clone()));
     }
     let why = format!("nobody on `{}` answers for {next}", leaving.link.name);
     let hint = match leaving.gateway {
@@ -465,7 +467,7 @@ fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
             format!("create its network again, with the MTU {less}")
         }
         Some(_) => format!(
-            "attach `{}` again, with --mtu {less} --replace",
+            "attach `{}` again, with --ifname {name} --mtu {less} --replace",
             walk.from.name
         ),
         None => walk.from.within(&format!("ip link set {name} mtu {less}")),

@@ -330,7 +330,7 @@ impl Tracer<'_> {
         let mut walk = Walk::new(wiring, from, &found, matches!(to, Spot::Address(_)));
         let wall = walk.wall(&found.name, port);
         let wall = wall
-            .or_else(|| walk.separate(&found.name))
+            .or_else(|| walk.check_separation(&found.name))
             .filter(|_| published.is_none());
         let name = match to {
             Spot::Target(Target::Container(name)) if walk.to.is_none() => Some(name.as_str()),
@@ -375,7 +375,7 @@ impl Walk<'_> {
         port: Option<u16>,
     ) -> Result<Option<Stop>> {
         let expected = self.walk(leaving)?;
-        if let Some(stop) = self.in_loop(leaving) {
+        if let Some(stop) = self.find_loop(leaving) {
             return Ok(Some(stop));
         }
         self.may_ping = gates.pass_pings();

@@ -13,7 +13,6 @@ use crate::service::Services;
 use crate::tunnels::SeenTunnels;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loops::vlans_of;
 use netpipe_plan::router::names::{is_member, of_mark};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortVlans, VlanId, shown};
@@ -224,7 +223,7 @@ impl<'a> Wiring<'a> {
             },
             segment: Segment {
                 link,
-                vlans: vlans_of(port),
+                vlans: port.vlans(),
             },
             is_ovs: true,
         })

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::site::{DEFAULT, HostVlan, TunnelEnd, TunnelSite};
+use super::site::{DEFAULT, TunnelEnd, TunnelSite};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{Encap, IfName, LinkKind, TunnelKind};
+use netpipe_spec::{Encap, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
 
 #[derive(Debug, Default)]
 pub struct TunnelFault {
@@ -32,11 +32,9 @@ impl TunnelFault {
         Self { is_risk, ..self }
     }
 
-    fn doubtful_if(self, is_doubtful: bool) -> Self {
-        Self {
-            is_doubtful,
-            ..self
-        }
+    fn doubtful_if(mut self, is_doubtful: bool) -> Self {
+        self.is_doubtful = is_doubtful;
+        self
     }
 
     fn only(mut self, vlan: u16) -> Self {
@@ -50,113 +48,92 @@ impl TunnelSite {
     pub fn compare(&self, ours: &TunnelEnd, remote: IpAddr) -> Vec<TunnelFault> {
         let Some(theirs) = self.other_end(ours, remote) else {
             // Release 0.4.0 has no records of Open vSwitch's tunnels.
-            let has_switch = |host: &str| {
-                self.guests
-                    .iter()
-                    .any(|it| it.owner.host == host && it.kind == LinkKind::Ovs)
-            };
-            let known = self
-                .ends
+            let on_ovs = self
+                .attachments
                 .iter()
-                .filter(|it| it.address() == Some(remote))
-                .map(|it| &it.record);
-            let known = known.filter(|it| it.ovs || !has_switch(&it.host)).take(1);
-            return Vec::from_iter(known.map(|it| no_end(ours, &it.host, None).doubtful_if(true)));
+                .filter(|it| it.kind == LinkKind::Ovs);
+            let has_switch = |host: &str| on_ovs.clone().any(|it| it.owner.host == host);
+            let mut known = self.ends_at(remote).map(|it| &it.record);
+            let known =
+                known.find(|it| !remote.is_multicast() && (it.ovs || !has_switch(&it.host)));
+            let fault = known.map(|it| report_no_end(ours, &it.host, None).doubtful_if(true));
+            return Vec::from_iter(fault);
         };
         if ours.settings() != theirs.settings() {
-            return vec![self.disagreement(ours, theirs).doubtful_if(true)];
+            return vec![self.explain_mismatch(ours, theirs).doubtful_if(true)];
         }
         if !theirs.leads_to(ours) {
-            let is_known = |ip| self.ends.iter().any(|it| it.is_at(ip));
-            return vec![
-                lacks_peer(theirs, ours).doubtful_if(!theirs.record.remotes().all(is_known)),
-            ];
+            let is_unknown = |ip| self.ends_at(ip).next().is_none();
+            let may_be_nat = theirs.record.remotes().any(is_unknown);
+            return vec![report_no_peer(theirs, ours).doubtful_if(may_be_nat)];
         }
-        let mut vlans = &self.used(ours) | &self.used(theirs);
-        vlans.extend(
-            ours.vlan_ids()
-                .chain(theirs.vlan_ids())
-                .filter(|id| ours.carries(*id) != theirs.carries(*id))
-                .take(8),
-        );
-        let mut all = Vec::from_iter(vlans.iter().filter_map(|id| self.mixed(ours, theirs, *id)));
-        all.extend(vlans.iter().filter_map(|id| self.cut(ours, theirs, *id)));
-        all
+        let mut vlans = &self.used_vlans(ours) | &self.used_vlans(theirs);
+        let listed = ours.vlan_ids().chain(theirs.vlan_ids());
+        let one_sided = listed.filter(|id| ours.carries(*id) != theirs.carries(*id));
+        vlans.extend(one_sided.take(8));
+        let each = || vlans.iter().copied();
+        let joined = each().filter_map(|id| self.check_networks(ours, theirs, id));
+        let lost = each().filter_map(|id| self.check_vlan(ours, theirs, id));
+        joined.chain(lost).collect()
     }
 
-    fn disagreement(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> TunnelFault {
-        let text = |id: Option<u32>| id.map_or_else(|| "none".into(), |it| it.to_string());
+    fn explain_mismatch(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> TunnelFault {
         let (setting, own, other) = match (ours.settings(), theirs.settings()) {
-            ((own, ..), (other, ..)) if own != other => {
-                ("kind", own.to_string(), other.to_string())
-            }
-            ((_, own, _), (_, other, _)) if own != other => ("key", text(own), text(other)),
-            ((.., own), (.., other)) => (
-                "UDP port",
-                text(own.map(u32::from)),
-                text(other.map(u32::from)),
-            ),
+            ((a, ..), (b, ..)) if a != b => ("kind", a.to_string(), b.to_string()),
+            ((_, a, _), (_, b, _)) if a != b => ("key", or_none(a), or_none(b)),
+            ((.., a), (.., b)) => ("UDP port", or_none(a), or_none(b)),
         };
-        let what = format!(
-            "tunnel `{}` has {setting} {own}, and {} has {other}",
-            ours.record.name,
-            named(theirs)
-        );
-        // The end that works with other hosts stays.
-        let works = self.ends.iter().any(|it| ours.feeds(it));
-        let (right, wrong) = if works {
-            (ours, theirs)
-        } else {
-            (theirs, ours)
+        let (name, far) = (&ours.record.name, theirs.label());
+        let what = format!("tunnel `{name}` has {setting} {own}, and {far} has {other}");
+        // An end that works with other hosts stays.
+        let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
+        let hint = match (works(ours), works(theirs)) {
+            (false, _) => advise_change(&ours.record, &format!("{setting} {other}")),
+            (true, false) => advise_change(&theirs.record, &format!("{setting} {own}")),
+            (true, true) => format!("use the same {setting} on all hosts of both tunnels"),
         };
-        let mut new = wrong.record.clone();
-        (new.encap.kind, new.encap.id, new.encap.port) = right.settings();
-        TunnelFault::new(
-            what,
-            format!("use the same settings at both ends; {}", anew(&new)),
-        )
+        TunnelFault::new(what, hint)
     }
 
     /// Detects a tunnel that joins two networks, as swapped keys do. Hosts may use different VLANs and bridges for one
-    /// network, so it is certain only if one of the two has its like elsewhere on the other host.
-    fn mixed(&self, ours: &TunnelEnd, theirs: &TunnelEnd, vlan: u16) -> Option<TunnelFault> {
+    /// network, so it is certain only if one of the two is also elsewhere on the other host, by its name or VLAN.
+    fn check_networks(
+        &self,
+        ours: &TunnelEnd,
+        theirs: &TunnelEnd,
+        vlan: u16,
+    ) -> Option<TunnelFault> {
         let (here, there) = (ours.at(vlan), ours.across(theirs, vlan)?);
-        let (own, other) = (self.guests_in(here), self.guests_in(there));
-        if own
-            .iter()
-            .any(|one| other.iter().any(|two| is_like(one, two)))
-        {
+        let (own, other) = (self.attached_to(here), self.attached_to(there));
+        let (one, two) = (*own.first()?, *other.first()?);
+        if own.iter().any(|a| other.iter().any(|b| is_like(a, b))) {
             return None;
         }
-        let (one, two) = (*own.first()?, *other.first()?);
-        let has_like = |host, of| {
-            self.guests
-                .iter()
-                .any(|it| it.owner.host == host && is_like(it, of))
-        };
-        let is_certain = has_like(there.0, one) || has_like(here.0, two);
-        let (name, far) = (&ours.record.name, named(theirs));
-        let what = format!(
-            "tunnel `{name}` joins {} with {}, because its other end is {far}",
-            network(one),
-            network(two)
-        );
+        // Unrelated bridges often have the same name.
+        let is_certain = self.attachments.iter().filter_map(|it| {
+            let pairs = [(there.0, one), (here.0, two)];
+            let (_, of) = pairs.into_iter().find(|pair| pair.0 == it.owner.host)?;
+            is_like(it, of)
+                .then(|| named_network(of).is_some() || of.vlan.is_some() && one.vlan != two.vlan)
+        });
+        let names = named_network(one).zip(named_network(two));
+        let differs = names.is_some_and(|(own, other)| own != other);
+        let is_certain = is_certain.max().or(differs.then_some(false))?;
+        let (name, far) = (&ours.record.name, theirs.label());
+        let (one, two) = (describe_network(one), describe_network(two));
+        let what =
+            format!("tunnel `{name}` joins {one} with {two}, because its other end is {far}");
         let hint = "give each network its own key or VNI, the same on all hosts; compare `netpipe tunnel list` on both";
-        let differs = one.network.is_some() && two.network.is_some() && one.network != two.network;
-        (is_certain || differs)
-            .then(|| TunnelFault::new(what, hint).risk_if(!is_certain).only(vlan))
+        Some(TunnelFault::new(what, hint).risk_if(!is_certain).only(vlan))
     }
 
     /// Detects a VLAN that one end carries and the other does not take. A member of a mesh needs only its own VLANs.
-    fn cut(&self, ours: &TunnelEnd, theirs: &TunnelEnd, vlan: u16) -> Option<TunnelFault> {
+    fn check_vlan(&self, ours: &TunnelEnd, theirs: &TunnelEnd, vlan: u16) -> Option<TunnelFault> {
         let (here, there) = (ours.at(vlan), theirs.at(vlan));
         let has = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
-        let is_used = |place| !self.guests_in(place).is_empty();
+        let is_used = |place| !self.attached_to(place).is_empty();
         let is_needed = is_used(here) && is_used(there);
-        let is_lone_trunk = |end: &TunnelEnd| {
-            end.record.remotes().count() == 1
-                && end.vlans.as_ref().is_some_and(|it| !it.tagged.is_empty())
-        };
+        let is_lone_trunk = |end: &TunnelEnd| end.record.remotes().count() == 1 && end.is_trunk();
         let matters = is_needed || is_lone_trunk(ours) && is_lone_trunk(theirs);
         // A port is in the default VLAN whether or not anybody has asked for that.
         let is_asked = vlan != DEFAULT && (has(ours) || has(theirs));
@@ -166,188 +143,130 @@ impl TunnelSite {
         {
             return None;
         }
-        let list = |end: &TunnelEnd| {
-            end.vlans
-                .as_ref()
-                .map_or_else(|| "none".into(), ToString::to_string)
-        };
+        let (name, far) = (&ours.record.name, theirs.label());
+        let [own, other] = [ours, theirs].map(|end| or_none(end.vlans.as_ref()));
         let what = format!(
-            "VLAN {vlan} does not cross tunnel `{}`: its VLANs are {}, and those of {} are {}",
-            ours.record.name,
-            list(ours),
-            named(theirs),
-            list(theirs)
+            "VLAN {vlan} does not cross tunnel `{name}`: its VLANs are {own}, and those of {far} are {other}"
         );
-        let lacks_tag = |end: &&TunnelEnd| {
-            end.vlans
-                .as_ref()
-                .is_none_or(|it| it.tagged.ids().all(|id| id.get() != vlan))
+        let (id, lacking) = (VlanId::new(vlan)?, if has(ours) { theirs } else { ours });
+        let (host, port) = (&lacking.record.host, &lacking.record.name);
+        // Tagging a VLAN at one end would cut off the peers that expect it untagged.
+        let mut both = ours.vlans.iter().chain(&theirs.vlans);
+        let hint = match (
+            &lacking.record.bridge,
+            both.any(|it| it.untagged.contains(id)),
+        ) {
+            (Some(bridge), false) => format!("on `{host}`: netpipe vlan add {bridge} {port} {id}"),
+            _ => "use the same --vlan or --trunk at all ends".into(),
         };
-        let hints = [ours, theirs]
-            .into_iter()
-            .filter(lacks_tag)
-            .filter_map(|end| {
-                let TunnelRecord {
-                    host, name, bridge, ..
-                } = &end.record;
-                Some(format!(
-                    "on `{host}`: netpipe vlan add {} {name} {vlan}",
-                    bridge.as_ref()?
-                ))
-            });
-        let fault = TunnelFault::new(what, Vec::from_iter(hints).join("; "));
+        let fault = TunnelFault::new(what, hint);
         Some(fault.risk_if(!is_needed).doubtful_if(true).only(vlan))
     }
 
     /// Detects a host that the other end has in its mesh, and that this one does not reach. The peers of Linux's VXLAN
     /// may be meant as spokes that do not meet.
-    pub fn missing_member(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
+    pub fn check_members(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
         let is_new = |it: &&TunnelEnd| it.record.host != ours.record.host && !ours.leads_to(it);
-        let mut members = self
-            .ends
-            .iter()
-            .filter(|it| theirs.feeds(it))
-            .filter(is_new);
-        let is_cut = |member: &&TunnelEnd| {
-            self.used(ours).into_iter().any(|vlan| {
-                let is_missed = |there: HostVlan<'_>| !self.flood(ours.at(vlan)).contains(&there);
-                ours.across(member, vlan).is_some_and(is_missed)
-            })
-        };
-        Some(lacks_peer(ours, members.find(is_cut)?).risk_if(!theirs.record.is_mesh()))
+        let members = self.ends.iter().filter(|it| theirs.pairs_with(it));
+        let missing = members.filter(is_new).find(|member| {
+            let is_cut = |id| Some(!self.flood(ours.at(id)).contains(&ours.across(member, id)?));
+            self.used_vlans(ours)
+                .iter()
+                .any(|id| is_cut(*id) == Some(true))
+        })?;
+        Some(report_no_peer(ours, missing).risk_if(!theirs.record.is_mesh()))
     }
 
     /// Detects ends with different MTUs. A link accepts four bytes more, the size of a tag.
-    pub fn uneven(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
+    pub fn check_mtus(&self, ours: &TunnelEnd, theirs: &TunnelEnd) -> Option<TunnelFault> {
         let (own, other) = (ours.record.mtu, theirs.record.mtu);
-        let (wide, mtu) = if own > other {
-            (ours, other)
-        } else {
-            (theirs, own)
-        };
-        let vlans = self.used(wide).into_iter().filter(|id| wide.carries(*id));
-        let fits = vlans
-            .flat_map(|id| self.guests_in(wide.at(id)))
-            .all(|it| it.mtu <= mtu + 4);
-        let what = format!(
-            "tunnel `{}` has the MTU {own}, and {} has {other}",
-            ours.record.name,
-            named(theirs)
-        );
-        let hint = format!("{} --mtu {mtu}", anew(&wide.record));
-        (own.abs_diff(other) > 4).then(|| TunnelFault::new(what, hint).risk_if(fits))
+        let (wide, mtu) = (if own > other { ours } else { theirs }, own.min(other));
+        let fits = self.container_mtu(wide).is_none_or(|it| it <= mtu + 4);
+        let (name, far) = (&ours.record.name, theirs.label());
+        let what = format!("tunnel `{name}` has the MTU {own}, and {far} has {other}");
+        let fault = TunnelFault::new(what, advise_mtu(&wide.record, mtu)).risk_if(fits);
+        (own.abs_diff(other) > 4 && !(fits && wide.record.ovs)).then_some(fault)
     }
+}
+
+fn or_none(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "none".into(), |it| it.to_string())
+}
+
+/// Its network, unless that is only named after its bridge.
+fn named_network(record: &AttachmentRecord) -> Option<&NetworkName> {
+    let implied = NetworkName::of_link(&record.link, record.access_vlan());
+    record.network.as_ref().filter(|name| **name != implied)
 }
 
 /// Whether two attachments on different hosts look like members of one network.
 pub fn is_like(one: &AttachmentRecord, two: &AttachmentRecord) -> bool {
     one.vlan == two.vlan
-        && match (&one.network, &two.network) {
-            (Some(own), Some(other)) => own == other,
-            _ => one.vlan.is_some() || one.link == two.link,
+        && match one.network.is_some() && two.network.is_some() {
+            true => one.network == two.network,
+            false => one.vlan.is_some() || one.link == two.link,
         }
 }
 
-pub fn network(guest: &AttachmentRecord) -> String {
-    let name = guest
-        .network
-        .as_ref()
-        .map(|it| format!("network `{it}` on "));
-    let vlan = guest.access_vlan().map(|id| format!(" in VLAN {id}"));
-    format!(
-        "{}`{}`{}",
-        name.unwrap_or_default(),
-        guest.link,
-        vlan.unwrap_or_default()
-    )
+pub fn describe_network(record: &AttachmentRecord) -> String {
+    let name = named_network(record).map(|it| format!("network `{it}` on "));
+    let vlan = record.access_vlan().map(|id| format!(" in VLAN {id}"));
+    let [name, vlan] = [name, vlan].map(Option::unwrap_or_default);
+    format!("{name}`{}`{vlan}", record.link)
 }
 
-fn named(end: &TunnelEnd) -> String {
-    format!("`{}` of host `{}`", end.record.name, end.record.host)
-}
-
-pub fn no_end(ours: &TunnelEnd, host: &str, bridge: Option<&IfName>) -> TunnelFault {
-    let what = format!(
-        "the store has no other end of tunnel `{}` on host `{host}`",
-        ours.record.name
-    );
-    TunnelFault::new(what, format!("on `{host}`: {}", counterpart(ours, bridge)))
-}
-
-pub fn lacks_peer(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
-    let TunnelRecord {
-        name,
-        host,
-        bridge,
-        encap,
-        ..
-    } = &from.record;
-    let address = to
-        .address()
-        .map_or_else(|| "ADDRESS".into(), |ip| ip.to_string());
-    let what = format!(
-        "tunnel {} does not have host `{}`, {address}, as a peer",
-        named(from),
-        to.record.host
-    );
-    let command = match from.settings() == to.settings() && encap.kind != TunnelKind::Gre {
-        true => format!("netpipe tunnel peer add {name} {address}"),
-        false => format!(
-            "{} # or with another name",
-            counterpart(to, bridge.as_ref())
-        ),
-    };
+pub fn report_no_end(ours: &TunnelEnd, host: &str, bridge: Option<&IfName>) -> TunnelFault {
+    let (name, command) = (&ours.record.name, advise_other_end(ours, bridge));
+    let what = format!("the store has no other end of tunnel `{name}` on host `{host}`");
     TunnelFault::new(what, format!("on `{host}`: {command}"))
 }
 
-/// The command that makes the other end of a tunnel.
-pub fn counterpart(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
-    let mut other = end.record.clone();
-    other.encap.remote = other
-        .encap
-        .remote
-        .filter(IpAddr::is_multicast)
-        .or(end.address());
-    other.bridge = bridge.cloned().or(other.bridge);
-    (other.peers, other.addresses, other.routes) = Default::default();
-    command(&other)
+pub fn report_no_peer(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
+    let (record, label, peer) = (&from.record, from.label(), &to.record.host);
+    let address = to.address().map_or("ADDRESS".into(), |ip| ip.to_string());
+    let what = format!("tunnel {label} does not have host `{peer}`, {address}, as a peer");
+    let command = match from.settings() == to.settings() && record.encap.kind != TunnelKind::Gre {
+        true => format!("netpipe tunnel peer add {} {address}", record.name),
+        false => advise_other_end(to, record.bridge.as_ref()) + " # or with another name",
+    };
+    TunnelFault::new(what, format!("on `{}`: {command}", record.host))
 }
 
-/// The commands that create a tunnel again. The agent would undo a change of its link.
-pub fn anew(record: &TunnelRecord) -> String {
+/// The command that makes the other end of a tunnel.
+pub fn advise_other_end(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
+    let record = &end.record;
+    let Encap { kind, id, port, .. } = record.encap;
+    let key = if kind.is_gre() { "--key" } else { "--vni" };
+    let port = port.filter(|_| port != kind.usual_port());
+    let bridge = bridge.or(record.bridge.as_ref());
+    let trunk = record.port_vlans().and_then(|it| it.as_trunk());
+    let mut words = vec![format!("netpipe tunnel add {kind} {}", record.name)];
+    words.extend(match record.encap.remote.filter(IpAddr::is_multicast) {
+        Some(group) => Some(format!("--group {group} --dev NIC")),
+        None => end.address().map(|ip| format!("--remote {ip}")),
+    });
+    words.extend(id.map(|id| format!("{key} {id}")));
+    words.extend(port.map(|port| format!("--port {port}")));
+    words.extend(bridge.map(|name| format!("--bridge {name}")));
+    words.extend(record.vlan.map(|id| format!("--vlan {id}")));
+    words.extend(trunk.map(|trunk| format!("--trunk {trunk}")));
+    words.join(" ")
+}
+
+/// This is no command, because one that is derived from the record would drop what the record lacks.
+fn advise_change(TunnelRecord { host, name, .. }: &TunnelRecord, setting: &str) -> String {
     format!(
-        "on `{}`: netpipe tunnel del {} && {}",
-        record.host,
-        record.name,
-        command(record)
+        "on `{host}`: create `{name}` again with {setting}, and keep its other options, peers and VLANs"
     )
 }
 
-fn command(one: &TunnelRecord) -> String {
-    let Encap { kind, id, port, .. } = one.encap;
-    let key = if kind.is_gre() { "--key" } else { "--vni" };
-    let end = |ip: IpAddr| {
-        if ip.is_multicast() {
-            "--group"
-        } else {
-            "--remote"
+/// A tunnel of Open vSwitch has no MTU of its own.
+pub fn advise_mtu(record: &TunnelRecord, mtu: u32) -> String {
+    let (host, option) = (&record.host, format!("--mtu {mtu}"));
+    match record.ovs {
+        true => {
+            format!("on `{host}`: repeat each `attach`, with its --ifname and {option} --replace")
         }
-    };
-    let trunk = one
-        .port_vlans()
-        .filter(|it| one.vlan.is_none() && !it.tagged.is_empty());
-    let mut words = vec![format!("netpipe tunnel add {kind} {}", one.name)];
-    words.extend(one.remotes().map(|ip| format!("{} {ip}", end(ip))));
-    words.extend(one.dev.iter().map(|dev| format!("--dev {dev}")));
-    words.extend(id.map(|id| format!("{key} {id}")));
-    words.extend(
-        port.filter(|_| port != kind.usual_port())
-            .map(|it| format!("--port {it}")),
-    );
-    words.extend(one.bridge.iter().map(|name| format!("--bridge {name}")));
-    words.extend(one.vlan.map(|id| format!("--vlan {id}")));
-    words.extend(trunk.map(|it| format!("--trunk {}", it.tagged)));
-    words.extend(one.addresses.iter().map(|ip| format!("--address {ip}")));
-    words.extend(one.routes.iter().map(|to| format!("--route {to}")));
-    words.join(" ")
+        false => advise_change(record, &option),
+    }
 }

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use compare::TunnelFault;
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::loops::{self, LiveBridge};
+use netpipe_host::bridge::loops::{LiveBridge, LivePort, REMEDY};
 use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, LinkKind, TunnelKind};
+use netpipe_resolve::underlay::path_to;
+use netpipe_spec::{IfName, LinkKind, TunnelKind, VlanId};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{fdb, link, way};
+use netpipe_sys::{fdb, link};
 use probe::Crossing;
 use site::{TunnelEnd, TunnelSite};
 
@@ -35,25 +36,19 @@ impl SeenTunnels {
             let Ok(Some(link)) = link::find(&mut netlink, record.name.as_str()) else {
                 continue;
             };
-            let master = || {
-                link::get_by_index(&mut netlink, link.master?)
-                    .ok()??
-                    .name
-                    .parse()
-                    .ok()
-            };
-            record.bridge = record.bridge.take().or_else(master);
+            let master = link
+                .master
+                .and_then(|it| link::get_by_index(&mut netlink, it).ok()?);
+            record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
             // UDP is fragmented without being asked, if --mtu is too large for the host's own link.
-            let way = record
-                .remotes()
-                .next()
-                .and_then(|ip| way::get(&mut netlink, ip, None).ok());
-            let below = way.and_then(|it| link::get_by_index(&mut netlink, it.link).ok()?);
+            let remote = record.remotes().next();
+            let path = remote.and_then(|ip| path_to(&mut netlink, record, ip).ok());
+            let below = path.and_then(|it| link::find(&mut netlink, &it.link).ok()?);
             record.fragments |= !record.encap.kind.is_gre()
                 && below.is_some_and(|it| record.mtu > record.encap.mtu_over(it.mtu));
             if record.encap.kind == TunnelKind::Vxlan {
                 let mut found = fdb::list(&mut netlink, link.index).unwrap_or_default();
-                found.retain(|ip| record.remotes().all(|it| it != *ip));
+                found.retain(|ip| !record.has_remote(*ip));
                 record.peers.extend(found);
             }
         }
@@ -67,15 +62,15 @@ impl SeenTunnels {
             let vlans = port.map_or_else(|| record.port_vlans(), |it| it.1.vlans.clone());
             seen.site.ends.push(TunnelEnd { record, vlans });
         }
-        seen.site.guests = all.attachments.records;
-        seen.site.guests.retain(|it| {
+        seen.site.attachments = all.attachments.records;
+        seen.site.attachments.retain(|it| {
             matches!(it.kind, LinkKind::Bridge | LinkKind::Ovs)
                 && it.vlan.is_some() == it.access_vlan().is_some()
         });
         Ok(seen)
     }
 
-    fn port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &loops::LivePort)> {
+    fn port(&self, link: &TunnelRecord) -> Option<(&LiveBridge, &LivePort)> {
         let bridge = self.bridges.get(link.bridge.as_ref()?)?;
         Some(bridge).zip(bridge.uplinks().find(|it| it.name == link.name.as_str()))
     }
@@ -98,36 +93,22 @@ impl SeenTunnels {
     }
 }
 
-pub fn running_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
-    let what = format!("there is a loop: {}", bridge.circling(interrupt)?);
-    let hint = format!(
-        "remove one tunnel or port of the loop; then {}",
-        loops::REMEDY
-    );
+pub fn check_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
+    let what = format!("there is a loop: {}", bridge.find_loop(true, interrupt)?);
+    let hint = format!("remove one tunnel or port of the loop; then {REMEDY}");
     Some(TunnelFault::new(what, hint))
 }
 
 /// Detects a port that the spanning tree blocks, although no other one carries the VLAN: the tree knows no VLANs.
-pub fn blocked_way(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
+pub fn check_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BLOCKING: u8 = 4;
-    let is_blocked = |port: &loops::LivePort| {
-        port.link
-            .as_ref()
-            .is_some_and(|it| it.port_state == Some(BLOCKING))
-    };
-    let mut ways = bridge
-        .uplinks()
-        .filter(|it| it.carries(netpipe_spec::VlanId::new(vlan)));
-    let port = ways
-        .next()
-        .filter(|it| is_blocked(it) && ways.all(is_blocked))?;
+    let is_blocked = |port: &LivePort| port.link.iter().any(|it| it.port_state == Some(BLOCKING));
+    let mut ports = bridge.uplinks().filter(|it| it.carries(VlanId::new(vlan)));
+    let (name, port) = (&bridge.link.name, &ports.clone().next()?.name);
     let what = format!(
-        "the spanning tree (STP) of `{}` blocks `{}`, the only tunnel or uplink of VLAN {vlan}",
-        bridge.link.name, port.name
+        "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN {vlan}"
     );
-    Some(TunnelFault::new(
-        what,
-        "carry all VLANs in one tunnel, with --trunk; or create the bridge without --stp",
-    ))
+    let hint = "carry all VLANs in one tunnel, with --trunk";
+    ports.all(is_blocked).then(|| TunnelFault::new(what, hint))
 }

@@ -3,11 +3,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::compare::{TunnelFault, anew};
+use super::compare::{TunnelFault, advise_mtu};
 use super::site::{DEFAULT, TunnelEnd, TunnelSite};
 use netpipe_host::bridge::loops::{LiveBridge, LivePort};
-use netpipe_spec::{Encap, VlanId};
-use netpipe_sys::reach::{self, Rebuff};
+use netpipe_spec::{Encap, TunnelKind, VlanId};
+use netpipe_sys::reach::{self, Rejection};
 use netpipe_sys::segment_probe::{Outlet, is_answered};
 use netpipe_sys::signal::Interrupt;
 
@@ -30,12 +30,12 @@ pub struct Crossing<'a> {
 
 impl Crossing<'_> {
     /// The gravest fault that the records or the probes show.
-    pub fn fault(&self) -> Option<TunnelFault> {
+    pub fn find_fault(&self) -> Option<TunnelFault> {
         let Self { site, ours, .. } = *self;
         let mut all = site.compare(ours, self.remote);
-        if let Some(theirs) = self.theirs.filter(|it| ours.feeds(it)) {
-            all.extend(site.missing_member(ours, theirs));
-            all.extend(site.uneven(ours, theirs));
+        if let Some(theirs) = self.theirs.filter(|it| ours.pairs_with(it)) {
+            all.extend(site.check_members(ours, theirs));
+            all.extend(site.check_mtus(ours, theirs));
         }
         all.sort_by_key(|it| it.is_risk);
         let holds = |it: &TunnelFault| !it.is_doubtful || self.answers(it.vlan) != Some(true);
@@ -45,8 +45,8 @@ impl Crossing<'_> {
         }
         // Another host waits only five seconds for this one's findings.
         std::thread::scope(|scope| {
-            let narrow = scope.spawn(|| self.narrow());
-            let all = [recorded, self.dead(), narrow.join().ok()?];
+            let narrow = scope.spawn(|| self.probe_mtu());
+            let all = [self.probe_delivery(), recorded, narrow.join().ok()?];
             all.into_iter().flatten().min_by_key(|it| it.is_risk)
         })
     }
@@ -57,37 +57,37 @@ impl Crossing<'_> {
         ipv4(self.remote).filter(|_| !has_switch)
     }
 
-    /// The addresses of some containers at the other end, by their VLAN.
-    fn guests(&self) -> Vec<(u16, Ipv4Addr)> {
-        let of = |theirs: &TunnelEnd, vlan| {
-            let all = self.site.guests_in(theirs.at(vlan)).into_iter();
+    /// The addresses of some containers that the tunnel leads to, by their VLAN on this host.
+    fn targets(&self) -> Vec<(u16, Ipv4Addr)> {
+        let mut targets = Vec::new();
+        let Some(theirs) = self.theirs else {
+            return targets;
+        };
+        for vlan in self.site.used_vlans(theirs) {
+            let all = self.site.attached_to(theirs.at(vlan)).into_iter();
             let all = all.filter_map(|it| it.own_addresses().iter().find_map(|ip| ipv4(ip.ip())));
             let here = theirs.across(self.ours, vlan).map_or(vlan, |it| it.2);
-            Vec::from_iter(all.take(ASKED).map(|ip| (here, ip)))
-        };
-        let all = self.theirs.into_iter();
-        Vec::from_iter(all.flat_map(|it| {
-            self.site
-                .used(it)
-                .into_iter()
-                .flat_map(move |id| of(it, id))
-        }))
+            targets.extend(all.take(ASKED).map(|ip| (here, ip)));
+        }
+        targets.retain(|it| self.ours.carries(it.0));
+        targets
     }
 
     /// Whether anybody answers through the tunnel, or in one of its VLANs; none if nobody can be asked.
     fn answers(&self, only: Option<u16>) -> Option<bool> {
         let (bridge, port) = self.port?;
         let outlet = |id| bridge.outlet(port, VlanId::new(id).filter(|_| id != DEFAULT));
-        let is_asked = |id| self.ours.carries(id) && only.is_none_or(|it| it == id);
-        let guests = self.guests().into_iter().filter(|it| is_asked(it.0));
-        let mut asked: Vec<(Outlet<'_>, _)> = guests.map(|(id, ip)| (outlet(id), ip)).collect();
+        let is_asked = |id| only.is_none_or(|it| it == id);
+        let attachments = self.targets().into_iter().filter(|it| is_asked(it.0));
+        let mut asked: Vec<(Outlet<'_>, _)> =
+            attachments.map(|(id, ip)| (outlet(id), ip)).collect();
         let host = self.host().filter(|_| only.is_none());
         asked.extend(host.map(|ip| (outlet(DEFAULT), ip)));
         is_answered(&asked, host, self.interrupt)
     }
 
     /// Detects a tunnel that carries nothing.
-    pub fn dead(&self) -> Option<TunnelFault> {
+    pub fn probe_delivery(&self) -> Option<TunnelFault> {
         let (record, remote) = (&self.ours.record, self.remote);
         let answers = (!remote.is_multicast()).then(|| self.answers(None))?;
         if answers == Some(true) {
@@ -95,82 +95,66 @@ impl Crossing<'_> {
         }
         let (name, carrier) = (&record.name, carrier(&record.encap));
         // Beside Open vSwitch's userspace datapath, the kernel may refuse the packets that the switch takes.
-        let is_userspace = self
-            .port
-            .is_some_and(|it| it.0.link.kind.as_deref() == Some("tun"));
+        let bridge = self.port.map(|it| &it.0.link);
+        let is_userspace = bridge.is_some_and(|it| it.kind.as_deref() == Some("tun"));
         let tries = if answers.is_some() { 6 } else { 2 };
-        let rebuff = (!is_userspace).then(|| reach::rebuff(&record.encap, remote, tries));
-        let what = match rebuff.flatten() {
-            Some(Rebuff::Prohibited) => {
+        let rejection = (!is_userspace).then(|| reach::probe_tunnel(&record.encap, remote, tries));
+        let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
+        let mut is_risk = false;
+        let what = match rejection.flatten() {
+            Some(Rejection::Prohibited) => {
                 format!("a firewall rejects {carrier} of tunnel `{name}` to {remote}")
             }
-            Some(Rebuff::Unexpected) => format!(
+            Some(Rejection::Unexpected) => format!(
                 "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or a firewall rejects {carrier}",
                 record.encap.identity()
             ),
-            None if answers.is_none()
-                || !self.guests().iter().any(|it| self.ours.carries(it.0)) =>
-            {
-                return None;
+            None if answers.is_none() || self.targets().is_empty() => return None,
+            // The containers may be behind a port that the spanning tree blocks.
+            None if self.host().is_none() && bridge.is_some_and(|it| it.stp) => return None,
+            None if reach::whole_echo(remote, SMALL).is_none() => {
+                is_risk = self.host().is_none();
+                hint = format!("see whether it runs, and lets {carrier} in: ping {remote}");
+                format!("the other end of tunnel `{name}`, {remote}, does not answer")
             }
-            // The containers may be stopped, or behind a port that the spanning tree blocks.
-            None if self.host().is_none() && self.port.is_some_and(|it| it.0.link.stp) => {
-                return None;
+            None => {
+                is_risk = true;
+                format!(
+                    "{remote} answers, but nothing comes back through tunnel `{name}`: {carrier} may be \
+                     blocked there or on the way, unless its containers are stopped"
+                )
             }
-            None => return Some(self.silence().risk_if(self.host().is_none())),
         };
-        Some(TunnelFault::new(
-            what,
-            format!("on {remote}: netpipe tunnel list; netpipe doctor"),
-        ))
-    }
-
-    /// Explains that nothing comes back, as far as a ping can.
-    pub fn silence(&self) -> TunnelFault {
-        let (record, remote) = (&self.ours.record, self.remote);
-        let (name, carrier) = (&record.name, carrier(&record.encap));
-        if reach::whole_echo(remote, SMALL).is_none() {
-            let what = format!("the other end of tunnel `{name}`, {remote}, does not answer");
-            return TunnelFault::new(
-                what,
-                format!("see whether it runs, and lets {carrier} in: ping {remote}"),
-            );
-        }
-        let what = format!(
-            "{remote} answers, but nothing comes back through tunnel `{name}`: {carrier} may be \
-             blocked there or on the way"
-        );
-        TunnelFault::new(what, format!("on {remote}: netpipe doctor; netpipe check"))
+        Some(TunnelFault::new(what, hint).risk_if(is_risk))
     }
 
     /// Detects a path that is too narrow for the tunnel's largest packets.
-    pub fn narrow(&self) -> Option<TunnelFault> {
-        let (record, remote) = (&self.ours.record, self.remote);
-        let has_tags = self
-            .ours
-            .vlans
-            .as_ref()
-            .is_some_and(|it| !it.tagged.is_empty());
+    pub fn probe_mtu(&self) -> Option<TunnelFault> {
+        let (ours, record, remote) = (self.ours, &self.ours.record, self.remote);
+        let mtu = match record.ovs {
+            true => self.site.container_mtu(ours)?,
+            false => record.mtu,
+        };
+        let has_vlans = self.site.used_vlans(ours).iter().any(|id| *id != DEFAULT);
+        let has_tags = ours.is_trunk() || ours.vlans.is_none() && has_vlans;
         let overhead = SMALL - record.encap.mtu_over(SMALL) + 4 * u32::from(has_tags);
-        let (needed, passes) = (record.mtu + overhead, |size| {
-            reach::whole_echo(remote, size).is_some()
-        });
+        let (name, needed) = (&record.name, mtu + overhead);
+        let passes = |size| reach::whole_echo(remote, size).is_some();
         if record.fragments || remote.is_multicast() || !passes(SMALL) || passes(needed) {
             return None;
         }
         let widest = reach::widest(SMALL..needed, passes);
         let what = format!(
-            "tunnel `{}` with the MTU {} sends packets of {needed} bytes, but the path to {remote} carries only {widest}",
-            record.name, record.mtu
+            "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path to {remote} carries only {widest}"
         );
-        let hint = format!(
-            "lower the MTU at all ends; {} --mtu {}",
-            anew(record),
-            widest - overhead
-        );
-        // Linux lets routers split its UDP tunnels' packets of IPv4, which is only slow.
-        let is_split = record.encap.port.is_some() && remote.is_ipv4() && !record.ovs;
-        Some(TunnelFault::new(what, hint).risk_if(is_split))
+        let advice = advise_mtu(record, widest - overhead);
+        let mut hint = format!("lower the MTU at all ends; {advice}");
+        let can_fragment = remote.is_ipv4() && !record.ovs;
+        if can_fragment && record.encap.kind == TunnelKind::Gretap {
+            hint += "; or, where `ip route get` shows the path's MTU, repeat `tunnel add` unchanged to send fragments";
+        }
+        // Linux lets routers split its UDP tunnels' packets, which is only slow.
+        Some(TunnelFault::new(what, hint).risk_if(can_fragment && record.encap.port.is_some()))
     }
 }
 

@@ -13,9 +13,9 @@ pub const DEFAULT: u16 = 1;
 /// A host, its bridge, and a VLAN there.
 pub type HostVlan<'a> = (&'a str, Option<&'a IfName>, u16);
 
-pub fn vlan_of(guest: &AttachmentRecord) -> HostVlan<'_> {
-    let vlan = guest.access_vlan().map_or(DEFAULT, VlanId::get);
-    (&guest.owner.host, Some(&guest.link), vlan)
+pub fn vlan_of(record: &AttachmentRecord) -> HostVlan<'_> {
+    let vlan = record.access_vlan().map_or(DEFAULT, VlanId::get);
+    (&record.owner.host, Some(&record.link), vlan)
 }
 
 pub struct TunnelEnd {
@@ -27,6 +27,14 @@ pub struct TunnelEnd {
 impl TunnelEnd {
     pub fn at(&self, vlan: u16) -> HostVlan<'_> {
         (&self.record.host, self.record.bridge.as_ref(), vlan)
+    }
+
+    pub fn label(&self) -> String {
+        format!("`{}` of host `{}`", self.record.name, self.record.host)
+    }
+
+    pub fn is_trunk(&self) -> bool {
+        self.vlans.iter().any(|it| !it.tagged.is_empty())
     }
 
     pub fn address(&self) -> Option<IpAddr> {
@@ -48,7 +56,7 @@ impl TunnelEnd {
         self.record.remotes().any(|ip| other.is_at(ip)) && self.record.host != other.record.host
     }
 
-    pub fn feeds(&self, other: &Self) -> bool {
+    pub fn pairs_with(&self, other: &Self) -> bool {
         self.settings() == other.settings() && self.leads_to(other) && other.leads_to(self)
     }
 
@@ -65,10 +73,8 @@ impl TunnelEnd {
     /// Where the frames of a VLAN arrive at the other end, unless one of the two drops them.
     pub fn across<'a>(&self, other: &'a Self, vlan: u16) -> Option<HostVlan<'a>> {
         let id = VlanId::new(vlan).filter(|_| self.carries(vlan))?;
-        let is_tagged = self
-            .vlans
-            .as_ref()
-            .map_or(vlan != DEFAULT, |it| it.tagged.contains(id));
+        let own = self.vlans.as_ref();
+        let is_tagged = own.map_or(vlan != DEFAULT, |it| it.tagged.contains(id));
         match &other.vlans {
             _ if is_tagged => other.carries(vlan).then(|| other.at(vlan)),
             Some(theirs) => Some(other.at(theirs.pvid?.get())),
@@ -81,45 +87,59 @@ impl TunnelEnd {
 pub struct TunnelSite {
     pub ends: Vec<TunnelEnd>,
     /// The attachments to bridges, except trunks.
-    pub guests: Vec<AttachmentRecord>,
+    pub attachments: Vec<AttachmentRecord>,
 }
 
 impl TunnelSite {
-    pub fn guests_in(&self, place: HostVlan<'_>) -> Vec<&AttachmentRecord> {
-        Vec::from_iter(self.guests.iter().filter(|it| vlan_of(it) == place))
+    pub fn attached_to(&self, place: HostVlan<'_>) -> Vec<&AttachmentRecord> {
+        Vec::from_iter(self.attachments.iter().filter(|it| vlan_of(it) == place))
     }
 
     /// The VLANs that have containers on a tunnel's bridge.
-    pub fn used(&self, end: &TunnelEnd) -> BTreeSet<u16> {
-        let all = self.guests.iter().map(vlan_of);
-        all.filter(|it| *it == end.at(it.2))
-            .map(|it| it.2)
-            .collect()
+    pub fn used_vlans(&self, end: &TunnelEnd) -> BTreeSet<u16> {
+        let all = self.attachments.iter().map(vlan_of);
+        BTreeSet::from_iter(all.filter(|it| *it == end.at(it.2)).map(|it| it.2))
+    }
+
+    /// The largest MTU of the containers whose frames a tunnel carries.
+    pub fn container_mtu(&self, end: &TunnelEnd) -> Option<u32> {
+        let vlans = self
+            .used_vlans(end)
+            .into_iter()
+            .filter(|id| end.carries(*id));
+        let all = vlans.flat_map(|id| self.attached_to(end.at(id)));
+        all.map(|it| it.mtu).max()
+    }
+
+    pub fn ends_at(&self, ip: IpAddr) -> impl Iterator<Item = &TunnelEnd> {
+        self.ends.iter().filter(move |it| it.is_at(ip))
     }
 
     /// The tunnel at an address that belongs best to `ours`, unless it is the other end of another one.
     pub fn other_end(&self, ours: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
         let is_here = |it: &&TunnelEnd| it.record.host == ours.record.host;
-        let is_free = |it: &TunnelEnd| !self.ends.iter().filter(is_here).any(|own| own.feeds(it));
-        let all = self
-            .ends
-            .iter()
-            .filter(|it| it.is_at(remote) && !is_here(it));
-        // Tunnels that have nothing in common may share a group.
-        let is_meant = |it: &TunnelEnd| {
-            it.leads_to(ours)
-                && is_free(it)
-                && (!remote.is_multicast() || it.record.name == ours.record.name)
+        let is_free = |it: &TunnelEnd| {
+            !self
+                .ends
+                .iter()
+                .filter(is_here)
+                .any(|own| own.pairs_with(it))
         };
-        let all = all.filter(|it| it.settings() == ours.settings() || is_meant(it));
-        all.max_by_key(|it| {
-            (
-                ours.feeds(it),
-                it.leads_to(ours),
-                it.record.name == ours.record.name,
-                it.vlans == ours.vlans,
-            )
-        })
+        let has_name = |it: &TunnelEnd| it.record.name == ours.record.name;
+        // Tunnels that have nothing in common may share a group.
+        let is_meant = |it| is_free(it) && (!remote.is_multicast() || has_name(it));
+        self.ends_at(remote)
+            .filter(|it| !is_here(it))
+            .filter(|&it| it.settings() == ours.settings() || it.leads_to(ours) && is_meant(it))
+            .max_by_key(|it| {
+                let has_vlans = it.vlans == ours.vlans;
+                (
+                    ours.pairs_with(it),
+                    it.leads_to(ours),
+                    has_name(it),
+                    has_vlans,
+                )
+            })
     }
 
     /// Where a broadcast arrives. That includes its start only if there is a cycle.
@@ -130,12 +150,9 @@ impl TunnelSite {
             let is_barred = |it: &TunnelRecord| {
                 came.is_some_and(|by| by.name == it.name || by.is_mesh() && it.is_mesh())
             };
-            let outs = self
-                .ends
-                .iter()
-                .filter(|it| place.1.is_some() && it.at(place.2) == place);
-            for out in outs.filter(|it| !is_barred(&it.record)) {
-                for far in self.ends.iter().filter(|far| out.feeds(far)) {
+            let outs = self.ends.iter().filter(|it| it.at(place.2) == place);
+            for out in outs.filter(|it| place.1.is_some() && !is_barred(&it.record)) {
+                for far in self.ends.iter().filter(|far| out.pairs_with(far)) {
                     let next = out
                         .across(far, place.2)
                         .filter(|it| seen.insert((*it, &far.record.name)));
@@ -166,7 +183,7 @@ mod tests {
         });
         TunnelSite {
             ends: ends.collect(),
-            guests: Vec::new(),
+            attachments: Vec::new(),
         }
     }
 
@@ -206,7 +223,7 @@ mod tests {
         for faults in [of(0, 3), of(2, 1)] {
             let hint = &faults[0].hint;
             assert!(
-                hint.contains("on `h3`") && hint.contains("--key 7"),
+                hint.contains("on `h3`") && hint.contains("with key 7"),
                 "{hint}"
             );
         }

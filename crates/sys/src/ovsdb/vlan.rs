@@ -46,14 +46,21 @@ pub(super) fn write(vlan: Option<&PortVlan>, row: &mut Value) {
 impl Port {
     /// Its one VLAN, or its list; none if it carries all.
     pub fn vlan(&self) -> Option<PortVlan> {
-        let tag = self.tag.and_then(VlanId::new);
-        if let Some(access) = tag.map(PortVlan::Access).filter(|it| self.is_in(Some(it))) {
-            return Some(access);
+        let mode = self.vlan_mode.as_deref().unwrap_or_default();
+        let tag = self.tag.and_then(VlanId::new).filter(|_| mode != "trunk");
+        if tag.is_some() && !mode.starts_with("native") {
+            return tag.map(PortVlan::Access);
         }
         let mut vlans = PortVlans::default_of(tag);
         let listed = self.trunks.iter().copied().filter_map(VlanId::new);
         vlans.tagged = listed.filter(|id| Some(*id) != tag).collect();
         vlans.as_trunk().map(PortVlan::Trunk)
+    }
+
+    /// The same in a Linux bridge's terms. Those lack VLAN 0, the untagged frames, so such a trunk has none.
+    pub fn vlans(&self) -> Option<PortVlans> {
+        let vlans = PortVlans::from(&self.vlan()?);
+        (vlans.pvid.is_some() || !self.trunks.contains(&0)).then_some(vlans)
     }
 
     pub fn is_in(&self, vlan: Option<&PortVlan>) -> bool {
