@@ -19,3 +19,6 @@ services:
       - command: netpipe tunnel add gretap wan --remote ${PEER1} --remote ${PEER2} --key 7 --bridge br0 --trunk 10,20
       - command: netpipe attach site-acme-1 net:acme --alias web-${HOST}
       - command: netpipe attach site-emca-1 net:emca --alias web-${HOST}
+    pre_stop:
+      - command: netpipe detach site-acme-1
+      - command: netpipe detach site-emca-1
