@@ -118,7 +118,11 @@ impl Answers {
                 }
             }
             all.extend(found.into_iter().map(|check| Check {
-                fix: Some(format!("on {}: {}", shown(&host), check.remedy())),
+                fix: Some(match check.remedy() {
+                    // A tunnel's remedy names the end that has to change.
+                    own if own.starts_with("on `") => own.to_string(),
+                    remedy => format!("on {}: {remedy}", shown(&host)),
+                }),
                 // This host still works.
                 status: Status::Warn,
                 ..check.of_host(&host)

@@ -57,7 +57,12 @@ impl TunnelSite {
             let known =
                 known.find(|it| !remote.is_multicast() && (it.ovs || !has_switch(&it.host)));
             let fault = known.map(|it| report_no_end(ours, &it.host, None).doubtful_if(true));
-            return Vec::from_iter(fault);
+            let members = ours.record.remotes().filter(|it| *it != remote);
+            let members = String::from_iter(members.map(|it| format!(" --remote {it}")));
+            return Vec::from_iter(fault.map(|mut it| {
+                it.hint += &members;
+                it
+            }));
         };
         if ours.settings() != theirs.settings() {
             return vec![self.explain_mismatch(ours, theirs).doubtful_if(true)];
