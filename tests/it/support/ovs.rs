@@ -71,7 +71,13 @@ impl Ovs {
             "--detach".to_owned(),
             "--no-chdir".to_owned(),
         ];
-        if !in_kernel() {
+        if in_kernel() {
+            // Open vSwitch 3.1 starts no threads for packets in the first ten seconds after a boot.
+            super::poll::until_within(std::time::Duration::from_secs(20), "the boot ends", || {
+                let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
+                uptime.split('.').next().unwrap().parse::<u64>().unwrap() > 10
+            });
+        } else {
             words.push("--disable-system".into());
         }
         self.run(place, "ovs-vswitchd", words.as_slice());
