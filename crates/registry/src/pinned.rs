@@ -14,7 +14,8 @@ use crate::tunnel::TunnelRecord;
 #[track_caller]
 fn pin<T: serde::Serialize + for<'de> serde::Deserialize<'de>>(text: &str) {
     let text: String = text.lines().map(str::trim).collect();
-    let record: T = decode(b"pinned", text.as_bytes()).unwrap();
+    // Only the key of a network admits later versions.
+    let record: T = decode(b"/netpipe/v1/networks/pinned", text.as_bytes()).unwrap();
     assert_eq!(String::from_utf8(encode(&record).unwrap()).unwrap(), text);
 }
 
