@@ -8,7 +8,7 @@ use super::view::view;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
-use netpipe_host::bridge::vlan::{self, Change, Listed, Way};
+use netpipe_host::vlan::{self, Change, Listed, Way};
 use netpipe_spec::{IfName, VlanId, VlanSet, commas};
 
 /// Manage the VLANs of bridge ports

@@ -13,3 +13,5 @@ pub mod netns;
 pub mod setup;
 mod subnets;
 pub mod tunnel;
+pub mod unshared;
+pub mod vlan;

@@ -3,7 +3,6 @@
 //! afterwards. After any interruption, the record shows how to continue.
 
 use crate::address::of_link::{self, Stage};
-use crate::bridge::recorded_vlans::settle_ports;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::commands;
@@ -44,9 +43,9 @@ pub trait Resource: Single + Clone {
     /// The steps that remove the parts present in the kernel.
     fn unmake(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
-    /// The bridge that it joins.
-    fn bridge(&self) -> Option<&IfName> {
-        None
+    /// Runs after the steps of [`install`], which its failure undoes.
+    fn finish(&self, _ctx: &Context, _executor: &mut Executor<'_>, _is_new: bool) -> Result<()> {
+        Ok(())
     }
 
     /// Reverts the kernel's side effects of steps that were rolled back.
@@ -188,11 +187,7 @@ pub fn install<T: Resource>(
     let outcome = fault::point("the reservation")
         .and_then(|()| of_link::admit_listed(ctx, &new, Stage::Recorded))
         .and_then(|()| executor.run(steps))
-        .and_then(|()| {
-            record.bridge().map_or(Ok(()), |it| {
-                settle_ports(ctx, &mut executor, it, earlier.is_none())
-            })
-        })
+        .and_then(|()| record.finish(ctx, &mut executor, earlier.is_none()))
         .and_then(|()| activate(ctx, record))
         .and_then(|active| fault::point("the commit").map(|()| active));
     let error = match outcome {

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use crate::object::{Diff, Object, Pruned};
 use crate::orphans::run;
-use netpipe_attach::{check::Checker, inspect};
+use netpipe_attach::check::Checker;
+use netpipe_attach::inspect::drift::Drift;
+use netpipe_attach::link::security::unsecured;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, port_security};
@@ -19,7 +21,7 @@ fn drift(ctx: &Context, record: &AttachmentRecord) -> Result<Option<String>> {
     let (name, mac) = record.host_end()?;
     let link = links::find(&mut ctx.host_netlink()?, name)?;
     let link = link.filter(|link| link.is_proven(Some(mac), Some(&record.mark())));
-    Ok(inspect::unsecured(record, link.as_ref())?.map(|drift| drift.to_string()))
+    Ok(unsecured(record, link.as_ref())?.map(|port| Drift::Unsecured(port).to_string()))
 }
 
 impl Object for SecuredPorts {

@@ -156,7 +156,7 @@ impl Export<'_> {
         let all = ctx
             .registry()?
             .singles::<BridgeRecord>(&keys::bridges(&ctx.host))?;
-        for (_, port, vlans) in bridge::vlan::unrecorded(ctx)? {
+        for (_, port, vlans) in netpipe_host::vlan::unrecorded(ctx)? {
             ctx.warn(format!(
                 "left out: VLANs of `{port}` that no `vlan add` has recorded: {vlans}"
             ));

@@ -9,19 +9,19 @@ use std::collections::BTreeSet;
 
 use crate::link::nic_side::NicSide;
 use crate::link::ovs_side::{self, OvsSide};
+use crate::link::security::unsecured;
 use drift::Drift;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::targets::target_state;
 use netpipe_context::{Context, links};
 use netpipe_plan::nic_step::Manner;
-use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::{Side, default_routes, policy_step, shape};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_resolve::router::OpenRouter;
 use netpipe_spec::{IfName, LinkKind, PortVlans, Sysctl, same_value};
 use netpipe_sys::bridge_vlan;
-use netpipe_sys::firewall::{self, BridgeRule, PortTable};
+use netpipe_sys::firewall::{self, BridgeRule};
 use netpipe_sys::link::{self, Link, NfCall};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
@@ -41,16 +41,6 @@ pub fn host_side(
         _ if record.nic.is_some() => HostSide::OnNic(Box::new(NicSide::find(netlink, record)?)),
         _ => HostSide::Nic(links::find(netlink, &record.link)?),
     })
-}
-
-/// The drift of the table of an existing port. It comes before other drift, whose repair may let frames pass.
-pub fn unsecured(record: &AttachmentRecord, link: Option<&Link>) -> Result<Option<Drift>> {
-    let Some(port) = link.and(SecuredPort::of(record)) else {
-        return Ok(None);
-    };
-    let holds = PortTable(&port.name).has_chains(&port.chains());
-    let holds = holds.or_failed(|| format!("cannot read the port security of `{}`", port.name))?;
-    Ok((!holds).then_some(Drift::Unsecured(port.name)))
 }
 
 /// All else in the router is compared with the router.
@@ -103,7 +93,7 @@ pub fn drift(
         HostSide::Nic(parent) => parent_drift(record, parent.as_ref(), link),
         HostSide::Ovs(side) => {
             let switch = ovs_side::drift(record, side);
-            let mut found = Vec::from_iter(side.unsecured.clone());
+            let mut found = Vec::from_iter(side.unsecured.clone().map(Drift::Unsecured));
             found.extend(switch.into_iter().map(Drift::Switch));
             found.extend(end_drift(record, side.link.as_ref()));
             found
@@ -187,7 +177,7 @@ fn nic_drift(record: &AttachmentRecord, side: &NicSide, link: Option<&Link>) -> 
 }
 
 fn bridge_drift(record: &AttachmentRecord, host: &BridgeSide) -> Vec<Drift> {
-    let mut found = Vec::from_iter(host.unsecured.clone());
+    let mut found = Vec::from_iter(host.unsecured.clone().map(Drift::Unsecured));
     match &host.bridge {
         None => found.push(Drift::NoBridge(record.link.clone())),
         Some(bridge) if !bridge.up => found.push(Drift::Down(record.link.clone())),
@@ -408,7 +398,8 @@ pub struct BridgeSide {
     /// The host end's VLANs, if any were requested and it is in the bridge.
     pub vlans: Option<PortVlans>,
     pub missing_rules: Vec<BridgeRule>,
-    pub unsecured: Option<Drift>,
+    /// It comes before other drift, whose repair may let frames pass.
+    pub unsecured: Option<IfName>,
 }
 
 fn bridge_side(netlink: &mut NetlinkSocket, record: &AttachmentRecord) -> Result<BridgeSide> {

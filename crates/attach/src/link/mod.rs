@@ -6,5 +6,6 @@ pub mod nic;
 pub mod nic_side;
 pub mod ovs_side;
 pub mod phys;
+pub mod security;
 pub mod steps;
 pub mod veth;

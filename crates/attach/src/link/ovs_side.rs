@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::inspect::{self, drift::Drift};
+use super::security::unsecured;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
@@ -20,7 +20,7 @@ use netpipe_sys::ovsdb::{self, Client, Port};
 #[derive(Debug)]
 pub struct OvsSide {
     pub link: Option<Link>,
-    pub unsecured: Option<Drift>,
+    pub unsecured: Option<netpipe_spec::IfName>,
     switch: Switch,
 }
 
@@ -76,7 +76,7 @@ pub fn read(
         Err(error) => Switch::Silent(error.to_string()),
     };
     Ok(OvsSide {
-        unsecured: inspect::unsecured(record, link.as_ref())?,
+        unsecured: unsecured(record, link.as_ref())?,
         link,
         switch,
     })

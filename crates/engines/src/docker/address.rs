@@ -20,7 +20,7 @@ use super::{Cleanup, Driver, parse_ip};
 use crate::builtin::first_of;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
-use netpipe_host::address::unshared;
+use netpipe_host::unshared;
 use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::note::Holder;

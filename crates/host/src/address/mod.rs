@@ -11,7 +11,6 @@ pub mod occupied;
 pub mod of_link;
 mod rivals;
 pub mod twice;
-pub mod unshared;
 
 pub use rivals::is_gone;
 

@@ -7,12 +7,10 @@ pub mod host_bridge;
 pub mod loops;
 pub mod ovs_bridge;
 pub mod ovs_owner;
-mod ovs_trunk;
 pub mod owner;
 pub mod port;
 pub(crate) mod recorded_vlans;
 pub mod repair;
-pub mod vlan;
 
 pub use host_bridge::{LinuxBridge, find, list};
 
@@ -102,7 +100,12 @@ pub fn add(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
 }
 
 /// Runs steps and restores the ports' VLANs, atomically. If they `connect` something to the bridge, a loop undoes them.
-fn run_on_bridge(ctx: &Context, bridge: &IfName, steps: &[Step], connect: bool) -> Result<()> {
+pub(crate) fn run_on_bridge(
+    ctx: &Context,
+    bridge: &IfName,
+    steps: &[Step],
+    connect: bool,
+) -> Result<()> {
     let mut netlink = ctx.host_netlink()?;
     let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
     let probes = connect && !steps.is_empty();

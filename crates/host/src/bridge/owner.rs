@@ -75,7 +75,7 @@ fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
 }
 
 /// Writes the record and runs `make`; restores the previous record if that fails.
-pub(super) fn recorded<T>(
+pub(crate) fn recorded<T>(
     ctx: &Context,
     before: Option<&BridgeRecord>,
     record: &BridgeRecord,

@@ -10,7 +10,7 @@ use netpipe_registry::bridge::{BridgeRecord, RecordedVlans};
 use netpipe_spec::{IfName, VlanEdits};
 
 /// The bridge's record, and the same with other edits for one port.
-pub(super) fn with_edits(
+pub(crate) fn with_edits(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
@@ -34,7 +34,7 @@ pub(super) fn with_edits(
 
 /// The steps that give the ports their recorded VLANs. A command names its port, with the edits that
 /// no longer hold.
-pub(super) fn steps(
+pub(crate) fn steps(
     ctx: &Context,
     record: &BridgeRecord,
     outdated: Option<(&IfName, &VlanEdits)>,
@@ -64,7 +64,12 @@ pub(super) fn steps(
         }
         match record.vlans_of(&port) {
             // A tunnel may have taken the name of a port that is gone.
-            Some(recorded) if super::vlan::tunnel_of(ctx, &record.name, &port)?.is_none() => {
+            Some(recorded)
+                if ctx
+                    .registry()?
+                    .tunnel(&port)?
+                    .is_none_or(|it| it.bridge.is_none()) =>
+            {
                 wanted = recorded.edits.apply_to(wanted, default);
                 needs_filtering |= !recorded.edits.added.is_empty();
             }

@@ -2,17 +2,17 @@
 
 use ipnetwork::IpNetwork;
 
-use super::{amend, holder, mesh, mtu, ovs_tunnel};
+use super::{amend, bare_record, holder, mesh, mtu, ovs_tunnel};
 use crate::address::of_link::{self, Stage};
 use crate::bridge::{host_bridge, refuse_different};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, tunnel as plan};
-use netpipe_registry::record::{State, VERSION};
+use netpipe_registry::record::State;
 use netpipe_registry::single::Single as _;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::{self, Have};
-use netpipe_spec::{Encap, IfName, Mac, TunnelSpec, VlanEdits};
+use netpipe_spec::{IfName, Mac, TunnelSpec};
 use netpipe_sys::firewall::{self, Subnet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -102,37 +102,6 @@ pub fn new(
         record,
         steps,
         warnings,
-    })
-}
-
-/// The record of an active tunnel that has only its ends.
-pub(super) fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
-    Ok(TunnelRecord {
-        version: VERSION,
-        host: ctx.host.clone(),
-        name: name.clone(),
-        state: State::Active,
-        boot_id: ctx.boot_id()?.to_owned(),
-        host_cookie: ctx.host_cookie,
-        store: ctx.store_id()?,
-        chosen_local: None,
-        encap,
-        dev: None,
-        mac: None,
-        mtu: 0,
-        asked_mtu: None,
-        fragments: false,
-        ovs: false,
-        ovs_db: None,
-        bridge: None,
-        vlan: None,
-        vlans: VlanEdits::default(),
-        bridge_mtu: None,
-        addresses: Vec::new(),
-        routes: Vec::new(),
-        peers: Vec::new(),
-        removing: false,
-        topology: None,
     })
 }
 

@@ -90,7 +90,7 @@ fn check_bridge(
             )
             .hint("remove the tunnel, and add it again with --vlan or another --trunk"));
         }
-        ovs_tunnel::bridge(&ovs_tunnel::context_of(ctx, record), name)?
+        ovs_tunnel::bridge(&super::context_of(ctx, record), name)?
             .found
             .is_some_and(|found| found.stp)
     } else if let Some(found) = host_bridge::find(ctx, name)? {

@@ -20,9 +20,9 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::{commands, planned, while_doing};
 use netpipe_plan::Step;
-use netpipe_registry::record::State;
+use netpipe_registry::record::{State, VERSION};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, TunnelKind, TunnelSpec};
+use netpipe_spec::{Encap, IfName, TunnelKind, TunnelSpec, VlanEdits};
 use netpipe_sys::lock::Lock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, SeenTunnel};
@@ -323,4 +323,42 @@ pub fn show(ctx: &Context, name: &IfName) -> Result<Listed> {
 
 fn lock_bridge_of(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<Lock>> {
     bridge.map(|bridge| ctx.lock_bridge(bridge)).transpose()
+}
+
+/// The record of an active tunnel that has only its ends.
+fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecord> {
+    Ok(TunnelRecord {
+        version: VERSION,
+        host: ctx.host.clone(),
+        name: name.clone(),
+        state: State::Active,
+        boot_id: ctx.boot_id()?.to_owned(),
+        host_cookie: ctx.host_cookie,
+        store: ctx.store_id()?,
+        chosen_local: None,
+        encap,
+        dev: None,
+        mac: None,
+        mtu: 0,
+        asked_mtu: None,
+        fragments: false,
+        ovs: false,
+        ovs_db: None,
+        bridge: None,
+        vlan: None,
+        vlans: VlanEdits::default(),
+        bridge_mtu: None,
+        addresses: Vec::new(),
+        routes: Vec::new(),
+        peers: Vec::new(),
+        removing: false,
+        topology: None,
+    })
+}
+
+/// The context with the tunnel's own switch.
+fn context_of(ctx: &Context, record: &TunnelRecord) -> Context {
+    let mut own = ctx.clone();
+    own.ovs_db = record.ovs_db.clone().or(own.ovs_db);
+    own
 }

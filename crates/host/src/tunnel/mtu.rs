@@ -143,7 +143,7 @@ fn wider_ports(
         return Ok(None);
     };
     let mut switches = if record.ovs {
-        ovsdb::bridges(&mut super::ovs_tunnel::context_of(ctx, record).switch()?)?
+        ovsdb::bridges(&mut super::context_of(ctx, record).switch()?)?
     } else {
         Vec::new()
     };

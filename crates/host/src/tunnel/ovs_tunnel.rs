@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{draft, mtu};
+use super::{bare_record, context_of, mtu};
 use crate::bridge::ovs_owner::OWN_TUNNEL;
 use crate::bridge::{host_bridge, owner};
 use netpipe_base::{Error, Result};
@@ -37,13 +37,6 @@ pub struct TunnelPort {
     pub mtu: Option<u32>,
     pub owned: bool,
     pub error: Option<String>,
-}
-
-/// The context with the tunnel's own switch.
-pub(super) fn context_of(ctx: &Context, record: &TunnelRecord) -> Context {
-    let mut own = ctx.clone();
-    own.ovs_db = record.ovs_db.clone().or(own.ovs_db);
-    own
 }
 
 pub(super) fn ports_of(ctx: &Context, record: &TunnelRecord) -> Result<Vec<TunnelPort>> {
@@ -313,7 +306,7 @@ pub fn unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
             mtu: port.mtu.unwrap_or(u16::MAX.into()),
             // Those releases noted it in a bridge record with the tunnel's name.
             topology: owner::of(ctx, &name)?.and_then(|note| note.topology),
-            ..draft::bare_record(ctx, &name, port.encap)?
+            ..bare_record(ctx, &name, port.encap)?
         };
         if record.encap.local.is_none() {
             let path = mtu::narrowest_path(&mut ctx.host_netlink()?, &record);

@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::{draft, holder, lock_bridge_of, ovs_tunnel};
+use super::{bare_record, holder, lock_bridge_of, ovs_tunnel};
+use crate::bridge::recorded_vlans::settle_ports;
 use crate::lifecycle::{self, Resource};
 use crate::subnets;
 use netpipe_base::{Context as _, Error, Result};
@@ -184,7 +185,7 @@ pub fn adopt(ctx: &Context, name: &IfName) -> Result<()> {
         vlans,
         addresses: addresses.iter().map(|one| one.ip).collect(),
         peers,
-        ..draft::bare_record(ctx, name, found.encap)?
+        ..bare_record(ctx, name, found.encap)?
     })
 }
 
@@ -218,8 +219,10 @@ impl Resource for TunnelRecord {
         lock_bridge_of(ctx, self.bridge.as_ref())
     }
 
-    fn bridge(&self) -> Option<&IfName> {
-        self.bridge.as_ref()
+    fn finish(&self, ctx: &Context, executor: &mut Executor<'_>, is_new: bool) -> Result<()> {
+        self.bridge
+            .iter()
+            .try_for_each(|bridge| settle_ports(ctx, executor, bridge, is_new))
     }
 
     fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {

@@ -80,7 +80,7 @@ pub(super) fn up(
             {
                 let segment =
                     netpipe_registry::segment::Segment::new(&bridge.link.name, wanted.vlan);
-                netpipe_host::address::unshared::warn(ctx, &segment, spec);
+                netpipe_host::unshared::warn(ctx, &segment, spec);
             }
             Ok(work.outcome)
         }

@@ -17,7 +17,7 @@ use ipnetwork::IpNetwork;
 use container::Request;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_host::address::unshared;
+use netpipe_host::unshared;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 use netpipe_registry::segment::Segment;

@@ -4,7 +4,8 @@ use super::survey::Survey;
 use super::{Assessed, Change, Fate, Report, bridges, networks, tunnels, vlans};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_host::bridge::{self, NewBridge, vlan};
+use netpipe_host::bridge::{self, NewBridge};
+use netpipe_host::vlan;
 use netpipe_spec::topology::VlanItem;
 
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::{Kind, Result};
-use netpipe_host::bridge::vlan;
+use netpipe_host::vlan;
 use netpipe_plan::VlanStep;
 use netpipe_spec::topology::VlanItem;
 use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};

@@ -1,10 +1,12 @@
 //! Compares, repairs and prunes a port.
 
 use super::{Request, facts, make, managers, return_steps, steps};
+use crate::bridge::recorded_vlans::settle_ports;
 use crate::lifecycle::{self, Resource};
 use netpipe_base::{Error, Result};
 use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
+use netpipe_exec::Executor;
 use netpipe_plan::Step;
 use netpipe_plan::port::{Facts, extended, join};
 use netpipe_registry::lifecycle::{Lifecycle, Phase};
@@ -53,8 +55,8 @@ impl Resource for PortRecord {
         ctx.lock_port(&self.bridge, &self.nic)
     }
 
-    fn bridge(&self) -> Option<&IfName> {
-        Some(&self.bridge)
+    fn finish(&self, ctx: &Context, executor: &mut Executor<'_>, is_new: bool) -> Result<()> {
+        settle_ports(ctx, executor, &self.bridge, is_new)
     }
 
     fn make(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {

@@ -1,6 +1,6 @@
 //! `vlan add` and `vlan del` on a port of Open vSwitch, where netpipe changes the VLANs of only containers and trunk tunnels.
 
-use super::ovs_bridge;
+use crate::bridge::ovs_bridge;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_spec::{IfName, VlanId, VlanSet};

@@ -1,9 +1,11 @@
 //! The VLANs of bridges and their ports.
 
+mod ovs_trunk;
+
 use std::collections::HashMap;
 
-use super::filtering::{self, members};
-use super::{LinuxBridge, host_bridge, ovs_bridge, ovs_trunk, owner, recorded_vlans};
+use crate::bridge::filtering::{self, members};
+use crate::bridge::{self, LinuxBridge, host_bridge, ovs_bridge, owner, recorded_vlans};
 use crate::tunnel::amend::{self, Amendment};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::messages::{commands, while_doing};
@@ -106,11 +108,7 @@ pub fn recorded(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<VlanEdi
         .unwrap_or_default())
 }
 
-pub(super) fn tunnel_of(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-) -> Result<Option<TunnelRecord>> {
+fn tunnel_of(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Option<TunnelRecord>> {
     crate::tunnel::refuse_peer_link(ctx, port)?;
     Ok(ctx
         .registry()?
@@ -152,7 +150,7 @@ fn edit(
     steps = recorded_vlans::steps(ctx, &after, Some((port, &outdated)))?;
     if !dry_run {
         owner::recorded(ctx, before.as_ref(), &after, || {
-            super::run_on_bridge(ctx, bridge, &steps, grows)
+            bridge::run_on_bridge(ctx, bridge, &steps, grows)
         })?;
         drop(lock);
         if let Err(error) = amend::fit_plain_port(ctx, bridge, port, edits) {
