@@ -40,4 +40,6 @@ jobs:
       - if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: .ci/run
       - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: scripts/test --all --ci
+        run: |
+          scripts/test --all --ci
+          scripts/test --ci # The quick tests must also pass with only their own downloads.
