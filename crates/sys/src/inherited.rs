@@ -1,43 +1,161 @@
-//! The socket that systemd has opened for this service (sd_listen_fds(3)).
+//! Descriptors that outlive this process: the socket that systemd has opened for the service, and those that the
+//! process leaves to its successor (sd_listen_fds(3), sd_notify(3)). Requests wait in such a socket during a restart.
 
-use std::os::fd::{FromRawFd, OwnedFd};
-use std::os::unix::net::UnixListener;
+use std::collections::BTreeMap;
+use std::env;
+use std::io::IoSlice;
+use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd, RawFd};
+use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, Mutex};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
+use crate::lock::locked;
 use netpipe_base::Error;
 
-/// It stays open under its number, for [`begin_again`].
-static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
+/// The start of the names in systemd's store. The service's own socket has any other name.
+const MARK: &str = "+";
 
-/// The first one; none if the service was started otherwise.
-pub fn listener() -> Option<UnixListener> {
-    let first = sd_notify::listen_fds().ok()?.next()?;
-    // SAFETY: systemd has given this descriptor to this process alone, and nothing else has taken it:
-    // the variables that name it are read once.
-    #[allow(unsafe_code)]
-    let owned = unsafe { OwnedFd::from_raw_fd(first) };
-    let socket = SOCKET.get_or_init(|| owned).try_clone();
-    socket.ok().map(Into::into)
+/// The numbers of the descriptors after [`begin_again`], which has no way to make them consecutive.
+const NUMBERS: &str = "NETPIPE_FDS";
+
+struct Descriptor {
+    fd: OwnedFd,
+    is_claimed: bool,
 }
 
-/// Runs this command line again in this process, with the socket, in which calls wait meanwhile.
-/// Returns only if it cannot.
+/// Each descriptor by its name. That of the service's own socket is empty.
+static ALL: LazyLock<Mutex<BTreeMap<String, Descriptor>>> = LazyLock::new(|| {
+    let variable = |name| env::var(name).unwrap_or_default();
+    let (names, numbers) = (variable("LISTEN_FDNAMES"), variable(NUMBERS));
+    let numbers: Vec<RawFd> = match variable("LISTEN_FDS").parse().unwrap_or(0) {
+        _ if variable("LISTEN_PID").parse() != Ok(std::process::id()) => Vec::new(),
+        count if numbers.is_empty() => (3..).take(count).collect(),
+        _ => numbers.split(':').flat_map(str::parse).collect(),
+    };
+    let mut all = BTreeMap::new();
+    for (name, number) in names.split(':').zip(numbers) {
+        let (fd, is_claimed) = (crate::netns::own(number), false);
+        let _ = fcntl(&fd, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC));
+        let name = name.strip_prefix(MARK).unwrap_or_default().to_owned();
+        all.entry(name).or_insert(Descriptor { fd, is_claimed });
+    }
+    Mutex::new(all)
+});
+
+static IS_ENDING: AtomicBool = AtomicBool::new(false);
+
+/// The successor gets a descriptor unless this value is dropped.
+#[derive(Debug)]
+pub struct Kept(String);
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        if !IS_ENDING.load(Ordering::SeqCst) && !std::thread::panicking() {
+            tell_systemd("FDSTOREREMOVE", &self.0, &[]);
+            let removed = locked(&ALL).remove(&self.0);
+            drop(removed);
+        }
+    }
+}
+
+fn tell_systemd(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
+    let to = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
+    let text = format!("{action}=1\nFDNAME={MARK}{name}");
+    let (text, fds) = (
+        [IoSlice::new(text.as_bytes())],
+        [ControlMessage::ScmRights(fds)],
+    );
+    let socket = UnixDatagram::unbound().ok()?;
+    sendmsg(
+        socket.as_raw_fd(),
+        &text,
+        &fds,
+        MsgFlags::empty(),
+        Some(&to),
+    )
+    .ok()
+}
+
+/// Leaves a descriptor to the successor. All names together must stay below 128 KiB, and none has a colon.
+pub fn keep(name: &str, fd: BorrowedFd<'_>) -> Kept {
+    tell_systemd("FDSTORE", name, &[fd.as_raw_fd()]);
+    if let Ok(fd) = fd.try_clone_to_owned() {
+        locked(&ALL).insert(
+            name.into(),
+            Descriptor {
+                fd,
+                is_claimed: true,
+            },
+        );
+    }
+    Kept(name.into())
+}
+
+/// From now on, a dropped [`Kept`] still leaves its descriptor to the successor.
+pub fn keep_all() {
+    IS_ENDING.store(true, Ordering::SeqCst);
+}
+
+/// Claims a descriptor that the former process has left.
+pub fn take(name: &str) -> Option<(OwnedFd, Kept)> {
+    let mut all = locked(&ALL);
+    let found = all.get_mut(name).filter(|it| !it.is_claimed)?;
+    let fd = found.fd.try_clone().ok()?;
+    found.is_claimed = true;
+    Some((fd, Kept(name.into())))
+}
+
+/// Claims a descriptor, or else makes and keeps a new one.
+pub fn take_or_make<E>(
+    name: &str,
+    make: impl FnOnce() -> Result<OwnedFd, E>,
+) -> Result<(OwnedFd, Kept), E> {
+    if let Some(found) = take(name) {
+        return Ok(found);
+    }
+    let fd = make()?;
+    let kept = keep(name, fd.as_fd());
+    Ok((fd, kept))
+}
+
+/// The names with this start that nobody has claimed.
+pub fn unclaimed(start: &str) -> Vec<String> {
+    let all = locked(&ALL);
+    let left = all
+        .iter()
+        .filter(|(name, it)| !it.is_claimed && name.starts_with(start));
+    left.map(|(name, _)| name.clone()).collect()
+}
+
+/// The socket that systemd has opened; none if the service was started otherwise.
+pub fn listener() -> Option<UnixListener> {
+    locked(&ALL).get("")?.fd.try_clone().ok().map(Into::into)
+}
+
+/// Runs this command line again in this process, with all these descriptors. Returns only if it cannot.
 pub fn begin_again() -> Error {
-    let own = std::env::current_exe().unwrap_or_default();
+    let own = env::current_exe().unwrap_or_default();
     // After an upgrade, it is the new program.
     let own = own.to_string_lossy();
     let mut command = Command::new(own.trim_end_matches(" (deleted)"));
-    let mut words = std::env::args_os();
+    let mut words = env::args_os();
     command.arg0(words.next().unwrap_or_default()).args(words);
-    if let Some(socket) = SOCKET.get()
-        && fcntl(socket, FcntlArg::F_SETFD(FdFlag::empty())).is_ok()
-    {
-        command.env("LISTEN_PID", std::process::id().to_string());
-        command.env("LISTEN_FDS", "1");
+    let (all, mut names, mut numbers) = (locked(&ALL), Vec::new(), Vec::new());
+    for (name, Descriptor { fd, .. }) in all.iter() {
+        if fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty())).is_ok() {
+            names.push(format!("{MARK}{name}"));
+            numbers.push(fd.as_raw_fd().to_string());
+        }
     }
+    command.env("LISTEN_PID", std::process::id().to_string());
+    command.env("LISTEN_FDS", u8::from(all.contains_key("")).to_string());
+    command
+        .env("LISTEN_FDNAMES", names.join(":"))
+        .env(NUMBERS, numbers.join(":"));
     Error::failed("cannot start again with the new settings").because(command.exec())
 }

@@ -1,0 +1,114 @@
+//! Kills a process that hangs, so that its supervisor replaces it.
+//!
+//! A watched thread wakes every few seconds. If it does not, the kernel tells a hung process from a busy one: only
+//! a busy one has a thread that runs, or waits for a processor or a disk (proc_pid_status(5)).
+
+use std::{fs::read_dir, os::fd::OwnedFd, sync::Arc, time::Duration};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, gettid};
+use sd_notify::NotifyState::{ExtendTimeoutUsec, Watchdog};
+
+use crate::{procfile::read, signal::Interrupt};
+
+/// The longest that a watched thread may sleep in its loop.
+pub const PULSE: Duration = Duration::from_secs(5);
+
+/// Looks are counted instead of time, so a machine that was suspended kills nothing.
+const LOOK: Duration = Duration::from_secs(2);
+
+/// The time without a pulse after which a process is killed, in hundredths of a second. A look counts in full if the
+/// process is idle. Otherwise it counts very little, besides the processor time that the watched thread has used.
+const LIMIT: u64 = 1600;
+const IDLE: u64 = 200;
+const BUSY: u64 = 5;
+
+/// Watches the main thread of another process until `ended`, its pidfd, is readable.
+pub fn guard(pid: u32, ended: &OwnedFd) {
+    let pid = Pid::from_raw(pid.cast_signed());
+    let runs = || matches!(Interrupt::default().wait_for(ended, LOOK), Ok(false));
+    look_while(pid, pid, runs);
+}
+
+/// Watches the calling thread, if systemd has a watchdog for this process, and feeds that. Returns the thread's
+/// pulse, for its runtime. Until that runs, systemd's time limit for the start is extended.
+pub fn start() -> impl Future<Output = ()> {
+    start_if(sd_notify::watchdog_enabled(false, &mut 0))
+}
+
+/// The same for a process that may have another supervisor.
+pub fn start_if(is_supervised: bool) -> impl Future<Output = ()> {
+    let (thread, starting) = (gettid(), Arc::new(()));
+    let start = Arc::downgrade(&starting);
+    let feed = move || {
+        let more = start.upgrade().map(|_| ExtendTimeoutUsec(20_000_000));
+        let _ = sd_notify::notify(false, &[more.unwrap_or(Watchdog)]);
+        std::thread::sleep(LOOK);
+        true
+    };
+    if is_supervised {
+        std::thread::spawn(move || look_while(Pid::this(), thread, feed));
+    }
+    async move {
+        drop(starting);
+        loop {
+            tokio::time::sleep(PULSE).await;
+            // The kernel counts sleeps, and a runtime under full load has no others.
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+fn look_while(pid: Pid, thread: Pid, pause: impl Fn() -> bool) {
+    let _ = nix::sys::prctl::set_name(c"watchdog");
+    let (mut last, mut missed, mut used) = (None, 0, 0);
+    let file = |name| read(format!("/proc/{pid}/task/{thread}/{name}")).unwrap_or_default();
+    while pause() {
+        let (status, stat) = (file("status"), file("stat"));
+        let fields = stat.rsplit(')').take(1).flat_map(str::split_whitespace);
+        let ticks: u64 = fields.skip(11).take(2).flat_map(str::parse::<u64>).sum();
+        let sleeps = status.lines().find(|it| it.starts_with("voluntary_ctxt"));
+        if sleeps.is_none() || sleeps != last.as_deref() {
+            (last, missed, used) = (sleeps.map(str::to_owned), 0, ticks);
+            continue;
+        }
+        missed += if is_busy(pid) { BUSY } else { IDLE };
+        if missed + ticks >= LIMIT + used {
+            // Not to the process's own log, whose lock the hung thread may hold.
+            crate::syslog::warn(&format!("process {pid} hangs, and is killed"));
+            (_, last) = (kill(pid, Signal::SIGKILL), None);
+        }
+    }
+}
+
+fn is_busy(pid: Pid) -> bool {
+    let threads = read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    let mut all = threads.flat_map(|it| read(it?.path().join("stat")));
+    all.any(|it| !it.contains("(watchdog)") && (it.contains(") R ") || it.contains(") D ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::os::unix::process::ExitStatusExt as _;
+
+    use super::*;
+
+    /// Whether a shell is killed within so many looks.
+    fn is_killed(script: &str, looks: u64) -> bool {
+        let mut command = std::process::Command::new("sh");
+        let mut child = command.args(["-c", script]).spawn().unwrap();
+        let (pid, count) = (Pid::from_raw(child.id().cast_signed()), Cell::new(0));
+        while script.contains("sleep") && is_busy(pid) {}
+        look_while(pid, pid, || count.replace(count.get() + 1) < looks);
+        kill(pid, Signal::SIGTERM).unwrap();
+        child.wait().unwrap().signal() == Some(libc::SIGKILL)
+    }
+
+    #[test]
+    fn a_process_without_a_pulse_is_killed_unless_it_is_busy() {
+        assert!(is_killed("exec sleep 600", LIMIT / IDLE + 1));
+        assert!(!is_killed("exec sleep 600", LIMIT / IDLE));
+        assert!(!is_killed("while :; do :; done", LIMIT / BUSY / 2));
+    }
+}
