@@ -17,6 +17,9 @@ const BUSY: Duration = Duration::from_millis(100);
 const SLOTS: usize = 4;
 const MOST: usize = 128;
 
+/// The most runs for this time after a slow one has ended: they do not hang, so more would only share what they wait for.
+const CROWD: (usize, Duration) = (16, Duration::from_secs(3));
+
 /// The longest time for which a key waits for one of a lower rank.
 const ORDER: Duration = Duration::from_secs(1);
 
@@ -183,6 +186,7 @@ impl Entry {
 
 pub struct Queue<K> {
     entries: BTreeMap<K, Entry>,
+    slow_end: Option<Instant>,
 }
 
 /// The queue's answer to the question what to run.
@@ -195,8 +199,8 @@ pub enum Next<K> {
 
 impl<K: Ranked> Queue<K> {
     pub fn new() -> Self {
-        let entries = BTreeMap::new();
-        Self { entries }
+        let (entries, slow_end) = (BTreeMap::new(), None);
+        Self { entries, slow_end }
     }
 
     /// Has a key run after `delay`, or earlier if it was to. One that is running runs again.
@@ -211,11 +215,6 @@ impl<K: Ranked> Queue<K> {
             entry.failures = 0;
         }
         entry.schedule(now + delay, priority);
-    }
-
-    pub fn running(&self) -> usize {
-        let all = self.entries.values();
-        all.filter(|entry| entry.started.is_some()).count()
     }
 
     /// The lowest rank that has just started, or is about to for an event.
@@ -235,18 +234,16 @@ impl<K: Ranked> Queue<K> {
     pub fn next(&mut self, now: Instant) -> Next<K> {
         self.entries.retain(|_, entry| entry.is_needed(now));
         let starts = self.entries.values().filter_map(|entry| entry.started);
-        let busy = starts.filter(|at| now < *at + BUSY).count();
-        let (running, in_turn) = (self.running(), self.rank_in_turn(now));
+        let busy = starts.clone().filter(|at| now < *at + BUSY).count();
+        let (running, in_turn) = (starts.count(), self.rank_in_turn(now));
         let idle = self.entries.iter().filter(|(_, one)| one.started.is_none());
         let waiting = idle.filter_map(|(key, entry)| Some((key, entry.due?)));
+        let crowded = self.slow_end.filter(|at| now < *at + CROWD.1);
+        let most = crowded.map_or(MOST, |_| CROWD.0);
         let may_start = |(key, (at, priority)): &(&K, (Instant, Priority))| {
-            let share = if *priority == Priority::Background {
-                2
-            } else {
-                1
-            };
+            let share = 1 + usize::from(*priority == Priority::Background);
             let is_turn = key.rank() <= in_turn || now >= *at + ORDER;
-            *at <= now && is_turn && busy < SLOTS / share && running < MOST / share
+            *at <= now && is_turn && busy < SLOTS / share && running < most / share
         };
         let ready = waiting.clone().filter(may_start);
         let first = ready.min_by_key(|(key, (at, priority))| (*priority, key.rank(), *at));
@@ -261,7 +258,8 @@ impl<K: Ranked> Queue<K> {
 
     pub fn finish(&mut self, key: &K, outcome: Outcome, now: Instant) -> Option<Notice> {
         let entry = self.entries.get_mut(key)?;
-        entry.started = None;
+        let was_slow = entry.started.take().is_some_and(|at| now >= at + BUSY);
+        self.slow_end = was_slow.then_some(now).or(self.slow_end);
         let mut failure = None;
         match outcome {
             Outcome::Done | Outcome::Again(_) => entry.count_idle_run(now),

@@ -140,6 +140,16 @@ async fn slow_keys_and_a_full_pass_delay_no_event() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_keys_that_do_end_get_no_more_threads() {
+    let events: Vec<_> = (0..300).map(|number| event(0, (1, number))).collect();
+    let scene = Scene::play(|_, _| (900, Outcome::Done), None, &events, 60_000).await;
+    let starts = scene.starts.borrow();
+    let together = starts.iter().filter(|(_, at)| (5000..5900).contains(at));
+    assert!((1..=16).contains(&together.count()));
+    assert_eq!(starts.len(), 300);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failure_backs_off_despite_its_own_events_and_is_told_once() {
     let work = |_, now| {
         (
