@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Run, metrics};
+use netpipe_agent::dns::{self, DnsIdentity, DnsMode};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, telemetry};
 use netpipe_context::agent::{Event, follow};
 use netpipe_context::pause::{self, Pause};
 use netpipe_context::{Context, Purpose, Settings};
-use netpipe_dns::server as dns;
 use netpipe_engines::docker::server;
+use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_reconcile::Kind;
 use netpipe_registry::lease::now;
 use netpipe_spec::{near_miss, shown};
@@ -38,7 +39,7 @@ pub struct Agent {
     /// /run/docker/plugins/netpipe.sock]
     #[arg(long, value_name = "PATH")]
     docker_plugin: Option<PathBuf>,
-    /// Do not serve DNS on the addresses of bridges
+    /// Do not run netpipe's DNS server
     #[arg(long)]
     no_dns: bool,
     /// The log format [default: json, one line per event, unless stdout is a terminal]
@@ -102,40 +103,23 @@ impl Agent {
             }
             Some(Command::Resume { thing }) => resume(global, out, thing.as_deref()),
             None => {
-                netpipe_sys::heap::keep_small();
-                let is_read = match self.log_format {
-                    Some(format) => format == LogFormat::Json,
-                    None => !Output::is_terminal(),
-                };
-                let out = &Output::new(global.json || is_read);
-                if out.is_json() {
-                    telemetry::collected("warn", Output::log_line);
-                } else {
-                    telemetry::start_server("warn", Output::log_line);
-                }
+                let out = &start_log(self.log_format, global);
                 let settings = self.prepare(global, out).inspect_err(server::refuse)?;
                 let interrupt = Interrupt::install()?;
-                #[cfg(feature = "cluster")]
                 let state_dir = settings.state_dir.clone();
                 let (is_json, plugin) = (out.is_json(), self.docker_plugin.as_deref());
                 let log = move |event: &Event| say(event, "", &Output::new(is_json));
-                let mut server = None;
-                netpipe_agent::run(
-                    global,
-                    settings.clone(),
-                    plugin,
-                    &interrupt,
-                    log,
-                    |docker| {
-                        if !self.no_dns {
-                            let started = dns::start(settings, docker.sandboxes.clone());
-                            server = started.map_err(|error| out.warn(&error.to_string())).ok();
-                        }
-                    },
-                )?;
-                server.into_iter().for_each(dns::Running::stop);
+                let mode = if self.no_dns {
+                    DnsMode::Off
+                } else {
+                    DnsMode::On { logs_json: is_json }
+                };
+                netpipe_agent::run(global, settings, plugin, &interrupt, log, mode)?;
                 // It ends without a signal when the settings have changed.
-                match interrupt.release() {
+                match interrupt
+                    .release()
+                    .inspect_err(|_| dns::stop_if_contained(&state_dir))
+                {
                     Ok(()) => Err(inherited::begin_again()),
                     #[cfg(feature = "cluster")]
                     Err(_) => netpipe_fabric::process::stop(&state_dir),
@@ -156,7 +140,45 @@ impl Agent {
         }
         settings.start_cache()?;
         self.metrics.start(&settings)?;
+        if !self.no_dns && netpipe_context::agent::process(&settings.state_dir).is_none() {
+            Fallbacks::of(&settings.state_dir).take_charge()?;
+        }
         Ok(settings)
+    }
+}
+
+fn start_log(format: Option<LogFormat>, global: &Global) -> Output {
+    netpipe_sys::heap::keep_small();
+    let is_read = format.map_or_else(|| !Output::is_terminal(), |it| it == LogFormat::Json);
+    let out = Output::new(global.json || is_read);
+    if out.is_json() {
+        telemetry::collected("warn", Output::log_line);
+    } else {
+        telemetry::start_server("warn", Output::log_line);
+    }
+    out
+}
+
+/// Run the DNS server; the agent starts it
+#[derive(Debug, Args)]
+#[command(hide = true)]
+pub struct DnsServer {
+    /// The log format
+    #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]
+    log_format: Option<LogFormat>,
+}
+
+impl DnsServer {
+    pub fn run(self, global: &Global) -> Result<()> {
+        start_log(self.log_format, global);
+        netpipe_sys::process::stay();
+        let served = global.settings().and_then(|settings| {
+            let identity = serde_json::json!(DnsIdentity::new(global, &settings)).to_string();
+            netpipe_dns::server::run(settings, identity.into(), &Interrupt::install()?)
+        });
+        // systemd tries again at once, also after a mistake in the settings.
+        let pause = |_: &Error| std::thread::sleep(std::time::Duration::from_secs(1));
+        served.inspect_err(pause).map_err(Error::as_failed)
     }
 }
 

@@ -229,6 +229,7 @@ subcommands! {
     Wait(wait::Wait),
     Hook(hook::Hook),
     Agent(agent::Agent),
+    DnsServer(agent::DnsServer),
     Pipework(pipework::Pipework),
     #[cfg(feature = "etcd")]
     Service(netpipe_kv::Service),
@@ -252,6 +253,7 @@ impl Command {
             Self::Setup(command) => return command.run(global, out),
             Self::Hook(command) => return command.run(global, out),
             Self::Agent(command) => return command.run(global, out),
+            Self::DnsServer(command) => return command.run(global),
             Self::Pipework(command) => return command.run(global, out),
             // It changes nothing but keys, and knows itself what signals mean to it.
             #[cfg(feature = "etcd")]

@@ -24,8 +24,8 @@ use netpipe_sys::signal::Interrupt;
 /// and shell completions in /usr/local/share, unless a package provides them.
 ///
 /// Enables and starts three systemd units. netpipe-boot restores bridges, tunnels and routes
-/// before the engines start. netpipe-agent repairs the host's networks automatically. netpipe-drain
-/// drains the host before a shutdown.
+/// before the engines start. netpipe-agent repairs the host's networks automatically, and starts
+/// netpipe-dns. netpipe-drain drains the host before a shutdown.
 ///
 /// You can run the command again at any time. Settings that you do not specify stay unchanged.
 #[derive(Debug, Args)]

@@ -171,7 +171,7 @@ fn a_member_starts_first_and_stops_last() {
     all_run(&machine, &format!("netpipe-member.service {UNITS}"));
     let order = |boot: i32, words: &str| {
         machine.sh(&format!(
-            "journalctl -b {boot} -o cat _PID=1 | grep -oP '^({words}) \\K(netpipe-\\w+|docker)(?=.service)' | tail -n 5 | xargs"
+            "journalctl -b {boot} -o cat _PID=1 | grep -oP '^({words}) \\K(netpipe-\\w+|docker)(?=.service)' | grep -vx netpipe-dns | tail -n 5 | xargs"
         ))
     };
     assert_eq!(

@@ -15,6 +15,7 @@ mod checkout;
 #[path = "../it/support/mod.rs"]
 mod support;
 
+mod divert;
 mod documented;
 mod engine;
 mod executor;

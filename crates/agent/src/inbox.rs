@@ -38,6 +38,8 @@ pub enum Key {
     Leases(Id),
     /// Whether the router has the access lists and names of an attachment whose record has changed.
     Lists(Owner),
+    /// One link of a router: the tenant, the cookie of the namespace, and the link's index.
+    RouterPort(TenantName, u64, u32),
     /// Whether the store answers, and has what was changed while it did not; then the copy and
     /// the devices follow it.
     Store,
@@ -131,7 +133,6 @@ impl Inbox {
     }
 
     pub fn add_in_background(&self, key: Key) {
-        self.ask_for_thorough(&key);
         let message = Message::Add(key, Duration::ZERO, Priority::Background);
         let _ = self.queue.send(message);
     }
@@ -168,9 +169,9 @@ impl Inbox {
         let _ = self.queue.send(Message::Stop(end));
     }
 
-    /// Replaces the topics of a key. It subscribes before it looks, so that it misses no event.
-    pub fn subscribe(&self, key: Key, topics: Vec<Topic>) {
-        locked(&self.subscriptions).insert(key, topics);
+    /// Replaces the topics of a key, and tells whether they differ. It subscribes before it looks, to miss no event.
+    pub fn subscribe(&self, key: Key, topics: Vec<Topic>) -> bool {
+        locked(&self.subscriptions).insert(key, topics.clone()) != Some(topics)
     }
 
     pub fn unsubscribe(&self, key: &Key) {

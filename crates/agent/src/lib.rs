@@ -5,6 +5,7 @@
 //! compares the current record with the current host. Everything else works without the agent.
 
 mod discovery;
+pub mod dns;
 mod follower;
 mod health;
 mod inbox;
@@ -31,24 +32,24 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::agent::{self, Event, What};
 use netpipe_context::records::BOOT_TIMEOUT;
 use netpipe_context::{HostOptions, Purpose, Settings};
-use netpipe_engines::docker::{Cleanup, Driver, server};
+use netpipe_engines::docker::{Cleanup, server};
 use netpipe_resolve::endpoint;
-use netpipe_sys::process;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{process, watchdog};
 use status::Reporter;
 use work::Work;
 
 /// Works until a signal arrives, or `options` and the host's file no longer give these `settings`.
-/// `log` gets each event. `ready` is called once the agent is subscribed
-/// to all sources and has caught up with the store, or has found it unreachable.
+/// `log` gets each event.
 pub fn run(
     options: &HostOptions,
     mut settings: Settings,
     docker_plugin: Option<&Path>,
     interrupt: &Interrupt,
     log: impl Fn(&Event) + Send + Sync + 'static,
-    ready: impl FnOnce(&Driver),
+    dns: dns::DnsMode,
 ) -> Result<()> {
+    let pulse = watchdog::start();
     settings
         .context(Purpose::Read, Interrupt::default())?
         .require_kernel()?;
@@ -71,6 +72,7 @@ pub fn run(
         Error::conflict("another agent runs on this host").hint("netpipe agent status")
     })?;
     process::stay();
+    let has_dns = dns::start(dns, options, &settings, interrupt.clone());
     #[cfg(feature = "cluster")]
     netpipe_fabric::process::supervise(settings.state_dir.clone(), interrupt.clone());
     let cache = settings.start_cache()?;
@@ -106,14 +108,15 @@ pub fn run(
     });
     // A failure is reported by the full pass, which tries again.
     let _ = work.catch_up(BOOT_TIMEOUT);
-    ready(docker);
+    let _ = has_dns.recv_timeout(Duration::from_secs(3));
     follow_engines(&work)?;
     inbox.add(Key::All, Duration::ZERO);
     inbox.add(Key::Connections, Duration::ZERO);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().build();
     let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
-    runtime.spawn(notify_systemd());
+    runtime.spawn(pulse);
+    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let end = runtime.block_on(async {
         tokio::select! {
             end = run::run(messages, &work) => end,
@@ -161,15 +164,5 @@ async fn stuck(work: &Work) {
         if work.is_stuck() {
             return;
         }
-    }
-}
-
-/// Reports readiness, and feeds systemd's watchdog from the thread of the loop.
-async fn notify_systemd() {
-    let _ = sd_notify::notify(false, &[NotifyState::Ready]);
-    let mut limit = 0;
-    while sd_notify::watchdog_enabled(false, &mut limit) {
-        let _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
-        tokio::time::sleep(Duration::from_micros(limit / 2)).await;
     }
 }

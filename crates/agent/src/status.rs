@@ -5,7 +5,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
@@ -15,7 +14,7 @@ use crate::queue::Notice;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::agent::{self, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
-use netpipe_dns::ANSWERS;
+use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
 use netpipe_resolve::awake;
@@ -131,6 +130,8 @@ impl Reporter {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 status.paused = pause::list(&state_dir).unwrap_or_default();
+                status.dns = Fallbacks::of(&state_dir).is_in_charge();
+                status.dns_pid = agent::dns_process(&state_dir);
                 match stream {
                     Ok(stream) => this.answer(stream, &mut status),
                     Err(_) => thread::sleep(PAUSE),
@@ -149,7 +150,6 @@ impl Reporter {
         status.problems = state.problems.values().cloned().collect();
         drop(state);
         status.connected.retain(|socket| awake::answers(socket));
-        status.dns = ANSWERS.load(Ordering::Relaxed);
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
         let sent = stream.set_write_timeout(Some(PAUSE));
         let sent = sent.and_then(|()| stream.write_all(line.as_bytes()));

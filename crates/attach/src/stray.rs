@@ -2,13 +2,16 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
+use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 
 use crate::attach::served;
 use crate::link::names;
 use netpipe_base::{Error, Result};
+use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
+use netpipe_plan::{Side, Step};
 use netpipe_registry::ends::WAS;
 use netpipe_registry::on_nic::{OnNic, auto_vlan};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord, Owner, mark, may_be_shortened};
@@ -33,7 +36,7 @@ pub struct Stray {
     /// The link that has the mark.
     pub link: Link,
     /// The cookie of that link's namespace; none for the host's end of a pair.
-    cookie: Option<u64>,
+    pub cookie: Option<u64>,
 }
 
 /// Whether a link of the host leads into a container. The kernel removes it with that namespace.
@@ -41,12 +44,14 @@ pub fn is_plugged(link: &Link) -> bool {
     link.peer_elsewhere && link.kind.as_deref() == Some("veth")
 }
 
-/// Reads something in each other namespace. One that is gone by now, or cannot be entered, is left out.
-fn in_each<T: Send>(read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync) -> Vec<T> {
+/// Reads something in each of these namespaces. One that is gone by now, or cannot be entered, is left out.
+fn in_each<T: Send>(
+    all: &[PathBuf],
+    read: impl Fn(&mut NetlinkSocket) -> Option<T> + Sync,
+) -> Vec<T> {
     let visit = || read(&mut NetlinkSocket::open().ok()?);
-    let all = elsewhere::namespaces().into_iter();
-    let found = all.filter_map(|path| Netns::open(&path).ok()?.run(visit).ok()?);
-    elsewhere::aside(|| found.collect())
+    let enter = |path: &PathBuf| Netns::open(path).ok()?.run(visit).ok()?;
+    elsewhere::aside(|| all.iter().filter_map(enter).collect())
 }
 
 /// Whether the host or one of its containers has an address of a network. Other tenants, and namespaces
@@ -60,7 +65,7 @@ pub fn is_in_use(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr) -> 
     let Some(side) = side else {
         return Ok(false);
     };
-    let inside = in_each(|netlink| {
+    let inside = in_each(&elsewhere::namespaces(), |netlink| {
         let all = addr::list(netlink).ok()?.into_iter();
         all.filter(|one| one.ip.ip() == ip).find(|one| {
             let link = link::get_by_index(netlink, one.link).ok().flatten();
@@ -86,9 +91,9 @@ pub fn refuse_engines(ctx: &Context, network: &NetworkName, ip: std::net::IpAddr
     }
 }
 
-fn marked(ctx: &Context) -> Result<Vec<Stray>> {
+fn marked(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<Stray>> {
     let own = mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
-    let inside = in_each(|netlink| Some((Some(netlink.cookie()), link::list(netlink).ok()?)));
+    let inside = in_each(paths, |it| Some((Some(it.cookie()), link::list(it).ok()?)));
     let mut ends = links::list(&mut ctx.host_netlink()?)?;
     ends.retain(is_plugged);
     let mut all = BTreeMap::new();
@@ -149,16 +154,47 @@ fn unrecorded(ctx: &Context, mut all: Vec<Stray>) -> Result<Vec<Stray>> {
 
 /// The links without a record.
 pub fn all(ctx: &Context) -> Result<Vec<Stray>> {
-    let mut found = marked(ctx)?;
+    among(ctx, &elsewhere::namespaces())
+}
+
+/// Those of the host, and of the namespace with this cookie.
+pub fn within(ctx: &Context, cookie: Option<u64>) -> Result<Vec<Stray>> {
+    among(ctx, cookie.and_then(|it| ctx.namespace(it)).as_slice())
+}
+
+fn among(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<Stray>> {
+    let mut found = marked(ctx, paths)?;
     if !found.is_empty() {
         found = unrecorded(ctx, found)?;
     }
     if !found.is_empty() {
         // A detach may have ended between the look at the links and that at the records.
-        let still: HashSet<_> = marked(ctx)?.into_iter().map(|one| one.mark).collect();
+        let still: HashSet<_> = marked(ctx, paths)?
+            .into_iter()
+            .map(|one| one.mark)
+            .collect();
         found.retain(|one| still.contains(&one.mark));
     }
     Ok(found)
+}
+
+/// Removes the host's link of this name if Docker has handed it back from a container, which may be after its record
+/// was pruned. Returns whether it was such a link.
+pub fn remove_returned(ctx: &Context, name: IfName) -> Result<bool> {
+    let mut host = ctx.host_netlink()?;
+    let id = name.as_str().strip_prefix("npi").unwrap_or_default();
+    let is_endpoint = id.len() == 12 && id.bytes().all(|it| it.is_ascii_hexdigit());
+    let Some(link) = links::find(&mut host, &name)?.filter(|_| is_endpoint) else {
+        return Ok(false);
+    };
+    let (side, mac, mark) = (Side::Host, link.mac, link.alias);
+    let step = Step::DelLink {
+        side,
+        name,
+        mac,
+        mark,
+    };
+    run_or_undo(ctx, &mut host, &[step]).map(|()| true)
 }
 
 /// Refuses to remove routed networks in which such a link is, for it would be cut off.
@@ -228,7 +264,8 @@ impl Stray {
             None => self.as_found(ctx)?,
         };
         let _locks = ctx.lock_ends(&record)?;
-        if all(ctx)?.iter().any(|one| one.mark == self.mark) {
+        let now = within(ctx, self.cookie)?;
+        if now.iter().any(|one| one.mark == self.mark) {
             ctx.registry()?.adopt(&record)?;
             // A repair withdraws the ports that have no record.
             netpipe_tenants::converge(ctx, Scope::Attachments(&[&record]))?;

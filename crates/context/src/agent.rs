@@ -5,12 +5,14 @@ use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::pause::Pause;
+use crate::records::journal;
 use netpipe_base::{Context, Error, Result};
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
@@ -33,6 +35,8 @@ pub struct Status {
     /// The number of events of each name.
     pub events: BTreeMap<String, u64>,
     pub dns: bool,
+    /// The process of the DNS server, while that runs.
+    pub dns_pid: Option<u32>,
     /// Whether it answers Docker's calls to the drivers `netpipe`.
     pub docker_plugin: bool,
     pub problems: Vec<Problem>,
@@ -122,12 +126,31 @@ const LOCK: &str = "agent";
 /// The name of a second lock, which an agent of version 0.2.0 or earlier does not take.
 const RECENT: &str = "recent";
 
+/// The name of a third lock, which an agent of version 0.4.0 or earlier does not take.
+const WITHOUT_DNS: &str = "without-dns";
+
 /// Takes the locks that the agent has while it runs; none if another one has them.
-pub fn claim(state_dir: &Path) -> Result<Option<(OwnLock, OwnLock)>> {
-    let Some(first) = lock::try_take_own(state_dir, LOCK, LOCK)? else {
-        return Ok(None);
-    };
-    Ok(Some(first).zip(lock::try_take_own(state_dir, LOCK, RECENT)?))
+pub fn claim(state_dir: &Path) -> Result<Option<[OwnLock; 3]>> {
+    let mut all = Vec::new();
+    for name in [WITHOUT_DNS, LOCK, RECENT] {
+        let Some(lock) = lock::try_take_own(state_dir, LOCK, name)? else {
+            return Ok(None);
+        };
+        // They are released in the reverse order, so that this agent never seems to be an older one.
+        all.insert(0, lock);
+    }
+    Ok(all.try_into().ok())
+}
+
+/// Whether an agent of version 0.4.0 or earlier runs, which is its own DNS server.
+pub fn has_builtin_dns(state_dir: &Path) -> bool {
+    let is_held = |name| lock::holder(state_dir, LOCK, name).is_some();
+    let is_older = || is_held(LOCK) && !is_held(WITHOUT_DNS);
+    // The locks of a killed agent go one by one.
+    is_older() && {
+        std::thread::sleep(Duration::from_millis(5));
+        is_older()
+    }
 }
 
 /// Whether an agent of version 0.2.0 or earlier runs, as it does in the middle of an upgrade.
@@ -145,7 +168,7 @@ pub fn socket(state_dir: &Path) -> PathBuf {
     state_dir.join("agent.sock")
 }
 
-/// A request to the agent's DNS server, which first reads the records that have just been written.
+/// A request to the DNS server, which first reads the records that have just been written.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DnsRequest {
@@ -159,8 +182,34 @@ pub enum DnsRequest {
         clients: Vec<IpNetwork>,
         list: OutList,
     },
-    /// To follow a change of the container with this cookie.
+    /// To follow a change of the container with this cookie. The answer says whether the server listens there.
     Follow(u64),
+    /// The same for the container of one of Docker's endpoints, whose note has changed.
+    Endpoint(String),
+    /// To look at all containers, whose engine has restarted.
+    FollowAll,
+    /// For what the server was started with.
+    Identity,
+    /// To start again, with the current program and settings.
+    Restart,
+    /// To end, and leave the containers to another server of netpipe's.
+    Stop,
+    /// To end, and give the containers back to their engines' servers.
+    Retire,
+}
+
+/// The class of the DNS server's lock.
+pub const DNS_LOCK: &str = "dns";
+
+pub fn dns_process(state_dir: &Path) -> Option<u32> {
+    lock::holder(state_dir, DNS_LOCK, "")?.trim().parse().ok()
+}
+
+/// A directory for notes that last until a reboot, and need no room on the disk.
+pub fn notes(state_dir: &Path, kind: &str) -> PathBuf {
+    let journal = journal::path(state_dir, "", netpipe_sys::netns::cookie_here());
+    let host = journal.file_name().unwrap_or_default().display();
+    format!("/run/netpipe/{kind}-{host}").into()
 }
 
 pub fn dns_socket(state_dir: &Path) -> PathBuf {
@@ -170,14 +219,31 @@ pub fn dns_socket(state_dir: &Path) -> PathBuf {
 /// How long a suspended DNS server is waited for.
 const DNS_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The DNS server's answer; none if no agent serves DNS.
-pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
+/// Sends a request to the DNS server, and returns the connection; none if no server runs.
+pub fn tell_dns(state_dir: &Path, request: &DnsRequest) -> Option<UnixStream> {
     let mut stream = UnixStream::connect(dns_socket(state_dir)).ok()?;
     stream.set_read_timeout(Some(DNS_PATIENCE)).ok()?;
     stream.write_all(&serde_json::to_vec(request).ok()?).ok()?;
-    stream.shutdown(Shutdown::Write).ok()?;
+    stream.shutdown(Shutdown::Write).ok().map(|()| stream)
+}
+
+/// The DNS server's answer; none if no server runs.
+pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
+    let mut stream = tell_dns(state_dir, request)?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).ok().map(|_| answer)
+}
+
+/// The same for a server that may be restarting, and is asked until it answers.
+pub fn insist_on_dns<T: DeserializeOwned>(state_dir: &Path, request: &DnsRequest) -> Option<T> {
+    let end = Instant::now() + 2 * DNS_PATIENCE;
+    loop {
+        let answer = ask_dns(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());
+        if answer.is_some() || Instant::now() > end {
+            return answer;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 /// Waits until a running agent answers a container's queries by its current lists.

@@ -31,9 +31,10 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use locks::Held;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::Registry;
 use netpipe_resolve::{Container, ovs};
@@ -43,8 +44,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::Client;
 use netpipe_sys::signal::Interrupt;
 use probes::Probes;
-use records::Records;
 use records::membership::Membership;
+use records::{RESTART_TIMEOUT, Records};
 
 /// Shows a warning.
 pub type Warn<'a> = &'a dyn Fn(&str);
@@ -73,7 +74,7 @@ pub struct Context {
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
     held: Rc<Held>,
-    namespaces: Rc<OnceCell<HashMap<u64, PathBuf>>>,
+    first_scan: Rc<OnceCell<Instant>>,
     pub probes: Rc<Probes>,
     pub engine_answers: Rc<RefCell<EngineAnswers>>,
 }
@@ -93,7 +94,7 @@ impl Context {
             interrupt,
             warnings: Rc::default(),
             held: Rc::default(),
-            namespaces: Rc::default(),
+            first_scan: Rc::default(),
             probes: Rc::default(),
             engine_answers: Rc::default(),
         }
@@ -165,16 +166,36 @@ impl Context {
         outcome
     }
 
+    /// Does work that an engine would not ask for again. If it fails for want of a store that has only just gone
+    /// away, it is repeated when the store is back.
+    pub fn patiently<T>(&self, mut work: impl FnMut(&Self) -> Result<T>) -> Result<T> {
+        let (mut outcome, mut again) = (work(self), self.clone());
+        let waits = self.records.purpose() == Purpose::RESTORE;
+        let is_back = || waits && self.records.await_store(RESTART_TIMEOUT, &self.interrupt);
+        for _ in 0..2 {
+            let kind = outcome.as_ref().err().map(Error::kind);
+            // The copy may lack the last change before the outage.
+            let is_stale = kind == Some(Kind::Conflict) && again.records.is_offline();
+            if !((is_stale || kind == Some(Kind::Unreachable)) && is_back()) {
+                break;
+            }
+            let purpose = Purpose::restore_within(records::ELECTION_TIMEOUT);
+            again.records = Rc::new(Records::open(self.records.config().clone(), purpose));
+            outcome = work(&again);
+            again.records.refresh_copy(&outcome);
+        }
+        outcome
+    }
+
     /// Runs `work` unless a signal has arrived.
     pub fn unless_stopped<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         self.interrupt.check()?;
         work()
     }
 
-    /// The files of this machine's other network namespaces, by cookie. The scan is slow, so it is
-    /// cached from the first call.
-    pub fn namespaces(&self) -> &HashMap<u64, PathBuf> {
-        self.namespaces.get_or_init(elsewhere::by_cookie)
+    /// A file of the network namespace with this cookie. The answer may be as old as the first call.
+    pub fn namespace(&self, cookie: u64) -> Option<PathBuf> {
+        elsewhere::by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
     }
 
     /// The records, which may be stale: see [`Records::registry`].

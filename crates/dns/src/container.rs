@@ -32,6 +32,8 @@ pub struct Link {
     pub(super) priority: i64,
     /// Whether it is on one of Docker's networks, so that Docker's server knows the neighbours on this host.
     pub(super) is_dockers: bool,
+    /// Whether it is a container's, and not that of a named namespace or of the host.
+    is_containers: bool,
     /// Its own list `out`.
     pub(super) outbound: Option<OutList>,
     foreign: Foreign,
@@ -82,6 +84,7 @@ impl Link {
             is_internal: engines.is_some_and(|it| it.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
             is_dockers: record.is_dockers(),
+            is_containers: record.container.is_some() || engines.is_some(),
             foreign: Foreign::default(),
             outbound: record.outbound.clone(),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
@@ -131,6 +134,10 @@ impl Containers {
 
     pub fn cookies(&self) -> impl Iterator<Item = u64> {
         self.0.0.keys().copied()
+    }
+
+    pub fn has_container(&self) -> bool {
+        self.0.0.values().flatten().any(|link| link.is_containers)
     }
 
     pub fn get(&self, cookie: u64) -> Container {
@@ -190,7 +197,22 @@ impl Container {
     /// The subnets of its networks that are not netpipe's, and whose names Docker's server may know. Docker tells a
     /// driver nothing about other networks, so this looks for interfaces with only unknown IPv4 addresses.
     pub(super) fn foreign_subnets(&self) -> Vec<IpNetwork> {
-        let sandbox = self.sandbox().filter(Sandbox::is_dockers);
+        self.foreign_subnets_in(self.sandbox().filter(Sandbox::is_dockers))
+    }
+
+    /// The same with any engine, and perhaps with the subnets of netpipe's networks.
+    pub(super) fn subnets(&self, with_own: bool) -> Vec<IpNetwork> {
+        let mut all = self.foreign_subnets_in(self.sandbox());
+        all.extend(
+            self.links
+                .iter()
+                .filter(|_| with_own)
+                .flat_map(|link| &link.addresses),
+        );
+        all
+    }
+
+    fn foreign_subnets_in(&self, sandbox: Option<Sandbox>) -> Vec<IpNetwork> {
         let held = |it: InterfaceAddress| {
             let [ip, mask] = [it.address?, it.netmask?].map(|it| Some(it.as_sockaddr_in()?.ip()));
             let own = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
@@ -208,7 +230,7 @@ impl Container {
         foreign.map(|(subnet, _)| *subnet).collect()
     }
 
-    /// The same, as it was at most a second ago.
+    /// Its foreign subnets, as they were at most a second ago.
     pub fn recent_foreign_subnets(&self) -> Vec<IpNetwork> {
         let Some(link) = self.links.first() else {
             return Vec::new();
@@ -248,9 +270,12 @@ impl Container {
             .find(Sandbox::is_dockers)
     }
 
-    /// Whether [`Self::replaced`] depends on its resolv.conf, which is written after the record.
-    pub fn depends_on_file(&self) -> bool {
-        let mut links = self.links.iter();
-        links.any(|link| matches!(link.forward, Some(Forward::Listed(_))))
+    /// Its resolv.conf, if netpipe lists its server there. [`Self::replaced`] depends on that file, which is written
+    /// after the record.
+    pub fn listed(&self) -> Option<&Started> {
+        self.links.iter().find_map(|link| match &link.forward {
+            Some(Forward::Listed(started)) => Some(started),
+            _ => None,
+        })
     }
 }

@@ -1,23 +1,18 @@
-//! What Docker's driver tells the DNS server. A record names its container only once that runs, which is too
-//! late for the container's first instruction.
+//! The links that Docker has moved into containers, as the DNS server knows them from the driver's notes.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
 
 use crate::container::{Container, Containers, Link};
 use crate::index::Edit;
 use crate::newest::Newest;
 use crate::sandbox::Sandbox;
-use netpipe_registry::record::{AttachmentRecord, ContainerDns};
+use crate::sandboxes::EndpointNote;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_sys::lock::locked;
-use netpipe_sys::netns::Netns;
-
-/// How long a container's start waits for the DNS server.
-const BEGINS: Duration = Duration::from_secs(5);
 
 /// The most containers that are remembered after their end.
 pub(crate) const ENDED: usize = 256;
@@ -26,18 +21,13 @@ pub(crate) const ENDED: usize = 256;
 pub struct Notice {
     pub cookie: u64,
     /// Receives whether the agent now answers in the container.
-    pub reply: Option<mpsc::Sender<bool>>,
-}
-
-struct Endpoint {
-    sandbox: Sandbox,
-    is_new: bool,
-    link: Option<Arc<Link>>,
+    pub reply: Option<oneshot::Sender<bool>>,
 }
 
 #[derive(Default)]
 struct State {
-    endpoints: BTreeMap<String, Endpoint>,
+    /// Each endpoint's link, with its container's cookie.
+    endpoints: BTreeMap<String, (u64, Arc<Link>)>,
     /// The cookies of the last endpoints that have left.
     left: Newest<String, u64>,
     containers: Containers,
@@ -45,76 +35,36 @@ struct State {
 }
 
 impl State {
-    fn notify(&self, cookie: u64, reply: Option<mpsc::Sender<bool>>) {
+    fn notify(&self, cookie: u64, reply: Option<oneshot::Sender<bool>>) {
         if let Some(server) = &self.server {
             let _ = server.send(Notice { cookie, reply });
         }
     }
 }
 
-/// The sandbox that Docker has named for each endpoint. Clones share the entries.
+/// Clones share the entries.
 #[derive(Default, Clone)]
-pub struct Sandboxes(Arc<Mutex<State>>);
+pub struct JoinedLinks(Arc<Mutex<State>>);
 
-impl Sandboxes {
-    /// Adds an endpoint's sandbox. Before Docker 28, that of a starting container does not exist yet.
-    pub fn join(&self, endpoint: &str, path: &str) {
-        self.remove(endpoint);
-        if let Ok(cookie) = Netns::open(path.as_ref()).and_then(|netns| netns.cookie()) {
-            let joined = Endpoint {
-                sandbox: Sandbox::dockers(path.into(), cookie),
-                is_new: true,
-                link: None,
-            };
-            locked(&self.0).endpoints.insert(endpoint.into(), joined);
-        }
-    }
-
-    /// The file of an endpoint's network namespace.
-    pub fn path(&self, endpoint: &str) -> Option<PathBuf> {
-        let state = locked(&self.0);
-        Some(state.endpoints.get(endpoint)?.sandbox.path.clone())
-    }
-
-    /// An endpoint's sandbox, at the first call after [`Self::join`].
-    pub fn take_new(&self, endpoint: &str) -> Option<PathBuf> {
+impl JoinedLinks {
+    /// Follows an endpoint's note, and returns its container's cookie.
+    pub(crate) fn set(&self, endpoint: &str, note: Option<EndpointNote>) -> Option<u64> {
         let mut state = locked(&self.0);
-        let joined = state.endpoints.get_mut(endpoint)?;
-        std::mem::take(&mut joined.is_new).then(|| joined.sandbox.path.clone())
-    }
-
-    /// Gives a sandbox the names of an endpoint's network, and returns its cookie.
-    pub fn connect(
-        &self,
-        endpoint: &str,
-        record: &AttachmentRecord,
-        dns: Option<&ContainerDns>,
-    ) -> Option<u64> {
-        let state = &mut *locked(&self.0);
-        let joined = state.endpoints.get_mut(endpoint)?;
-        let cookie = joined.sandbox.cookie;
-        if joined.link.is_none() {
-            let link = Arc::new(Link::joining(record, joined.sandbox.clone(), dns));
-            joined.link = Some(Arc::clone(&link));
-            state.containers.edit_link(Edit::Add, cookie, link);
-        }
-        Some(cookie)
-    }
-
-    pub fn remove(&self, endpoint: &str) {
-        let mut state = locked(&self.0);
-        if let Some(joined) = state.endpoints.remove(endpoint)
-            && let Some(link) = joined.link
-        {
-            let cookie = joined.sandbox.cookie;
+        if let Some((cookie, link)) = state.endpoints.remove(endpoint) {
             state.left.insert(endpoint.into(), cookie, ENDED);
             state.containers.edit_link(Edit::Remove, cookie, link);
             state.notify(cookie, None);
         }
+        let EndpointNote { path, cookie, link } = note?;
+        let ((record, dns), sandbox) = (link?, Sandbox::dockers(path, cookie));
+        let link = Arc::new(Link::joining(&record, sandbox, dns.as_ref()));
+        state.containers.edit_link(Edit::Add, cookie, link.clone());
+        state.endpoints.insert(endpoint.into(), (cookie, link));
+        Some(cookie)
     }
 
     pub(super) fn cookie(&self, endpoint: &str) -> Option<u64> {
-        Some(locked(&self.0).endpoints.get(endpoint)?.sandbox.cookie)
+        Some(locked(&self.0).endpoints.get(endpoint)?.0)
     }
 
     /// The cookie of a container that has ended. Its record lacks that if Docker had not reported the start yet.
@@ -146,9 +96,9 @@ impl Sandboxes {
     }
 
     /// Has the DNS server look at a container, and returns whether it answers there.
-    pub fn is_answered_in(&self, cookie: u64) -> bool {
-        let (reply, replied) = mpsc::channel();
+    pub async fn is_answered_in(&self, cookie: u64) -> bool {
+        let (reply, replied) = oneshot::channel();
         locked(&self.0).notify(cookie, Some(reply));
-        replied.recv_timeout(BEGINS).unwrap_or_default()
+        replied.await.unwrap_or_default()
     }
 }

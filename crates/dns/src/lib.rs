@@ -1,4 +1,4 @@
-//! The agent's DNS server, and the names of containers and services that it serves (RFC 1035). It must not know the
+//! The DNS server, and the names of containers and services that it serves (RFC 1035). It must not know the
 //! agent's queue, or how containers are attached.
 //!
 //! All hosts that share a store know the same names. A name is `CONTAINER` or `CONTAINER.NETWORK`.
@@ -19,7 +19,9 @@ mod newest;
 mod policy;
 pub mod quota;
 mod rationed;
+mod reserved;
 pub mod sandbox;
+mod sandboxes;
 mod seat;
 pub mod server;
 mod services;
@@ -28,11 +30,11 @@ mod view;
 mod wire;
 
 pub use directory::Directory;
-pub use joined::Sandboxes;
 pub use liveness::Liveness;
 pub use named::Named;
 pub use names::Names;
-pub use netpipe_host::dns::server::{ANSWERS, is_served, needs_agent, server_for, servers};
+pub use netpipe_host::dns::server::{is_served, needs_agent, server_for, servers};
+pub use sandboxes::Sandboxes;
 
 use std::net::IpAddr;
 
@@ -40,7 +42,7 @@ use container::{Container, Containers};
 use history::History;
 use hosts::Hosts;
 use index::Edit;
-use joined::Notice;
+use joined::{JoinedLinks, Notice};
 use message::{DATAGRAM, Message, SMALLEST, Verdict};
 use names::Account;
 use netpipe_host::dns::server::asks_itself;

@@ -9,7 +9,7 @@ use ipnetwork::IpNetwork;
 
 use crate::container::Link;
 use crate::index::{Edit, Index};
-use crate::joined::Sandboxes;
+use crate::joined::JoinedLinks;
 use crate::named::{Interface, Named};
 use crate::seat::Seat;
 use crate::services::Services;
@@ -269,7 +269,7 @@ impl Names {
     }
 
     /// The cookie of the container of this host that has an address.
-    pub fn cookie_at(&self, address: IpAddr, joined: &Sandboxes) -> Option<u64> {
+    pub fn cookie_at(&self, address: IpAddr, joined: &JoinedLinks) -> Option<u64> {
         let client = self.client_at(address)?;
         client
             .cookie

@@ -13,6 +13,15 @@ const SHARE: u32 = 50;
 #[derive(Debug)]
 pub(super) struct Rationed<T>(Mutex<Option<(Instant, T)>>);
 
+/// A saved value is no part of its owner's identity.
+impl<T> PartialEq for Rationed<T> {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl<T> Eq for Rationed<T> {}
+
 impl<T: Clone> Rationed<T> {
     pub(super) const fn new() -> Self {
         Self(Mutex::new(None))

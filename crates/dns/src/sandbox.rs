@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::rationed::Rationed;
 use netpipe_exec::dns::divert::DOCKERS;
+use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolver::{self, ResolvConf};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::starting;
@@ -39,7 +40,7 @@ fn listens(pid: u32) -> bool {
 
 /// A container that netpipe has connected itself, and that may be on a network with its engine's server
 /// too, now or later.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Started {
     file: ResolvFile,
     id: String,
@@ -48,20 +49,12 @@ pub struct Started {
     sandbox: Arc<Rationed<Option<Sandbox>>>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum ResolvFile {
     /// The directory in which its engine describes its containers.
     Described(PathBuf),
     Recorded(PathBuf),
 }
-
-impl PartialEq for Started {
-    fn eq(&self, other: &Self) -> bool {
-        self.id == other.id && self.cookie == other.cookie
-    }
-}
-
-impl Eq for Started {}
 
 impl Started {
     pub(super) fn of(record: &AttachmentRecord) -> Option<Self> {
@@ -77,14 +70,17 @@ impl Started {
         })
     }
 
+    pub(super) fn file(&self) -> Option<PathBuf> {
+        match &self.file {
+            ResolvFile::Described(all) => starting::resolv_conf(all, &self.id),
+            ResolvFile::Recorded(file) => Some(file.clone()),
+        }
+    }
+
     /// Its sandbox, if its engine's server answers there.
     pub(super) fn sandbox(&self) -> Option<Sandbox> {
         self.sandbox.get(|| {
-            let file = match &self.file {
-                ResolvFile::Described(all) => starting::resolv_conf(all, &self.id)?,
-                ResolvFile::Recorded(file) => file.clone(),
-            };
-            let conf = ResolvConf::read(&file).ok()?;
+            let conf = ResolvConf::read(&self.file()?).ok()?;
             let pid = conf.listed?.process?;
             let dockers = || (conf.has_only_dockers() || listens(pid)).then_some(DOCKERS);
             let server = podmans_server(&conf).or_else(dockers)?;
@@ -106,6 +102,8 @@ pub struct Sandbox {
     pub(super) path: PathBuf,
     pub(super) cookie: u64,
     pub servers: Vec<IpAddr>,
+    /// The container decides how many sockets there are to search.
+    pub(super) ports: Arc<Rationed<Option<[u16; 2]>>>,
 }
 
 impl Sandbox {
@@ -129,6 +127,7 @@ impl Sandbox {
             path,
             cookie,
             servers: vec![DOCKERS],
+            ports: Arc::new(Rationed::new()),
         }
     }
 
@@ -136,10 +135,14 @@ impl Sandbox {
     pub fn router(path: PathBuf, cookie: u64) -> Self {
         let servers = Vec::new();
         Self {
-            path,
-            cookie,
             servers,
+            ..Self::dockers(path, cookie)
         }
+    }
+
+    /// The ports of Docker's server for UDP and TCP, which change when Docker restarts.
+    pub(super) fn dockers_ports(&self) -> Option<[u16; 2]> {
+        self.ports.get(|| self.run(docker::find_ports)?)
     }
 
     pub fn is_dockers(&self) -> bool {

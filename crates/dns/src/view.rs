@@ -142,6 +142,11 @@ impl<'v> View<'v> {
             .any(|scope| scope.is_wide && !scope.is_internal)
     }
 
+    /// The names of each of the client's networks.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'v Names> {
+        self.scopes.iter().map(|scope| scope.names)
+    }
+
     pub fn has_tenant(&self) -> bool {
         let mut scopes = self.scopes.iter();
         scopes.any(|scope| scope.names.tenant().is_some())

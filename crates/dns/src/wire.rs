@@ -144,7 +144,7 @@ pub fn from_hosts(hosts: &Hosts, query: &Message<'_>, asker: Asker) -> Option<Ve
 }
 
 /// A name without the agent's own domain; none if it is in another.
-fn below_domain(name: &str) -> Option<&str> {
+pub fn below_domain(name: &str) -> Option<&str> {
     let (short, domain) = name.split_at_checked(name.len().checked_sub(DOMAIN.len())?)?;
     short
         .strip_suffix('.')
@@ -277,6 +277,11 @@ fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
         rivals: view.rivals(&found),
         ttl,
     })
+}
+
+/// An NXDOMAIN response, which caches keep only for a moment.
+pub fn absence(query: &Message<'_>) -> Vec<u8> {
+    query.response(code::NXDOMAIN, 0, &[], &[soa(ROOT, OF_TASKS)])
 }
 
 /// A SERVFAIL response for a query that no server answered, which spares the client a timeout.

@@ -14,7 +14,7 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::records::membership::File;
 use netpipe_sys::lock::{self, OwnLock};
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::{process, watch};
+use netpipe_sys::{process, watch, watchdog};
 
 const CLASS: &str = "controller";
 
@@ -108,7 +108,10 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
         while interrupt.check().is_ok() && File::Membership.path(&state_dir).exists() {
             let started = Instant::now();
             match start(&state_dir).map(|pid| (pid, watch::process(pid))) {
-                Ok((pid, Ok(ended))) => while !await_exit(pid, &ended, Duration::from_hours(1)) {},
+                Ok((pid, Ok(ended))) => {
+                    watchdog::guard(pid, &ended);
+                    await_exit(pid, &ended, Duration::ZERO);
+                }
                 Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),
             }

@@ -156,7 +156,7 @@ impl Object for Attachment {
         let shim = record.shim().ok().flatten().map(|shim| shim.name);
         let links = [&record.link, record.uplink()].into_iter();
         let mut all = Topic::links(links.chain(&record.host_ifname).chain(&shim));
-        all.extend(shim.map(|_| Topic::Routing));
+        all.extend(shim.map(|_| Topic::Routes));
         if record.is_host() {
             all.extend(Topic::links([&record.owner.ifname]));
             all.push(Topic::Routing);

@@ -2,6 +2,7 @@
 
 use crate::object::{Object, Objects, Pruned, objects};
 use crate::{attachment, devices, host, orphans, ovs_orphans, records, router};
+use netpipe_attach::stray;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::keys;
@@ -180,11 +181,14 @@ impl Id {
         }
     }
 
-    /// The object as it is recorded now. Of attachments, only its own target's are read.
+    /// The object as it is recorded now. Of attachments and links without a record, only its own target's are read.
     pub fn find(&self, ctx: &Context) -> Result<Option<Box<dyn Object>>> {
         let all = match keys::parse_attachment(&self.key) {
             Some(owner) => attachment::of(ctx.registry()?.all_of_target(&owner.target)?),
-            None => self.kind.objects(ctx)?,
+            None => match serde_json::from_slice::<(_, String)>(&self.key) {
+                Ok((cookie, _)) => objects(stray::within(ctx, cookie)?.into_iter().map(Ok)),
+                Err(_) => self.kind.objects(ctx)?,
+            },
         };
         Ok(all.into_iter().find(|object| object.key() == self.key))
     }

@@ -86,6 +86,8 @@ pub enum Topic {
     Link(String),
     /// The host's addresses, routes, forwarding and tunnel peers.
     Routing,
+    /// The same without forwarding, whose settings the kernel reports for every new link.
+    Routes,
     Firewall,
     /// nftables in the network namespace with this cookie.
     FirewallOf(u64),

@@ -1,5 +1,5 @@
 //! Where the records are wrong, and not the host: changes that the store has lost, links without a
-//! record, and addresses with two holders. Only a fabric's repair of the last kind touches a link.
+//! record, and addresses with two holders. Only a fabric's repair of the last kind touches a link that is in use.
 
 use serde_json::{Value, json};
 
@@ -77,6 +77,10 @@ impl Object for Stray {
         Self::label(self)
     }
 
+    fn key(&self) -> Vec<u8> {
+        json!([self.cookie, self.mark]).to_string().into()
+    }
+
     fn fields(&self) -> Value {
         let owner = self.owner.as_ref();
         json!({
@@ -91,6 +95,9 @@ impl Object for Stray {
     }
 
     fn repair(&self, ctx: &Context, _diff: &Diff) -> Result<()> {
+        if self.cookie.is_none() && stray::remove_returned(ctx, self.link.name.parse()?)? {
+            return Ok(());
+        }
         let record = self.adopt(ctx)?;
         // The store may have given its addresses to others meanwhile.
         let disputed = ctx.registry()?.disputed(&[record], [].into())?;

@@ -136,7 +136,7 @@ fn router_topics(ctx: &Context, tenant: &TenantName, cookie: Option<u64>) -> Vec
     };
     // `lan` and `host` follow the host's addresses.
     if access::has_table(ctx, tenant).unwrap_or(true) {
-        all.push(Topic::Routing);
+        all.push(Topic::Routes);
     }
     all.extend(Topic::links(router.uplink.iter().map(|pair| &pair.outside)));
     for leg in &router.legs {

@@ -44,7 +44,7 @@ pub enum Having<'a> {
     /// The boot and the cookie of its network namespace.
     Netns(&'a str, u64),
     Mac(Mac),
-    /// The name of its end on the host.
+    /// The name of its end on the host or in a router.
     HostEnd(&'a str),
     Uplink(&'a IfName),
 }
@@ -53,6 +53,7 @@ impl Having<'_> {
     fn accepts(self, record: &AttachmentRecord) -> bool {
         let container = record.container.as_deref();
         let engine_id = record.engine_network.as_ref().map(|it| &*it.container);
+        let mut ends = record.host_ifname.iter().chain(&record.router_port);
         match self {
             Self::Services => {
                 let replaced = record.replaces.as_ref();
@@ -79,7 +80,7 @@ impl Having<'_> {
             Self::Sandbox(sandbox) => record.sandbox.as_ref() == Some(sandbox),
             Self::Netns(boot_id, cookie) => record.is_of(boot_id, cookie),
             Self::Mac(mac) => record.mac == mac,
-            Self::HostEnd(name) => record.host_ifname.as_ref().map(IfName::as_str) == Some(name),
+            Self::HostEnd(name) => ends.any(|end| end.as_str() == name),
             Self::Uplink(link) => record.uplink() == link,
         }
     }

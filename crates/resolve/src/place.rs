@@ -160,7 +160,7 @@ impl Place {
 
     /// The place of a container whose namespace has this cookie, by that namespace's name or first process.
     pub fn by_cookie(target: &Target, cookie: u64) -> Option<Self> {
-        let path = elsewhere::by_cookie().remove(&cookie)?;
+        let path = elsewhere::by_cookie(cookie, std::time::Instant::now())?;
         let process = path.strip_prefix("/proc").ok();
         let sandbox = match process.and_then(|rest| rest.iter().next()) {
             Some(pid) => Target::Pid(pid.to_str()?.parse().ok()?),

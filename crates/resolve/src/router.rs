@@ -75,6 +75,18 @@ impl OpenRouter {
         Ok(Some(Self { netns, netlink }))
     }
 
+    /// One link with its bridge, addresses and routes; none if it cannot be read.
+    pub fn contents_of(&mut self, index: u32) -> Option<Contents> {
+        let mut get = |at| Some((at, link::get_by_index(&mut self.netlink, at).ok()??));
+        let own = get(index)?;
+        Some(Contents {
+            links: HashMap::from_iter(own.1.master.and_then(get).into_iter().chain([own])),
+            addresses: addr::get(&mut self.netlink, index).ok()?,
+            routes: BTreeSet::from_iter(static_route::get(&mut self.netlink, Some(index)).ok()?),
+            ..Contents::default()
+        })
+    }
+
     pub fn contents(&mut self) -> Result<Contents> {
         let cannot = || "cannot read the router".to_owned();
         let links = link::list(&mut self.netlink).or_failed(cannot)?.into_iter();

@@ -85,7 +85,12 @@ impl Image {
 impl Engine {
     /// All containers with what people want to see of them.
     pub fn shown(&mut self, interrupt: &Interrupt) -> Result<Vec<Shown>> {
-        let all = self.ask("", interrupt, async |api| api.containers(&[]).await)?;
+        self.shown_with(&[], interrupt)
+    }
+
+    /// Those that pass these filters.
+    pub fn shown_with(&mut self, only: &[(&str, &[&str])], stop: &Interrupt) -> Result<Vec<Shown>> {
+        let all = self.ask("", stop, async |api| api.containers(only).await)?;
         Ok(all.into_iter().filter_map(Shown::of).collect())
     }
 

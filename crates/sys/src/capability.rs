@@ -36,15 +36,22 @@ impl Capability {
 pub fn effective() -> Result<Vec<Capability>> {
     let path = "/proc/thread-self/status";
     let text = std::fs::read_to_string(path).or_failed(|| format!("cannot read {path}"))?;
-    let bits = bits(&text).ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
+    let bits =
+        bits(&text, "CapEff:").ok_or_else(|| Error::failed(format!("{path} has no CapEff")))?;
     Ok(Capability::ALL
         .into_iter()
         .filter(|capability| bits >> capability.facts().1 & 1 != 0)
         .collect())
 }
 
-fn bits(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|l| l.strip_prefix("CapEff:"))?;
+/// Whether a process and its children can never gain a capability.
+pub fn is_denied(pid: u32, capability: Capability) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    bits(&status, "CapBnd:").is_some_and(|bits| bits >> capability.facts().1 & 1 == 0)
+}
+
+fn bits(status: &str, set: &str) -> Option<u64> {
+    let line = status.lines().find_map(|l| l.strip_prefix(set))?;
     u64::from_str_radix(line.trim(), 16).ok()
 }
 
@@ -57,10 +64,9 @@ pub fn require_root() -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::bits;
-
     #[test]
     fn the_effective_set_is_read() {
+        let bits = |status| super::bits(status, "CapEff:");
         let status = "Name:\tcat\nCapPrm:\tffff\nCapEff:\t0000000000003000\n";
         assert_eq!(bits(status), Some(0x3000));
         assert_eq!(bits("CapEff:\tx\n"), None);

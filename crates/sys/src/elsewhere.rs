@@ -5,6 +5,8 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::Instant;
 
 use crate::link::{self, Link};
 use crate::netlink::attribute::{Writer, attribute};
@@ -48,12 +50,23 @@ pub fn aside<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The files of the other namespaces by their cookies.
-pub fn by_cookie() -> HashMap<u64, PathBuf> {
-    let paths = namespaces().into_iter();
+/// A file of the other namespace with this cookie. A scan enters every namespace, so all threads share the last one:
+/// a file from it is checked again, and the lack of one counts if the scan began after `since`.
+pub fn by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
+    static SCAN: Mutex<Option<(Instant, HashMap<u64, PathBuf>)>> = Mutex::new(None);
     // Some may be gone by now, or not be ours to enter.
-    let known = paths.filter_map(|path| Some((Netns::open(&path).ok()?.cookie().ok()?, path)));
-    aside(|| known.collect())
+    let of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
+    aside(|| {
+        let mut scan = crate::lock::locked(&SCAN);
+        scan.take_if(|(at, all)| *at < since && all.get(&cookie).and_then(of) != Some(cookie));
+        let known = || {
+            namespaces()
+                .into_iter()
+                .filter_map(|it| Some((of(&it)?, it)))
+        };
+        let (_, all) = scan.get_or_insert_with(|| (Instant::now(), known().collect()));
+        all.get(&cookie).cloned()
+    })
 }
 
 /// The links of other namespaces that are on the link of this one with that index, such as

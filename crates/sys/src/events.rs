@@ -48,12 +48,13 @@ pub enum Event {
     LinkGone(Box<Link>),
     /// A link's state or VLANs as a bridge port have changed.
     Port(Box<Link>),
-    /// An address, route, rule, forwarding setting or tunnel peer of the host has changed.
+    /// An address, route, rule or tunnel peer of the host has changed.
     Routing,
+    Forwarding,
     /// The host's link with this index has lost an address, which changes routing too.
     AddressGone(u32),
-    /// Something has changed in the namespace that has this number on the host.
-    Inside(i32),
+    /// Something has changed in the namespace that has this number on the host; with an index, only that link.
+    Inside(i32, Option<u32>),
     NamespaceGone(i32),
     /// Notifications were dropped.
     Overflow,
@@ -135,14 +136,15 @@ impl RouteEvents {
                 }
                 Err(errno) => return Err(errno.into()),
             };
-            if self.own.is_none() && self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
+            if self.datagram[4..6] == libc::RTM_NEWNSID.to_ne_bytes() {
                 // A failure leaves the question to the next namespace that gets a number.
-                self.own = own_number().unwrap_or_default();
+                self.own = self.own.or_else(|| own_number().ok()?);
+                continue;
             }
             events.extend(match other.filter(|it| !self.is_own(*it)) {
                 // `nlmsg_pid`.
                 Some(_) if self.datagram[12..HEADER] == FOLLOWER.to_ne_bytes() => None,
-                Some(number) => Some(Event::Inside(number)),
+                Some(number) => Some(Event::Inside(number, link_of(&self.datagram[..length]))),
                 None => of_host(&self.datagram[..length]),
             });
         }
@@ -173,6 +175,20 @@ fn listen_to_all(socket: &Socket) -> io::Result<()> {
     Ok(socket::set(socket, libc::SOL_NETLINK, option, &1_i32)?)
 }
 
+/// The link that is new or changed, or that has a new address, route or setting.
+fn link_of(datagram: &[u8]) -> Option<u32> {
+    let body = datagram.get(HEADER..)?;
+    number(match u16::from_ne_bytes([datagram[4], datagram[5]]) {
+        libc::RTM_NEWLINK | libc::RTM_NEWADDR => body.get(4..8)?,
+        // `rtm_type`: IPv6 names the loopback as the link of a route that leads nowhere.
+        libc::RTM_NEWROUTE if *body.get(7)? > libc::RTN_MULTICAST => return None,
+        libc::RTM_NEWROUTE => attribute(body.get(12..)?, libc::RTA_OIF)?,
+        // NETCONFA_IFINDEX in linux/netconf.h.
+        libc::RTM_NEWNETCONF => attribute(body.get(4..)?, 1)?,
+        _ => return None,
+    })
+}
+
 /// A notification has one message, or several about the same thing.
 fn of_host(datagram: &[u8]) -> Option<Event> {
     let length = number(datagram.get(..4)?)? as usize;
@@ -189,7 +205,7 @@ fn of_host(datagram: &[u8]) -> Option<Event> {
             let id = number(attribute(body.get(4..)?, 1)?)?;
             Some(Event::NamespaceGone(id.cast_signed()))
         }
-        libc::RTM_NEWNSID => None,
+        libc::RTM_NEWNETCONF | libc::RTM_DELNETCONF => Some(Event::Forwarding),
         // `ifa_index`.
         libc::RTM_DELADDR => Some(Event::AddressGone(number(body.get(4..8)?)?)),
         // `rtm_protocol`: the routes of routing daemons are many, and change all the time.

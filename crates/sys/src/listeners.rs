@@ -93,6 +93,14 @@ pub fn get_ports(transport: Transport) -> BTreeSet<u16> {
     list(transport).iter().map(|one| one.port).collect()
 }
 
+/// The ports of the sockets that are bound to exactly this address.
+pub fn get_ports_at(transport: Transport, address: IpAddr) -> BTreeSet<u16> {
+    let all = list(transport)
+        .into_iter()
+        .filter(|one| one.address == address);
+    all.map(|one| one.port).collect()
+}
+
 fn list(transport: Transport) -> Vec<Listener> {
     let states: u32 = match transport {
         Transport::Tcp => 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE,

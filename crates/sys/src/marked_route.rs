@@ -30,7 +30,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u
     if rules.is_empty() {
         return Ok(Vec::new());
     }
-    let mut all = static_route::of_all_tables(netlink)?;
+    let mut all = static_route::of_all_tables(netlink, None)?;
     all.retain(|(table, route)| rules.contains(&(*table, route.to.is_ipv6())));
     Ok(all)
 }

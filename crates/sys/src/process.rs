@@ -36,7 +36,7 @@ pub fn start_again(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tie {
     None,
-    /// The child gets SIGTERM when the thread that starts it ends.
+    /// The child is killed when the thread that starts it ends. A frozen one would ignore another signal.
     Parent,
 }
 
@@ -56,7 +56,7 @@ pub fn again(tie: Tie) -> std::io::Result<Command> {
     }
     let apart = move || {
         nix::unistd::setsid()?;
-        let signal = (tie == Tie::Parent).then_some(nix::sys::signal::Signal::SIGTERM);
+        let signal = (tie == Tie::Parent).then_some(nix::sys::signal::Signal::SIGKILL);
         Ok(nix::sys::prctl::set_pdeathsig(signal)?)
     };
     // SAFETY: between fork and exec it makes two system calls, which allocate nothing.

@@ -46,17 +46,26 @@ impl<L: fmt::Display> fmt::Display for StaticRoute<L> {
 
 /// Those of the protocol `static`. The kernel's own have another, and so have those of `ip route add`.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<StaticRoute<u32>>> {
-    let all = of_all_tables(netlink)?.into_iter();
-    Ok(all
-        .filter_map(|(table, route)| (table == MAIN).then_some(route))
-        .collect())
+    get(netlink, None)
+}
+
+/// The same, or only those of one link.
+pub fn get(netlink: &mut NetlinkSocket, link: Option<u32>) -> KernelResult<Vec<StaticRoute<u32>>> {
+    let mut all = of_all_tables(netlink, link)?;
+    all.retain(|(table, route)| *table == MAIN && (link.is_none() || route.link == link));
+    Ok(all.into_iter().map(|(_, route)| route).collect())
 }
 
 /// The same of all tables, each with its table.
 pub(super) fn of_all_tables(
     netlink: &mut NetlinkSocket,
+    link: Option<u32>,
 ) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
-    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+    let mut message = RouteMessage::default();
+    message.attributes.extend(link.map(RouteAttribute::Oif));
+    netlink.ask_strictly(link.is_some());
+    let answers = netlink.dump(&RouteNetlinkMessage::GetRoute(message));
+    netlink.ask_strictly(false);
     let read = |answer| {
         let RouteNetlinkMessage::NewRoute(mut message) = answer else {
             return None;
@@ -75,7 +84,7 @@ pub(super) fn of_all_tables(
         };
         is_static.then_some((table, route))
     };
-    Ok(answers.into_iter().filter_map(read).collect())
+    Ok(answers?.into_iter().filter_map(read).collect())
 }
 
 pub(super) fn message(wanted: &StaticRoute<u32>) -> RouteMessage {

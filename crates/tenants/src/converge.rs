@@ -280,7 +280,11 @@ fn for_record(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if !spec.is_some_and(|spec| spec.is_served()) {
         return Ok(false);
     }
-    let changed = gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Repair)?;
+    // The agent, which has the cache, compares a router at its own events, and not for each of its containers.
+    let followed = tenant.filter(|_| ctx.records.config().cache.is_some());
+    let seems_whole = |name| router::compare::seems_whole(ctx, &lookup::networks(ctx)?, name);
+    let changed = !followed.map_or(Ok(false), seems_whole)?
+        && gateways(ctx, tenant, Some(from_ref(name)), &[], Leeway::Repair)?;
     Ok(changed | converge(ctx, Scope::Attachments(&[record]))?)
 }
 

@@ -12,13 +12,14 @@ use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
     "etc/systemd/system/netpipe-member.service",
     "etc/systemd/system/netpipe-boot.service",
     "etc/systemd/system/netpipe-agent.socket",
     "etc/systemd/system/netpipe-agent.service",
+    "etc/systemd/system/netpipe-dns.service",
     "etc/systemd/system/netpipe-drain.service",
     "etc/containers/systemd/container.d/netpipe.conf",
     "etc/systemd/system/libpod-.scope.d/netpipe.conf",
@@ -179,7 +180,7 @@ fn an_upgraded_host_keeps_the_format_of_its_log() {
     let site = Site::new();
     site.setup("").status(0);
     // No release before 0.4.0 has written this file.
-    let text_log = site.root.join(FILES[9]);
+    let text_log = site.root.join(FILES[10]);
     fs::remove_file(&text_log).unwrap();
     site.setup("").status(0);
     assert!(!text_log.exists());
@@ -254,7 +255,7 @@ fn units_that_are_masked_or_edited_stay_the_administrators() {
     symlink("/dev/null", &boot).unwrap();
     let edited = fs::read_to_string(&agent)
         .unwrap()
-        .replace("RestartSec=1", "RestartSec=7");
+        .replace("RestartSec=250ms", "RestartSec=7");
     fs::write(&agent, &edited).unwrap();
     site.setup("")
         .status(0)

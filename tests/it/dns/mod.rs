@@ -9,6 +9,7 @@ mod libcs;
 mod limits;
 mod lists;
 mod port_53;
+pub mod process;
 mod tenants;
 
 use std::io::{Read as _, Write as _};

@@ -131,6 +131,8 @@ impl Index {
             };
             view.awaited = pairs().filter_map(undescribed).collect();
             view.progress = Some(Instant::now());
+            // The former agent has answered this asker, whatever containers are starting now.
+            view.is_settled = !self.is_loaded && view.listed.keys().any(|it| !it.1.starts_with(id));
         }
         self.needs_load = false;
     }

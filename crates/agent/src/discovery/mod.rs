@@ -145,6 +145,7 @@ impl Discovery {
                 discovery.change(|state| discovery.follow(state, event, all));
             }
         });
+        discovery.ports.resume(&discovery);
         Ok(discovery)
     }
 
@@ -300,7 +301,7 @@ impl Discovery {
         let named = record.sandbox.as_ref().and_then(Target::path);
         // A failure is reported when the follower opens the port of the running container.
         let opening = std::thread::Builder::new().spawn(move || {
-            let path = named.or_else(|| elsewhere::by_cookie().remove(&cookie))?;
+            let path = named.or_else(|| elsewhere::by_cookie(cookie, std::time::Instant::now()))?;
             discovery.open(&id, &path, None, Some(cookie)).ok()
         });
         opening.ok().map(drop)
@@ -316,8 +317,7 @@ impl Discovery {
         cookie: Option<u64>,
     ) -> Result<()> {
         let asker = Asker(Arc::clone(self), short(id).into());
-        let serve = async move |listener| asker.serve(listener).await;
-        self.ports.open(path, process, cookie, serve)
+        self.ports.open(path, process, cookie, asker)
     }
 }
 

@@ -135,6 +135,16 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
 }
 
 #[test]
+fn a_restarted_agent_does_not_wait_for_a_container_that_is_starting() {
+    let mut index = loaded(&[
+        "h1 a shop healthy",
+        "h1 b shop undescribed",
+        "h2 c shop healthy",
+    ]);
+    assert_eq!(now(&mut index), "a:shop c:shop");
+}
+
+#[test]
 fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
     let mut index = loaded(&["h2 a shop healthy"]);
     let asked = |index: &Index, later| {

@@ -18,7 +18,7 @@ use crate::queue::{GATHER, Notice, Outcome, Priority, Ranked};
 use crate::run::{self, Message, Runner};
 use crate::work::Work;
 use netpipe_attach::amend;
-use netpipe_base::{Context as _, Kind, Result};
+use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, What};
 use netpipe_registry::change::{CacheEvent, RecordChange};
@@ -87,9 +87,7 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
         writes,
         questions,
     });
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().build();
-    let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
+    let runtime = netpipe_sys::watch::runtime()?;
     let runner = Arc::clone(&follower);
     std::thread::spawn(move || {
         runtime.block_on(async {
@@ -153,8 +151,10 @@ impl Runner<Job> for Arc<Follower> {
 impl Follower {
     /// Takes in an event of the engine at a socket. It does not wait.
     pub fn hear(&self, socket: &Path, event: &Event) {
-        if let Event::Removed { id } = event {
-            self.work.discovery.remove_asker(id);
+        match event {
+            Event::Removed { id } => self.work.discovery.remove_asker(id),
+            Event::Started { id, .. } => self.work.memory.services.add_candidate(socket, id),
+            _ => {}
         }
         match event {
             Event::Connected => {

@@ -14,6 +14,7 @@ use crate::queue::GATHER;
 use netpipe_base::{Context as _, Result};
 use netpipe_plan::router::names;
 use netpipe_reconcile::Topic;
+use netpipe_spec::TenantName;
 use netpipe_sys::events::{Event, FirewallEvents, RouteEvents};
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::locked;
@@ -24,23 +25,28 @@ use netpipe_sys::{elsewhere, link, watch};
 
 /// The namespaces and directories that are watched.
 pub struct Watches {
-    /// Cookies by the numbers that the namespaces have on the host.
-    namespaces: Mutex<HashMap<i32, u64>>,
+    /// By the numbers that the namespaces have on the host: the cookie, and the tenant if it is a router.
+    namespaces: Mutex<HashMap<i32, (u64, Option<TenantName>)>>,
     inotify: Inotify,
     directories: Mutex<HashMap<WatchDescriptor, PathBuf>>,
 }
 
 impl Watches {
     pub fn has_namespace(&self, cookie: u64) -> bool {
-        locked(&self.namespaces).values().any(|one| *one == cookie)
+        locked(&self.namespaces).values().any(|one| one.0 == cookie)
     }
 
     /// Has a namespace's events published. The agent holds nothing open that would keep it alive.
-    pub fn add_namespace(&self, netlink: &mut NetlinkSocket, netns: &Netns) -> Result<()> {
+    pub fn add_namespace(
+        &self,
+        netlink: &mut NetlinkSocket,
+        netns: &Netns,
+        router: Option<TenantName>,
+    ) -> Result<()> {
         let number = elsewhere::numbered(netlink, netns.as_fd());
         let number = number.or_failed(|| "cannot watch a network namespace".into())?;
         let cookie = netns.cookie()?;
-        locked(&self.namespaces).extend(number.map(|number| (number, cookie)));
+        locked(&self.namespaces).extend(number.map(|number| (number, (cookie, router))));
         Ok(())
     }
 
@@ -58,6 +64,7 @@ impl Watches {
 }
 
 struct Source {
+    inbox: Arc<Inbox>,
     watches: Arc<Watches>,
     routes: RouteEvents,
     firewall: FirewallEvents,
@@ -87,6 +94,7 @@ pub fn start(inbox: Arc<Inbox>) -> Result<Arc<Watches>> {
     let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
     let links = link::list(&mut netlink).or_failed(cannot)?.into_iter();
     let mut source = Source {
+        inbox: Arc::clone(&inbox),
         watches: Arc::clone(&watches),
         routes,
         firewall: FirewallEvents::subscribe().or_failed(cannot)?,
@@ -141,7 +149,7 @@ impl Source {
         }
         for number in self.firewall.changed()? {
             if let Some(number) = number.filter(|it| !self.routes.is_own(*it)) {
-                let cookie = locked(&self.watches.namespaces).get(&number).copied();
+                let cookie = locked(&self.watches.namespaces).get(&number).map(|it| it.0);
                 self.changed.extend(cookie.map(Topic::FirewallOf));
             } else {
                 self.changed.insert(Topic::Firewall);
@@ -169,20 +177,25 @@ impl Source {
             }
             Event::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
             Event::Port(link) => [None, Some(*link).filter(|it| it.master != Some(it.index))],
-            Event::Routing => return self.changed.extend([Topic::Routing]),
+            Event::Forwarding => return self.changed.extend([Topic::Routing]),
+            Event::Routing => return self.changed.extend([Topic::Routing, Topic::Routes]),
             Event::AddressGone(index) => {
-                self.changed.extend([Topic::Routing]);
+                self.changed.extend([Topic::Routing, Topic::Routes]);
                 // Routers follow their own uplinks, and not all routing.
                 let link = self.links.get(&index).cloned();
                 let prefix = names::UPLINKS.trim_end_matches('*');
                 [None, link.filter(|it| it.name.starts_with(prefix))]
             }
-            Event::Inside(number) => {
-                let cookie = namespaces.get(&number).copied();
-                return self.changed.extend(cookie.map(Topic::Namespace));
-            }
+            Event::Inside(number, link) => match (namespaces.get(&number).cloned(), link) {
+                (Some((cookie, Some(tenant))), Some(link)) => {
+                    return self
+                        .inbox
+                        .add(Key::RouterPort(tenant, cookie, link), GATHER);
+                }
+                (found, _) => return self.changed.extend(found.map(|it| Topic::Namespace(it.0))),
+            },
             Event::NamespaceGone(number) => {
-                let cookie = namespaces.remove(&number);
+                let cookie = namespaces.remove(&number).map(|it| it.0);
                 return self.changed.extend(cookie.map(Topic::Namespace));
             }
             Event::Overflow => return self.overflowed = true,

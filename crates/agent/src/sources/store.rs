@@ -221,13 +221,12 @@ impl Source {
     }
 
     fn follow_own(&mut self, key: &[u8], record: &Versions<'_, AttachmentRecord>) {
-        if let Some(event) = self.attachments.event(key, record) {
-            self.reporter.report(&event);
-        }
+        let event = self.attachments.event(key, record);
+        event.iter().for_each(|it| self.reporter.report(it));
         let [before, now] = record.both();
         if let Some(before) = before.filter(|_| !record.now.exists()) {
-            // Something other than a detach has deleted the record. Only then are all namespaces searched for its link.
-            if !before.is_unfinished() {
+            // Neither a detach nor a rename has deleted the record. Only then are all namespaces searched for its link.
+            if !before.is_unfinished() && event.is_some() {
                 self.inbox.add(Key::Kind(Kind::Records), BATCH);
             }
             if let Some(tenant) = &before.tenant {

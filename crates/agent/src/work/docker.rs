@@ -12,7 +12,7 @@ use crate::queue::Outcome;
 use netpipe_attach::access::labels::unguarded;
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
-use netpipe_context::agent::{Event, What};
+use netpipe_context::agent::{self, DnsRequest, Event, What};
 use netpipe_engines::docker::{Cleanup, dns, holder, kept, sync, tenant};
 use netpipe_resolve::awake;
 use netpipe_spec::NetworkName;
@@ -100,6 +100,7 @@ fn delay(work: &Work) -> Option<Duration> {
 
 /// Frees what containers have kept that went while nobody listened, before others start.
 pub(super) fn connected(work: &Work, socket: &Path) -> Result<Outcome> {
+    agent::tell_dns(&work.settings.state_dir, &DnsRequest::FollowAll);
     for key in std::mem::take(&mut *locked(&work.memory.docker.postponed)) {
         work.inbox.add(key, Duration::ZERO);
     }
@@ -137,7 +138,7 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
     let all = work.docker.sync(ctx, container)?;
     let has_new_link = hint == Hint::Nothing || all.iter().any(Result::is_ok);
     let mut outcome = if has_new_link || hint == Hint::Changed {
-        dns::follow(&work.docker, ctx, container, has_new_link)
+        dns::follow(ctx, container, has_new_link)
     } else {
         Ok(())
     };

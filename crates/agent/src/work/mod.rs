@@ -78,7 +78,7 @@ pub struct Memory {
     /// The containers whose label for discovery was reported as ignored.
     ignored_askers: Mutex<BTreeSet<String>>,
     leases: leases::Memory,
-    services: services::Memory,
+    pub services: services::Memory,
     presence: presence::Presence,
 }
 
@@ -114,6 +114,7 @@ fn subject(key: &Key) -> Subject {
         | Key::Services(socket)
         | Key::Askers(socket)
         | Key::Labels(socket, _) => Subject::new("engine", format!("engine {}", socket.display())),
+        Key::RouterPort(tenant, ..) => Subject::new("router", format!("router of {tenant}")),
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
         Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
@@ -140,6 +141,7 @@ impl Work {
             Key::Kind(kind) => self.list(*kind),
             Key::Object(id) => object::reconcile(self, id, &mut subject),
             Key::Lists(owner) => Ok(object::compare_lists(self, owner)),
+            Key::RouterPort(of, netns, link) => Ok(object::compare_port(self, of, *netns, *link)),
             Key::Settings => settings::follow(self),
             Key::Leases(id) => leases::assign(self, id, &mut subject),
             Key::Store => self.catch_up(ELECTION_TIMEOUT),
@@ -181,6 +183,7 @@ impl Work {
         let note = Topic::File(devices::note_file(state_dir));
         self.subscribe(Key::Kind(Kind::Devices), vec![note]);
         self.subscribe(Key::Kind(Kind::Rules), vec![Topic::Firewall]);
+        locked(&self.memory.services.candidates).clear();
         let kinds = Kind::ALL.map(Key::Kind);
         let engines = self.engines.iter();
         let of_engine = [
@@ -232,14 +235,14 @@ impl Work {
         let keys = keys.map(|key| Key::Object(Id { kind, key }));
         for key in keys.chain(self.inbox.known(kind)) {
             match kind {
-                Kind::Attachment => self.inbox.add_in_background(key),
+                Kind::Attachment | Kind::Records => self.inbox.add_in_background(key),
                 _ => self.inbox.add(key, Duration::ZERO),
             }
         }
         Ok(Outcome::Done)
     }
 
-    fn subscribe(&self, key: Key, topics: Vec<Topic>) {
+    fn subscribe(&self, key: Key, topics: Vec<Topic>) -> bool {
         let watched = topics.into_iter().filter_map(|topic| match topic {
             Topic::File(path) => self.watches.add_file(&path),
             Topic::Switch(database) => {
@@ -248,15 +251,16 @@ impl Work {
             }
             topic => Some(topic),
         });
-        self.inbox.subscribe(key, watched.collect());
+        self.inbox.subscribe(key, watched.collect())
     }
 
     /// A context that may write. While a shared store is unreachable, it works on the local copy.
     pub(super) fn context(&self, engine: Option<&Path>) -> Result<Context> {
-        if self.cache.is_away() {
+        let ctx = self.open(Purpose::RESTORE, engine)?;
+        if self.cache.is_away() && !ctx.records.expects_store() {
             return self.open(Purpose::restore_within(Duration::ZERO), engine);
         }
-        self.open(Purpose::RESTORE, engine)
+        Ok(ctx)
     }
 
     /// A context for a first look: it reads from memory, and may lag behind the store.

@@ -13,11 +13,11 @@ use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::agent::What;
 use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_reconcile::{Diff, Id, Object, Remedy, Removal};
+use netpipe_reconcile::{Diff, Id, Object, Remedy, Removal, Topic};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{Health, LinkKind, Target, TenantName};
 use netpipe_sys::lock::locked;
-use netpipe_tenants::{Depth, Scope, access, lookup, services};
+use netpipe_tenants::{Depth, Scope, access, lookup, router, services};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.
 const LOCKED: Duration = Duration::from_secs(5);
@@ -82,7 +82,8 @@ fn watch_namespaces(work: &Work, ctx: &Context, record: &AttachmentRecord) -> Re
             && let Ok(Some(place)) = target_state::of(ctx, end).map(|state| state.place())
         {
             let mut netlink = ctx.host_netlink()?;
-            work.watches.add_namespace(&mut netlink, &place.netns)?;
+            work.watches
+                .add_namespace(&mut netlink, &place.netns, None)?;
         }
     }
     Ok(())
@@ -97,7 +98,7 @@ fn stop_ended_backend(work: &Work, reader: &Context, record: &AttachmentRecord) 
         || record.awaits_engine()
         || record.is_unfinished()
         || work.watches.has_namespace(record.netns_cookie)
-        || reader.namespaces().contains_key(&record.netns_cookie)
+        || record.boot_id == reader.boot_id()? && reader.namespace(record.netns_cookie).is_some()
     {
         return Ok(());
     }
@@ -141,24 +142,28 @@ fn reconcile_to(work: &Work, id: &Id, subject: &mut Subject, depth: Depth) -> Re
         return Ok(Outcome::Done);
     };
     subject.label = object.label();
-    work.subscribe(key, object.topics(&reader));
+    let is_new = work.subscribe(key, object.topics(&reader));
+    let name = object.name().and_then(|name| name.parse().ok());
+    let tenant = name.filter(|_| id.kind == netpipe_reconcile::Kind::Router);
     if let Some(netns) = object.namespace(&reader) {
         work.watches
-            .add_namespace(&mut reader.host_netlink()?, &netns)?;
+            .add_namespace(&mut reader.host_netlink()?, &netns, tenant.clone())?;
     }
     leases::notice(work, id, object.attachment());
-    if id.kind == netpipe_reconcile::Kind::Router
-        && reader.overlay().is_some()
-        && let Some(Ok(tenant)) = object.name().map(|name| name.parse())
-    {
+    if let Some(tenant) = tenant.filter(|_| reader.overlay().is_some()) {
         work.inbox.add(Key::Idle(tenant), IDLE);
     }
     let mut engines = Vec::new();
     if let Some(record) = object.attachment() {
         subject.owner = Some(record.owner.clone());
-        stop_ended_backend(work, &reader, record)?;
         engines = self::engines(&reader, record);
-        if !engines.iter().all(|socket| work.answers(socket)) {
+        let may_ask = engines.iter().all(|socket| work.answers(socket));
+        // A watched namespace needs no scan. Later, the end of one must not wait for an engine.
+        if is_new && may_ask && record.followed_health().is_some() {
+            watch_namespaces(work, &reader, record)?;
+        }
+        stop_ended_backend(work, &reader, record)?;
+        if !may_ask {
             return Ok(Outcome::Done);
         }
         watch_namespaces(work, &reader, record)?;
@@ -307,6 +312,15 @@ pub(super) fn compare_lists(work: &Work, owner: &Owner) -> Outcome {
     if differs().unwrap_or(true) {
         work.inbox
             .add(Key::Kind(netpipe_reconcile::Kind::Router), Duration::ZERO);
+    }
+    Outcome::Done
+}
+
+/// Has a whole router compared, unless the link that has changed is as it should be.
+pub(super) fn compare_port(work: &Work, tenant: &TenantName, cookie: u64, index: u32) -> Outcome {
+    let is_right = |ctx| router::compare::is_port_right(&ctx, tenant, index);
+    if !work.reader(None).and_then(is_right).unwrap_or(false) {
+        work.inbox.publish(&[Topic::Namespace(cookie)].into());
     }
     Outcome::Done
 }

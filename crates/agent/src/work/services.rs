@@ -12,6 +12,7 @@ use crate::inbox::Key;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::running::Shown;
 use netpipe_spec::{Announced, ServiceLabel, Target, shown};
@@ -21,7 +22,9 @@ use netpipe_sys::lock::locked;
 const AGAIN: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Memory {
+pub struct Memory {
+    /// The ids of the containers that announce an address, or have just started. Other engines are asked for all.
+    pub(super) candidates: Mutex<BTreeMap<PathBuf, Vec<String>>>,
     of_engines: Mutex<BTreeMap<PathBuf, Services>>,
     /// The label of each image, which never changes.
     of_images: Mutex<HashMap<String, Option<String>>>,
@@ -33,17 +36,30 @@ impl Memory {
         all.values().flatten().cloned().collect()
     }
 
-    fn served(&self, ctx: &Context) -> Result<Services> {
-        let mut all = ctx.engine()?.shown(&ctx.interrupt)?;
-        all.retain(|one| one.state == "running" && one.labels.contains_key(ServiceLabel::NAME));
-        if all.is_empty() {
-            return Ok(BTreeSet::new());
+    pub fn add_candidate(&self, socket: &Path, id: &str) {
+        if let Some(ids) = locked(&self.candidates).get_mut(socket) {
+            ids.push(id.into());
         }
-        let engine = ctx.engine()?;
-        let mut records = ctx.registry()?.attachments()?.records;
+    }
+
+    fn served(&self, ctx: &Context, socket: &Path) -> Result<Services> {
+        let (mut engine, mut found) = (ctx.engine()?, Services::new());
+        let known = locked(&self.candidates).insert(socket.into(), Vec::new());
+        let ids = Vec::from_iter(known.iter().flatten().map(String::as_str));
+        let listed = match known {
+            None => engine.shown(&ctx.interrupt),
+            Some(_) if ids.is_empty() => return Ok(found),
+            Some(_) => engine.shown_with(&[("id", &ids)], &ctx.interrupt),
+        };
+        let mut all = listed.inspect_err(|_| locked(&self.candidates).clear())?;
+        let has_port = |label: &String| label.contains(':');
+        all.retain(|one| one.labels.get(ServiceLabel::NAME).is_some_and(has_port));
+        all.iter().for_each(|it| self.add_candidate(socket, &it.id));
+        let names = all.iter().flat_map(|one| [&*one.id, &*one.name]);
+        let any = Vec::from_iter(names.map(Having::AnyId));
+        let mut records = ctx.registry()?.select(&any)?;
         records.retain(|record| record.engine.as_ref().is_none_or(|own| engine.is_at(own)));
-        let mut found = BTreeSet::new();
-        for container in &all {
+        for container in all.iter().filter(|one| one.state == "running") {
             // The builder of an image does not decide which names lead to its containers.
             let of_image = self.label_of_image(ctx, &container.image_id)?;
             if of_image.as_ref() != container.labels.get(ServiceLabel::NAME) {
@@ -73,7 +89,7 @@ pub(super) fn list(work: &Work, socket: &Path) -> Result<Outcome> {
     let memory = &work.memory.services;
     let before = locked(&memory.of_engines).get(socket).cloned();
     let before = before.unwrap_or_default();
-    let (now, outcome) = match work.answers(socket).then(|| memory.served(&ctx)) {
+    let (now, outcome) = match work.answers(socket).then(|| memory.served(&ctx, socket)) {
         Some(Ok(served)) => (served, Outcome::Done),
         Some(Err(error)) if error.kind() != Kind::Unreachable => return Err(error),
         _ if before.is_empty() => return Ok(Outcome::Done),
@@ -89,7 +105,7 @@ pub(super) fn list(work: &Work, socket: &Path) -> Result<Outcome> {
 /// Containers may outlive their engine: a service stays while the namespace with its address does.
 fn still_there(ctx: &Context, before: &Services) -> Result<Services> {
     let mut records = ctx.registry()?.attachments()?.records;
-    records.retain(|record| ctx.namespaces().contains_key(&record.netns_cookie));
+    records.retain(|record| ctx.namespace(record.netns_cookie).is_some());
     let addresses = records.iter().flat_map(AttachmentRecord::own_addresses);
     let addresses: BTreeSet<_> = addresses.map(|address| address.ip()).collect();
     let left = before.iter().filter(|(_, at)| addresses.contains(&at.ip()));

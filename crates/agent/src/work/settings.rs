@@ -21,7 +21,7 @@ use netpipe_sys::signal::Interrupt;
 /// What the agent's settings were made of.
 pub struct Origin {
     options: HostOptions,
-    digest: Vec<u8>,
+    pub digest: Vec<u8>,
 }
 
 impl Origin {

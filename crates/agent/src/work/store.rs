@@ -76,12 +76,15 @@ impl Work {
 
     /// Remembers that a context has found the store unreachable.
     pub(super) fn note_silence(&self, ctx: &Context) {
-        // Work that has not waited may only have met the election of a leader.
+        // Work that has not waited may only have met the election of a leader, or have outlasted the outage.
+        // Each supposed outage would end with a full pass, whose work would find the next one.
+        let mut is_known = self.cache.is_silent();
         if !ctx.records.purpose().skips_store() {
             let mut announced = locked(&self.memory.silence);
             *announced = announced.take().or_else(|| ctx.records.announce_outage());
+            is_known = self.cache.set_silent(true);
         }
-        if !self.cache.set_silent(true) {
+        if !is_known {
             self.inbox.add(Key::Store, Duration::ZERO);
         }
     }

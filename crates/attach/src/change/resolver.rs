@@ -32,9 +32,7 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
         return;
     }
     let listed = list(ctx, record, is_alone);
-    if is_alone {
-        agent::await_dns(&ctx.state_dir, record.netns_cookie);
-    }
+    agent::await_dns(&ctx.state_dir, record.netns_cookie);
     match listed {
         Err(error) if error.kind() != Kind::NotFound => {
             let target = &record.owner.target;

@@ -404,7 +404,11 @@ fn replay_together(shared: &dyn Kv, changes: &[Changed], notes: Vec<Op>) -> Resu
     if real().next().is_none() {
         return Ok(true);
     }
-    let txn = Txn::when(real().map(Changed::is_unchanged_in_store));
+    // Docker never uses an endpoint's placeholder again, so it goes even if its health has changed in the store.
+    let before = |it: &Changed| found::read(&it.key, it.before.as_ref()?).ok();
+    let is_placeholder = |it| before(it).is_some_and(|it| it.awaits_engine());
+    let compared = real().filter(|it| it.now.is_some() || !is_placeholder(*it));
+    let txn = Txn::when(compared.map(Changed::is_unchanged_in_store));
     let ops = real().map(|change| set(&change.key, change.now.as_deref()));
     if shared
         .txn(&txn.then(ops.chain(notes.clone()).take(MAX_CHANGES)))?
@@ -497,6 +501,30 @@ mod tests {
             };
             copy.renew(&shared, &BTreeSet::new()).unwrap();
             assert_eq!(find(state_dir).is_none(), in_fabric);
+        }
+    }
+
+    #[test]
+    fn a_placeholder_goes_even_if_the_store_has_changed_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let shared = LocalKv::open(directory.path()).unwrap();
+        for sandbox in [Some("/proc/7/ns/net"), None] {
+            let record = serde_json::json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth0", "boot_id": "now", "kind": "bridge",
+                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "addresses": [], "sandbox": sandbox, "engine_network": {"name": "Docker network lan", "container": "4f"},
+            });
+            let (before, now) = (Some(record.to_string().into_bytes()), None);
+            let key = keys::attachment(&serde_json::from_value(record).unwrap());
+            shared
+                .txn(&Txn::all([Op::put(key.clone(), "changed")]))
+                .unwrap();
+            let changes = [Changed { key, before, now }];
+            replay_together(&shared, &changes, Vec::new()).unwrap();
+            assert_eq!(
+                shared.get(&changes[0].key).unwrap().is_some(),
+                sandbox.is_some()
+            );
         }
     }
 

@@ -8,7 +8,7 @@ mod copy;
 mod dry_run;
 mod embedded;
 mod give_back;
-mod journal;
+pub(crate) mod journal;
 mod loss;
 pub mod membership;
 mod offline;
@@ -44,6 +44,9 @@ pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The same for work that holds up a boot, when the network may not be up yet.
 pub const BOOT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The time in which a store that has ended or hangs is replaced.
+pub const RESTART_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// What the records are opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

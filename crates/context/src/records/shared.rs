@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{fs, path::PathBuf};
 
 use super::copy::{HostCopy, has_offline_changes};
 use super::offline::{OfflineStore, outage_error, previous_values};
@@ -20,12 +21,16 @@ use netpipe_registry::{Registry, keys};
 use netpipe_store::{KeyValue, Kv, LocalKv, Revision};
 use netpipe_sys::boot;
 use netpipe_sys::lock::{self, OwnLock};
+use netpipe_sys::signal::Interrupt;
 
 /// The timeout for a store that the agent has found unreachable. It may have just come back.
 const OUTAGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The same for work that fails without the store.
 const OUTAGE_TIMEOUT_WITHOUT_COPY: Duration = Duration::from_millis(500);
+
+/// The time in which a fabric's store restarts.
+const BRIEF: Duration = Duration::from_secs(7);
 
 /// The class of the agent's lock. Released builds use this name too.
 const OUTAGE_LOCK: &str = "silence";
@@ -71,12 +76,32 @@ impl LocalCopy for Records {
     }
 }
 
+impl Remote {
+    /// Whether the agent has found this store unreachable.
+    pub fn has_outage(&self, state_dir: &std::path::Path) -> bool {
+        lock::holder(state_dir, OUTAGE_LOCK, &lock_name(self)).is_some()
+    }
+}
+
 impl Records {
     /// Connects to the shared store itself, waiting no longer than the purpose allows.
     pub fn connect(&self, remote: &Remote) -> Result<Box<dyn Kv>> {
-        let holder = || lock::holder(&self.config.state_dir, OUTAGE_LOCK, &lock_name(remote));
-        let limit = timeout(self.purpose, || holder().is_some());
-        let kv = remote.open(&self.config.host, limit).map_err(|error| {
+        let dir = &self.config.state_dir;
+        let waits = self.purpose == Purpose::RESTORE && self.expects_store();
+        let limit = timeout(self.purpose, || !waits && remote.has_outage(dir));
+        let open = |limit| {
+            let kv = remote.open(&self.config.host, limit);
+            self.note_attempt(kv.is_ok());
+            kv
+        };
+        // A refusal shows that the store's host is up. Only the text of that error passes gRPC.
+        let is_cut_off = |error: Error| !error.to_string().contains("Connection refused");
+        let is_up = || !open(Some(OUTAGE_TIMEOUT)).is_err_and(is_cut_off);
+        let mut kv = open(limit);
+        if waits && kv.is_err() && is_up() && self.await_store(BRIEF, &Interrupt::default()) {
+            kv = open(limit);
+        }
+        let kv = kv.map_err(|error| {
             if self.is_removed() {
                 removed::error().as_failed()
             } else if self.config.fabric.is_some() {
@@ -86,6 +111,52 @@ impl Records {
             }
         })?;
         Ok(Fence::around(self.fence(), kv, ""))
+    }
+
+    /// The file with the id of the boot in which the store has last answered. An outage empties it.
+    fn last_answer(&self) -> Option<PathBuf> {
+        let name = lock_name(self.remote()?);
+        Some(lock::own_path(&self.config.state_dir, "answered", &name))
+    }
+
+    fn note_attempt(&self, has_answered: bool) -> Option<()> {
+        let notes = matches!(self.purpose, Purpose::Restore { .. }) && !pretend::is_on();
+        let (file, boot) = (self.last_answer().filter(|_| notes)?, self.boot_id().ok()?);
+        let is_news = !file.exists() || has_answered == self.outage_age().is_some();
+        let text = if has_answered { boot } else { "" };
+        is_news.then(|| fs::write(file, text))?.ok()
+    }
+
+    /// For how long the store has not answered. Nobody expects one that has not answered since the boot.
+    fn outage_age(&self) -> Option<Duration> {
+        let file = self.last_answer()?;
+        let text = fs::read_to_string(&file).ok()?;
+        let age = file.metadata().ok()?.modified().ok()?.elapsed();
+        match text.as_str() {
+            "" => Some(age.unwrap_or(Duration::MAX)),
+            boot => (boot != self.boot_id().ok()?).then_some(Duration::MAX),
+        }
+    }
+
+    /// Whether a fabric's store that does not answer may only be restarting. Writers then wait for it: with some on
+    /// the copy and others on the store, each would miss the changes of the others.
+    pub fn expects_store(&self) -> bool {
+        self.config.fabric.is_some() && self.outage_age().is_none_or(|age| age < BRIEF)
+    }
+
+    /// Waits for a shared store until its outage has lasted for `limit`. Returns whether it has answered.
+    pub fn await_store(&self, limit: Duration, interrupt: &Interrupt) -> bool {
+        let began = Instant::now();
+        while let Some(remote) = self.remote().filter(|_| !self.is_removed()) {
+            let is_old = self.outage_age().max(Some(began.elapsed())) > Some(limit);
+            let open = || remote.open(&self.config.host, Some(ELECTION_TIMEOUT));
+            if is_old || interrupt.pause(OUTAGE_TIMEOUT).is_err() {
+                break;
+            } else if open().is_ok() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Tells other processes that the shared store is unreachable, until the lock is dropped.

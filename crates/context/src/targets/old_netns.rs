@@ -27,7 +27,7 @@ pub fn find(ctx: &Context, record: &AttachmentRecord) -> Result<Option<OldNetns>
     if goes_otherwise || record.host_end().is_ok() || !record.is_of(ctx.boot_id()?, cookie) {
         return Ok(None);
     }
-    let opened = ctx.namespaces().get(&cookie).map(|path| Netns::open(path));
+    let opened = ctx.namespace(cookie).map(|path| Netns::open(&path));
     // The file may refer to another namespace by now.
     let same = |netns: &Netns| netns.cookie().is_ok_and(|own| own == cookie);
     let Some(netns) = opened.and_then(Result::ok).filter(same) else {

@@ -156,8 +156,8 @@ fn in_sandbox(ctx: &Context, record: &AttachmentRecord, sandbox: &Target) -> Res
         }
         Ok(_) => Ok(TargetState::Gone(format!("`{sandbox}` is another one now"))),
         Err(error) if matches!(error.kind(), Kind::NotFound | Kind::Usage) => {
-            let is_there = record.boot_id == ctx.boot_id()?
-                && ctx.namespaces().contains_key(&record.netns_cookie);
+            let is_there =
+                record.boot_id == ctx.boot_id()? && ctx.namespace(record.netns_cookie).is_some();
             match is_there {
                 // A netpipe in a container may not see later mounts.
                 true => Err(Error::failed(format!(
@@ -255,8 +255,8 @@ fn has_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if has_no_link || record.boot_id != ctx.boot_id()? {
         return Ok(false);
     }
-    let file = ctx.namespaces().get(&record.netns_cookie);
-    let process = file.and_then(|file| file.ancestors().nth(2));
+    let file = ctx.namespace(record.netns_cookie);
+    let process = file.as_ref().and_then(|file| file.ancestors().nth(2));
     let groups = process.and_then(|it| std::fs::read_to_string(it.join("cgroup")).ok());
     Ok(groups.is_some_and(|groups| groups.contains(id)))
 }
@@ -387,7 +387,7 @@ fn is_abandoned_to(
         target if is_engines_call && !target.is_of_process() => {
             matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !has_link(ctx, record)?
         }
-        _ => !ctx.namespaces().contains_key(&record.netns_cookie),
+        _ => ctx.namespace(record.netns_cookie).is_none(),
     })
 }
 

@@ -6,10 +6,11 @@ use ipnetwork::IpNetwork;
 
 use super::Server;
 use super::forward::Client;
+use super::histories::hosts_domains;
 use super::names::Known;
 use super::outside::Outside;
 use super::serve::{At, Place};
-use crate::{Account, Asker, Container, Message, Names, Policy, Reply, Resolves, View};
+use crate::{Account, Asker, Container, Message, Names, Policy, Reply, Resolves, View, wire};
 use netpipe_spec::TenantName;
 use netpipe_sys::lock::locked;
 
@@ -64,9 +65,9 @@ impl Server {
         own: Option<Vec<u8>>,
     ) -> Option<Vec<u8>> {
         let own = own.or_else(|| {
-            let mut hosts = client.asks_host.then(|| locked(&self.hosts))?;
-            hosts.follow();
-            crate::from_hosts(&hosts, query, asker)
+            client
+                .asks_host
+                .then(|| self.ask_hosts_file(query, asker))?
         });
         let told = match own {
             Some(_) => self.others.known_to_docker(query, client).await,
@@ -92,7 +93,7 @@ impl Server {
         // The host may name the agent as its server, which gives a tenant no names but its own.
         let reply = match account == Account::Host && self.others.is_tenants(question) {
             true => Reply::Forward,
-            false => crate::answer(&view, question, asker),
+            false => self.reply(&known, &view, container.as_ref(), question, asker),
         };
         let name = (!policy.exits.is_empty()).then(|| crate::name(question));
         if let Some(name) = name.as_ref().filter(|_| reply != Reply::Forward) {
@@ -138,6 +139,52 @@ impl Server {
             }
             (None, None) => Next::Forward(client, own),
         })
+    }
+
+    /// The server's own reply. For a reserved name, only the host's /etc/hosts and the client's engine have a say.
+    fn reply(
+        &self,
+        known: &Known,
+        view: &View<'_>,
+        container: Option<&Container>,
+        question: &[u8],
+        asker: Asker,
+    ) -> Reply {
+        let (reply, name) = (crate::answer(view, question, asker), crate::name(question));
+        let mut reserved = locked(&self.reserved);
+        if reply != Reply::Forward {
+            reserved.remember(view, &name);
+            return match (reply, container.filter(|_| view.has_tenant())) {
+                // An answer outside the client's networks is that of a public server.
+                (Reply::AfterDocker(own), Some(it)) => Reply::UnlessDocker(own, it.subnets(true)),
+                (reply, _) => reply,
+            };
+        }
+        if !known.has_networks && reserved.may_have(&name) {
+            return crate::failure(question).map_or(Reply::Nothing, Reply::Answer);
+        }
+        let Some(query) =
+            Message::parse(question).filter(|_| reserved.has(view, &name, hosts_domains))
+        else {
+            return reply;
+        };
+        let own = view
+            .may_ask_host()
+            .then(|| self.ask_hosts_file(&query, asker));
+        let own = own.flatten().unwrap_or_else(|| wire::absence(&query));
+        // Docker knows a starting container's names before its record has them.
+        let is_starting = known.starting > 0 && !name.starts_with("tasks.");
+        let subnets = container.map(|it| it.subnets(is_starting));
+        match subnets.filter(|all| !all.is_empty()) {
+            Some(subnets) => Reply::UnlessDocker(own, subnets),
+            None => Reply::Answer(own),
+        }
+    }
+
+    fn ask_hosts_file(&self, query: &Message<'_>, asker: Asker) -> Option<Vec<u8>> {
+        let mut hosts = locked(&self.hosts);
+        hosts.follow();
+        crate::from_hosts(&hosts, query, asker)
     }
 
     /// The same client, with only those servers that are asked from inside its tenant. An engine's server and a

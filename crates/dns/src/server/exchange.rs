@@ -79,10 +79,17 @@ impl Peer<'_> {
         SocketAddr::new(ip, 0)
     }
 
+    /// Docker's server is asked at its own port, because its rules for port 53 may be removed.
+    fn destination(self, by_tcp: bool) -> SocketAddr {
+        let dockers = self.sandbox.filter(|_| self.address.ip() == DOCKERS);
+        let ports = dockers.and_then(Sandbox::dockers_ports);
+        ports.map_or(self.address, |it| (DOCKERS, it[usize::from(by_tcp)]).into())
+    }
+
     /// A socket of its own has a port that the kernel picks at random, and hears only this server.
     async fn by_udp(self, query: &Message<'_>, options: &Upstream) -> io::Result<Told> {
         let socket = self.open(|| std::net::UdpSocket::bind(self.source()))?;
-        socket.connect(self.address)?;
+        socket.connect(self.destination(false))?;
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         let mut received = vec![0; DATAGRAM];
@@ -112,7 +119,7 @@ impl Peer<'_> {
             SocketAddr::V6(_) => TcpSocket::new_v6(),
         })?;
         socket.bind(self.source())?;
-        let mut stream = socket.connect(self.address).await?;
+        let mut stream = socket.connect(self.destination(true)).await?;
         send(&mut stream, query.bytes()).await?;
         loop {
             if let Some(told) = query.accept(&receive(&mut stream, u16::MAX.into()).await?) {

@@ -1,38 +1,21 @@
-//! The lookups of the containers with a list `out`, and the socket at which commands talk to the DNS server.
+//! The lookups of the containers with a list `out`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use std::{fs, io};
+use std::sync::Mutex;
 
 use ipnetwork::IpNetwork;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::time::{sleep, timeout};
 
-use super::Server;
 use super::names::Known;
 use crate::lookups::Lookups;
 use crate::policy::{covers, to_learn};
 use crate::{History, Policy, Resolves};
-use netpipe_context::agent::DnsRequest;
 use netpipe_exec::dns::resolver;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutList, TenantName};
 use netpipe_sys::lock::locked;
 use netpipe_tenants::access::wanted::{Learnt, Told};
-
-/// The time for a request and its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-
-/// The pause after a connection could not be accepted, which is for lack of descriptors.
-const PAUSE: Duration = Duration::from_secs(1);
-
-/// The most bytes of a request.
-const LONGEST: u64 = 16 << 10;
 
 /// A link by its tenant and its addresses.
 type Key = (TenantName, Vec<IpAddr>);
@@ -41,7 +24,7 @@ type Key = (TenantName, Vec<IpAddr>);
 #[derive(Default)]
 pub(super) struct Histories(Mutex<BTreeMap<Key, (Option<u64>, History)>>);
 
-fn hosts_domains() -> Vec<String> {
+pub(super) fn hosts_domains() -> Vec<String> {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let all = resolver::domains(&text).into_iter();
     all.map(|domain| domain.trim_end_matches('.').to_ascii_lowercase())
@@ -98,7 +81,7 @@ impl Histories {
     }
 
     /// The elements with which a list would allow the addresses that the links in these subnets have resolved.
-    fn to_learn(
+    pub(super) fn to_learn(
         &self,
         tenant: &TenantName,
         subnets: &[IpNetwork],
@@ -124,7 +107,7 @@ impl Histories {
         each.collect()
     }
 
-    fn report(&self, known: &Known) -> Vec<Lookups> {
+    pub(super) fn report(&self, known: &Known) -> Vec<Lookups> {
         let all = locked(&self.0);
         let each = all.iter().filter_map(|(key, (cookie, history))| {
             let policy = match ended(known, key) {
@@ -158,65 +141,5 @@ impl Histories {
             })
         });
         each.collect()
-    }
-}
-
-/// Creates the socket, which only root can use.
-pub(super) fn bind(path: &Path) -> io::Result<UnixListener> {
-    // An agent that was killed leaves its socket behind.
-    let _ = fs::remove_file(path);
-    let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
-}
-
-pub(super) async fn serve(server: &Arc<Server>, listener: UnixListener) {
-    loop {
-        match listener.accept().await {
-            Ok((stream, _)) => drop(tokio::spawn(timeout(
-                PATIENCE,
-                answer(Arc::clone(server), stream),
-            ))),
-            Err(_) => sleep(PAUSE).await,
-        }
-    }
-}
-
-async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
-    let mut request = Vec::new();
-    (&mut stream)
-        .take(LONGEST)
-        .read_to_end(&mut request)
-        .await?;
-    server.names.catch_up().await;
-    match serde_json::from_slice(&request)? {
-        DnsRequest::Lookups => {
-            let all = server.histories.report(&server.names.read());
-            stream.write_all(&serde_json::to_vec(&all)?).await
-        }
-        DnsRequest::Ended => {
-            let all = serde_json::to_vec(&Vec::from_iter(
-                server.names.read().ended.iter().map(|it| it.1),
-            ))?;
-            stream.write_all(&all).await
-        }
-        DnsRequest::Prepare {
-            tenant,
-            clients,
-            list,
-        } => {
-            for learnt in server.histories.to_learn(&tenant, &clients, &list) {
-                server.learner.learn(&tenant, learnt).await;
-            }
-            Ok(())
-        }
-        DnsRequest::Follow(cookie) => {
-            let sandbox = server.names.read().replaced(cookie);
-            if sandbox.is_some() {
-                let joined = server.names.read().joined.clone();
-                tokio::task::spawn_blocking(move || joined.is_answered_in(cookie)).await?;
-            }
-            Ok(())
-        }
     }
 }

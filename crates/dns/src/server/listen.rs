@@ -7,17 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
-use tokio::net::{TcpListener, UdpSocket};
-use tokio::task::JoinHandle;
 
 use super::Server;
-use super::serve::{At, Place};
-use super::sockets::Sockets;
+use super::serve::{At, Place, Serving};
+use super::sockets::{FORGETS, Sockets, close_unclaimed};
 use netpipe_exec::dns::port::{DNS, OWN, Redirect, Wanted};
 
 #[derive(Default)]
 pub(super) struct Listeners {
-    served: HashMap<IpNetwork, (u16, JoinHandle<()>)>,
+    served: HashMap<IpNetwork, (u16, Serving)>,
     /// The addresses at which the last attempt to listen has failed.
     refused: Vec<IpNetwork>,
     /// None while no address is served, and on a kernel without such tables.
@@ -34,13 +32,14 @@ impl Listeners {
 
     /// Listens at these addresses, and at no others.
     pub(super) async fn set(&mut self, server: &Arc<Server>, wanted: &[IpNetwork]) {
-        let has_ended = |address: &IpNetwork, (_, task): &mut (u16, JoinHandle<()>)| {
-            !wanted.contains(address) || task.is_finished()
-        };
-        for (_, (_, task)) in self.served.extract_if(has_ended).collect::<Vec<_>>() {
-            // The address may come back at once, with another prefix.
-            task.abort();
-            let _ = task.await;
+        let gone = self
+            .served
+            .extract_if(|address, _| !wanted.contains(address));
+        for (_, (_, mut serving)) in gone.collect::<Vec<_>>() {
+            // The address may come back at once, with another prefix, and systemd has its sockets too.
+            serving.tasks.shutdown().await;
+            drop(serving);
+            tokio::time::sleep(FORGETS).await;
         }
         if self.served.is_empty() && (wanted.is_empty() || self.refused.is_empty()) {
             self.renew_table(!wanted.is_empty());
@@ -63,6 +62,7 @@ impl Listeners {
                 }
             }
         }
+        close_unclaimed("h");
         self.follow_containers(server);
         for address in new {
             tracing::info!(at = %at(address), "DNS is answered");
@@ -81,23 +81,17 @@ impl Listeners {
         }
     }
 
-    fn listen(
-        &self,
-        server: &Arc<Server>,
-        address: IpNetwork,
-    ) -> io::Result<(u16, JoinHandle<()>)> {
+    fn listen(&self, server: &Arc<Server>, address: IpNetwork) -> io::Result<(u16, Serving)> {
         let own = match self.redirect {
             Some(_) => bind(address.ip(), OWN).ok(),
             None => None,
         };
-        let (port, (datagrams, streams)) = match own {
+        let (port, sockets) = match own {
             Some(both) => (OWN, both),
             None => (DNS, bind(address.ip(), DNS)?),
         };
         let place = Place::Host;
-        let task =
-            tokio::spawn(Arc::clone(server).serve(datagrams, streams, At { place, address }));
-        Ok((port, task))
+        Ok((port, server.serve(sockets, At { place, address })?))
     }
 
     /// Tells the kernel the agent's addresses, and those of the containers that ask there.
@@ -128,6 +122,9 @@ fn at(address: IpNetwork) -> SocketAddr {
     SocketAddr::new(address.ip(), DNS)
 }
 
-fn bind(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListener)> {
-    Sockets::bind(SocketAddr::new(address, port))?.register()
+fn bind(address: IpAddr, port: u16) -> io::Result<Sockets> {
+    Sockets::bind(
+        &format!("h{address}/{port}"),
+        SocketAddr::new(address, port),
+    )
 }

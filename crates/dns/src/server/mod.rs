@@ -1,12 +1,14 @@
-//! The agent's DNS server, on the addresses of the bridges that containers are attached to, in the
+//! The DNS server, on the addresses of the bridges that containers are attached to, in the
 //! routers of tenants, and inside Docker's containers.
 
 mod answer;
 mod containers;
+mod control;
 mod exchange;
 mod forward;
 mod histories;
 mod learner;
+mod life;
 mod limits;
 mod listen;
 mod names;
@@ -17,14 +19,15 @@ mod sockets;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::UnixListener;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 
 use crate::quota::Quota;
+use crate::reserved::ReservedNames;
 use crate::sandbox::Sandbox;
+use crate::{JoinedLinks, Sandboxes};
 use containers::Inside;
 use forward::Forwarder;
 use histories::Histories;
@@ -32,16 +35,23 @@ use learner::Learner;
 use listen::Listeners;
 use names::{CurrentNames, Known};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::{Purpose, Settings, agent};
+use netpipe_context::agent::{self, DnsRequest};
+use netpipe_context::{Purpose, Settings};
+use netpipe_exec::dns::docker;
+use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_spec::TenantName;
 use netpipe_sys::monitor::LinkEvents;
 use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{inherited, lock};
 
 /// The pause after a change of interfaces, of which many come at once.
 const SETTLES: Duration = Duration::from_millis(200);
 
 /// The pause before the store is asked again where to listen.
 const AGAIN: Duration = Duration::from_secs(10);
+
+/// How long an ending server works on the queries that it has read. New ones wait in the kernel.
+const FINISHES: Duration = Duration::from_millis(500);
 
 struct Server {
     settings: Settings,
@@ -52,35 +62,40 @@ struct Server {
     others: Forwarder,
     /// The namespaces of the routers in which it listens.
     routers: std::sync::Mutex<BTreeMap<TenantName, Sandbox>>,
-    inside: Inside,
+    fallbacks: Fallbacks,
+    reserved: std::sync::Mutex<ReservedNames>,
+    identity: Vec<u8>,
+    /// Gets the requests that end the process.
+    orders: mpsc::Sender<DnsRequest>,
+    /// Each unanswered query or connection holds a receiver.
+    is_ending: watch::Sender<bool>,
     learner: Learner,
     histories: Histories,
 }
 
-/// A DNS server that has been started.
-pub struct Running(Arc<Server>);
-
-impl Running {
-    /// Prepares the end of the process.
-    pub fn stop(self) {
-        let _ = std::fs::remove_file(agent::dns_socket(&self.0.settings.state_dir));
-        self.0.inside.close();
-    }
-}
-
-/// Begins to answer beside the agent's other work.
-pub fn start(mut settings: Settings, joined: crate::Sandboxes) -> Result<Running> {
+/// Serves until a request or a signal ends that. `identity` is the answer to [`DnsRequest::Identity`].
+pub fn run(mut settings: Settings, identity: Vec<u8>, interrupt: &Interrupt) -> Result<()> {
     let cannot = || "cannot answer by DNS".to_owned();
+    let state_dir = settings.state_dir.clone();
+    let only = lock::try_take_own(&state_dir, agent::DNS_LOCK, "")?
+        .ok_or_else(|| Error::conflict("another DNS server of netpipe's runs on this host"))?;
+    let fallbacks = Fallbacks::of(&state_dir);
+    fallbacks.take_charge()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(4)
         .build()
         .or_failed(cannot)?;
     let events = LinkEvents::subscribe_to_all_addresses().or_failed(cannot)?;
-    let requests = {
-        let _entered = runtime.enter();
-        histories::bind(&agent::dns_socket(&settings.state_dir)).or_failed(cannot)?
-    };
+    let entered = runtime.enter();
+    let bind = || control::bind(&agent::dns_socket(&state_dir));
+    let (requests, _kept) = inherited::take_or_make("socket", bind).or_failed(cannot)?;
+    let requests = UnixListener::from_std(requests.into()).or_failed(cannot)?;
+    let (joined, sandboxes) = (JoinedLinks::default(), Sandboxes::new(&state_dir));
+    for id in sandboxes.endpoints() {
+        joined.set(&id, sandboxes.read(&id));
+    }
+    let (orders, mut ordered) = mpsc::channel(1);
     let (changed, changes) = mpsc::channel(1);
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
@@ -108,71 +123,132 @@ pub fn start(mut settings: Settings, joined: crate::Sandboxes) -> Result<Running
         hosts: std::sync::Mutex::default(),
         others: Forwarder::new(),
         routers: std::sync::Mutex::default(),
-        inside: Inside::new(),
+        fallbacks,
+        reserved: ReservedNames::read(state_dir.join("dns-names")).into(),
+        identity,
+        orders,
+        is_ending: watch::Sender::new(false),
     });
-    let running = Running(Arc::clone(&server));
-    std::thread::spawn(move || runtime.block_on(server.run(changes, notices, requests)));
-    crate::ANSWERS.store(true, Ordering::Relaxed);
-    Ok(running)
+    let signal = interrupt.stream().and_then(|it| it.try_clone().ok());
+    let end = async {
+        tokio::select! {
+            order = ordered.recv() => order,
+            () = life::await_retirement(&server) => Some(DnsRequest::Retire),
+            () = life::await_readable(signal.map(Into::into)) => None,
+        }
+    };
+    drop(entered);
+    let ended = life::run_watched(runtime, server.serve_until(end, changes, notices, requests));
+    drop(only);
+    // systemd restarts a server that a signal has ended, unless systemd has sent it.
+    let _ = interrupt
+        .release()
+        .map_err(|_| nix::sys::signal::raise(nix::sys::signal::SIGTERM));
+    ended.unwrap_or_else(|| Err(Error::failed(cannot())))
 }
 
 impl Server {
-    async fn run(
-        self: Arc<Self>,
+    async fn serve_until(
+        self: &Arc<Self>,
+        end: impl Future<Output = Option<DnsRequest>>,
         changes: mpsc::Receiver<()>,
         notices: mpsc::UnboundedReceiver<crate::Notice>,
         requests: UnixListener,
-    ) {
-        let listeners = Mutex::new(Listeners::default());
+    ) -> Result<()> {
+        let (listeners, mut inside) = (Mutex::new(Listeners::default()), Inside::default());
+        // Queries wait until the names are known.
+        self.names.load().await;
+        let tries_again = self.listen_on_bridges(&listeners).await;
         let own_changed = Arc::clone(&self.names.read().own_changed);
         // A new container asks at once, so this does not wait for things to settle.
         let askers = async {
             loop {
                 own_changed.notified().await;
-                listeners.lock().await.follow_containers(&self);
+                listeners.lock().await.follow_containers(self);
             }
         };
         tokio::select! {
-            () = self.follow_bridges(&listeners, changes) => {}
+            ended = async { self.finish(end.await, &listeners).await } => return ended,
+            () = self.follow_bridges(&listeners, changes, tries_again) => {}
             () = askers => {}
-            () = containers::follow(&self, notices) => {}
-            () = routers::follow(&self) => {}
-            () = histories::serve(&self, requests) => {}
+            () = containers::follow(self, &mut inside, notices) => {}
+            () = routers::follow(self) => {}
+            () = control::serve(self, requests) => {}
+        }
+        Err(Error::failed("the DNS server hears of no more changes"))
+    }
+
+    /// Carries out the request that ends the process; none stands for a signal.
+    async fn finish(&self, order: Option<DnsRequest>, listeners: &Mutex<Listeners>) -> Result<()> {
+        self.is_ending.send_replace(true);
+        match order {
+            Some(DnsRequest::Retire) => {
+                // An older agent tries only once to get the host's table and ports.
+                let mut listeners = listeners.lock().await;
+                *listeners = Listeners::default();
+                tokio::task::yield_now().await;
+                self.fallbacks.open_all();
+                let _ =
+                    std::fs::remove_dir_all(agent::notes(&self.settings.state_dir, "endpoints"));
+                return Ok(());
+            }
+            Some(_) => {}
+            // The next program may be an older one, which needs these rules.
+            None => {
+                for cookie in self.fallbacks.cookies() {
+                    self.fallbacks.visit(cookie, || {
+                        docker::close().and_then(|()| docker::restore_rules())
+                    });
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        let _ = tokio::time::timeout(FINISHES, self.is_ending.closed()).await;
+        inherited::keep_all();
+        match order {
+            Some(DnsRequest::Restart) => Err(inherited::begin_again()),
+            _ => Ok(()),
         }
     }
 
-    /// Listens at the bridges' addresses, as they come and go.
+    /// Listens at the bridges' addresses. Returns whether something has failed that may work later.
+    async fn listen_on_bridges(self: &Arc<Self>, listeners: &Mutex<Listeners>) -> bool {
+        let purpose = match self.names.cache.is_listed() {
+            true => Purpose::Read,
+            false => Purpose::restore_within(Duration::ZERO),
+        };
+        let settings = self.settings.clone();
+        let work = move || crate::servers(&settings.context(purpose, Interrupt::default())?);
+        let found = tokio::task::spawn_blocking(work).await;
+        let found = found
+            .map_err(|error| Error::failed(error.to_string()))
+            .flatten();
+        let Ok(servers) = found.inspect_err(|error| tracing::warn!(%error, "DNS")) else {
+            return true;
+        };
+        let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
+        self.names.set_servers(servers);
+        self.names.follow_copy().await;
+        let mut listeners = listeners.lock().await;
+        listeners.set(self, &wanted).await;
+        listeners.is_incomplete()
+    }
+
+    /// Follows those addresses as they come and go.
     async fn follow_bridges(
         self: &Arc<Self>,
         listeners: &Mutex<Listeners>,
         mut changes: mpsc::Receiver<()>,
+        mut tries_again: bool,
     ) {
         loop {
-            let settings = self.settings.clone();
-            let work = tokio::task::spawn_blocking(move || {
-                crate::servers(&settings.context(Purpose::Read, Interrupt::default())?)
-            });
-            let wanted = work.await.map_err(|error| Error::failed(error.to_string()));
-            let tries_again = match wanted.flatten() {
-                Ok(servers) => {
-                    let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
-                    self.names.set_servers(servers);
-                    self.names.follow_copy().await;
-                    let mut listeners = listeners.lock().await;
-                    listeners.set(self, &wanted).await;
-                    listeners.is_incomplete()
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "DNS");
-                    true
-                }
-            };
             tokio::select! {
                 change = changes.recv() => if change.is_none() { return },
                 () = tokio::time::sleep(AGAIN), if tries_again => {}
             }
             tokio::time::sleep(SETTLES).await;
             while changes.try_recv().is_ok() {}
+            tries_again = self.listen_on_bridges(listeners).await;
         }
     }
 }

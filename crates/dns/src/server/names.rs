@@ -1,4 +1,4 @@
-//! The names that the DNS server resolves, kept up to date from the agent's cache of the records. While a shared
+//! The names that the DNS server resolves, kept up to date from a cache of the records. While a shared
 //! store is unreachable, this host's names come from the local copy, where its containers are recorded meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, Notify, mpsc};
 use crate::joined::ENDED;
 use crate::sandbox::Sandbox;
 use crate::{
-    Account, Container, Containers, Directory, Edit, Liveness, Names, Newest, Policy, Sandboxes,
+    Account, Container, Containers, Directory, Edit, JoinedLinks, Liveness, Names, Newest, Policy,
     Withheld,
 };
 use netpipe_context::{Purpose, Settings};
@@ -41,7 +41,7 @@ const COPY: Duration = Duration::from_millis(200);
 
 pub struct CurrentNames {
     names: Arc<RwLock<Known>>,
-    cache: RecordCache,
+    pub cache: RecordCache,
     settings: Settings,
     /// When the last wait for the cache began. Locked during a wait.
     synced: Arc<Mutex<Option<Instant>>>,
@@ -54,16 +54,18 @@ pub struct CurrentNames {
 pub struct Known {
     names: Directory,
     pub liveness: Liveness,
-    containers: Containers,
-    pub joined: Sandboxes,
+    pub containers: Containers,
+    pub joined: JoinedLinks,
     /// The last holders of this host's addresses in tenants. A job has often ended before `denied` is run.
     pub ended: Newest<(TenantName, IpAddr), AttachmentRecord>,
+    /// The number of this host's links whose container Docker has yet to name.
+    pub starting: isize,
     host: String,
     /// Records of an earlier boot may have the cookie of another container.
     boot: String,
     own: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Whether the networks, services and other hosts' names have been loaded, from the store or from the disk.
-    has_networks: bool,
+    pub has_networks: bool,
     /// Notified when the bridges in use may have changed.
     pub own_changed: Arc<Notify>,
     /// The tenants whose networks have changed since [`CurrentNames::changed_tenants`].
@@ -81,7 +83,7 @@ impl Deref for Known {
 }
 
 impl Known {
-    pub fn new(host: String, boot: String, joined: Sandboxes, withheld: Withheld) -> Self {
+    pub fn new(host: String, boot: String, joined: JoinedLinks, withheld: Withheld) -> Self {
         let mut names = Directory::default();
         names.withheld = withheld;
         Self {
@@ -119,6 +121,7 @@ impl Known {
                 if before.as_deref() == record.now.bytes {
                     return;
                 }
+                self.own_changed.notify_waiters();
                 self.own_changed.notify_one();
                 // After an outage, the record that was known is that of the local copy, and not that of the cache.
                 let (before, now) = (before.as_deref(), record.now.bytes);
@@ -163,6 +166,8 @@ impl Known {
             if is_here && !record.awaits_engine() {
                 self.containers.edit(edit, record);
                 self.joined.notify(record.netns_cookie);
+            } else if is_here {
+                self.starting += if matches!(edit, Edit::Add) { 1 } else { -1 };
             }
         }
     }
@@ -199,7 +204,7 @@ impl Known {
         let mut listed = {
             let known = read(shared);
             let (host, boot) = (known.host.clone(), known.boot.clone());
-            Self::new(host, boot, Sandboxes::default(), known.withheld.clone())
+            Self::new(host, boot, JoinedLinks::default(), known.withheld.clone())
         };
         listed.names.withheld.drained.clear();
         listed.has_networks = true;
@@ -271,6 +276,18 @@ impl CurrentNames {
         }
     }
 
+    /// Waits for the first records. The saved ones stand in for a store that does not answer at once.
+    pub async fn load(&self) {
+        let began = Instant::now();
+        while !self.read().has_networks && !self.cache.is_lost() {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            if began.elapsed() > SOON {
+                self.follow_copy().await;
+            }
+        }
+        self.read_copy(Duration::ZERO).await;
+    }
+
     pub fn read(&self) -> RwLockReadGuard<'_, Known> {
         read(&self.names)
     }
@@ -299,6 +316,11 @@ impl CurrentNames {
 
     async fn read_copy(&self, age: Duration) {
         let asked = Instant::now();
+        let Settings {
+            remote, state_dir, ..
+        } = &self.settings;
+        self.cache
+            .set_silent(remote.as_ref().is_some_and(|it| it.has_outage(state_dir)));
         let mut copied = self.copied.lock().await;
         if self.cache.is_current() && !self.cache.is_silent() {
             if copied.take().is_some() {

@@ -14,11 +14,10 @@ use std::time::Duration;
 use nix::sys::inotify::{AddWatchFlags, Inotify};
 use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
-use tokio::task::JoinSet;
 
 use super::Server;
-use super::serve::{At, Place};
-use super::sockets::Sockets;
+use super::serve::{At, Place, Serving};
+use super::sockets::{Sockets, close_unclaimed};
 use crate::sandbox::Sandbox;
 use netpipe_base::{Context as _, Kind, Result};
 use netpipe_context::Purpose;
@@ -38,8 +37,7 @@ const LATE: Duration = Duration::from_secs(2);
 struct Router {
     /// That of its namespace, which no other gets while a socket is there.
     inode: u64,
-    /// A task ends when its set is dropped.
-    gateways: BTreeMap<IpAddr, JoinSet<()>>,
+    gateways: BTreeMap<IpAddr, Serving>,
 }
 
 /// The names in /run/netns, as they come and go.
@@ -113,6 +111,9 @@ pub(super) async fn follow(server: &Arc<Server>) {
             }
             failure.is_some()
         });
+        if server.names.read().has_networks {
+            close_unclaimed("r");
+        }
         let files_changed = async {
             match &routers.watch {
                 Some(watch) => watch.next().await,
@@ -180,18 +181,16 @@ fn listen(
     tenant: &TenantName,
     netns: &Netns,
     gateway: IpAddr,
-) -> Result<JoinSet<()>> {
+) -> Result<Serving> {
     let own = SocketAddr::new(gateway, DNS);
-    let both = netns
-        .run(|| Sockets::bind(own))?
-        .and_then(Sockets::register);
-    let (datagrams, streams) = both.or_failed(|| format!("cannot listen at {own}"))?;
+    let name = format!("r{:x}/{gateway}", netns.cookie()?);
+    let sockets = netns.run(|| Sockets::bind(&name, own))?;
     let at = At {
         place: Place::Router(tenant.clone()),
         address: gateway.into(),
     };
-    let mut task = JoinSet::new();
-    task.spawn(Arc::clone(server).serve(datagrams, streams, at));
+    let serving = sockets.and_then(|sockets| server.serve(sockets, at));
+    let serving = serving.or_failed(|| format!("cannot listen at {own}"))?;
     tracing::info!(at = %own, %tenant, "DNS is answered");
-    Ok(task)
+    Ok(serving)
 }

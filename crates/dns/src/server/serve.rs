@@ -15,9 +15,10 @@ use tokio::time::timeout;
 use super::Server;
 use super::exchange::{receive, send};
 use super::limits::Backlog;
+use super::sockets::Sockets;
 use crate::{Account, Asker, DATAGRAM};
-use netpipe_exec::dns::divert::RECEIPTS;
 use netpipe_spec::TenantName;
+use netpipe_sys::inherited::Kept;
 
 /// The pause after a connection that could not be accepted, for lack of descriptors.
 const NO_ROOM: Duration = Duration::from_secs(1);
@@ -60,15 +61,24 @@ impl At {
     }
 }
 
+/// The server answers at an address until this is dropped. Its open questions and connections end then too, since each
+/// socket would keep a deleted router alive.
+pub(super) struct Serving {
+    _kept: [Kept; 2],
+    pub(super) tasks: JoinSet<()>,
+}
+
 impl Server {
-    /// Answers until it is dropped. Its open questions and connections end with it, since each socket
-    /// would keep a deleted router alive.
-    pub(super) async fn serve(self: Arc<Self>, socket: UdpSocket, listener: TcpListener, at: At) {
-        let at = Arc::new(at);
-        tokio::join!(
-            self.datagrams(Arc::new(socket), &at),
-            self.streams(listener, &at)
-        );
+    pub(super) fn serve(self: &Arc<Self>, sockets: Sockets, at: At) -> io::Result<Serving> {
+        let (socket, listener, kept) = sockets.register()?;
+        let (this, at, mut tasks) = (Arc::clone(self), Arc::new(at), JoinSet::new());
+        tasks.spawn(async move {
+            tokio::join!(
+                this.datagrams(Arc::new(socket), &at),
+                this.streams(listener, &at)
+            );
+        });
+        Ok(Serving { _kept: kept, tasks })
     }
 
     /// The account of a client. Others than the bridge's own segment, or the tenant's subnets, have none
@@ -90,10 +100,10 @@ impl Server {
         let (mut backlog, mut open) = (Backlog::new(), JoinSet::new());
         while !backlog.is_empty() || reaping(&mut open, socket.readable()).await.is_ok() {
             while open.try_join_next().is_some() {}
-            self.read_datagrams(&socket, at, &mut backlog);
-            if matches!(at.place, Place::Container(_)) {
-                // The call fails, because the table drops the receipt.
-                let _ = socket.try_send_to(&[], RECEIPTS);
+            match *self.is_ending.borrow() {
+                false => self.read_datagrams(&socket, at, &mut backlog),
+                true if backlog.is_empty() => break,
+                true => {}
             }
             for (account, (from, question)) in backlog.turn() {
                 let (this, socket, at) = (Arc::clone(self), Arc::clone(&socket), Arc::clone(at));
@@ -102,7 +112,9 @@ impl Server {
                     server: at.address,
                     by_tcp: false,
                 };
+                let unanswered = self.is_ending.subscribe();
                 open.spawn(async move {
+                    let _unanswered = unanswered;
                     let place = this.questions.take(account).await;
                     let answered = place.hold(async {
                         let answer = this.answer(&question, asker, &at).await?;
@@ -113,6 +125,7 @@ impl Server {
             }
             yield_now().await;
         }
+        open.detach_all();
     }
 
     fn read_datagrams(
@@ -138,7 +151,7 @@ impl Server {
 
     async fn streams(self: &Arc<Self>, listener: TcpListener, at: &Arc<At>) {
         let mut open = JoinSet::new();
-        loop {
+        while !*self.is_ending.borrow() {
             let (stream, from) = match reaping(&mut open, listener.accept()).await {
                 Ok(accepted) => accepted,
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
@@ -155,9 +168,13 @@ impl Server {
             let Some(account) = self.account(at, from.ip()) else {
                 continue;
             };
+            let unanswered = self.is_ending.subscribe();
             let place = self.connections.take(account).await;
-            open.spawn(place.hold(Arc::clone(self).stream(stream, asker, account, Arc::clone(at))));
+            let served =
+                place.hold(Arc::clone(self).stream(stream, asker, account, Arc::clone(at)));
+            open.spawn(async move { (served.await, drop(unanswered)) });
         }
+        open.detach_all();
     }
 
     /// Answers the questions of a connection, each as soon as it can (RFC 7766 section 6.2.1.1).
@@ -168,6 +185,12 @@ impl Server {
         account: Account,
         at: Arc<At>,
     ) -> io::Result<()> {
+        // If the process is killed, glibc repeats its query after a reset, but not after an orderly close.
+        let resets = |l_onoff| nix::libc::linger {
+            l_onoff,
+            l_linger: 0,
+        };
+        setsockopt(&stream, sockopt::Linger, &resets(1))?;
         stream.set_nodelay(true)?;
         setsockopt(&stream, sockopt::SndBuf, &UNREAD)?;
         let (mut from, mut to) = stream.split();
@@ -200,7 +223,8 @@ impl Server {
             }
             io::Result::Ok(())
         };
-        tokio::try_join!(read, write).map(drop)
+        tokio::try_join!(read, write)?;
+        Ok(setsockopt(&stream, sockopt::Linger, &resets(0))?)
     }
 }
 

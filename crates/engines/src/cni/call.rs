@@ -93,15 +93,16 @@ impl From<Error> for Refused {
 pub fn finish<T>(
     ctx: Context,
     warn: Warn<'_>,
-    work: impl FnOnce(&Context) -> Result<T, Refused>,
+    work: impl Fn(&Context) -> Result<T, Refused>,
 ) -> Result<T, Refused> {
     let mut code = 0;
-    let done = ctx.finish(warn, |ctx| {
+    let work = |ctx: &Context| {
         work(ctx).map_err(|refused| {
             code = refused.code;
             refused.error
         })
-    });
+    };
+    let done = ctx.finish(warn, |ctx| ctx.patiently(work));
     done.map_err(|error| Refused { code, error })
 }
 

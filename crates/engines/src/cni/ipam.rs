@@ -139,14 +139,18 @@ pub fn answer(call: &Call, config: &Config, warn: Warn<'_>) -> Result<Option<Val
         name,
         holder,
     };
+    let ranges = match call.command.as_str() {
+        "DEL" | "CHECK" | "GC" => Ranges::default(),
+        _ => ranges?,
+    };
     call::finish(ctx, warn, |ctx| {
         match call.command.as_str() {
-            "ADD" => return own.add(ctx, &ranges?).map(Some),
+            "ADD" => return own.add(ctx, &ranges).map(Some),
             "DEL" => ipam::give_back(ctx, &own.name, &own.holder)?,
             "CHECK" if ipam::has(ctx, &own.name, &own.holder)? => {}
             "CHECK" => return Err(Error::failed("its address is not reserved any more").into()),
             "GC" => own.collect(ctx)?,
-            _ => engine_host::find_room(ctx, &own.name, &own.pool(ctx, &ranges?, &[])?)?,
+            _ => engine_host::find_room(ctx, &own.name, &own.pool(ctx, &ranges, &[])?)?,
         }
         Ok(None)
     })

@@ -61,7 +61,7 @@ struct Asker<'a> {
 }
 
 /// `RequestAddress`: for a gateway, an auxiliary address or a container.
-pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value> {
+pub fn request(driver: &Driver, ctx: &Context, wanted: &Request, is_again: bool) -> Result<Value> {
     let pool: Pool = wanted.pool.parse()?;
     let ip = parse_ip(&wanted.address)?;
     let option = |name: &str| wanted.options.as_ref().and_then(|all| all.get(name));
@@ -86,7 +86,7 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value
             let mac = option(MAC).and_then(|mac| mac.parse().ok());
             driver.boot.keep_addresses(ctx)?;
             let pool = pending::named(ctx, &pool, true)?;
-            let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac })?;
+            let address = allocate(driver, ctx, &pool, &Asker { ip, name, mac }, is_again)?;
             locked(&driver.allocated).push((pool.network, address.ip()));
             address
         }
@@ -95,7 +95,13 @@ pub fn request(driver: &Driver, ctx: &Context, wanted: &Request) -> Result<Value
 }
 
 /// A container's address: its previous one, the requested one, or a free one.
-fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> Result<IpNetwork> {
+fn allocate(
+    driver: &Driver,
+    ctx: &Context,
+    pool: &Pool,
+    asker: &Asker<'_>,
+    is_again: bool,
+) -> Result<IpNetwork> {
     let spec = ipam::network(ctx, &pool.network)?;
     for _ in 0..TRIES {
         let held = holder::in_pool(ctx, pool)?;
@@ -109,7 +115,16 @@ fn allocate(driver: &Driver, ctx: &Context, pool: &Pool, asker: &Asker<'_>) -> R
             token: pool.token.clone(),
             mac: asker.mac,
         };
-        let ip = match (kept(&held, &starting, asker), asker.ip) {
+        // An earlier attempt at this call may have got an address.
+        let is_given = |Held { ip, holder, .. }: &&Held| {
+            let is_starting = || holder.id.is_empty() || created::ids().contains(&holder.id);
+            (is_again && holder.mac == asker.mac)
+                && asker.name.is_none_or(|name| holder.name == name)
+                && asker.ip.map_or_else(is_starting, |asked| asked == *ip)
+                && matches!(holder::newcomer(ctx, &pool.network, *ip), Ok(Some(_)))
+        };
+        let given = held.iter().find(is_given).map(|it| (it, it.holder.clone()));
+        let ip = match (given.or_else(|| kept(&held, &starting, asker)), asker.ip) {
             (Some((own, holder)), _) if own.transfer(ctx, &holder)? => {
                 match check_kept(ctx, &spec, own, holder)? {
                     true => own.ip,

@@ -6,16 +6,17 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use ipnetwork::IpNetwork;
 
 use super::{Driver, records};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
+use netpipe_context::agent::{self, DnsRequest};
 use netpipe_exec::dns::hosts_file;
 use netpipe_exec::dns::resolver::{Listed, ResolvConf};
-use netpipe_host::dns::server::{ANSWERS, is_refused, needs_agent, server_for};
+use netpipe_host::dns::fallback::Fallbacks;
+use netpipe_host::dns::server::{agent_answers, is_refused, needs_agent, server_for};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::connected::{Endpoint, Endpoints};
@@ -93,12 +94,8 @@ pub fn has_joined(
     let starting = Starting::in_namespace(&netns);
     if let Some(found) = &starting {
         unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
-        if let Some(serve) = driver
-            .serve_asker
-            .get()
-            .filter(|_| labels::asks_for_discovery(&found.labels))
-        {
-            serve(&found.container, sandbox);
+        if labels::asks_for_discovery(&found.labels) {
+            driver.serve_asker.wait()(&found.container, sandbox);
         }
     }
     let starting = starting.filter(|found| !is_refused(&found.labels) || needs_agent(ctx, record));
@@ -107,10 +104,13 @@ pub fn has_joined(
         ..ContainerDns::default()
     });
     let endpoint = records::endpoint_id(record);
-    let cookie = driver.sandboxes.connect(endpoint, record, dns.as_ref());
-    if !ANSWERS.load(Ordering::Relaxed)
-        || starting.is_none()
-        || cookie.is_some_and(|cookie| driver.sandboxes.is_answered_in(cookie))
+    driver.sandboxes.connect(endpoint, record, dns);
+    let request = DnsRequest::Endpoint(endpoint.into());
+    if starting.is_none() || !agent_answers(ctx) {
+        agent::tell_dns(&ctx.state_dir, &request);
+        return Ok(());
+    }
+    if is_answered_inside(ctx, &request, netns.cookie()?, sandbox)
         || server::served(ctx, record).is_none()
     {
         return Ok(());
@@ -123,6 +123,14 @@ pub fn has_joined(
             let (server, process) = (server::server_in(ctx, record, &netns), None);
             conf.listed = server.map(|server| Listed { server, process });
         }
+    })
+}
+
+/// Whether netpipe's server answers in a container, or will once it runs again.
+fn is_answered_inside(ctx: &Context, request: &DnsRequest, cookie: u64, sandbox: &Path) -> bool {
+    agent::insist_on_dns(&ctx.state_dir, request).unwrap_or_else(|| {
+        Fallbacks::of(&ctx.state_dir).hold_queries(cookie, sandbox);
+        true
     })
 }
 
@@ -150,8 +158,8 @@ fn is_gone(error: &std::io::Error) -> bool {
 /// Follows a change of a running container's networks. If the agent cannot answer inside the container, it stays
 /// first in resolv.conf while one of the networks reaches it. Reachability is tested when the container gains a
 /// link or loses the one in use.
-pub fn follow(driver: &Driver, ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
-    if !ANSWERS.load(Ordering::Relaxed) {
+pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
+    if !agent_answers(ctx) {
         return Ok(());
     }
     let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
@@ -159,8 +167,18 @@ pub fn follow(driver: &Driver, ctx: &Context, container: &str, has_new_link: boo
         return Ok(());
     }
     let records = ctx.registry()?.of_target(&Target::Container(found.name))?;
-    let is_inside =
-        |record: &AttachmentRecord| driver.sandboxes.is_answered_in(record.netns_cookie);
+    let is_inside = |record: &AttachmentRecord| {
+        let (cookie, sandbox) = (
+            record.netns_cookie,
+            record.sandbox.as_ref().and_then(Target::path),
+        );
+        is_answered_inside(
+            ctx,
+            &DnsRequest::Follow(cookie),
+            cookie,
+            &sandbox.unwrap_or_default(),
+        )
+    };
     let is_inside = records.iter().any(is_inside);
     let Some(file) = found.file.filter(|_| found.servers.is_empty()) else {
         return Ok(());

@@ -15,22 +15,21 @@ use serde_json::{Value, json};
 
 use super::options::EndpointOptions;
 use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
-use netpipe_attach::attach;
 use netpipe_attach::detach::{self, Which};
+use netpipe_attach::{attach, stray};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::done;
 use netpipe_context::{Context, DriverCall, Origin, links};
-use netpipe_exec::Executor;
 use netpipe_host::address::neighbours;
-use netpipe_plan::{DevRoute, Side, Step, default_routes};
+use netpipe_plan::{DevRoute, Step, default_routes};
 use netpipe_registry::TRIES;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::Place;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, IfName, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
+    AddressSpec, AttachArgs, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
     StaticAddress,
 };
 use netpipe_sys::lock::locked;
@@ -61,7 +60,10 @@ struct Interface {
 }
 
 /// `CreateEndpoint`: creates the link, and leaves it on the host.
-pub fn create(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
+pub fn create(driver: &Driver, ctx: &Context, call: &Request, is_again: bool) -> Result<Value> {
+    if is_again {
+        delete(driver, ctx, &call.endpoint)?;
+    }
     let mut network = records::network(ctx, &call.network)?;
     let none = Interface::default();
     let own = call.interface.as_ref().unwrap_or(&none);
@@ -352,9 +354,10 @@ pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
 fn finish_join(driver: &Driver, ctx: &Context, endpoint: &str, is_declared: bool) -> Result<()> {
     let renamed = ifname::rename(ctx, endpoint);
     // Without it, as before Docker 28, the repair after the start does the rest.
-    let Some(sandbox) = driver.sandboxes.take_new(endpoint) else {
+    let Some(sandbox) = driver.sandboxes.path_if_new(endpoint) else {
         return renamed;
     };
+    ifname::forget(ctx, endpoint);
     let Some(record) = records::attachment(ctx, endpoint)? else {
         return renamed;
     };
@@ -400,7 +403,7 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
     while let Some(record) = records::attachment(ctx, endpoint)? {
         has_run |= !record.awaits_engine();
         if record.host_ifname.is_none() {
-            remove_returned(ctx, &record, &records::link_name(endpoint)?)?;
+            stray::remove_returned(ctx, records::link_name(endpoint)?)?;
         }
         let is_here = matches!(target_state::of(ctx, &record), Ok(TargetState::Here(_)));
         let sandbox = match &record.sandbox {
@@ -417,7 +420,7 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
         detach::detach(ctx, &target, &Which::Named(ifname))?;
     }
     offer::leave(driver, ctx, endpoint, has_run);
-    Ok(())
+    stray::remove_returned(ctx, records::link_name(endpoint)?).map(drop)
 }
 
 /// Deletes the endpoints whose containers have ended. After a crash, Docker removes its own without telling a driver
@@ -444,31 +447,4 @@ pub fn past_ended<T>(driver: &Driver, ctx: &Context, work: impl Fn() -> Result<T
         }
         done => done,
     }
-}
-
-/// Removes a link that Docker has returned to the host. Its mark is cleared first, so that the
-/// deletion is not taken for a lost link.
-fn remove_returned(ctx: &Context, record: &AttachmentRecord, name: &IfName) -> Result<()> {
-    let mut host = ctx.host_netlink()?;
-    let mark = record.mark();
-    let own_mac = (!record.shares_mac()).then_some(record.mac);
-    let found = links::find(&mut host, name)?;
-    let Some(found) = found.filter(|link| link.is_proven(own_mac, Some(&mark))) else {
-        return Ok(());
-    };
-    let unmark = found.alias.filter(|_| own_mac.is_some());
-    let unmark = unmark.map(|before| Step::SetAlias {
-        side: Side::Host,
-        name: name.clone(),
-        alias: String::new(),
-        before,
-    });
-    let delete = Step::DelLink {
-        side: Side::Host,
-        name: name.clone(),
-        mac: own_mac,
-        mark: Some(mark),
-    };
-    let steps: Vec<Step> = unmark.into_iter().chain([delete]).collect();
-    done(Executor::new(&mut host, None, &ctx.interrupt).run_all(&steps))
 }

@@ -63,7 +63,6 @@ pub(super) fn prefix(ctx: &Context, endpoint: &str, sandbox: &str) -> Result<Opt
     let Some((_, name)) = kept(ctx, endpoint) else {
         return Ok(None);
     };
-    forget(ctx, endpoint);
     let there = place(sandbox).and_then(|place| links::list(&mut place.netlink()?));
     let seen = there.as_deref().unwrap_or_default();
     let cannot = format!("cannot name the interface `{name}` (interface_name)");
@@ -121,7 +120,6 @@ pub(super) fn rename(ctx: &Context, endpoint: &str) -> Result<()> {
     if site.inside.link(&before).is_none() {
         return Ok(());
     }
-    forget(ctx, endpoint);
     done(site.executor(ctx).run_all(&[Step::Rename { name, before }]))
 }
 

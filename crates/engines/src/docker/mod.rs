@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
 
@@ -34,8 +34,8 @@ use serde_json::{Value, json};
 
 use crate::one_line;
 use netpipe_base::{Context as _, Kind, Result};
-use netpipe_context::records::BOOT_TIMEOUT;
 use netpipe_context::records::membership::{File, SWITCH};
+use netpipe_context::records::{BOOT_TIMEOUT, ELECTION_TIMEOUT, RESTART_TIMEOUT};
 use netpipe_context::{Context, Purpose, Settings};
 use netpipe_dns::Sandboxes;
 use netpipe_plan::DevRoute;
@@ -111,8 +111,9 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Answers a call. Docker expects a driver's errors with status 200.
-    fn answer(&self, method: &str, body: &[u8]) -> (StatusCode, Value) {
+    /// Answers a call. Docker expects a driver's errors with status 200. The former agent may have done any part of a
+    /// call that `is_repeated`.
+    fn answer(&self, method: &str, body: &[u8], is_repeated: bool) -> (StatusCode, Value) {
         let request = match serde_json::from_slice(body) {
             Ok(request) => request,
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
@@ -123,14 +124,23 @@ impl Driver {
             Err(_) => return (StatusCode::BAD_REQUEST, refused("this is no JSON")),
         };
         let failed = |error| refused(&format!("netpipe: {}", one_line(&error)));
-        match self.call(method, request).transpose() {
+        // The local copy lacks what a killed agent has written last. A starting Docker must not wait.
+        if self.api_responds.load(Ordering::Relaxed)
+            && self.settings.cache.iter().any(|it| !it.is_current())
+            && let Ok(ctx) = self.settings.context(Purpose::Read, Interrupt::default())
+        {
+            let limit = [ELECTION_TIMEOUT, RESTART_TIMEOUT][usize::from(is_repeated)];
+            ctx.records.await_store(limit, &ctx.interrupt);
+        }
+        match self.call(method, &request, is_repeated).transpose() {
             Some(answer) => (StatusCode::OK, answer.unwrap_or_else(failed)),
             None => (StatusCode::NOT_FOUND, refused("netpipe has no such method")),
         }
     }
 
     /// Runs a call; none if there is no such method.
-    fn call(&self, method: &str, body: Value) -> Result<Option<Value>> {
+    fn call(&self, method: &str, body: &Value, mut is_repeated: bool) -> Result<Option<Value>> {
+        let mut is_again = || std::mem::replace(&mut is_repeated, true);
         let empty = |()| json!({});
         let (ipam, ids) = (read::<address::Request>, read::<endpoint::Request>);
         Ok(Some(match method.split_once('.').unwrap_or_default() {
@@ -152,7 +162,7 @@ impl Driver {
                 json!({})
             }
             (NETWORK, "CreateEndpoint") => {
-                self.on_records(|ctx| endpoint::create(self, ctx, &ids(body)?))?
+                self.on_records(|ctx| endpoint::create(self, ctx, &ids(body)?, is_again()))?
             }
             (NETWORK, "Join") => self.on_records(|ctx| endpoint::join(self, ctx, &ids(body)?))?,
             (NETWORK, "EndpointOperInfo") => {
@@ -177,7 +187,7 @@ impl Driver {
                 .on_store(|ctx| pool::request(ctx, &read(body)?, self.pending.count() > 0))
                 .inspect_err(|_| self.spared.reset(None))?,
             (IPAM, "RequestAddress") => {
-                self.on_records(|ctx| address::request(self, ctx, &ipam(body)?))?
+                self.on_records(|ctx| address::request(self, ctx, &ipam(body)?, is_again()))?
             }
             (IPAM, "ReleaseAddress") => empty(address::release(self, &ipam(body)?)?),
             (IPAM, "ReleasePool") => {
@@ -195,7 +205,18 @@ impl Driver {
         // A failure is retried below, and by Docker's first request for an address.
         let at_boot = Purpose::restore_within(BOOT_TIMEOUT);
         let _ = self.open(at_boot, Interrupt::default(), |ctx| {
-            self.boot.keep_addresses(ctx)
+            let outcome = self.boot.keep_addresses(ctx);
+            // Calls that have waited for this agent come before it follows Docker's events. After a boot, Docker is
+            // starting and would not respond.
+            if self.boot.is_new.load(Ordering::Relaxed) {
+                return outcome;
+            }
+            let sockets = Vec::from_iter(netpipe_resolve::endpoint::find(ctx.engine.as_deref()));
+            let mut engines = kept::awake(&sockets).flat_map(|it| kept::engine_at(it));
+            let (none, stop) = (["0".repeat(64)], &ctx.interrupt);
+            let responds = engines.any(|mut it| it.listed_with("id", &none, stop).is_some());
+            self.api_responds.fetch_or(responds, Ordering::Relaxed);
+            outcome
         });
         let ctx = self.settings.context(Purpose::Claim, Interrupt::default());
         // A shared store may be unreachable, and Docker's calls must not wait for it.
@@ -270,7 +291,8 @@ impl Driver {
     }
 
     /// Does work for a container, which the copy is enough for while a shared store is unreachable.
-    fn on_records<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
+    fn on_records<T>(&self, work: impl FnMut(&Context) -> Result<T>) -> Result<T> {
+        let work = |ctx: &Context| ctx.patiently(work);
         self.open(Purpose::RESTORE, Interrupt::default(), work)
     }
 
@@ -293,8 +315,8 @@ fn parse_ip(text: &str) -> Result<Option<IpAddr>> {
     }
 }
 
-fn read<T: DeserializeOwned>(request: Value) -> Result<T> {
-    serde_json::from_value(request).or_failed(|| "this is no request of Docker's".into())
+fn read<T: DeserializeOwned>(request: &Value) -> Result<T> {
+    T::deserialize(request).or_failed(|| "this is no request of Docker's".into())
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ pub(super) struct NetworkOptions {
 pub(super) fn of_user(options: &Map) -> Result<Map> {
     match options.get(GIVEN) {
         None | Some(Value::Null) => Ok(Map::new()),
-        Some(options) => read(options.clone()),
+        Some(options) => read(options),
     }
 }
 

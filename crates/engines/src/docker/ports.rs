@@ -31,7 +31,7 @@ const NO_IPV6: &str = "com.docker.network.driver.private.no_proxy_6to4";
 /// `ProgramExternalConnectivity`: records the default routes, and publishes all ports or none.
 pub(super) fn program(driver: &Driver, ctx: &Context, call: Request) -> Result<()> {
     let (endpoint, mut options) = (&call.endpoint, call.options.unwrap_or_default());
-    let asked: Option<Vec<Binding>> = read(options.remove(PORTS).unwrap_or_default())?;
+    let asked: Option<Vec<Binding>> = read(&options.remove(PORTS).unwrap_or_default())?;
     let asked = asked.unwrap_or_default();
     let Some((record, spec)) = records::served(ctx, endpoint)? else {
         if asked.is_empty() {

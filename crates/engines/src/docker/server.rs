@@ -22,7 +22,10 @@ use tokio::task::JoinSet;
 use super::{Cleanup, Driver, refused};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{HostOptions, Settings};
-use netpipe_sys::{inherited, watch};
+use netpipe_sys::{inherited, unanswered::Unanswered, watch, watchdog};
+
+/// The start of the names of Docker's connections in systemd's descriptor store.
+const CALL: &str = "call.";
 
 /// Docker lists each port of a range, in about 130 bytes. This is room for all ports of TCP and UDP.
 const MAX_BODY: usize = 32 << 20;
@@ -30,14 +33,17 @@ const MAX_BODY: usize = 32 << 20;
 /// The most connections at once. Others wait in the socket's backlog, where they take no file.
 const CONNECTIONS: usize = 128;
 
+/// Removals mostly wait for one lock, and each that has begun holds a connection to the store.
+static REMOVALS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(8);
+
 /// The time in which the head of a request must have come, and then its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// How long running calls may take at shutdown. Docker repeats a call that was cut off without its
-/// body, which fails the start of a container.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long running calls may take at shutdown. Without systemd, they are cut off then, and Docker repeats
+/// them without their bodies, which fails the start of a container.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// Serves Docker's calls until it is dropped.
 pub struct Server {
@@ -108,7 +114,7 @@ pub fn start(
         queue: Box::new(queue),
         warn: Box::new(warn),
         is_serving: found.is_some(),
-        sandboxes: Default::default(),
+        sandboxes: netpipe_dns::Sandboxes::new(&settings.state_dir),
         serve_asker: Default::default(),
         api_responds: false.into(),
         daemon: Default::default(),
@@ -134,6 +140,7 @@ pub fn start(
     let (end, is_over) = oneshot::channel();
     let (tell, ended) = mpsc::channel();
     std::thread::spawn(move || {
+        runtime.spawn(watchdog::start());
         serving.recover();
         if let Err(error) = runtime.block_on(serve(listener, serving, is_over)) {
             tracing::error!(%error, "Docker is not served any more");
@@ -150,10 +157,10 @@ pub fn refuse(error: &Error) {
     let listener = inherited::listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = refused(&error.to_string()).to_string();
     let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
-    for mut call in listener
-        .iter()
-        .flat_map(|socket| socket.incoming().map_while(io::Result::ok))
-    {
+    let left = inherited::unclaimed(CALL).into_iter();
+    let left = left.filter_map(|name| Some(UnixStream::from(inherited::take(&name)?.0)));
+    let new = listener.iter().flat_map(UnixListener::incoming);
+    for mut call in left.chain(new.map_while(io::Result::ok)) {
         let _ = call.set_read_timeout(Some(PAUSE));
         // Go's client takes an answer before its request for a broken connection.
         let _ = call.read(&mut [0; 4096]);
@@ -184,15 +191,17 @@ async fn serve(
     mut is_over: oneshot::Receiver<()>,
 ) -> std::io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let mut connections = JoinSet::new();
+    let left = Unanswered::inherited(CALL).map(|it| call(Ok(it), Arc::clone(&driver), true));
+    let mut connections = JoinSet::from_iter(left);
+    let new = |stream| call(Unanswered::new(CALL, stream), Arc::clone(&driver), false);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS => accepted,
             _ = &mut is_over => break,
             Some(_) = connections.join_next() => continue,
         };
-        match accepted {
-            Ok((stream, _)) => drop(connections.spawn(call(stream, Arc::clone(&driver)))),
+        match accepted.and_then(|(stream, _)| stream.into_std()) {
+            Ok(stream) => drop(connections.spawn(new(stream))),
             // Out of descriptors: trying again at once would spin.
             Err(error) => {
                 tracing::warn!(%error, "Docker has to wait");
@@ -202,9 +211,7 @@ async fn serve(
     }
     // The backlog may have connections of which the runtime has not heard yet.
     for stream in listener.into_std()?.incoming().map_while(io::Result::ok) {
-        stream.set_nonblocking(true)?;
-        let stream = tokio::net::UnixStream::from_std(stream)?;
-        connections.spawn(call(stream, Arc::clone(&driver)));
+        connections.spawn(new(stream));
     }
     while connections.join_next().await.is_some() {}
     Ok(())
@@ -212,11 +219,12 @@ async fn serve(
 
 /// Serves one call. An idle connection would have to be closed at shutdown, perhaps just as Docker
 /// writes to it.
-async fn call(stream: tokio::net::UnixStream, driver: Arc<Driver>) {
-    if let Some(pid) = stream.peer_cred().ok().and_then(|it| it.pid()) {
+async fn call(stream: io::Result<Unanswered>, driver: Arc<Driver>, is_repeated: bool) {
+    let Ok(stream) = stream else { return };
+    if let Some(pid) = stream.socket.peer_cred().ok().and_then(|it| it.pid()) {
         driver.daemon.store(pid, Ordering::Relaxed);
     }
-    let service = service_fn(move |request| answer(request, Arc::clone(&driver)));
+    let service = service_fn(move |request| answer(request, Arc::clone(&driver), is_repeated));
     let mut http = http1::Builder::new();
     let connection = http
         .keep_alive(false)
@@ -231,6 +239,7 @@ async fn call(stream: tokio::net::UnixStream, driver: Arc<Driver>) {
 async fn answer(
     request: Request<Incoming>,
     driver: Arc<Driver>,
+    is_repeated: bool,
 ) -> hyper::Result<Response<Full<Bytes>>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let body = Limited::new(request.into_body(), MAX_BODY).collect();
@@ -246,9 +255,12 @@ async fn answer(
         Ok(Ok(body)) => {
             let body = body.to_bytes();
             // The work blocks on locks and on the network.
+            let is_removal = ["Delete", "Release", "Revoke"].map(|it| method.contains(it));
+            let turn = is_removal.contains(&true).then(|| REMOVALS.acquire());
             let work = tokio::task::spawn_blocking(move || {
+                let _turn = turn.map(|it| tokio::runtime::Handle::current().block_on(it));
                 let begin = Instant::now();
-                let answer = driver.answer(&method, &body);
+                let answer = driver.answer(&method, &body, is_repeated);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
             });

@@ -18,6 +18,7 @@ use netpipe_attach::change::resolver::note_servers;
 use netpipe_context::{Context, agent};
 use netpipe_dns::{needs_agent, sandbox, server_for};
 use netpipe_exec::dns::resolver::{self, Listed, ResolvConf};
+use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_host::dns::server::is_refused;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Starting;
@@ -81,7 +82,10 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
         (true, false) => Engines::DockersCopy,
         (false, _) => Engines::Podmans,
     };
+    let cookie = records[0].netns_cookie;
+    agent::await_dns(&ctx.state_dir, cookie);
     let done = Listing {
+        hides_fallback: Fallbacks::of(&ctx.state_dir).hides_others(cookie),
         file,
         listed,
         is_alone,
@@ -137,6 +141,8 @@ pub struct Listing {
     /// Whether the agent takes the place of all other servers.
     #[serde(default)]
     is_alone: bool,
+    #[serde(default)]
+    hides_fallback: bool,
     engines: Engines,
 }
 
@@ -176,6 +182,7 @@ impl Listing {
         };
         if is_nobodys_choice || self.is_alone {
             (conf.listed, conf.is_alone) = (Some(self.listed), self.is_alone);
+            conf.hides_fallback = self.hides_fallback && !conf.has_only_dockers();
             if self.engines == Engines::DockersCopy {
                 conf.engines = without_loopback(&conf.engines);
             }

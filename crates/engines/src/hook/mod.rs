@@ -62,7 +62,9 @@ pub fn run(
         let _ = leave_out_own_links(&ctx, &mut starting);
         let starting = Rc::new(starting);
         let ctx = ctx.for_origin(Origin::Hook(Rc::clone(&starting)));
-        ctx.finish(&warn, |ctx| connect(ctx, &starting, &labels, network))
+        ctx.finish(&warn, |ctx| {
+            ctx.patiently(|ctx| connect(ctx, &starting, &labels, network))
+        })
     });
     let Err(error) = done else { return done };
     // Without its links, a container may still have other networks, or get recorded links from the agent.

@@ -206,7 +206,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
     let target = call.target.clone();
     let host = request.network.options()?.host;
     let ctx = host.context(Purpose::RESTORE, Interrupt::install()?)?;
-    ctx.for_origin(Origin::Driver(call)).finish(warn, |ctx| {
+    let work = |ctx: &Context| {
         if request.network_options.static_ips.iter().flatten().count() > 0 {
             request.network.learn_subnets(ctx)?;
         }
@@ -214,7 +214,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let found = PodmanContainer::of_caller(&request.container_id);
         let labelled = labelled(ctx, &request, found.as_ref())?;
         let asks = labelled.asks;
-        let record = connect(ctx, &request, target, labelled, warn);
+        let record = connect(ctx, &request, target.clone(), labelled, warn);
         let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
         if asks {
             crate::asker::announce(ctx, &request.container_id, &record);
@@ -244,7 +244,9 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             .is_none()
             .then(|| netpipe_dns::server_for(ctx, &record));
         Ok(status(&record, given, agent.flatten()))
-    })
+    };
+    ctx.for_origin(Origin::Driver(call))
+        .finish(warn, |ctx| ctx.patiently(work))
 }
 
 fn connect(

@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 
 use crate::dns::divert::{DISCOVERY, DOCKERS};
-use crate::dns::port::DNS;
+use crate::dns::port::{DNS, OWN};
 use crate::pretend;
 use netpipe_base::{Context as _, Result};
 use netpipe_spec::IfName;
@@ -41,13 +41,13 @@ fn table(elements: BTreeSet<Element>) -> NftTable {
             let terms = [&[quickly, to_server, Term::Protocol(transport as u8)], rest].concat();
             NftRule { why, terms }
         };
-        let to_agent = [Term::Port(transport, End::Destination, DNS), Term::Accept];
+        let to_port = |port| [Term::Port(transport, End::Destination, port), Term::Accept];
         if transport == Transport::Tcp {
-            let to_api = Term::Port(transport, End::Destination, DISCOVERY.port());
-            rules.push(rule("requests for discovery", &[to_api, Term::Accept]));
+            rules.push(rule("requests for discovery", &to_port(DISCOVERY.port())));
         }
         rules.extend([
-            rule("queries for the agent", &to_agent),
+            rule("queries for the agent", &to_port(DNS)),
+            rule("the same in a user namespace", &to_port(OWN)),
             rule("Docker's server would pass the list out", &[refusal]),
             rule("the same on a kernel that cannot reject", &[Term::Drop]),
         ]);

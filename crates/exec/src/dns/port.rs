@@ -1,7 +1,7 @@
 //! Brings questions for port 53 to the agent, which listens at another port and leaves that one to others.
 //!
 //! The port of a packet is rewritten after all filters, and that of an answer before them. So firewalls
-//! and connection tracking see port 53 alone, and no state outlives the table, which ends with the agent.
+//! and connection tracking see port 53 alone, and no state outlives the table, which ends when the server is stopped.
 //!
 //! | Question to an address of the agent | Goes to |
 //! |---|---|
@@ -15,6 +15,7 @@ use netpipe_base::{Context as _, Result};
 use netpipe_sys::firewall::{
     At, Element, End, Family, Field, NftChain, OwnTable, Set, Term, Transport, Type, Value,
 };
+use netpipe_sys::inherited::{self, Kept};
 
 pub const DNS: u16 = 53;
 
@@ -22,7 +23,7 @@ pub const DNS: u16 = 53;
 pub const OWN: u16 = 61053;
 
 /// Before the translations of the engines, which are at -100.
-const BEFORE_ENGINES: i32 = -110;
+pub(super) const BEFORE_ENGINES: i32 = -110;
 /// Before connection tracking and the table `raw`.
 pub(super) const FIRST: i32 = -450;
 pub(super) const LAST: i32 = 1 << 30;
@@ -38,16 +39,20 @@ pub struct Wanted {
 }
 
 pub struct Redirect {
+    _kept: Kept,
     table: OwnTable,
     now: Wanted,
 }
 
 impl Redirect {
-    /// Makes the table, without addresses yet. `probe` is the question by which netpipe finds the agent.
+    /// Makes the table, or takes the former server's. `probe` is the question by which netpipe finds the agent.
     pub fn create(probe: &[u8]) -> Result<Self> {
-        let table = OwnTable::create("dns", &sets(), &chains(probe));
+        let cannot = || "cannot create the nftables table `netpipe-dns`".to_owned();
+        let create = || OwnTable::create("dns", &sets(), &chains(probe));
+        let (socket, kept) = inherited::take_or_make("h", create).or_failed(cannot)?;
         Ok(Self {
-            table: table.or_failed(|| "cannot create the nftables table `netpipe-dns`".into())?,
+            _kept: kept,
+            table: OwnTable::of("dns", socket).or_failed(cannot)?,
             now: Wanted::default(),
         })
     }

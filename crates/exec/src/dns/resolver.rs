@@ -20,6 +20,7 @@ const LONGEST: u64 = 64 << 10;
 const MARK: &str = "# netpipe's agent, for the names of other hosts' containers";
 /// The start of an engine's line that is hidden.
 const HIDDEN: &str = "# hidden by netpipe, because of the list `out`: ";
+const FALLBACK: &str = "# hidden by netpipe, so that its names stay private: ";
 const PROCESS: &str = "; process ";
 
 /// The domain below which the agent answers all its names, and forwards none.
@@ -39,6 +40,8 @@ pub struct ResolvConf {
     pub listed: Option<Listed>,
     /// Whether the engine's servers are commented out while the agent is listed.
     pub is_alone: bool,
+    /// The same for as long as netpipe's DNS server is in use. musl asks all servers at once.
+    pub hides_fallback: bool,
     /// All lines but netpipe's.
     pub engines: String,
 }
@@ -76,7 +79,7 @@ impl ResolvConf {
         let mut lines = text.split_inclusive('\n').peekable();
         while let Some(line) = lines.next() {
             let Some(note) = line.strip_prefix(MARK) else {
-                engines += line.strip_prefix(HIDDEN).unwrap_or(line);
+                engines += line.trim_start_matches(HIDDEN).trim_start_matches(FALLBACK);
                 continue;
             };
             let process = note.strip_prefix(PROCESS);
@@ -89,6 +92,7 @@ impl ResolvConf {
         Self {
             listed,
             is_alone,
+            hides_fallback: text.contains(FALLBACK),
             engines,
         }
     }
@@ -101,8 +105,10 @@ impl ResolvConf {
         let note = process.map_or_else(String::new, |pid| format!("{PROCESS}{pid}"));
         let mut text = format!("{MARK}{note}\nnameserver {server}\n");
         for line in engines.split_inclusive('\n') {
-            let is_hidden = self.is_alone && !servers(line).is_empty();
-            text.extend([if is_hidden { HIDDEN } else { "" }, line]);
+            for (is_hidden, mark) in [(self.is_alone, HIDDEN), (self.hides_fallback, FALLBACK)] {
+                text.extend((is_hidden && !servers(line).is_empty()).then_some(mark));
+            }
+            text += line;
         }
         match search(engines).as_slice() {
             [] => text,

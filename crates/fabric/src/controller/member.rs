@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::{Controller, FAILED, IDLE, MANAGING};
+use super::{Controller, FAILED, MANAGING};
 use crate::admin::Admin;
 use crate::member::{self, MemberProcess};
 use netpipe_base::{Context as _, Error, Result};
@@ -12,8 +12,7 @@ use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
 use netpipe_registry::lease::now;
-use netpipe_sys::signal::Interrupt;
-use netpipe_sys::watch;
+use netpipe_sys::{watch, watchdog};
 
 /// A member that has run for this long has started successfully.
 const STEADY: Duration = Duration::from_secs(15);
@@ -199,10 +198,10 @@ impl Controller {
 
     fn start_member(&mut self, own: &Membership, others: &[String]) -> Result<()> {
         let member = MemberProcess::start(&self.state_dir, own, others, Stdio::inherit())?;
-        let (ended, wake) = (watch::process(member.0.id()), self.wake.clone());
+        let pid = member.0.id();
+        let (ended, wake) = (watch::process(pid), self.wake.clone());
         std::thread::spawn(move || {
-            let is_over = |ended| Interrupt::default().wait_for(ended, IDLE).unwrap_or(true);
-            while ended.as_ref().is_ok_and(|ended| !is_over(ended)) {}
+            let _ = ended.map(|ended| watchdog::guard(pid, &ended));
             std::thread::sleep(FAILED);
             wake.try_send(())
         });

@@ -30,7 +30,7 @@ use netpipe_registry::record::decode;
 use netpipe_store::{Cache, KeyRange};
 use netpipe_sys::events::RouteEvents;
 use netpipe_sys::signal::Interrupt;
-use netpipe_sys::watch;
+use netpipe_sys::{watch, watchdog};
 use netpipe_tenants::mesh;
 
 /// The interval between rounds: while the managers change, after a failure, on a manager (which times unreachable
@@ -125,7 +125,8 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         logged = errors;
         // Let a burst of events gather. A failure may itself cause events.
         std::thread::sleep(if logged.is_empty() { BUSY / 5 } else { BUSY });
-        let _ = woken.recv_timeout(pause);
+        let end = Instant::now() + pause;
+        while woken.recv_timeout(pause.min(watchdog::PULSE)).is_err() && Instant::now() < end {}
     }
     Ok(())
 }

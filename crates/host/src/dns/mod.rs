@@ -1,5 +1,6 @@
 //! DNS as the host sees it: the agent's server, the upstream servers, and the guards in containers.
 
+pub mod fallback;
 pub mod guard;
 pub mod server;
 pub mod upstream;

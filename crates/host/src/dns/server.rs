@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
 
+use crate::dns::fallback::Fallbacks;
 use crate::firewall;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent, links};
@@ -18,9 +18,6 @@ use netpipe_sys::netns::Netns;
 
 /// The server's own name, by which a probe recognises netpipe.
 pub const ITSELF: &str = "netpipe";
-
-/// Whether this process serves DNS.
-pub static ANSWERS: AtomicBool = AtomicBool::new(false);
 
 pub fn is_refused(labels: &BTreeMap<String, String>) -> bool {
     labels
@@ -167,9 +164,11 @@ fn is_reached(ctx: &Context, record: &AttachmentRecord, server: IpAddr, netns: &
     false
 }
 
-/// Whether an agent runs, and serves DNS.
+/// Whether netpipe serves DNS on this host. Its server may be restarting.
 pub fn agent_answers(ctx: &Context) -> bool {
-    ANSWERS.load(Ordering::Relaxed) || agent::status(&ctx.state_dir).is_ok_and(|status| status.dns)
+    let is_builtin = || agent::status(&ctx.state_dir).is_ok_and(|status| status.dns);
+    Fallbacks::of(&ctx.state_dir).is_in_charge()
+        || agent::has_builtin_dns(&ctx.state_dir) && is_builtin()
 }
 
 /// How long a starting container waits for the agent to listen on a newly used bridge or router.

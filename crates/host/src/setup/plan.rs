@@ -7,13 +7,14 @@ use std::process::Command;
 use super::files::{missing_above, read, remove, replace};
 use super::podman::Podman;
 use super::systemd::{self, Unit};
-use super::units::{self, AGENT, BOOT, MEMBER, UNITS};
+use super::units::{self, AGENT, BOOT, DNS, MEMBER, UNITS};
 use super::{
     Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
 };
+use crate::dns::fallback::{self, Fallbacks};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::settings_file::{self, MemberSettings, SettingsFile};
-use netpipe_context::{Context, HostOptions, Purpose, Settings};
+use netpipe_context::{Context, HostOptions, Purpose, Settings, agent};
 use netpipe_resolve::endpoint;
 use netpipe_spec::{NetworkName, shown};
 use netpipe_store::local::taken::was_taken;
@@ -184,6 +185,29 @@ impl Plan {
     /// Runs all steps, and with `starts` has systemd start or stop the units, which it returns. A
     /// failure rolls all of it back.
     pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
+        let (state_dir, is_host) = (&self.ctx.state_dir, self.places.is_host);
+        let is_older = || is_host && agent::has_builtin_dns(state_dir);
+        let fallbacks = Fallbacks::of(state_dir);
+        let had_dns = fallbacks.is_in_charge();
+        if !self.is_undo && is_older() {
+            fallbacks.hold_for_upgrade();
+        }
+        let done = self.run_steps(starts);
+        let is_unwanted = if done.is_ok() { self.is_undo } else { !had_dns };
+        if is_unwanted && (is_older() || is_host && agent::process(state_dir).is_none()) {
+            fallback::retire_server(state_dir);
+            let _ = starts.then(|| systemd::systemctl(&["stop"], &[DNS]));
+        } else if starts
+            && had_dns
+            && fallbacks.is_in_charge()
+            && agent::dns_process(state_dir).is_none()
+        {
+            let _ = systemd::systemctl(&["start"], &[DNS]);
+        }
+        done
+    }
+
+    fn run_steps(&self, starts: bool) -> Result<Vec<&'static str>> {
         let units = if starts { self.units()? } else { Vec::new() };
         let changing = || self.steps.iter().filter(|step| step.changes());
         let before: Vec<_> = changing().map(|step| fs::read(&step.path).ok()).collect();
@@ -262,7 +286,7 @@ impl Plan {
     /// The units that this host runs, as they are now.
     fn units(&self) -> Result<Vec<Unit>> {
         let names = UNITS.into_iter().map(|(name, _)| name);
-        let names = names.filter(|name| self.has_member || *name != MEMBER);
+        let names = names.filter(|name| *name != DNS && (self.has_member || *name != MEMBER));
         let mut units = names.map(Unit::ask).collect::<Result<Vec<_>>>()?;
         for unit in units.extract_if(.., |unit| unit.is_masked()) {
             let name = unit.name;

@@ -64,13 +64,16 @@ impl Unit {
 }
 
 /// Runs nothing for no units.
-fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
+pub fn systemctl(words: &[&str], units: &[&str]) -> Result<String> {
     if units.is_empty() && words != ["daemon-reload"] {
         return Ok(String::new());
     }
     let mut command = Command::new("systemctl");
     command.arg("--no-ask-password").args(words).args(units);
-    let ended = command.stdin(Stdio::null()).output();
+    let ended = command
+        .env_remove("NOTIFY_SOCKET")
+        .stdin(Stdio::null())
+        .output();
     let ended = ended.or_failed(|| "cannot run systemctl".into())?;
     if ended.status.success() {
         return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());

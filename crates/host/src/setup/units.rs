@@ -13,14 +13,17 @@ pub const MEMBER: &str = "netpipe-member.service";
 pub const BOOT: &str = "netpipe-boot.service";
 pub const SOCKET: &str = "netpipe-agent.socket";
 pub const AGENT: &str = "netpipe-agent.service";
+/// The agent starts this one, unless it has `--no-dns`.
+pub const DNS: &str = "netpipe-dns.service";
 pub const DRAIN: &str = "netpipe-drain.service";
 
 /// In the order in which they start.
-pub(super) const UNITS: [(&str, &str); 5] = [
+pub(super) const UNITS: [(&str, &str); 6] = [
     (MEMBER, include_str!("netpipe-member.service")),
     (BOOT, include_str!("netpipe-boot.service")),
     (SOCKET, include_str!("netpipe-agent.socket")),
     (AGENT, include_str!("netpipe-agent.service")),
+    (DNS, include_str!("netpipe-dns.service")),
     (DRAIN, include_str!("netpipe-drain.service")),
 ];
 

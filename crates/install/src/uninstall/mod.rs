@@ -128,6 +128,8 @@ impl Uninstall {
         let stopped = undone.and_then(|_| stop_agent(&state_dir, interrupt));
         reported(&plan.ctx, stopped)?;
         drop(suspended);
+        netpipe_host::dns::fallback::retire_server(&state_dir);
+        let _ = std::fs::remove_dir_all(agent::notes(&state_dir, "endpoints"));
 
         // The host's own store has no networks, so by it the routers and NAT of a shared store's are leftovers.
         let alone = Settings {

@@ -69,7 +69,9 @@ impl Serve {
             telemetry::start_server(level, Output::log_line);
         }
         config.notes.iter().for_each(|note| out.warn(note));
-        netpipe_sys::watch::runtime()?.block_on(serve::run(config))
+        let runtime = netpipe_sys::watch::runtime()?;
+        runtime.spawn(netpipe_sys::watchdog::start());
+        runtime.block_on(serve::run(config))
     }
 }
 

@@ -334,7 +334,10 @@ fn not_added(config: &Config, url: &Url, own: &str) -> Error {
 
 /// Opens the state and the log, as those of a new cluster if they are to become that.
 async fn open_data(config: &Config, identity: &Identity) -> Result<(Machine, Log)> {
-    let machine = open_state(config)?;
+    // The repair of a large database would keep this thread from its pulse.
+    let own = config.clone();
+    let machine = tokio::task::spawn_blocking(move || open_state(&own)).await;
+    let machine = machine.map_err(|error| failed(&error))??;
     let mut log = open_log(config, identity).await?;
     if config.force_new_cluster {
         recover::force_new(config, identity, &machine, &mut log).await?;

@@ -136,7 +136,7 @@ pub fn agent(ctx: &Context, places: &Places, has_store: bool) -> (Vec<Check>, Ve
     let status = match agent::status_within(&ctx.state_dir, PATIENCE) {
         Ok(status) => status,
         Err(_) if agent::process(&ctx.state_dir).is_some() => {
-            let detail = "the agent hangs, so DNS and the starts of containers may fail";
+            let detail = "the agent hangs, so the starts of containers may fail";
             let check = Check::warn(name, detail).fix("systemctl restart netpipe-agent");
             return (vec![check], Vec::new());
         }
@@ -162,6 +162,14 @@ pub fn agent(ctx: &Context, places: &Places, has_store: bool) -> (Vec<Check>, Ve
              `systemctl cat netpipe-agent`",
         ),
     }];
+    let has_own = status.dns && !agent::has_builtin_dns(&ctx.state_dir);
+    if has_own
+        && agent::insist_on_dns::<serde_json::Value>(&ctx.state_dir, &agent::DnsRequest::Identity)
+            .is_none()
+    {
+        let detail = "the DNS server does not answer, so containers resolve no names";
+        all.push(Check::warn("dns", detail).fix("systemctl restart netpipe-dns"));
+    }
     all.extend(status.paused.into_iter().map(|pause| {
         let thing = pause
             .name

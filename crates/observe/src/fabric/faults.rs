@@ -173,7 +173,7 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
     Ok(faults)
 }
 
-pub const NO_AGENT: &str = "no agent runs here, so DNS does not work, and changes are not applied";
+pub const NO_AGENT: &str = "no agent runs here, so changes are not applied";
 const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 

@@ -55,8 +55,8 @@ fn visit(
     for record in ctx.registry()?.own_followed()? {
         let (boot, cookie) = (ctx.boot_id()?, record.netns_cookie);
         let is_its = |it: &Netns| it.cookie().is_ok_and(|found| record.is_of(boot, found));
-        let path = ctx.namespaces().get(&cookie);
-        let netns = path.and_then(|it| Netns::open(it).ok()).filter(is_its);
+        let path = ctx.namespace(cookie);
+        let netns = path.and_then(|it| Netns::open(&it).ok()).filter(is_its);
         let all = (netns.as_ref()).map_or(Ok(Ok(Vec::new())), |it| it.run(accepted::list))?;
         let mut all = all.or_failed(|| "cannot list a container's connections".into())?;
         let has = |holder: &AttachmentRecord, ip| holder.holds(record.network.as_ref(), ip);

@@ -137,7 +137,9 @@ pub(super) fn unresolved(wiring: &Wiring<'_>, target: &Target, from: &End) -> Re
         Some(_) => return Ok(None),
     };
     let hint = match netpipe_context::agent::process(&wiring.ctx.state_dir) {
-        None => "start the agent, which serves DNS: systemctl start netpipe-agent".into(),
+        None => {
+            "start the agent, which starts the DNS server: systemctl start netpipe-agent".into()
+        }
         Some(_) => format!(
             "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, and `netpipe status`",
             from.name

@@ -67,7 +67,7 @@ pub use set::{Edit, Element, Set, Type, Value, Verdict};
 pub use state::{FamilyState, Filter, ForwardState, Policy, Warning};
 pub use table::{
     At, Counted, Difference, Layer, NftChain, NftRule, NftTable, OpenTable, OwnTable, Patch,
-    Pieces, PortTable, SeenTable, remembering,
+    Pieces, PortTable, SeenTable, docker_dns, remembering,
 };
 pub use term::{Connection, End, Field, Group, Mark, Term, Transport};
 

@@ -40,7 +40,7 @@ pub(super) fn is_unsupported(error: &KernelError) -> bool {
 }
 
 /// A socket in the network namespace of the thread that opened it.
-pub(super) struct Nfnetlink(NetlinkSocket);
+pub(super) struct Nfnetlink(pub(super) NetlinkSocket);
 
 impl Nfnetlink {
     pub(super) fn open() -> KernelResult<Self> {

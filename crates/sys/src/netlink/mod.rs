@@ -8,6 +8,7 @@ pub(super) mod generic;
 
 use std::ops::Range;
 use std::os::fd::AsFd;
+use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::{fmt, io};
 
 use netlink_packet_core::{
@@ -109,6 +110,17 @@ impl NetlinkSocket {
             sequence: 0,
             buffer: Vec::with_capacity(BUFFER),
         })
+    }
+
+    /// Uses a socket that [`Self::descriptor`] has given, also in an earlier process.
+    pub(super) fn adopt(fd: OwnedFd) -> KernelResult<Self> {
+        // SAFETY: the descriptor is owned, and is given up here.
+        #[allow(unsafe_code)]
+        Self::connected(unsafe { Socket::from_raw_fd(fd.into_raw_fd()) })
+    }
+
+    pub(super) fn descriptor(&self) -> KernelResult<OwnedFd> {
+        Ok(self.socket.as_fd().try_clone_to_owned()?)
     }
 
     pub fn cookie(&self) -> u64 {

@@ -17,6 +17,7 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, agent, links};
 use netpipe_plan::router::{Forward, Item, names, port_items, uplinks};
 use netpipe_plan::{RouterStep, Step, Within};
+use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::router::{self, Contents, OpenRouter};
 use netpipe_spec::{IfName, TenantName};
@@ -50,6 +51,29 @@ pub(crate) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName)
     }
     let table = netns.run(|| tables::read(ROUTER_TABLE, false))??;
     Ok(table.is_some_and(|found| found.difference(&wanted.table).is_none()))
+}
+
+/// Whether a link is a container's port, or the loopback with the services' routes, and has just what it should. The
+/// cost does not grow with the other ports.
+pub fn is_port_right(ctx: &Context, tenant: &TenantName, index: u32) -> Result<bool> {
+    let (name, served) = (
+        names::netns(tenant, ctx.store_id()?),
+        lookup::networks(ctx)?,
+    );
+    let read = |mut open: OpenRouter| Some((open.contents_of(index)?, open.netns));
+    let Some((there, netns)) = OpenRouter::open(&name)?.and_then(read) else {
+        return Ok(false);
+    };
+    let link = &there.links[&index];
+    if link.is_loopback() {
+        let gateways = Vec::from_iter(served.networks_of(tenant).flat_map(|it| &it.1.gateways));
+        let mut given = there.addresses.iter().filter(|it| is_given(it));
+        let is_plain = link.up && given.all(|it| gateways.contains(&&it.ip.ip()));
+        return Ok(is_plain && services::agrees(Some(&netns), &there, &[])?);
+    }
+    let routed = ctx.registry()?.select(&[Having::HostEnd(&link.name)])?;
+    let port = Comparison::new(&name, ports(&served, &routed, &there), Some(&netns), &there)?;
+    Ok(!port.wanted.is_empty() && port.rest(true).is_empty())
 }
 
 /// What a plan may do beyond keeping a router as it should be.

@@ -14,4 +14,4 @@ pub use delta::differs;
 pub(crate) use delta::{attachments, follow, leave};
 pub use table::in_force;
 pub(crate) use table::routes;
-pub(crate) use whole::{converge_all, plan};
+pub(crate) use whole::{agrees, converge_all, plan};

@@ -17,40 +17,37 @@ use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::router::Contents;
 use netpipe_sys::firewall::{OpenTable, SeenTable};
-use netpipe_sys::netlink::KernelResult;
+use netpipe_sys::netns::Netns;
 
 /// The changes that a router's services need. Unless `is_whole`, the records of other hosts are read only if the
 /// router's links or routes contradict the table.
 pub(crate) fn plan(ctx: &Context, site: &RouterSite<'_>, is_whole: bool) -> Result<Vec<Change>> {
-    let mut table = SERVICES.open(site.netns)?;
-    if !is_whole
-        && site.netns.is_some()
-        && agrees(site, table.as_mut()).or_failed(SERVICES.cannot_read())?
-    {
+    if !is_whole && site.netns.is_some() && agrees(site.netns, site.there, site.routed)? {
         return Ok(Vec::new());
     }
-    compare(site, ctx, table, &OnceCell::new())
+    compare(site, ctx, SERVICES.open(site.netns)?, &OnceCell::new())
 }
 
 /// Whether each service address has its route, and each backend of this host that is in force has its port.
-fn agrees(site: &RouterSite<'_>, table: Option<&mut OpenTable>) -> KernelResult<bool> {
-    let Some(table) = table else {
-        return Ok(table::routes(site.there).is_empty());
+pub fn agrees(netns: Option<&Netns>, there: &Contents, own: &[AttachmentRecord]) -> Result<bool> {
+    let Some(mut table) = SERVICES.open(netns)? else {
+        return Ok(table::routes(there).is_empty());
     };
-    let ports = inside::links(site.there, |_| true);
+    let (ports, cannot) = (inside::links(there, |_| true), || SERVICES.cannot_read());
     let is_cut = |it: &&AttachmentRecord| {
         it.backend.is_some() && !it.router_port.iter().any(|port| ports.contains(port))
     };
-    let cut = site.routed.iter().filter(is_cut);
+    let cut = own.iter().filter(is_cut);
     for (set, key) in cut.flat_map(|it| &it.addresses).map(|it| hairpin(it.ip())) {
-        if table.get_element(&set, &key)?.is_some() {
+        if table.get_element(&set, &key).or_failed(cannot())?.is_some() {
             return Ok(false);
         }
     }
     let (counts, _) = Front::Address(Ipv4Addr::UNSPECIFIED.into()).count_key();
-    let counts = BTreeSet::from_iter(table.read_set(&counts)?);
-    Ok(Fronts::read(&counts).routes() == table::routes(site.there))
+    let counts = BTreeSet::from_iter(table.read_set(&counts).or_failed(cannot())?);
+    Ok(Fronts::read(&counts).routes() == table::routes(there))
 }
 
 /// Whether a few small reads prove that the tenant has no services.

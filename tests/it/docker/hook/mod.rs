@@ -1,5 +1,6 @@
 //! Containers that ask for their links, which are there before their first instruction.
 
+mod absence;
 mod agent;
 mod by_hand;
 mod compose;

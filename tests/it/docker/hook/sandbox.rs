@@ -4,8 +4,7 @@ use std::fs;
 use std::mem::ManuallyDrop;
 use std::net::TcpListener;
 
-use nix::sys::signal::Signal;
-
+use super::absence::kill_agent_and_dns;
 use super::table::Site;
 use super::tenant_names::{agent, docker, found, look_up, site};
 use crate::checkout::root;
@@ -144,12 +143,7 @@ fn a_sandbox_reaches_one_api_and_nothing_else() {
     every_way_in_is_guarded(&site);
     own_servers_count_as_the_list_allows(&site, &world);
 
-    // Docker's server would take over after two seconds.
-    running.signal(Signal::SIGSTOP);
-    sh(
-        "timeout 3 nslookup -type=a hung.secret.test.; timeout 1 nslookup -type=a hung.secret.test.; true",
-    );
-    running.kill();
+    kill_agent_and_dns(&site, &mut running);
     let told = sh(&format!(
         "timeout 1 nslookup -type=a dead.secret.test.; {PAST_THE_AGENT}"
     ));

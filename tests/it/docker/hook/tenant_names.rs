@@ -9,7 +9,7 @@ use super::table::Site;
 use crate::dhcp::server::Talker;
 use crate::dns::{dnsmasq, dnsmasq_in, query};
 use crate::support::poll::until;
-use crate::support::{Call, Host, Namespaces};
+use crate::support::{Host, Namespaces};
 
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as
 /// systemd-resolved is.
@@ -119,7 +119,7 @@ fn own_servers_get_the_other_names(site: &Site) {
 }
 
 /// `ns` and `nas` are as unknown to Docker as containers of other hosts.
-fn dockers_server_answers_while_the_agent_is_stopped(site: &Site, mut running: Talker) -> Talker {
+fn names_resolve_while_the_agent_is_stopped(site: &Site, mut running: Talker) -> Talker {
     let run = "run -d --name Both --hostname box --network shop --ip 10.1.0.20 local/busybox";
     docker(site, run, None);
     running.awaits("attached: Both ");
@@ -149,15 +149,8 @@ fn dockers_server_answers_while_the_agent_is_stopped(site: &Site, mut running: T
                 .ok_or(std::io::Error::other("another answer"))
         });
     };
-    // A pause between queries is not taken for a silent agent.
-    finds("ns", [10, 1, 0, 53]);
-    let paused = format!("{0}; sleep 2; {0}; sleep 4; {0}", look_up("ns"));
-    let told = docker(site, "exec Both", Some(&paused));
-    assert_eq!(told, found("127.0.0.11", "10.1.0.53").repeat(3));
-    let listed = Call::new(&inside, "nft", "list ruleset").run();
-    listed.status(0).stdout_has("update @asked");
     running.signal(Signal::SIGSTOP);
-    finds("Both.shop", [10, 1, 0, 20]);
+    finds("ns", [10, 1, 0, 53]);
     let told = docker(site, "exec Both", Some(&look_up("Both.shop example.test")));
     running.signal(Signal::SIGCONT);
     assert_eq!(told, found("127.0.0.11", "10.1.0.20 192.0.2.7"));
@@ -169,6 +162,7 @@ fn dockers_server_answers_while_the_agent_is_stopped(site: &Site, mut running: T
         let told = docker(site, "exec Both", Some(&look_up("box")));
         assert!(told.contains("Address: 10."), "{signal}: {told}");
         finds("Both.shop", [10, 1, 0, 20]);
+        finds("ns", [10, 1, 0, 53]);
         running = agent(site);
     }
     finds("ns", [10, 1, 0, 53]);
@@ -227,7 +221,7 @@ fn every_way_in_has_names_at_its_first_instruction() {
     assert_eq!(told, "nameserver 127.0.0.11\n");
     a_running_container_gets_the_gateway(&site);
     own_servers_get_the_other_names(&site);
-    let _agent = dockers_server_answers_while_the_agent_is_stopped(&site, agent);
+    let _agent = names_resolve_while_the_agent_is_stopped(&site, agent);
     // Docker's end would wait for the agent, which ends first.
     docker(&site, "rm -f pg late Both", None);
 }

@@ -31,7 +31,7 @@ use super::index::PATIENCE;
 use super::view::{Change, Container, Link, View};
 use answers::network_id;
 use netpipe_spec::shown;
-use netpipe_sys::lock::locked;
+use netpipe_sys::{lock::locked, unanswered::Unanswered};
 use refusal::Refusal;
 use request::{LONGEST, Request};
 
@@ -62,13 +62,21 @@ impl Asker {
     /// The connections end with this future.
     pub(super) async fn serve(self, listener: TcpListener) {
         let (mut served, mut refused) = (JoinSet::new(), JoinSet::new());
+        let mut left = Unanswered::inherited(&self.1);
+        let mut accept = async || {
+            if let Some(stream) = left.next() {
+                return Ok(stream);
+            }
+            let stream = listener.accept().await?.0.into_std()?;
+            let _ = stream.set_nodelay(true);
+            Unanswered::new(&self.1, stream)
+        };
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
+            let Ok(stream) = accept().await else {
                 // There are too many descriptors, which takes a while to change.
                 tokio::time::sleep(SOON).await;
                 continue;
             };
-            let _ = stream.set_nodelay(true);
             while served.try_join_next().is_some() {}
             let (asker, has_room) = (self.clone(), served.len() < CONNECTIONS);
             let service = service_fn(move |request| asker.clone().respond(request, has_room));

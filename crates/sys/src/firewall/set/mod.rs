@@ -135,11 +135,6 @@ impl Set {
         }
     }
 
-    /// A set that rules fill with [`Term::Remember`](super::Term::Remember). A key may expire at most once a second.
-    pub fn expiring(name: impl Into<String>, key: Type) -> Self {
-        Self::timed(name, &[key], None)
-    }
-
     /// A set whose elements have timeouts. Without a size, rules may add 65,535.
     pub fn timed(name: impl Into<String>, key: &[Type], size: Option<u32>) -> Self {
         Self {

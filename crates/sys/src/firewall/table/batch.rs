@@ -107,7 +107,7 @@ impl<'a> TableBatch<'a> {
             let number = match layer {
                 // ARP has its own numbers for the hooks (linux/netfilter_arp.h).
                 Layer::Arp => u32::from(at == At::Output),
-                Layer::Inet | Layer::Bridge | Layer::Netdev => at as u32,
+                _ => at as u32,
             };
             body.string(NFTA_CHAIN_TYPE, kind);
             if port.is_some() {

@@ -12,6 +12,7 @@
 
 mod batch;
 mod compare;
+pub mod docker_dns;
 mod generation;
 mod owned;
 mod port;
@@ -48,6 +49,7 @@ const LONGEST_REASON: usize = 110;
 #[repr(u8)]
 pub enum Layer {
     Inet = NFPROTO_INET,
+    Ip = NFPROTO_IPV4,
     /// Has only the hooks for input and output.
     Arp = NFPROTO_ARP,
     Bridge = NFPROTO_BRIDGE,

@@ -1,7 +1,7 @@
 //! A table that lasts as long as the socket that created it.
 //!
 //! With `NFT_TABLE_F_OWNER` (Linux 5.12), nobody else can change the table, `flush ruleset` skips it, and
-//! the kernel removes it when the process ends, also by SIGKILL. So it is never compared, and has no comments.
+//! the kernel removes it with the last descriptor of that socket. So it is never compared, and has no comments.
 //!
 //! `nft list ruleset` lists such a table, and the kernel refuses a whole ruleset that names it. So the table's name
 //! ends with a space, which nft prints and does not read back. Loading a saved ruleset then creates another table,
@@ -9,11 +9,13 @@
 //!
 //! Source: linux/netfilter/nf_tables.h; net/netfilter/nf_tables_api.c.
 
+use std::os::fd::OwnedFd;
+
 use super::batch::TableBatch;
 use super::{Layer, NftChain, PREFIX};
 use crate::firewall::nfsock::Nfnetlink;
 use crate::firewall::set::{Element, Set};
-use crate::netlink::KernelResult;
+use crate::netlink::{KernelResult, NetlinkSocket};
 
 /// A table of the family `inet`, in the network namespace of the thread that created it.
 pub struct OwnTable {
@@ -22,8 +24,8 @@ pub struct OwnTable {
 }
 
 impl OwnTable {
-    /// Creates the table `netpipe-PURPOSE` with empty sets.
-    pub fn create(purpose: &str, sets: &[Set], chains: &[NftChain]) -> KernelResult<Self> {
+    /// Creates the table `netpipe-PURPOSE` with empty sets, and returns its socket.
+    pub fn create(purpose: &str, sets: &[Set], chains: &[NftChain]) -> KernelResult<OwnedFd> {
         let (mut nf, name) = (Nfnetlink::open()?, format!("{PREFIX}{purpose} "));
         let mut batch = TableBatch::new(Layer::Inet, &name);
         batch.new_table(None);
@@ -34,7 +36,15 @@ impl OwnTable {
                 batch.new_rule(chain.name, &rule.terms, None);
             }
         }
-        batch.commit(&mut nf).map(|()| Self { nf, name })
+        batch.commit(&mut nf).and_then(|()| nf.0.descriptor())
+    }
+
+    pub fn of(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
+        let name = format!("{PREFIX}{purpose} ");
+        NetlinkSocket::adopt(socket).map(|it| Self {
+            nf: Nfnetlink(it),
+            name,
+        })
     }
 
     /// Replaces the elements of these sets in one batch.

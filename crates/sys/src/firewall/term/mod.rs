@@ -151,10 +151,6 @@ pub enum Term {
     },
     Connection(Connection),
     Mark(Mark),
-    /// The named set lacks this address of the packet, which has to be of IPv4.
-    Lacks(&'static str, End),
-    /// Keeps this address of an IPv4 packet in the named [set](super::Set::expiring) for so many seconds from now.
-    Remember(&'static str, End, u32),
     /// Applies the verdict that the named map has for these fields, if any.
     VerdictMap(String, Vec<Field>),
     /// Matches if the named map has these fields as a key, and gives the packet the value as its mark.
@@ -210,6 +206,8 @@ pub enum Term {
     SetPortWithoutChecksum(End, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
     KeepDestination(Family),
+    /// Translates the destination of an IPv4 connection to this address and port.
+    Dnat(Ipv4Addr, u16),
     /// Translates the destination of the connection to the address and port that the named map has for
     /// these fields, if any.
     DnatMap(Family, String, Vec<Field>),

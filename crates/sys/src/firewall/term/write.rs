@@ -122,8 +122,6 @@ impl Term {
                 load_meta(list, NFT_META_L4PROTO, 0);
                 compare(list, NFT_CMP_NEQ, &[number]);
             }
-            Self::Lacks(set, end) => lacks(list, set, end),
-            Self::Remember(set, end, seconds) => remember(list, set, end, seconds),
             Self::Protocol(number) => meta_is(list, NFT_META_L4PROTO, number),
             Self::Bits(offset, ref mask, ref value) => {
                 load_transport(list, offset, mask.len() as u32, 0);
@@ -178,6 +176,11 @@ impl Term {
             Self::KeepDestination(family) => {
                 load_address(list, family, End::Destination, 0);
                 translate(list, NFT_NAT_DNAT, family, false);
+            }
+            Self::Dnat(ip, port) => {
+                immediate(list, &ip.octets());
+                immediate_in(list, 1, &port.to_be_bytes());
+                translate(list, NFT_NAT_DNAT, Family::V4, true);
             }
             Self::DnatMap(family, ref map, ref key)
             | Self::DnatAddressMap(family, ref map, ref key) => {
@@ -414,11 +417,6 @@ fn too_many(list: &mut Writer, set: &str, group: Group, most: u32) {
     });
 }
 
-fn lacks(list: &mut Writer, set: &str, end: End) {
-    load_address(list, Family::V4, end, 0);
-    is_missing(list, set);
-}
-
 /// Whether the set lacks the key that was loaded.
 fn is_missing(list: &mut Writer, set: &str) {
     expression(list, "lookup", |data| {
@@ -426,11 +424,6 @@ fn is_missing(list: &mut Writer, set: &str) {
         data.be32(NFTA_LOOKUP_SREG, NFT_REG32_00);
         data.be32(NFTA_LOOKUP_FLAGS, NFT_LOOKUP_F_INV);
     });
-}
-
-fn remember(list: &mut Writer, set: &str, end: End, seconds: u32) {
-    load_address(list, Family::V4, end, 0);
-    update(list, set, seconds, |_| {});
 }
 
 /// Adds or renews the key that was loaded. `state` may write an expression that each element has for itself.
@@ -631,8 +624,12 @@ pub(in crate::firewall) fn compare(list: &mut Writer, operation: u32, bytes: &[u
 }
 
 pub(super) fn immediate(list: &mut Writer, bytes: &[u8]) {
+    immediate_in(list, 0, bytes);
+}
+
+fn immediate_in(list: &mut Writer, register: u32, bytes: &[u8]) {
     expression(list, "immediate", |data| {
-        data.be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00);
+        data.be32(NFTA_IMMEDIATE_DREG, NFT_REG32_00 + register);
         data.nest(NFTA_IMMEDIATE_DATA, |value| {
             value.put(NFTA_DATA_VALUE, bytes);
         });

@@ -1,0 +1,194 @@
+//! Starts the DNS server, which is a process of its own so that it outlasts the agent. systemd supervises it if it
+//! also runs the agent. Otherwise the agent does.
+
+use std::fs::File;
+use std::io::BufRead as _;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{env, io, thread};
+
+use nix::sys::wait::{WaitPidFlag, waitpid};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+use crate::work::Origin;
+use netpipe_context::agent::{self, DnsRequest};
+use netpipe_context::{HostOptions, Settings};
+use netpipe_host::dns::fallback::retire_server;
+use netpipe_host::setup::{Places, systemd, units};
+use netpipe_sys::mounts::is_same_file;
+use netpipe_sys::signal::Interrupt;
+use netpipe_sys::{process, watch, watchdog};
+
+/// The least time between two starts of the server.
+const AGAIN: Duration = Duration::from_secs(1);
+
+/// What a DNS server was started with.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DnsIdentity {
+    program: PathBuf,
+    /// The options that say where the records are.
+    options: Vec<String>,
+    /// Whether systemd runs it. The unit has no such options.
+    is_unit: bool,
+    /// The inode of the program, which an upgrade changes.
+    inode: u64,
+    settings: Vec<u8>,
+}
+
+impl DnsIdentity {
+    pub fn new(options: &HostOptions, settings: &Settings) -> Self {
+        let word = |(key, value): (_, Option<serde_json::Value>)| {
+            let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
+            let all = value.as_array().cloned().unwrap_or_else(|| vec![value]);
+            let all = all
+                .iter()
+                .map(|it| it.as_str().map_or_else(|| it.to_string(), Into::into));
+            Some(format!("--{key}={}", all.collect::<Vec<_>>().join(",")))
+        };
+        let (engine, ovs_db) = (None, None);
+        let words = Vec::from_iter(options.entries().into_iter().filter_map(word));
+        let has_unit = Places::below("/".as_ref())
+            .unit_in_use(units::DNS)
+            .is_file();
+        Self {
+            program: env::current_exe().unwrap_or_default(),
+            is_unit: env::var_os("NOTIFY_SOCKET").is_some() && has_unit && words.is_empty(),
+            options: words,
+            inode: std::fs::metadata("/proc/self/exe").map_or(0, |it| it.ino()),
+            settings: Origin::new(
+                options,
+                &Settings {
+                    engine,
+                    ovs_db,
+                    ..settings.clone()
+                },
+            )
+            .digest,
+        }
+    }
+}
+
+/// Whether the host is to have the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum DnsMode {
+    Off,
+    On { logs_json: bool },
+}
+
+/// Starts or retires the server in the background. The channel ends when that is done.
+pub(crate) fn start(
+    mode: DnsMode,
+    options: &HostOptions,
+    settings: &Settings,
+    interrupt: Interrupt,
+) -> mpsc::Receiver<()> {
+    let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
+    thread::spawn(move || {
+        let _done = done;
+        let DnsMode::On { logs_json } = mode else {
+            return retire_server(&settings.state_dir);
+        };
+        ensure_server(&options, &settings, logs_json, interrupt);
+        ask_identity(&settings.state_dir);
+    });
+    is_done
+}
+
+/// In a container, the server cannot outlast the agent, so the engines' servers must take over.
+pub fn stop_if_contained(state_dir: &Path) {
+    if !is_same_file("/".as_ref(), "/proc/1/root".as_ref()) && Path::new("/proc/1/root").exists() {
+        retire_server(state_dir);
+    }
+}
+
+/// Has a DNS server run with this agent's program and settings. One that has them already is not disturbed.
+fn ensure_server(
+    options: &HostOptions,
+    settings: &Settings,
+    logs_json: bool,
+    interrupt: Interrupt,
+) {
+    let (own, state_dir) = (
+        DnsIdentity::new(options, settings),
+        settings.state_dir.clone(),
+    );
+    let running = agent::dns_process(&state_dir).and_then(|_| ask_identity(&state_dir));
+    if let Some(its) = running.filter(|its| *its != own) {
+        let is_alike =
+            (&its.program, &its.options, its.is_unit) == (&own.program, &own.options, own.is_unit);
+        agent::ask_dns(
+            &state_dir,
+            &if is_alike {
+                DnsRequest::Restart
+            } else {
+                DnsRequest::Stop
+            },
+        );
+        let _ = is_alike.then(|| ask_identity(&state_dir));
+    }
+    // A unit that has just been told to stop may still count as active.
+    let start_unit = || systemd::systemctl(&["restart", "--no-block"], &[units::DNS]).is_ok();
+    if own.is_unit && (agent::dns_process(&state_dir).is_some() || start_unit()) {
+        return;
+    }
+    let user = options.remote.kv_user.clone();
+    let spawn = move || {
+        let mut command = process::again(process::Tie::None)?;
+        command
+            .arg("dns-server")
+            .args(&own.options)
+            .current_dir(".");
+        command.envs(user.iter().map(|it| ("NETPIPE_KV_USER", it)));
+        command.env(
+            "NETPIPE_LOG_FORMAT",
+            if logs_json { "json" } else { "text" },
+        );
+        command
+            .stdout(relay(io::stdout())?)
+            .stderr(relay(io::stderr())?);
+        command.spawn().map(|it| it.id())
+    };
+    thread::spawn(move || {
+        while state_dir.exists() && interrupt.check().is_ok() {
+            let pid = agent::dns_process(&state_dir).map_or_else(&spawn, Ok);
+            let began = std::time::Instant::now();
+            match pid.and_then(await_end) {
+                Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
+                Err(error) => tracing::warn!(%error, "cannot start the DNS server"),
+            }
+            thread::sleep(AGAIN.saturating_sub(began.elapsed()));
+        }
+    });
+}
+
+/// One of the agent's outputs, for the server. A pipe must end with the agent, because its reader may wait for that.
+fn relay(mut own: impl AsFd + io::Write + Send + 'static) -> io::Result<Stdio> {
+    if !File::from(own.as_fd().try_clone_to_owned()?)
+        .metadata()?
+        .file_type()
+        .is_fifo()
+    {
+        return Ok(Stdio::inherit());
+    }
+    let (reader, writer) = io::pipe()?;
+    let mut lines = io::BufReader::new(reader).lines();
+    thread::spawn(move || lines.try_for_each(|line| own.write_all((line? + "\n").as_bytes())));
+    Ok(writer.into())
+}
+
+/// Waits for a server that is starting.
+fn ask_identity(state_dir: &Path) -> Option<DnsIdentity> {
+    agent::insist_on_dns(state_dir, &DnsRequest::Identity)
+}
+
+fn await_end(pid: u32) -> io::Result<()> {
+    watchdog::guard(pid, &watch::process(pid)?);
+    let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));
+    Ok(())
+}

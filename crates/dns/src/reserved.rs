@@ -1,0 +1,105 @@
+//! The names that no public server may answer, although netpipe has no address for them now. `tasks.app` and
+//! `db.shop` are in public domains, and their clients keep asking after a container has stopped.
+
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use crate::wire::below_domain;
+use crate::{Names, Newest, View};
+use netpipe_base::private_file;
+use netpipe_exec::dns::resolver::DOMAIN;
+
+/// The most names that are remembered. docs/dns.md states this number.
+const MOST: usize = 10_000;
+
+/// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
+pub struct ReservedNames {
+    answered: Newest<String, ()>,
+    file: PathBuf,
+    lines: usize,
+}
+
+fn line(names: &Names, name: &str) -> String {
+    format!("{}/{name}\n", names.tenant().map_or("", |it| it.as_str()))
+}
+
+impl ReservedNames {
+    pub fn read(file: PathBuf) -> Self {
+        let (text, mut answered) = (
+            fs::read_to_string(&file).unwrap_or_default(),
+            Newest::default(),
+        );
+        for line in text.split_inclusive('\n') {
+            answered.insert(line.into(), (), MOST);
+        }
+        let lines = text.lines().count();
+        Self {
+            answered,
+            file,
+            lines,
+        }
+    }
+
+    /// Remembers a name that a client has got. An alias such as `example.com` is public again when its container goes.
+    pub fn remember(&mut self, view: &View<'_>, name: &str) {
+        let name = below_domain(name).unwrap_or(name);
+        let name = name.strip_prefix("tasks.").unwrap_or(name);
+        for names in view.names() {
+            let line = line(names, name);
+            if self.answered.get(&line).is_none()
+                && names.find(name, None).is_some()
+                && !view.is_domain(name)
+            {
+                self.answered.insert(line.clone(), (), MOST);
+                let _ = self.save(line);
+            }
+        }
+    }
+
+    fn save(&mut self, mut text: String) -> std::io::Result<()> {
+        let mut file = private_file().create(true).append(true).open(&self.file)?;
+        self.lines += 1;
+        if self.lines > 2 * MOST {
+            let newest = Vec::from_iter(self.answered.iter().map(|(line, ())| line.as_str()));
+            (text, self.lines) = (newest.into_iter().rev().collect(), MOST);
+            file.set_len(0)?;
+        }
+        file.write_all(text.as_bytes())
+    }
+
+    /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
+    pub fn has(&self, view: &View<'_>, name: &str, search: impl Fn() -> Vec<String>) -> bool {
+        let is_reserved = |name: &str| view.names().any(|names| self.is_reserved_in(names, name));
+        // `db.example.com` may be another machine than the container `db`.
+        let is_searched = |(at, _): (usize, _)| {
+            is_reserved(&name[..at]) && search().iter().any(|it| *it == name[at + 1..])
+        };
+        name.contains(&format!(".{DOMAIN}."))
+            || is_reserved(name)
+            || name.match_indices('.').skip(1).take(2).any(is_searched)
+    }
+
+    fn is_reserved_in(&self, names: &Names, name: &str) -> bool {
+        let service = name
+            .strip_prefix("tasks.")
+            .filter(|_| names.tenant().is_some());
+        let may_be_service = |service: &str| match service.split_once('.') {
+            None => !["com", "net", "org"].contains(&service),
+            Some((_, network)) => names
+                .networks
+                .keys()
+                .any(|it| it.as_str().eq_ignore_ascii_case(network)),
+        };
+        self.answered
+            .get(&line(names, service.unwrap_or(name)))
+            .is_some()
+            || service.is_some_and(may_be_service)
+    }
+
+    /// The same for a server that cannot read the records, and so does not know the client's tenant.
+    pub fn may_have(&self, name: &str) -> bool {
+        let end = format!("/{name}\n");
+        name.starts_with("tasks.") || self.answered.iter().any(|(line, ())| line.ends_with(&end))
+    }
+}

@@ -1,0 +1,77 @@
+//! What keeps the DNS server's process alive, and what ends it.
+
+use std::future::pending;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+
+use nix::sys::inotify::AddWatchFlags;
+use tokio::runtime::Runtime;
+
+use super::Server;
+use netpipe_context::agent;
+use netpipe_sys::{watch, watchdog};
+
+/// Runs `serve` on another thread, because /proc shows a process in the namespace of its first thread. The agent
+/// watches that first thread, so the runtime wakes it regularly.
+pub(super) fn run_watched<T: Send>(
+    runtime: Runtime,
+    serve: impl Future<Output = T> + Send,
+) -> Option<T> {
+    let (pulse, pulses) = std::sync::mpsc::channel();
+    runtime.spawn(async move {
+        tokio::spawn(watchdog::start_if(true));
+        while pulse.send(()).is_ok() {
+            tokio::time::sleep(watchdog::PULSE).await;
+        }
+    });
+    std::thread::scope(|scope| {
+        // A blocking thread may be waiting for the store.
+        let served = scope.spawn(|| (runtime.block_on(serve), runtime.shutdown_background()).0);
+        pulses.iter().for_each(drop);
+        served.join().ok()
+    })
+}
+
+/// Waits until a descriptor is readable; without one, for ever.
+pub(super) async fn await_readable(fd: Option<OwnedFd>) {
+    match fd.map(watch::readable) {
+        Some(Ok(fd)) => drop(fd.readable().await),
+        _ => pending().await,
+    }
+}
+
+/// Returns when an older agent takes over, when the state directory is removed, or when a server that no service
+/// manager would stop has neither an agent nor containers.
+pub(super) async fn await_retirement(server: &Server) {
+    let state_dir = &server.settings.state_dir;
+    let is_service = std::env::var_os("NOTIFY_SOCKET").is_some();
+    let own_changed = Arc::clone(&server.names.read().own_changed);
+    loop {
+        // An agent writes its process id into its lock.
+        let locks = state_dir.join("locks");
+        let changes = watch::directory(&locks).ok().and_then(|it| {
+            it.add_watch(&locks, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_DELETE)
+                .ok()?;
+            it.as_fd().try_clone_to_owned().ok()
+        });
+        let agent = agent::process(state_dir);
+        let is_needed =
+            is_service || agent.is_some() || server.names.read().containers.has_container();
+        if !is_needed
+            || agent::dns_process(state_dir).is_none()
+            || agent::has_builtin_dns(state_dir)
+        {
+            return;
+        }
+        match agent.and_then(|pid| watch::process(pid).ok()) {
+            Some(end) => {
+                drop(changes);
+                await_readable(Some(end)).await;
+            }
+            None => tokio::select! {
+                () = await_readable(changes) => {}
+                () = own_changed.notified() => {}
+            },
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! No public server answers a name of netpipe's, whatever has stopped, on a host without systemd.
+
+use nix::sys::signal::Signal;
+
+use super::table::Site;
+use super::tenant_names::{agent, docker, found, look_up, site};
+use crate::dhcp::server::Talker;
+use crate::dns::dnsmasq;
+use crate::dns::process::{dns_pid, signal_dns};
+use crate::support::poll::until;
+use crate::support::{Call, Namespaces, needs};
+
+/// The upstream server's answer for every name.
+const PUBLIC: &str = "192.0.2.7";
+
+pub(super) fn kill_agent_and_dns(site: &Site, agent: &mut Talker) {
+    agent.kill();
+    signal_dns(&site.host, Signal::SIGKILL);
+    until("the DNS server's end", || dns_pid(&site.host).is_none());
+}
+
+#[track_caller]
+fn assert_resolves(site: &Site, client: &str, names: &str, addresses: &str) {
+    let told = docker(site, &format!("exec {client}"), Some(&look_up(names)));
+    assert_eq!(told, found("127.0.0.11", addresses), "{client}: {names}");
+}
+
+/// Runs the host's programs in a container's network namespace.
+#[track_caller]
+fn run_inside(site: &Site, name: &str, script: &str) -> String {
+    let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"), None);
+    let inside = Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()));
+    Call::new(&inside, "sh", ["-ec", script])
+        .run()
+        .status(0)
+        .out
+}
+
+/// Docker's rules for DNS, without their random ports.
+fn dockers_rules(site: &Site, name: &str) -> String {
+    run_inside(site, name, "iptables -t nat -S | sed -E 's/[0-9]{5}/PORT/'")
+}
+
+fn count_servers(site: &Site, name: &str) -> usize {
+    let text = docker(site, &format!("exec {name} cat /etc/resolv.conf"), None);
+    text.lines()
+        .filter(|it| it.starts_with("nameserver"))
+        .count()
+}
+
+fn a_containers_own_firewall_changes_nothing(site: &Site) {
+    let script = "nft flush ruleset; for chain in INPUT OUTPUT; do iptables -P $chain DROP; \
+                  for end in s d; do iptables -A $chain -p udp --${end}port 53 -j ACCEPT; done; done";
+    run_inside(site, "admin", script);
+    assert_resolves(site, "admin", "tasks.app example.app", "10.1.0.9 192.0.2.7");
+}
+
+fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
+    let names = "tasks.app tasks.app.shop one one.shop api.example.com";
+    assert_resolves(site, "proxy", names, &["10.1.0.9"; 5].join(" "));
+    docker(site, "rm -f one", None);
+    until("the service's removal", || {
+        site.netpipe("gc");
+        let listed = site.netpipe("service list").status(0).out;
+        (!listed.contains("app")).then_some(()).ok_or(listed)
+    });
+    kill_agent_and_dns(site, &mut running);
+    // Docker's rules are still there in `kind`.
+    for client in ["proxy", "kind"] {
+        let ask = "timeout 1 nslookup -type=a tasks.app. 2>&1; true";
+        let told = docker(site, &format!("exec {client}"), Some(ask));
+        assert!(!told.contains(PUBLIC), "{client}: {told}");
+    }
+    let running = agent(site);
+    until("the DNS server's return", || {
+        docker(site, "exec proxy", Some(&look_up("example.app"))).contains(PUBLIC)
+    });
+    assert_resolves(site, "proxy", names, "none none none none 192.0.2.7");
+    let unknown = "tasks.dev tasks.dev.shop db.netpipe.internal db.netpipe.internal.example.com";
+    assert_resolves(site, "proxy", unknown, "none none none none");
+    assert_resolves(
+        site,
+        "proxy",
+        "other.shop tasks.org tasks.example.com",
+        &[PUBLIC; 3].join(" "),
+    );
+    running
+}
+
+#[test]
+fn names_stay_private_until_the_containers_are_given_back() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site();
+    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
+        .status(0);
+    let mut running = agent(&site);
+    let _upstream = dnsmasq(
+        &site.host,
+        &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
+    );
+    until("Docker has the network", || {
+        site.docker(&["network", "inspect", "shop"]).succeeded()
+    });
+    for (name, options) in [
+        (
+            "one",
+            "shop --ip 10.1.0.9 -l netpipe.service=app --network-alias api.example.com",
+        ),
+        ("proxy", "shop --ip 10.1.0.8"),
+        ("admin", "shop --cap-add NET_ADMIN"),
+        ("kind", "shop --cap-add NET_ADMIN"),
+    ] {
+        docker(
+            &site,
+            &format!("run -d --name {name} --network {options} local/busybox"),
+            None,
+        );
+        running.awaits(&format!("attached: {name} "));
+    }
+    docker(
+        &site,
+        "run -d --name device --network none --device netpipe/net=shop local/busybox",
+        None,
+    );
+    until("the other servers are hidden", || {
+        count_servers(&site, "device") == 1
+    });
+    until("Docker's rules are removed", || {
+        !dockers_rules(&site, "proxy").contains("NAT")
+    });
+    let original = dockers_rules(&site, "kind");
+    assert_eq!(original.matches("NAT").count(), 4, "{original}");
+    until("the backend", || {
+        docker(&site, "exec proxy", Some(&look_up("tasks.app"))).contains("10.1.0.9")
+    });
+    a_containers_own_firewall_changes_nothing(&site);
+
+    let server = dns_pid(&site.host);
+    running.signal(Signal::SIGTERM);
+    running.ends(0);
+    assert_resolves(
+        &site,
+        "proxy",
+        "tasks.app example.app",
+        "10.1.0.9 192.0.2.7",
+    );
+    running = agent(&site);
+    assert_eq!(dns_pid(&site.host), server);
+    removed_names_stay_private(&site, running).kill();
+
+    let socket = site.private.directory().join("plugins/netpipe.sock");
+    let call = site.host.call([
+        "agent",
+        "--no-dns",
+        "--docker-plugin",
+        socket.to_str().unwrap(),
+    ]);
+    let _running = Talker::start(call.env("NETPIPE_ENGINE", &site.engine.url));
+    until("netpipe's tables go", || {
+        dns_pid(&site.host).is_none()
+            && !run_inside(&site, "proxy", "nft list tables").contains("netpipe")
+    });
+    assert_eq!(dockers_rules(&site, "proxy"), original);
+    assert_resolves(&site, "proxy", "proxy example.app", "10.1.0.8 192.0.2.7");
+    assert!(count_servers(&site, "device") > 1);
+    docker(&site, "rm -f proxy admin kind device", None);
+}
