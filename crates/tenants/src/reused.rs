@@ -8,16 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::change::Plan;
-use crate::mesh::blocked::{Blocked, Since, read};
+use crate::mesh::blocked::{Blocked, Since, read, write};
 use crate::{lookup, mesh, router, services};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::membership::File;
 use netpipe_exec::pretend;
 use netpipe_registry::applied::Progress;
 use netpipe_registry::freed::Freed;
 use netpipe_registry::query::Having;
-use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode, encode};
+use netpipe_registry::record::{AddressRecord, AttachmentRecord, decode};
 use netpipe_registry::{found, keys};
 use netpipe_spec::{TenantName, shown};
 use netpipe_store::Revision;
@@ -195,10 +194,12 @@ fn change(ctx: &Context, edit: impl FnOnce(&mut Blocked) -> Result<()>) -> Resul
         addresses.retain(|_, hosts| !hosts.is_empty());
         !addresses.is_empty()
     });
+    if !pretend::is_on() {
+        write(ctx, &all, all != before)?;
+    }
     if all == before || pretend::is_on() {
         return Ok(false);
     }
-    File::Blocked.write(&ctx.state_dir, encode(&all)?)?;
     let served = lookup::networks(ctx)?;
     let forwards = served.forwards(&ctx.registry()?.published()?);
     let mut changes = Vec::new();

@@ -114,6 +114,28 @@ fn a_host_without_its_agent_is_cut_off_from_a_reused_address() {
 }
 
 #[test]
+fn a_full_disk_stops_neither_the_start_nor_the_block() {
+    if !needs("nftables") {
+        return;
+    }
+    let (scene, all) = scene();
+    scene.stop_agent(2, Signal::SIGTERM);
+    let saved = scene.host(1).state_dir().join("fabric/blocked.json");
+    let new = saved.with_added_extension("new");
+    std::os::unix::fs::symlink("/dev/full", &new).unwrap();
+    scene.does(1, "detach netns:shop-6");
+    scene.does(1, "detach netns:shop-7");
+    scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
+    scene.netpipe(1, "check --repair");
+    inherits_nothing(&all);
+    assert!(!saved.exists());
+    std::fs::remove_file(new).unwrap();
+    scene.start_agent(2);
+    catches_up(&scene, &all);
+    assert!(saved.exists());
+}
+
+#[test]
 fn so_is_a_host_that_has_just_lost_the_store() {
     if !needs("nftables") {
         return;

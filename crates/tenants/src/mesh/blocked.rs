@@ -6,9 +6,12 @@ use std::net::IpAddr;
 use crate::rules::{branch, link, rule};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::records::membership::File;
+use netpipe_context::agent::notes;
+use netpipe_context::records::membership::{File, remove_all};
 use netpipe_plan::router::names;
+use netpipe_registry::record::encode;
 use netpipe_spec::TenantName;
+use netpipe_store::local::make_directory;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::{Element, Family, Field, NftChain, NftRule, Set, Term, Type, Value};
 
@@ -25,7 +28,22 @@ pub(crate) enum Since {
 }
 
 pub(crate) fn read(ctx: &Context) -> Result<Blocked> {
-    Ok(File::Blocked.json(&ctx.state_dir)?.unwrap_or_default())
+    let unsaved = File::Blocked
+        .json(&notes(&ctx.state_dir, "blocked"))
+        .unwrap_or_default();
+    let saved = File::Blocked.json(&ctx.state_dir)?;
+    Ok(unsaved.or(saved).unwrap_or_default())
+}
+
+/// Writes the blocks if they have changed, or are not on the disk yet. While that is full they wait in /run, because
+/// an engine does not try a failed start again.
+pub(crate) fn write(ctx: &Context, all: &Blocked, has_changed: bool) -> Result<()> {
+    let (bytes, spare) = (encode(all)?, notes(&ctx.state_dir, "blocked"));
+    let is_due = has_changed || spare.exists();
+    match is_due.then(|| File::Blocked.write(&ctx.state_dir, &bytes)) {
+        Some(Err(_)) => make_directory(&spare).map(|()| File::Blocked.write(&spare, &bytes))?,
+        _ => remove_all(&spare),
+    }
 }
 
 /// The sets of the pairs of a host and an address, for the packets that arrive and for those that leave.
