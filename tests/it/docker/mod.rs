@@ -7,6 +7,7 @@ mod askers;
 mod attach;
 mod canned_engines;
 pub mod compose;
+mod crowd;
 mod declared;
 mod discovery;
 pub mod engine;
