@@ -25,6 +25,7 @@ mod run;
 #[path = "../it/support/settings.rs"]
 mod settings;
 
+mod absence;
 mod addresses;
 mod compose;
 mod fabric;

@@ -187,11 +187,10 @@ impl Scene {
         });
     }
 
-    /// Only Traefik has load, because the other proxies need the agent for each name.
     fn outage(&self) {
         let h3 = &self.hosts[2];
         let listed = "docker exec prometheus curl -sf '127.0.0.11:2375/containers/json' | jq -r '.[].Id' | sort";
-        self.loses_nothing("restarts of agents, and an outage", 1, |load| {
+        self.loses_nothing("restarts of agents, and an outage", 4, |load| {
             let before = h3.until(listed);
             let restart = || {
                 for host in &self.hosts {

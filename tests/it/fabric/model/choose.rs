@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
+use nix::sys::signal::Signal;
 
 use super::services;
 use super::state::{Addresses, Ended, Standing, State};
-use super::step::{Action, Kill, Name, Network, Plan, Step, Store, Verb};
+use super::step::{Action, Kill, Name, Network, Plan, STRIKES, Step, Store, Struck, Verb};
 
 /// Commands and faults about hosts. Each is followed by some work with containers.
 const DECK: [Verb; 15] = [
@@ -35,8 +36,9 @@ const MOST_GUESTS: usize = 9;
 
 struct Draw {
     random: Rng,
-    /// Drains have their own, so they do not change a seed's other steps.
+    /// Drains and strikes have their own, so they do not change a seed's other steps.
     drains: Rng,
+    strikes: Rng,
     state: State,
     networks: BTreeSet<Network>,
     names: Name,
@@ -59,6 +61,7 @@ pub fn plan(seed: u64) -> Plan {
     let mut draw = Draw {
         random,
         drains: Rng::with_seed(!seed),
+        strikes: Rng::with_seed(seed.rotate_left(32)),
         state: State::new(store, hosts),
         networks: BTreeSet::new(),
         names: 0,
@@ -134,6 +137,7 @@ impl Draw {
             }
         }
         self.push(Action::Heal, None);
+        (0..3).for_each(|_| self.strike());
         self.reuse();
         self.push(Action::Heal, None);
         if self.random.bool() {
@@ -242,6 +246,20 @@ impl Draw {
         }
     }
 
+    /// Strikes a process. A freeze takes up to half a minute, so it is rare.
+    fn strike(&mut self) {
+        let (signal, process, _) = self.strikes.choice(STRIKES).unwrap();
+        let hosts = match process {
+            Struck::Store => self.voters(),
+            Struck::Agent | Struck::Dns => self.state.members(),
+        };
+        if let Some(host) = self.strikes.choice(hosts)
+            && (signal != Signal::SIGSTOP || self.strikes.u8(..8) == 0)
+        {
+            self.push(Action::Strike(host, signal, process), None);
+        }
+    }
+
     /// Replaces a container of a routed network while a host does not follow. The newcomer gets the freed address,
     /// unless a lower one is free.
     fn reuse(&mut self) {
@@ -275,6 +293,7 @@ impl Draw {
     /// What follows a card: work, and perhaps the end of some faults or of all.
     fn go_on(&mut self) {
         self.drain();
+        self.strike();
         if self.one_in(3) {
             self.reuse();
         }

@@ -28,6 +28,7 @@ pub const NAMED: &str = "everything that succeeded is found by name";
 pub const STATUS: &str = "`fabric status` exits with 0 exactly when the fabric is whole";
 pub const CAUSE: &str =
     "`status` names a host with a fault whenever traffic or DNS is broken, and only then";
+pub const REPLACED: &str = "a process that hangs or is told to stop is ended";
 pub const WAY_BACK: &str = "a documented way back works";
 
 /// A container, as its packets tell of it.

@@ -6,6 +6,7 @@ mod causes;
 mod choose;
 mod judge;
 mod lists;
+mod lookups;
 mod play;
 mod services;
 mod state;
@@ -41,10 +42,25 @@ fn so_it_does_under_the_other_faults() {
     try_seed(SEEDS[2]);
 }
 
+/// Each process of the only manager is struck, and those of the other host, before and after a service is removed.
+#[test]
+fn no_restart_kill_or_freeze_makes_an_answer_wrong() {
+    let strikes = step::STRIKES.map(|(.., word)| format!("{word} h1; {word} h2; heal"));
+    let steps = format!(
+        "members 3: join h2; add-network h1 a1; attach h1 c1 a1 auto; attach h2 c2 a1 auto; attach h1 c4 a1 auto; \
+         attach h2 c8 a1 auto; heal; {}; detach c1; detach c2; heal; kill-dns h1; kill-agent h2; heal; \
+         crash h1; kill-dns h2; status h2; heal; power-off h2; heal",
+        strikes.join("; ")
+    );
+    try_plan("all strikes", &Plan::parse(&steps));
+}
+
 #[test]
 fn those_seeds_have_each_command_and_fault() {
     let all = SEEDS.map(|seed| choose::plan(seed).to_string()).concat();
     let verbs = step::VERBS.iter().map(|(_, word)| *word);
+    let strikes = step::STRIKES.iter().map(|(.., word)| *word);
+    let verbs = verbs.chain(strikes.filter(|word| !word.starts_with("freeze")));
     let others = "add-network del-network del-tenant attach detach move stop-etcd @point @ms";
     let mut missing = Vec::from_iter(verbs.chain(others.split(' ')));
     // The last two are parts of other steps.

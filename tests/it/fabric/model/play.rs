@@ -5,9 +5,11 @@ use std::fmt::Display;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
+
 use super::judge::{self, Broken, STATUS, Tag, Verdict, WAY_BACK};
 use super::state::{Ended, Power, State};
-use super::step::{Action, Kill, Name, Network, Plan, Step, Verb};
+use super::step::{Action, Kill, Name, Network, Plan, Step, Struck, Verb};
 use super::world::World;
 use super::{lists, services};
 use crate::support::Run;
@@ -41,12 +43,16 @@ struct Player {
     story: Vec<String>,
     began: Instant,
     end: Option<Instant>,
+    judges_lookups: bool,
 }
 
 /// A run with an `end` is an attempt to shrink: it prints no steps, and counts as passed once that time has come.
 pub fn play(plan: &Plan, program: &str, end: Option<Instant>) -> Result<(), Failure> {
+    let world = World::new(plan.store, plan.hosts, program);
     let mut player = Player {
-        world: World::new(plan.store, plan.hosts, program),
+        // That release has no `tasks.NAME`, so it would break this rule before any other.
+        judges_lookups: !world.scene.netpipe(1, "--version").out.contains(" 0.3."),
+        world,
         state: State::new(plan.store, plan.hosts),
         story: Vec::new(),
         began: Instant::now(),
@@ -69,7 +75,11 @@ pub fn play(plan: &Plan, program: &str, end: Option<Instant>) -> Result<(), Fail
             report: player.report(),
         })?;
     }
-    player.tell("the end");
+    let [own, public] = player.world.lookups.counts();
+    player.tell(format!(
+        "the end, after {own} answers and {public} public ones"
+    ));
+    assert!(own < 500 || public > 0, "public names do not resolve");
     Ok(())
 }
 
@@ -107,6 +117,7 @@ impl Player {
                 self.survives(verb, host, step.kill)
             }
             Action::On(Verb::Status, host) => self.compares_status(host),
+            Action::Strike(host, signal, process) => self.strikes(host, signal, process),
             Action::Heal => self.heals(),
             _ => self.act(step).map(drop),
         }
@@ -115,6 +126,7 @@ impl Player {
     /// Does one thing, and judges the packets that have arrived meanwhile.
     fn act(&mut self, Step { action, kill }: Step) -> Result<Ended, Broken> {
         self.always()?;
+        self.doubts_names(action);
         let ended = match action {
             Action::On(verb, host) => self.on(verb, host, kill),
             Action::StopEtcd => {
@@ -134,7 +146,35 @@ impl Player {
     }
 
     fn always(&self) -> Verdict {
+        if self.judges_lookups {
+            self.world.lookups.verdict()?;
+        }
         judge::always(&self.state, &self.world.beacons.take())
+    }
+
+    /// Gives up the claims about the names that an action may rightly change, until the next healing.
+    fn doubts_names(&self, action: Action) {
+        use Verb::{Backup, Boot, Crash, CutStore, CutTunnel, Drain, Freeze, Image, UndoDrain};
+        match action {
+            Action::Detach(name) => self.world.lookups.doubt(name),
+            Action::On(Backup | Image | Drain | UndoDrain, _)
+            | Action::On(Boot | Crash | Freeze | CutStore | CutTunnel, _) => {}
+            Action::On(..) => self.world.lookups.settle([]),
+            _ => {}
+        }
+    }
+
+    /// The next healing shows that the process has a successor.
+    fn strikes(&mut self, host: usize, signal: Signal, process: Struck) -> Verdict {
+        let struck = self.world.signal(host, process, signal);
+        self.tell(format!("    {signal} for {struck:?}"));
+        self.within(HEALING, |player| {
+            player.always()?;
+            let mut left = player.world.scene.processes(host);
+            left.retain(|pid| struck.contains(pid));
+            let left = left.iter().map(|pid| format!("h{host} still has {pid}"));
+            Ok(judge::unless(judge::REPLACED, left))
+        })
     }
 
     fn work(&mut self, action: Action, kill: Option<Kill>) -> Ended {
@@ -442,6 +482,9 @@ impl Player {
         })?;
         let addresses = self.world.addresses();
         self.state.learn(Action::Heal, Ended::Done, &addresses);
+        let all = self.state.promised();
+        let all = all.filter_map(|(name, it)| Some((name, it.network.tenant, *it.ips.first()?)));
+        self.world.lookups.settle(all);
         Ok(())
     }
 

@@ -194,6 +194,7 @@ impl State {
                 runs(name) && self.has_power(host) && self.guests[&name].host != host
             }
             Action::On(verb, host) => self.allows_on(verb, host),
+            Action::Strike(host, ..) => self.is_member(host) && !self.is_impaired(host),
             Action::StopEtcd => self.store == Store::Etcd && !self.is_faulty(0),
             Action::Heal => true,
         }

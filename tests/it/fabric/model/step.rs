@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use nix::sys::signal::Signal;
+
 /// A run: `members 4: join 2; add-network 1 a1; attach 2 1 a1 auto @point 3; heal`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
@@ -40,6 +42,9 @@ pub enum Action {
     /// The container ends, and starts on that host with the same name and address.
     Move(usize, Name),
     On(Verb, usize),
+    /// One process gets a signal, and the step lasts until it has ended. That must cost nothing, so it is no fault
+    /// that needs healing.
+    Strike(usize, Signal, Struck),
     StopEtcd,
     /// Ends all faults, and waits until the fabric is whole.
     Heal,
@@ -123,6 +128,25 @@ impl Verb {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Struck {
+    Agent,
+    Dns,
+    Store,
+}
+
+/// Only systemd replaces an agent that hangs, so that is [`Verb::Freeze`] here.
+pub const STRIKES: [(Signal, Struck, &str); 8] = [
+    (Signal::SIGTERM, Struck::Agent, "restart-agent"),
+    (Signal::SIGKILL, Struck::Agent, "kill-agent"),
+    (Signal::SIGTERM, Struck::Dns, "restart-dns"),
+    (Signal::SIGKILL, Struck::Dns, "kill-dns"),
+    (Signal::SIGSTOP, Struck::Dns, "freeze-dns"),
+    (Signal::SIGTERM, Struck::Store, "restart-store"),
+    (Signal::SIGKILL, Struck::Store, "kill-store"),
+    (Signal::SIGSTOP, Struck::Store, "freeze-store"),
+];
+
 /// When a command gets SIGKILL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kill {
@@ -167,6 +191,10 @@ impl fmt::Display for Step {
             Action::On(verb, host) => {
                 let (_, word) = VERBS.iter().find(|it| it.0 == verb).unwrap();
                 write!(f, "{word} h{host}")
+            }
+            Action::Strike(host, signal, process) => {
+                let strike = STRIKES.iter().find(|it| (it.0, it.1) == (signal, process));
+                write!(f, "{} h{host}", strike.unwrap().2)
             }
             Action::StopEtcd => write!(f, "stop-etcd"),
             Action::Heal => write!(f, "heal"),
@@ -217,7 +245,10 @@ impl Step {
             }
             ["detach", name] => Action::Detach(number(name)?),
             ["move", host, name] => Action::Move(number(host)?, number(name)?),
-            [word, host] => Action::On(VERBS.iter().find(|it| it.1 == word)?.0, number(host)?),
+            [word, host] => match STRIKES.iter().find(|it| it.2 == word) {
+                Some(&(signal, process, _)) => Action::Strike(number(host)?, signal, process),
+                None => Action::On(VERBS.iter().find(|it| it.1 == word)?.0, number(host)?),
+            },
             ["stop-etcd"] => Action::StopEtcd,
             ["heal"] => Action::Heal,
             _ => return None,

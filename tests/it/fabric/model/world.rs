@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::signal::{Signal, kill};
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Packet, PacketFlag, Question, TYPE};
+use nix::unistd::Pid;
+use simple_dns::Packet;
 
 use super::super::recovery::readdress;
 use super::super::scene::{FAILOVER, Scene};
 use super::beacons::{Beacons, begin_flows};
 use super::judge::Tag;
 use super::lists::OPEN;
+use super::lookups::{self, Lookups, PUBLIC_SERVER};
 use super::services;
 use super::state::{Addresses, Power};
-use super::step::{Name, Network, Store};
+use super::step::{Name, Network, Store, Struck};
 use crate::checkout::provided;
 use crate::support::poll::until_within;
 use crate::support::{Container, routers};
@@ -38,6 +39,7 @@ const CUTS: &str = "table inet cuts {
 
 pub struct World {
     pub beacons: Beacons,
+    pub lookups: Lookups,
     /// A container has no namespace while its host is off.
     guests: BTreeMap<Name, (Tag, Option<Container>)>,
     /// The shell that keeps the agent of each host running, or etcd.
@@ -57,8 +59,10 @@ impl World {
     /// Machines with agents, of which the first has begun a fabric.
     pub fn new(store: Store, hosts: usize, program: &str) -> Self {
         let etcd = (store == Store::Etcd).then_some(hosts + 1);
+        let scene = Scene::new(etcd.unwrap_or(hosts));
         let mut world = Self {
             beacons: Beacons::start(),
+            lookups: Lookups::start(scene.wan.place()),
             guests: BTreeMap::new(),
             services: BTreeMap::new(),
             off: BTreeSet::new(),
@@ -67,12 +71,17 @@ impl World {
             etcd,
             moves: 0,
             moved: BTreeMap::new(),
-            scene: Scene::new(etcd.unwrap_or(hosts)),
+            scene,
         };
         world.scene.wan.router(&format!("nft '{CUTS}'"));
         for host in 1..=world.scene.wan.hosts.len() {
             let disk = format!("mkdir state; mount -t tmpfs -o size={DISK},mode=700 disk state");
             world.sh(host, &disk);
+            world.sh(
+                host,
+                &format!("echo nameserver {PUBLIC_SERVER} > resolv.conf"),
+            );
+            world.sh(host, "mount --bind resolv.conf /etc/resolv.conf");
             world.scene.install(host, program);
             world.boot(host);
         }
@@ -124,7 +133,7 @@ impl World {
     /// Ends a power cut, a crash or a freeze. After a power cut, the containers start anew.
     pub fn boot(&mut self, host: usize) {
         if self.frozen.remove(&host) {
-            self.signal_agent(host, Signal::SIGCONT);
+            self.signal(host, Struck::Agent, Signal::SIGCONT);
         }
         if self.off.remove(&host) {
             let id = "/proc/sys/kernel/random/boot_id";
@@ -155,19 +164,24 @@ impl World {
         self.services.entry(host).or_insert_with(start);
     }
 
-    fn signal_agent(&self, host: usize, signal: Signal) {
-        for pid in self.scene.processes(host) {
-            if std::fs::read(format!("/proc/{pid}/cmdline"))
-                .is_ok_and(|it| it.ends_with(b"\0agent\0"))
-            {
-                let _ = kill(pid, signal);
-            }
-        }
+    /// Returns the processes that have got the signal. A host that is no voter has no store.
+    pub fn signal(&self, host: usize, process: Struck, signal: Signal) -> Vec<Pid> {
+        let mut all = self.scene.processes(host);
+        all.retain(|pid| {
+            let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let is_meant = match process {
+                Struck::Agent => words.ends_with("\0agent\0"),
+                Struck::Dns => words.contains("\0dns-server\0"),
+                Struck::Store => words.contains("\0kv\0serve\0"),
+            };
+            is_meant && kill(*pid, signal).is_ok()
+        });
+        all
     }
 
     pub fn freeze(&mut self, host: usize) {
         self.frozen.insert(host);
-        self.signal_agent(host, Signal::SIGSTOP);
+        self.signal(host, Struck::Agent, Signal::SIGSTOP);
     }
 
     pub fn crash(&mut self, host: usize) {
@@ -224,6 +238,7 @@ impl World {
     pub fn revert(&mut self, host: usize) {
         self.power_off(host);
         self.sh(host, "find state -mindepth 1 -delete; cp -a image/. state");
+        self.lookups.forget(host);
         self.boot(host);
     }
 
@@ -241,6 +256,7 @@ impl World {
             .into_iter()
             .for_each(|tag| self.end(tag.name));
         self.sh(host, "find state -mindepth 1 ! -name filler -delete");
+        self.lookups.forget(host);
     }
 
     /// The file of the last backup, which is on no machine's disk.
@@ -274,11 +290,13 @@ impl World {
         let host = self.scene.host(tag.host);
         let container = host.container(&format!("c{}", tag.name));
         self.beacons.add(tag, container.place());
+        self.lookups.add(tag, container.place());
         self.guests.insert(tag.name, (tag, Some(container)));
     }
 
     pub fn end(&mut self, name: Name) {
         self.beacons.remove(name);
+        self.lookups.remove(name);
         if let Some((tag, Some(container))) = self.guests.remove(&name) {
             self.scene.host(tag.host).remove(container);
         }
@@ -298,6 +316,7 @@ impl World {
         let running = running.filter_map(|(name, (_, it))| Some((*name, it.as_ref()?)));
         let all = Addresses::from_iter(running.map(|(name, it)| (name, it.place().run(read))));
         self.beacons.aim_at(all.values().flatten().copied());
+        self.lookups.aim(&all);
         all
     }
 
@@ -325,22 +344,14 @@ impl World {
         let socket = place.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
         let patience = Some(Duration::from_secs(2));
         socket.set_read_timeout(patience).unwrap();
-        let (name, mut query) = (format!("{name}.netpipe.internal"), Packet::new_query(7));
-        let name = simple_dns::Name::new_unchecked(&name);
-        let question = Question::new(name, TYPE::A.into(), CLASS::IN.into(), false);
-        query.questions.push(question);
-        query.set_flags(PacketFlag::RECURSION_DESIRED);
+        let query = lookups::query(7, &format!("{name}.netpipe.internal"));
         let gateway = IpAddr::from([10, network.number, 0, 1]);
         socket.connect((gateway, 53)).ok()?;
-        socket.send(&query.build_bytes_vec().unwrap()).ok()?;
+        socket.send(&query).ok()?;
         let mut response = [0; 1024];
         let length = socket.recv(&mut response).ok()?;
-        let answers = Packet::parse(&response[..length]).unwrap().answers;
-        let ips = answers.iter().filter_map(|record| match &record.rdata {
-            RData::A(it) => Some(it.address.to_be_bytes().into()),
-            _ => None,
-        });
-        Some(ips.collect())
+        let response = Packet::parse(&response[..length]).unwrap();
+        Some(lookups::addresses_in(&response))
     }
 
     /// The tenants of a host's routers, each with the number in the VNIs of its tunnels.

@@ -1,0 +1,162 @@
+//! A site under load does not notice when the agent, the DNS server or the store restarts, is killed or hangs.
+
+mod requests;
+mod scene;
+mod upgrade;
+
+use std::time::{Duration, Instant};
+
+use requests::{ALL, Grade, Headway, MOST, RUNNING};
+use scene::LoadedSite;
+
+use crate::checkout;
+
+/// The manual's limit for the replacement of a process that hangs.
+const LONGEST_HANG: Duration = Duration::from_secs(30);
+
+/// A process of netpipe's, with the commands that print its number, restart it, and succeed once it serves.
+struct Victim {
+    name: &'static str,
+    pid: &'static str,
+    restart: &'static str,
+    serves: &'static str,
+}
+
+const VICTIMS: [Victim; 3] = [
+    Victim {
+        name: "the agent",
+        pid: "systemctl show -P MainPID netpipe-agent",
+        restart: "systemctl restart netpipe-agent",
+        serves: "systemctl is-active netpipe-agent",
+    },
+    Victim {
+        name: "the DNS server",
+        pid: "systemctl show -P MainPID netpipe-dns",
+        restart: "systemctl restart netpipe-dns",
+        serves: "systemctl is-active netpipe-dns",
+    },
+    Victim {
+        name: "the store",
+        pid: "pgrep -of 'kv [s]erve'",
+        restart: "kill $pid",
+        serves: "netpipe kv member list",
+    },
+];
+
+const STOP_AGENT: &str = "systemctl stop netpipe-agent.socket netpipe-agent";
+
+impl Victim {
+    /// Waits for a process with another number than `old`.
+    #[track_caller]
+    fn other_than(&self, site: &LoadedSite, old: &str) -> String {
+        site.hosts[0].until(&format!("{} | grep -vx -e 0 -e {old}", self.pid))
+    }
+
+    /// Runs a command with the process's number in `$pid`, and returns the time until another process serves.
+    #[track_caller]
+    fn suffers(&self, site: &LoadedSite, fault: &str) -> Duration {
+        let (pid, began) = (self.other_than(site, "0"), Instant::now());
+        site.hosts[0].sh(&format!("pid={pid}; {fault}"));
+        self.other_than(site, &pid);
+        site.hosts[0].until(self.serves);
+        began.elapsed()
+    }
+}
+
+fn restarts_and_kills(site: &LoadedSite, clients: &str, rounds: usize) {
+    for victim in VICTIMS {
+        let what = format!("{rounds} restarts and {rounds} kills of {}", victim.name);
+        site.allows(Grade::Right, &what, clients, || {
+            for fault in [victim.restart, "kill -KILL $pid"].repeat(rounds) {
+                site.hears(clients, Headway::AnyRequest);
+                victim.suffers(site, fault);
+            }
+        });
+    }
+}
+
+fn names_resolve_without_the_agent(site: &LoadedSite) {
+    let h1 = &site.hosts[0];
+    site.allows(Grade::Right, "a stopped agent", RUNNING, || {
+        h1.sh(STOP_AGENT);
+    });
+    h1.sh("systemctl is-active netpipe-agent && exit 1; systemctl start netpipe-agent");
+}
+
+#[test]
+fn two_restarts_and_kills_of_each_process_lose_no_request() {
+    // Beside other tests, a process may take longer to start than the 5 seconds for which musl waits.
+    let site = LoadedSite::start(checkout::program(), "timeout:20 attempts:5");
+    restarts_and_kills(&site, MOST, 2);
+    names_resolve_without_the_agent(&site);
+    site.finish();
+}
+
+#[test]
+fn twenty_lose_none_either() {
+    let site = LoadedSite::start(checkout::program(), "");
+    restarts_and_kills(&site, ALL, 20);
+    site.hosts[0].until("netpipe check && netpipe fabric status");
+    site.hosts[0].no_unit_has_failed();
+    site.finish();
+}
+
+#[test]
+fn a_frozen_process_is_replaced_and_a_busy_one_is_not() {
+    let site = LoadedSite::start(checkout::program(), "");
+    for victim in VICTIMS {
+        let what = format!("a freeze of {}", victim.name);
+        site.allows(Grade::Failed, &what, ALL, || {
+            let time = victim.suffers(&site, "kill -STOP $pid");
+            eprintln!("{what}: replaced after {time:.1?}");
+            assert!(time < LONGEST_HANG, "{what}: {time:?}");
+        });
+        site.becomes_whole();
+    }
+    let pids = || VICTIMS.map(|it| it.other_than(&site, "0"));
+    let before = pids();
+    site.allows(Grade::Failed, "a busy host", ALL, || {
+        // The kernel may share time between sessions first, so each has its own.
+        site.hosts[0].sh(&format!(
+            "for _ in $(seq $((4 * $(nproc)))); do setsid timeout {} sh -c 'while :; do :; done' & done; wait",
+            LONGEST_HANG.as_secs() + 5
+        ));
+    });
+    assert_eq!(pids(), before);
+    site.finish();
+}
+
+#[test]
+fn no_stop_or_removal_leads_to_a_public_server() {
+    // Most queries get no answer here.
+    let site = LoadedSite::start(checkout::program(), "timeout:2 attempts:1");
+    let [h1, h2] = &site.hosts;
+    // Over TCP, glibc waits for as long as the kernel tries to connect.
+    h1.sh("nsenter -n -t $(</site/glibc-tcp.pid) sysctl net.ipv4.tcp_syn_retries=1");
+    // The agent would start it again.
+    h1.write(
+        "/run/systemd/system/netpipe-dns.service.d/test.conf",
+        "[Unit]\nConditionPathExists=!/run/no-dns\n",
+    );
+    h1.sh("systemctl daemon-reload");
+    site.allows(Grade::Failed, "a stopped DNS server", ALL, || {
+        h1.sh("touch /run/no-dns; systemctl stop netpipe-dns");
+    });
+    site.allows(Grade::Failed, "both stopped and started", RUNNING, || {
+        h1.sh(STOP_AGENT);
+        site.hears(RUNNING, Headway::EachQuestion);
+        h1.sh("systemctl is-active netpipe-dns && exit 1; rm /run/no-dns; systemctl start netpipe-agent");
+    });
+    site.becomes_whole();
+    site.allows(Grade::Wrong, "a removed service", ALL, || {
+        h1.sh("docker rm -f near");
+        h2.sh("docker rm -f far");
+        h1.until("! site ask musl tasks.app | grep 10.1.0.");
+    });
+    site.allows(Grade::Wrong, "kills after the removal", ALL, || {
+        for victim in VICTIMS {
+            victim.suffers(&site, "kill -KILL $pid");
+        }
+    });
+    site.finish();
+}

@@ -1,0 +1,161 @@
+//! The clients of `site.sh`, their questions, and the judgement of their answers. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The address that the public DNS server gives for every name. Its web server answers with this text too.
+pub const STAND_IN: &str = "203.0.113.1";
+pub const PUBLIC: &str = "www.example.org";
+
+/// The backends on the clients' host and on the other one.
+pub const NEAR: &str = "10.1.0.101";
+pub const FAR: &str = "10.1.0.102";
+
+pub const NAMES: [(&str, &[&str]); 7] = [
+    ("tasks.app", &[NEAR, FAR]),
+    ("far", &[FAR]),
+    ("app", &["10.1.0.254"]),
+    ("near", &[NEAR]),
+    ("tasks.app.netpipe.internal", &[NEAR, FAR]),
+    ("far.shop", &[FAR]),
+    (PUBLIC, &[STAND_IN]),
+];
+
+/// The clients that work without the agent.
+pub const RUNNING: &str = "glibc glibc-tcp musl podman cni nginx caddy traefik";
+
+/// One client of each kind. Starts take most of a run's time.
+pub const MOST: &str = "glibc glibc-tcp musl podman cni nginx caddy traefik discovery docker-run";
+
+/// `newcomer` asks for a name as a container's first instruction.
+pub const ALL: &str = "glibc glibc-tcp musl podman cni nginx caddy traefik discovery newcomer docker-run podman-run cni-add";
+
+/// A client's questions, each with the words of the right answer. Without words, it only has to succeed.
+pub fn questions(client: &str) -> &'static [(&'static str, &'static [&'static str])] {
+    match client {
+        "nginx" | "caddy" | "traefik" => &[("page", &["app"])],
+        "discovery" => &[("backends", &[NEAR, FAR])],
+        "docker-run" | "podman-run" | "cni-add" => &[("start", &[])],
+        "newcomer" => &NAMES[..1],
+        _ => &NAMES,
+    }
+}
+
+/// From the best to the worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Grade {
+    Right,
+    /// An error, or no answer in time.
+    Failed,
+    /// Other addresses, or the denial of a name.
+    Wrong,
+    /// It has led to the stand-in.
+    Leaked,
+}
+
+/// A request in the log of `site load`. Its times are seconds since 1970.
+pub struct Logged {
+    pub began: f64,
+    ended: f64,
+    client: String,
+    pub grade: Grade,
+    pub line: String,
+}
+
+impl Logged {
+    fn parse(line: &str) -> Self {
+        let words = Vec::from_iter(line.split_whitespace());
+        let [began, ended, client, question, status, ref answer @ ..] = words[..] else {
+            panic!("{line}");
+        };
+        let mut all = questions(client).iter();
+        let (_, right) = all.find(|it| it.0 == question).unwrap();
+        let is_right = right.is_empty() || BTreeSet::from_iter(answer) == right.iter().collect();
+        let grade = match status {
+            "0" if is_right => Grade::Right,
+            _ if answer.contains(&STAND_IN) => Grade::Leaked,
+            _ if status == "0" || answer == ["unknown"] => Grade::Wrong,
+            _ => Grade::Failed,
+        };
+        Self {
+            began: began.parse().unwrap(),
+            ended: ended.parse().unwrap(),
+            client: client.into(),
+            grade,
+            line: line.into(),
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
+pub enum Headway {
+    /// A request has ended, whenever it began.
+    AnyRequest,
+    /// A new request for each question has ended.
+    EachQuestion,
+}
+
+pub struct RequestLog(Vec<Logged>);
+
+impl RequestLog {
+    pub fn parse(text: &str) -> Self {
+        Self(text.lines().map(Logged::parse).collect())
+    }
+
+    pub fn worse_than(&self, grade: Grade) -> impl Iterator<Item = &Logged> {
+        self.0.iter().filter(move |it| it.grade > grade)
+    }
+
+    /// Whether each client has made that progress since a moment. The error is a client that has not.
+    pub fn shows(&self, progress: Headway, clients: &str, since: f64) -> Result<(), String> {
+        let late = clients.split(' ').find(|client| {
+            let mut own = self.0.iter().filter(|it| it.client == *client);
+            match progress {
+                Headway::AnyRequest => !own.any(|it| it.ended > since),
+                Headway::EachQuestion => {
+                    own.filter(|it| it.began > since).count() < questions(client).len()
+                }
+            }
+        });
+        late.map_or(Ok(()), |client| Err(client.into()))
+    }
+}
+
+impl fmt::Display for RequestLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = |grade| self.0.iter().filter(|it| it.grade == grade).count();
+        let [failed, wrong, leaked] = [Grade::Failed, Grade::Wrong, Grade::Leaked].map(count);
+        let all = self.0.len();
+        write!(
+            f,
+            "{all} requests, {failed} failed, {wrong} wrong, {leaked} led to the stand-in"
+        )?;
+        let lookups = self.0.iter().filter(|it| questions(&it.client) == NAMES);
+        let slowest = lookups.map(|it| it.ended - it.began).fold(0.0, f64::max);
+        write!(f, "; the slowest lookup took {slowest:.1} s")?;
+        let mut gaps = BTreeMap::new();
+        for it in self.worse_than(Grade::Right) {
+            let (count, _, end) = gaps.entry(&it.client).or_insert((0, it.began, 0.0));
+            (*count, *end) = (*count + 1, it.ended);
+        }
+        gaps.iter().try_for_each(|(client, (count, start, end))| {
+            write!(f, "\n  {client}: {count} within {:.1} s", end - start)
+        })
+    }
+}
+
+#[test]
+fn each_kind_of_answer_gets_its_grade() {
+    for (request, grade) in [
+        ("musl tasks.app 0 10.1.0.102 10.1.0.101", Grade::Right),
+        ("musl www.example.org 0 203.0.113.1", Grade::Right),
+        ("musl far 1 try-again", Grade::Failed),
+        ("docker-run start 125 no plugin", Grade::Failed),
+        ("musl tasks.app 0 10.1.0.101", Grade::Wrong),
+        ("musl far 1 unknown", Grade::Wrong),
+        ("nginx page 0 203.0.113.1", Grade::Leaked),
+    ] {
+        let logged = Logged::parse(&format!("1.5 2.5 {request}"));
+        assert_eq!(logged.grade, grade, "{request}");
+    }
+}
