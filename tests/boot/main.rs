@@ -27,6 +27,7 @@ mod settings;
 
 mod absence;
 mod addresses;
+mod calls;
 mod compose;
 mod fabric;
 mod firewalls;

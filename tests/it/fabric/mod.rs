@@ -3,6 +3,7 @@
 mod backups;
 mod faults;
 mod give_back;
+mod hangs;
 mod joins;
 mod layer2;
 mod leaving;

@@ -16,12 +16,16 @@ fn three_voters() -> Scene {
     scene
 }
 
-fn member_process(scene: &Scene, number: usize) -> Pid {
+fn freeze_member(scene: &Scene, number: usize) {
     let is_member = |pid: &Pid| {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         line.contains("--listen-peer")
     };
-    scene.processes(number).into_iter().find(is_member).unwrap()
+    let found = scene.processes(number).into_iter().find(is_member);
+    // A member that has replaced it goes on.
+    if let Some(pid) = found.filter(|_| set_aside(scene, number) == 0) {
+        let _ = kill(pid, Signal::SIGSTOP);
+    }
 }
 
 /// The number of members whose data a host has moved aside.
@@ -51,11 +55,13 @@ fn a_voter_from_an_old_disk_catches_up_and_a_frozen_one_is_replaced() {
     scene.settles(1, "h1 h2 h3");
 
     // The store now needs the vote of h3.
-    kill(member_process(&scene, 2), Signal::SIGSTOP).unwrap();
+    freeze_member(&scene, 2);
     scene.does(1, "network add later");
     let status = scene.netpipe(1, "fabric status").status(1);
     status.stdout_has("h2: its copy of the store");
     until_within(FAILOVER, "the frozen member stays", || {
+        // A restart does not help it.
+        freeze_member(&scene, 2);
         (set_aside(&scene, 2) == 1).then_some(()).ok_or("in place")
     });
     scene.settles(2, "h1 h2 h3");

@@ -1,0 +1,42 @@
+//! The fabric's processes are replaced when they hang, also without systemd.
+
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use super::scene::Scene;
+use crate::support::poll::until_within;
+
+/// Freezes the processes of the only manager that have one of these words, and waits for their successors.
+fn are_replaced(words: &[&str]) {
+    let scene = Scene::joined(1, 1, "");
+    scene.settles(1, "h1");
+    let before = scene.processes(1);
+    let is_meant = |pid: &&Pid| {
+        let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').any(|word| words.contains(&word))
+    };
+    let (frozen, others): (Vec<Pid>, Vec<Pid>) = before.iter().partition(is_meant);
+    assert_eq!(frozen.len(), words.len());
+    for pid in &frozen {
+        kill(*pid, Signal::SIGSTOP).unwrap();
+    }
+    until_within(Duration::from_mins(1), "a frozen process stays", || {
+        scene.processes(1).iter().all(|pid| !frozen.contains(pid))
+    });
+    scene.settles(1, "h1");
+    scene.does(1, "network add later");
+    let after = scene.processes(1);
+    assert!(others.iter().all(|pid| after.contains(pid)));
+}
+
+#[test]
+fn a_frozen_member_is_restarted() {
+    are_replaced(&["serve"]);
+}
+
+#[test]
+fn a_frozen_controller_takes_its_frozen_member_along() {
+    are_replaced(&["controller", "serve"]);
+}
