@@ -186,17 +186,14 @@ impl Plan {
     /// failure rolls all of it back.
     pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
         let (state_dir, is_host) = (&self.ctx.state_dir, self.places.is_host);
-        let is_older = || is_host && agent::has_builtin_dns(state_dir);
         let fallbacks = Fallbacks::of(state_dir);
         let had_dns = fallbacks.is_in_charge();
-        if !self.is_undo && is_older() {
+        if is_host && !self.is_undo && agent::has_builtin_dns(state_dir) {
             fallbacks.hold_for_upgrade();
         }
-        let done = self.run_steps(starts);
-        let is_unwanted = if done.is_ok() { self.is_undo } else { !had_dns };
-        if is_unwanted && (is_older() || is_host && agent::process(state_dir).is_none()) {
-            fallback::retire_server(state_dir);
-            let _ = starts.then(|| systemd::systemctl(&["stop"], &[DNS]));
+        let units = self.run_steps(starts, had_dns)?;
+        if self.is_undo && agent::process(state_dir).is_none() {
+            self.retire_dns(false);
         } else if starts
             && had_dns
             && fallbacks.is_in_charge()
@@ -204,10 +201,18 @@ impl Plan {
         {
             let _ = systemd::systemctl(&["start"], &[DNS]);
         }
-        done
+        Ok(units)
     }
 
-    fn run_steps(&self, starts: bool) -> Result<Vec<&'static str>> {
+    /// This comes before a reload without the unit's file, after which systemd would never close the server's sockets.
+    fn retire_dns(&self, stops_unit: bool) {
+        if self.places.is_host {
+            fallback::retire_server(&self.ctx.state_dir);
+            let _ = stops_unit.then(|| systemd::systemctl(&["stop"], &[DNS]));
+        }
+    }
+
+    fn run_steps(&self, starts: bool, had_dns: bool) -> Result<Vec<&'static str>> {
         let units = if starts { self.units()? } else { Vec::new() };
         let changing = || self.steps.iter().filter(|step| step.changes());
         let before: Vec<_> = changing().map(|step| fs::read(&step.path).ok()).collect();
@@ -221,9 +226,10 @@ impl Plan {
         let done = match (starts, self.is_undo) {
             (false, _) => self.write(),
             (true, false) => self.write().and_then(|()| systemd::start(&units, changed)),
-            (true, true) => {
-                (systemd::stop(&units).and_then(|()| self.write())).and_then(|()| systemd::reload())
-            }
+            (true, true) => systemd::stop(&units)
+                .map(|()| self.retire_dns(true))
+                .and_then(|()| self.write())
+                .and_then(|()| systemd::reload()),
         };
         let Err(error) = done else {
             if starts && !self.has_member && !was_taken(&self.ctx.state_dir) {
@@ -244,6 +250,9 @@ impl Plan {
             return Ok(units.iter().map(|unit| unit.name).collect());
         };
         systemd::retract(&units);
+        if !had_dns {
+            self.retire_dns(starts);
+        }
         if !had_member && was_taken(&self.ctx.state_dir) {
             self.take_back();
         }
