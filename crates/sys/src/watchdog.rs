@@ -3,13 +3,17 @@
 //! A watched thread wakes every few seconds. If it does not, the kernel tells a hung process from a busy one: only
 //! a busy one has a thread that runs, or waits for a processor or a disk (proc_pid_status(5)).
 
-use std::{fs::read_dir, os::fd::OwnedFd, sync::Arc, time::Duration};
+use std::fs::{File, read_dir};
+use std::{io::Seek as _, os::fd::OwnedFd, sync::Arc, time::Duration};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, gettid};
 use sd_notify::NotifyState::{ExtendTimeoutUsec, Watchdog};
 
-use crate::{procfile::read, signal::Interrupt};
+use crate::{
+    procfile::{read, read_open},
+    signal::Interrupt,
+};
 
 /// The longest that a watched thread may sleep in its loop.
 pub const PULSE: Duration = Duration::from_secs(5);
@@ -62,9 +66,13 @@ pub fn start_if(is_supervised: bool) -> impl Future<Output = ()> {
 fn look_while(pid: Pid, thread: Pid, pause: impl Fn() -> bool) {
     let _ = nix::sys::prctl::set_name(c"watchdog");
     let (mut last, mut missed, mut used) = (None, 0, 0);
-    let file = |name| read(format!("/proc/{pid}/task/{thread}/{name}")).unwrap_or_default();
+    let mut files =
+        ["status", "stat"].map(|it| File::open(format!("/proc/{pid}/task/{thread}/{it}")).ok());
+    let reread = |file: &mut File| file.rewind().and_then(|()| read_open(file)).ok();
     while pause() {
-        let (status, stat) = (file("status"), file("stat"));
+        let [status, stat] = files
+            .each_mut()
+            .map(|it| it.as_mut().and_then(reread).unwrap_or_default());
         let fields = stat.rsplit(')').take(1).flat_map(str::split_whitespace);
         let ticks: u64 = fields.skip(11).take(2).flat_map(str::parse::<u64>).sum();
         let sleeps = status.lines().find(|it| it.starts_with("voluntary_ctxt"));
@@ -72,7 +80,12 @@ fn look_while(pid: Pid, thread: Pid, pause: impl Fn() -> bool) {
             (last, missed, used) = (sleeps.map(str::to_owned), 0, ticks);
             continue;
         }
-        missed += if is_busy(pid) { BUSY } else { IDLE };
+        // Two looks lie between two pulses.
+        missed += if missed >= 2 * IDLE && is_busy(pid) {
+            BUSY
+        } else {
+            IDLE
+        };
         if missed + ticks >= LIMIT + used {
             // Not to the process's own log, whose lock the hung thread may hold.
             crate::syslog::warn(&format!("process {pid} hangs, and is killed"));
