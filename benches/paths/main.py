@@ -15,7 +15,7 @@ MODES = ("kept", "new", "bulk")
 EMPTY, POPULATED = "empty", "populated"
 # For kept connections over IPv4: of the peer's rate, or of the plain path's if the path has one.
 LEAST = {
-    (EMPTY, ONE_HOST, "netpipe"): 0.80,
+    (EMPTY, ONE_HOST, "netpipe"): 0.88,
     (EMPTY, ONE_HOST, "netpipe, a list"): 0.97,
     (EMPTY, ONE_HOST, "netpipe, a service"): 0.97,
     (EMPTY, BRIDGE, "netpipe, port security"): 0.90,
