@@ -142,7 +142,7 @@ impl Sandbox {
 
     /// The ports of Docker's server for UDP and TCP, which change when Docker restarts.
     pub(super) fn dockers_ports(&self) -> Option<[u16; 2]> {
-        self.ports.get(|| self.run(docker::find_ports)?)
+        self.ports.get(|| self.run(docker::choose_ports)?)
     }
 
     pub fn is_dockers(&self) -> bool {

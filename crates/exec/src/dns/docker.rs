@@ -4,7 +4,8 @@
 use crate::dns::divert::{self, DISCOVERY, DOCKERS, DOCKERS_IPV4};
 use crate::dns::port::{BEFORE_ENGINES, DNS, OWN};
 use netpipe_base::{Context as _, Result};
-use netpipe_sys::firewall::{At, End, NftChain, NftTable, Term, Transport, docker_dns};
+use netpipe_sys::firewall::docker_dns::{self, DockersRules};
+use netpipe_sys::firewall::{At, End, NftChain, NftTable, Term, Transport};
 use netpipe_sys::listeners;
 
 const TABLE: &str = "netpipe-no-fallback";
@@ -39,8 +40,17 @@ pub fn open() -> Result<()> {
         .and(restored)
 }
 
+/// The ports at which to ask the server; none for port 53, which the container's own rules may lead elsewhere.
+pub fn choose_ports() -> Option<[u16; 2]> {
+    match docker_dns::read().ok()? {
+        DockersRules::Missed if close().and_then(|()| restore_rules()).is_ok() => None,
+        DockersRules::Unknown => None,
+        _ => find_ports(),
+    }
+}
+
 /// The server's random ports of UDP and TCP.
-pub fn find_ports() -> Option<[u16; 2]> {
+fn find_ports() -> Option<[u16; 2]> {
     let [udp, tcp] = [Transport::Udp, Transport::Tcp].map(|transport| {
         let mut all = listeners::get_ports_at(transport, DOCKERS);
         all.retain(|port| ![DNS, OWN, DISCOVERY.port()].contains(port));

@@ -5,8 +5,8 @@ use nix::sys::signal::Signal;
 use super::table::Site;
 use super::tenant_names::{agent, docker, found, look_up, site};
 use crate::dhcp::server::Talker;
-use crate::dns::dnsmasq;
 use crate::dns::process::{dns_pid, signal_dns};
+use crate::dns::{dnsmasq, dnsmasq_in};
 use crate::support::poll::until;
 use crate::support::{Call, Namespaces, needs};
 
@@ -25,12 +25,15 @@ fn assert_resolves(site: &Site, client: &str, names: &str, addresses: &str) {
     assert_eq!(told, found("127.0.0.11", addresses), "{client}: {names}");
 }
 
+fn place(site: &Site, name: &str) -> Namespaces {
+    let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"), None);
+    Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()))
+}
+
 /// Runs the host's programs in a container's network namespace.
 #[track_caller]
 fn run_inside(site: &Site, name: &str, script: &str) -> String {
-    let pid = docker(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"), None);
-    let inside = Namespaces::open(&format!("/proc/{}/ns/net", pid.trim()));
-    Call::new(&inside, "sh", ["-ec", script])
+    Call::new(&place(site, name), "sh", ["-ec", script])
         .run()
         .status(0)
         .out
@@ -53,6 +56,20 @@ fn a_containers_own_firewall_changes_nothing(site: &Site) {
                   for end in s d; do iptables -A $chain -p udp --${end}port 53 -j ACCEPT; done; done";
     run_inside(site, "admin", script);
     assert_resolves(site, "admin", "tasks.app example.app", "10.1.0.9 192.0.2.7");
+}
+
+/// A sidecar adds such a rule, after netpipe has removed Docker's.
+fn a_redirect_gets_the_external_names(site: &Site) {
+    until("Docker's rules are removed", || {
+        !dockers_rules(site, "one").contains("NAT")
+    });
+    let _own = dnsmasq_in(&place(site, "one"), "--port=15353 --address=/#/192.0.2.99");
+    run_inside(
+        site,
+        "one",
+        "iptables -t nat -I OUTPUT -p udp --dport 53 -j REDIRECT --to-ports 15353",
+    );
+    assert_resolves(site, "one", "proxy example.app", "10.1.0.8 192.0.2.99");
 }
 
 fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
@@ -136,6 +153,7 @@ fn names_stay_private_until_the_containers_are_given_back() {
         docker(&site, "exec proxy", Some(&look_up("tasks.app"))).contains("10.1.0.9")
     });
     a_containers_own_firewall_changes_nothing(&site);
+    a_redirect_gets_the_external_names(&site);
 
     let server = dns_pid(&site.host);
     running.signal(Signal::SIGTERM);

@@ -9,6 +9,7 @@ use netlink_packet_core::NLM_F_CREATE;
 
 use super::batch::TableBatch;
 use super::{At, Layer, NftChain};
+use crate::firewall::nfchain;
 use crate::firewall::nfsock::{self, Nfnetlink};
 use crate::firewall::rule::Family;
 use crate::firewall::term::{self, End, Term, Transport};
@@ -27,19 +28,43 @@ const BASES: [(&str, At, i32); 2] = [
 /// An empty table that says that netpipe has deleted the rules.
 const MARK: &str = "netpipe-docker-dns";
 
-/// Deletes the table `nat`, if iptables has put it into nf_tables and it has only these rules. Without them, netpipe's
-/// table `guard` goes too.
-pub fn remove(guard: &str) -> KernelResult<()> {
+/// The rules of a namespace, apart from netpipe's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DockersRules {
+    /// It has them in nf_tables, and no others.
+    Alone,
+    Removed,
+    /// They are removed, but the container has got other rules, which may need them.
+    Missed,
+    Unknown,
+}
+
+pub fn read() -> KernelResult<DockersRules> {
     let mut nf = Nfnetlink::open()?;
-    let (generation, mut deleted) = (nf.generation()?, Vec::new());
-    let is_dockers =
-        |rule: Attributes<'_>| rule.string(NFTA_RULE_CHAIN).map(|it| CHAINS.contains(&it));
+    (read_with(&mut nf), nf.close_later()).0
+}
+
+fn read_with(nf: &mut Nfnetlink) -> KernelResult<DockersRules> {
+    let is_dockers = |rule: Attributes<'_>| Some(CHAINS.contains(&rule.string(NFTA_RULE_CHAIN)?));
     let rules = nf
         .table(NFPROTO_IPV4, "nat")
         .all(NFT_MSG_GETRULE, &is_dockers)?;
     let is_plain = rules.len() == 6 && rules.iter().filter(|it| **it).count() == 4;
-    deleted.extend(is_plain.then_some((NFPROTO_IPV4, "nat")));
-    let is_gone = is_plain || rules.is_empty() && has_table(&mut nf, MARK)?;
+    Ok(match (nfchain::tables(nf)?.len(), has_table(nf, MARK)?) {
+        (1, _) if is_plain => DockersRules::Alone,
+        (0, true) => DockersRules::Removed,
+        (_, true) => DockersRules::Missed,
+        (_, false) => DockersRules::Unknown,
+    })
+}
+
+/// Deletes the rules if they are alone. Without them, netpipe's table `guard` goes too.
+pub fn remove(guard: &str) -> KernelResult<()> {
+    let mut nf = Nfnetlink::open()?;
+    let (generation, found) = (nf.generation()?, read_with(&mut nf)?);
+    let mut deleted =
+        Vec::from_iter((found == DockersRules::Alone).then_some((NFPROTO_IPV4, "nat")));
+    let is_gone = matches!(found, DockersRules::Alone | DockersRules::Removed);
     deleted.extend((is_gone && has_table(&mut nf, guard)?).then_some((NFPROTO_INET, guard)));
     let changes = deleted
         .iter()
