@@ -113,6 +113,13 @@ impl Setup {
                 interrupt,
             )?
         };
+        if self.undo
+            && !netpipe_host::dns::fallback::Fallbacks::of(&plan.ctx.state_dir)
+                .cookies()
+                .is_empty()
+        {
+            out.warn("running containers get their engines' DNS back, which asks public servers for netpipe's names");
+        }
         let units = match self.dry_run {
             true => Ok(Vec::new()),
             false => plan.run(manages && systemd::runs()),

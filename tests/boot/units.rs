@@ -206,3 +206,25 @@ fn without_systemd_setup_says_what_to_run() {
         .stdout_has("next: without systemd, keep `netpipe agent --docker-plugin");
     machine.sh("! systemctl is-active netpipe-agent");
 }
+
+#[test]
+fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
+    let machine = with_a_container();
+    // Docker does not know this name.
+    let ask = "docker exec web nslookup -type=a -timeout=90 -retry=1 web.netpipe.internal | grep 'Address: 10.2.0.'";
+    machine.until(ask);
+    machine.sh(&format!(
+        "pid=$(systemctl show -P MainPID netpipe-dns); systemctl restart netpipe-agent; kill -STOP $pid
+        {ask} &
+        web=$(docker inspect -f '{{{{.State.Pid}}}}' web)
+        while [[ -e /proc/$pid ]] && nsenter -n -t $web ss -Hlun sport 61053 | grep -q '^UNCONN *0 '; do sleep 0.05; done
+        kill -KILL $pid || true; wait $!
+        systemctl restart netpipe-dns; {ask}"
+    ));
+    machine
+        .run("netpipe setup --undo")
+        .status(0)
+        .stderr_has("their engines' DNS back");
+    machine.until("docker exec web nslookup -type=a web. | grep 'Address: 10.2.0.'");
+    machine.no_unit_has_failed();
+}

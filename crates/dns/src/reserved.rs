@@ -41,23 +41,31 @@ impl ReservedNames {
         }
     }
 
-    /// Remembers a name that a client has got. An alias such as `example.com` is public again when its container goes.
+    /// Remembers a name that a client has got, also with its network. An alias such as `example.com` is public again
+    /// when its container goes.
     pub fn remember(&mut self, view: &View<'_>, name: &str) {
         let name = below_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         for names in view.names() {
-            let line = line(names, name);
-            if self.answered.get(&line).is_none()
-                && names.find(name, None).is_some()
-                && !view.is_domain(name)
+            let is_new = self.answered.get(&line(names, name)).is_none() && !view.is_domain(name);
+            for one in is_new
+                .then(|| names.find(name, None))
+                .flatten()
+                .unwrap_or_default()
             {
-                self.answered.insert(line.clone(), (), MOST);
-                let _ = self.save(line);
+                let full = one.network.as_ref().map(|it| format!("{}.{it}", one.name));
+                for form in [name].into_iter().chain(full.as_deref()) {
+                    let _ = self.add(line(names, form));
+                }
             }
         }
     }
 
-    fn save(&mut self, mut text: String) -> std::io::Result<()> {
+    fn add(&mut self, mut text: String) -> std::io::Result<()> {
+        if self.answered.get(&text).is_some() {
+            return Ok(());
+        }
+        self.answered.insert(text.clone(), (), MOST);
         let mut file = private_file().create(true).append(true).open(&self.file)?;
         self.lines += 1;
         if self.lines > 2 * MOST {

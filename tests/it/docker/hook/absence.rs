@@ -73,7 +73,7 @@ fn a_redirect_gets_the_external_names(site: &Site) {
 }
 
 fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
-    let names = "tasks.app tasks.app.shop one one.shop api.example.com";
+    let names = "tasks.app tasks.app.shop one app api.example.com";
     assert_resolves(site, "proxy", names, &["10.1.0.9"; 5].join(" "));
     docker(site, "rm -f one", None);
     until("the service's removal", || {
@@ -93,8 +93,9 @@ fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
         docker(site, "exec proxy", Some(&look_up("example.app"))).contains(PUBLIC)
     });
     assert_resolves(site, "proxy", names, "none none none none 192.0.2.7");
-    let unknown = "tasks.dev tasks.dev.shop db.netpipe.internal db.netpipe.internal.example.com";
-    assert_resolves(site, "proxy", unknown, "none none none none");
+    let unknown =
+        "one.shop tasks.dev tasks.dev.shop db.netpipe.internal db.netpipe.internal.example.com";
+    assert_resolves(site, "proxy", unknown, "none none none none none");
     assert_resolves(
         site,
         "proxy",
