@@ -180,7 +180,6 @@ impl Server {
 
     /// Carries out the request that ends the process; none stands for a signal.
     async fn finish(&self, order: Option<DnsRequest>, listeners: &Mutex<Listeners>) -> Result<()> {
-        self.is_ending.send_replace(true);
         match order {
             Some(DnsRequest::Retire) => {
                 // An older agent tries only once to get the host's table and ports.
@@ -203,6 +202,7 @@ impl Server {
                 }
             }
         }
+        self.is_ending.send_replace(true);
         let _ = tokio::time::timeout(FINISHES, self.is_ending.closed()).await;
         inherited::keep_all();
         match order {

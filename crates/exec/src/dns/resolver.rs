@@ -184,13 +184,15 @@ mod tests {
         ] {
             for process in [None, Some(7)] {
                 let file = ResolvConf {
+                    hides_fallback: engines.starts_with('#'),
                     listed: Some(Listed { server, process }),
                     is_alone: process.is_some() && !engines.is_empty(),
                     engines: engines.into(),
                 };
                 let text = file.text();
                 let is_only = super::servers(&text) == [server];
-                assert_eq!(is_only, file.is_alone || engines.is_empty());
+                let hides = file.is_alone || file.hides_fallback;
+                assert_eq!(is_only, hides || engines.is_empty());
                 assert_eq!(text.lines().nth(1), Some("nameserver 10.0.0.1"));
                 assert_eq!(ResolvConf::parse(&text), file);
                 // The container adds a line.
