@@ -70,6 +70,15 @@ pub fn again(tie: Tie) -> std::io::Result<Command> {
 /// Whether a process listens at a Unix socket whose path ends so, which others may have open too; none
 /// if that cannot be told.
 pub fn listens(pid: u32, path: &str) -> Option<bool> {
+    // The list of sockets grows with the containers, so the descriptor that was found last is tried first.
+    static LAST: Mutex<Option<(u32, String, PathBuf, PathBuf)>> = Mutex::new(None);
+    let last = crate::lock::locked(&LAST).clone();
+    if let Some((its, at, fd, socket)) = last
+        && (its, &*at) == (pid, path)
+        && std::fs::read_link(fd).ok() == Some(socket)
+    {
+        return Some(true);
+    }
     // `Num RefCount Protocol Flags Type St Inode Path` (proc_net(5)); the flag is __SO_ACCEPTCON.
     let all = crate::procfile::read("/proc/net/unix").ok()?;
     let sockets = all.lines().filter_map(|line| {
@@ -81,7 +90,14 @@ pub fn listens(pid: u32, path: &str) -> Option<bool> {
             .then(|| format!("socket:[{inode}]").into())
     });
     let sockets: Vec<PathBuf> = sockets.collect();
-    let is_it = |fd: &Path| std::fs::read_link(fd).is_ok_and(|to| sockets.contains(&to));
+    let is_it = |fd: &Path| {
+        let socket = std::fs::read_link(fd)
+            .ok()
+            .filter(|to| sockets.contains(to));
+        socket
+            .map(|it| *crate::lock::locked(&LAST) = Some((pid, path.into(), fd.into(), it)))
+            .is_some()
+    };
     match std::fs::read_dir(format!("/proc/{pid}/fd")) {
         _ if sockets.is_empty() => None,
         Ok(open) => Some(open.flatten().any(|fd| is_it(&fd.path()))),
