@@ -43,6 +43,8 @@ const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(
 const CHURN: (u32, Duration) = (5, Duration::from_secs(1));
 
 pub trait Ranked: Ord + Clone {
+    const MOST: usize = MOST;
+
     /// Keys that are due together run in the order of their ranks. A key without a rank changes no
     /// link, and neither waits nor is waited for.
     fn rank(&self) -> Option<u8>;
@@ -239,7 +241,7 @@ impl<K: Ranked> Queue<K> {
         let idle = self.entries.iter().filter(|(_, one)| one.started.is_none());
         let waiting = idle.filter_map(|(key, entry)| Some((key, entry.due?)));
         let crowded = self.slow_end.filter(|at| now < *at + CROWD.1);
-        let most = crowded.map_or(MOST, |_| CROWD.0);
+        let most = crowded.map_or(K::MOST, |_| CROWD.0);
         let may_start = |(key, (at, priority)): &(&K, (Instant, Priority))| {
             let share = 1 + usize::from(*priority == Priority::Background);
             let is_turn = key.rank() <= in_turn || now >= *at + ORDER;

@@ -57,6 +57,9 @@ enum Job {
 }
 
 impl Ranked for Job {
+    /// When hundreds of containers stop, these all wait for the same store or engine.
+    const MOST: usize = 16;
+
     fn rank(&self) -> Option<u8> {
         None
     }
