@@ -36,9 +36,8 @@ pub(super) fn in_hosts(text: &str, name: &str) -> Vec<IpAddr> {
 /// The servers that resolvers use, which are at most three.
 pub(super) fn servers(conf: &ResolvConf) -> Vec<IpAddr> {
     let own = conf.listed.map(|it| it.server).into_iter();
-    own.chain(resolver::servers(&conf.engines))
-        .take(3)
-        .collect()
+    let others = (!conf.is_alone && !conf.hides_fallback).then(|| resolver::servers(&conf.engines));
+    own.chain(others.unwrap_or_default()).take(3).collect()
 }
 
 /// The addresses that the first server which answers has for a name; none if no server answers.
