@@ -112,7 +112,7 @@ impl Agent {
                 let mode = if self.no_dns {
                     DnsMode::Off
                 } else {
-                    DnsMode::On { logs_json: is_json }
+                    DnsMode::On(is_json.then_some(Output::log_line as _))
                 };
                 netpipe_agent::run(global, settings, plugin, &interrupt, log, mode)?;
                 // It ends without a signal when the settings have changed.
@@ -161,7 +161,9 @@ fn start_log(format: Option<LogFormat>, global: &Global) -> Output {
 
 /// Run the DNS server; the agent starts it
 #[derive(Debug, Args)]
-#[command(hide = true)]
+#[command(after_long_help = "\
+Example:
+  netpipe dns-server")]
 pub struct DnsServer {
     /// The log format
     #[arg(long, value_name = "FORMAT", env = "NETPIPE_LOG_FORMAT")]

@@ -131,6 +131,7 @@ mod tests {
         "netpipe ip list",
         "netpipe wait",
         "netpipe agent status",
+        "netpipe dns-server",
         "netpipe events --json",
         "netpipe hook lan --state-dir /x",
         "netpipe setup --dry-run",

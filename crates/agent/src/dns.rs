@@ -1,9 +1,7 @@
 //! Starts the DNS server, which is a process of its own so that it outlasts the agent. systemd supervises it if it
 //! also runs the agent. Otherwise the agent does.
 
-use std::fs::File;
-use std::io::BufRead as _;
-use std::os::fd::AsFd;
+use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -74,11 +72,14 @@ impl DnsIdentity {
     }
 }
 
+/// Writes a line of the log to stdout; none if the log is text, which goes to stderr.
+type JsonLog = Option<fn(&serde_json::Value)>;
+
 /// Whether the host is to have the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub enum DnsMode {
     Off,
-    On { logs_json: bool },
+    On(JsonLog),
 }
 
 /// Starts or retires the server in the background. The channel ends when that is done.
@@ -91,10 +92,10 @@ pub(crate) fn start(
     let (options, settings, (done, is_done)) = (options.clone(), settings.clone(), mpsc::channel());
     thread::spawn(move || {
         let _done = done;
-        let DnsMode::On { logs_json } = mode else {
+        let DnsMode::On(json_log) = mode else {
             return retire_server(&settings.state_dir);
         };
-        ensure_server(&options, &settings, logs_json, interrupt);
+        ensure_server(&options, &settings, json_log, interrupt);
         ask_identity(&settings.state_dir);
     });
     is_done
@@ -111,7 +112,7 @@ pub fn stop_if_contained(state_dir: &Path) {
 fn ensure_server(
     options: &HostOptions,
     settings: &Settings,
-    logs_json: bool,
+    json_log: JsonLog,
     interrupt: Interrupt,
 ) {
     let (own, state_dir) = (
@@ -145,13 +146,14 @@ fn ensure_server(
             .args(&own.options)
             .current_dir(".");
         command.envs(user.iter().map(|it| ("NETPIPE_KV_USER", it)));
-        command.env(
-            "NETPIPE_LOG_FORMAT",
-            if logs_json { "json" } else { "text" },
-        );
+        command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
         command
-            .stdout(relay(io::stdout())?)
-            .stderr(relay(io::stderr())?);
+            .stdout(relay(1, move |line| {
+                json_log
+                    .zip(line.parse().ok())
+                    .map_or((), |(log, line)| log(&line))
+            })?)
+            .stderr(relay(2, |line| drop(writeln!(io::stderr(), "{line}")))?);
         command.spawn().map(|it| it.id())
     };
     thread::spawn(move || {
@@ -168,17 +170,16 @@ fn ensure_server(
 }
 
 /// One of the agent's outputs, for the server. A pipe must end with the agent, because its reader may wait for that.
-fn relay(mut own: impl AsFd + io::Write + Send + 'static) -> io::Result<Stdio> {
-    if !File::from(own.as_fd().try_clone_to_owned()?)
-        .metadata()?
+fn relay(number: u8, write: impl Fn(String) + Send + 'static) -> io::Result<Stdio> {
+    if !std::fs::metadata(format!("/proc/self/fd/{number}"))?
         .file_type()
         .is_fifo()
     {
         return Ok(Stdio::inherit());
     }
     let (reader, writer) = io::pipe()?;
-    let mut lines = io::BufReader::new(reader).lines();
-    thread::spawn(move || lines.try_for_each(|line| own.write_all((line? + "\n").as_bytes())));
+    let lines = io::BufReader::new(reader).lines();
+    thread::spawn(move || lines.map_while(Result::ok).for_each(write));
     Ok(writer.into())
 }
 

@@ -86,6 +86,7 @@ fn two_hosts_are_joined_upgraded_and_share_a_network() {
     h1.sh("docker run -d --name web --network shop busybox");
     h2.until("netpipe trace db web");
     h2.sh("systemctl stop netpipe-agent.socket netpipe-agent");
+    h2.sh("netpipe trace db web; systemctl stop netpipe-dns");
     h2.run("netpipe trace db web")
         .status(1)
         .stdout_has("it cannot resolve `web`");

@@ -76,9 +76,10 @@ fn the_agent_takes_the_place_of_a_holder_and_gives_it_up_for_one() {
     assert_eq!(holder(host), Some(agent.pid()));
     lan.netpipe("check").status(0);
     let children = format!("cat /proc/{}/task/*/children || true", agent.pid());
-    until("the agent has children", || {
+    until("the agent has children besides the DNS server", || {
         let all = host.sh(&children);
-        all.trim().is_empty().then_some(()).ok_or(all)
+        let server = crate::dns::process::dns_pid(host).unwrap_or_default();
+        (all.trim() == server.to_string()).then_some(()).ok_or(all)
     });
 
     let held = lan.start("dhcp hold netns:blue");

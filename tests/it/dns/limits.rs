@@ -85,7 +85,11 @@ fn names_that_do_not_exist_do_not_each_cost_the_list_of_sockets() {
     let bind = |_| UdpSocket::bind("0.0.0.0:0").unwrap();
     let _sockets: Vec<_> = scene.host.place().run(|| (0..400).map(bind).collect());
     let read = || {
-        let text = std::fs::read_to_string(format!("/proc/{}/io", scene.agent.id())).unwrap();
+        let text = std::fs::read_to_string(format!(
+            "/proc/{}/io",
+            super::process::dns_pid(&scene.host).unwrap()
+        ))
+        .unwrap();
         text.split_whitespace()
             .nth(1)
             .unwrap()

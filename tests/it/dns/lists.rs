@@ -212,6 +212,7 @@ fn names_open_their_addresses_and_others_do_not_resolve() {
     server.never_says("secret", "last.test");
 
     running.kill();
+    super::process::await_dns_end(&scene.host);
     scene.holds("box world:80/tcp yes");
     let client = scene.container("box");
     client.sh("nft flush ruleset");

@@ -142,6 +142,7 @@ fn containers_ask_the_agent_and_all_others_the_other_server() {
     assert_eq!(host.sh(saved).trim(), "");
 
     agent.kill();
+    super::process::await_dns_end(&host);
     is_told(web.place(), "db", OTHERS);
     assert_eq!(host.sh("nft list ruleset").trim(), "");
 }

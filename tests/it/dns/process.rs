@@ -22,6 +22,11 @@ pub fn dns_pid(host: &Host) -> Option<u32> {
     read_to_string(lock).ok()?.parse().ok()
 }
 
+#[track_caller]
+pub fn await_dns_end(host: &Host) {
+    until("the DNS server's end", || dns_pid(host).is_none());
+}
+
 pub fn signal_dns(host: &Host, signal: Signal) {
     kill(Pid::from_raw(dns_pid(host).unwrap().cast_signed()), signal).unwrap();
 }
@@ -37,7 +42,7 @@ fn a_killed_or_hung_server_is_replaced_and_an_unused_one_ends_with_the_agent() {
         assert_eq!(gist(&client.told()), (1, NOERROR, 1), "{signal}");
     }
     scene.agent.kill();
-    until("the server's end", || dns_pid(&scene.host).is_none());
+    await_dns_end(&scene.host);
 }
 
 /// An upgrade restarts the server in this way. The client repeats no query.

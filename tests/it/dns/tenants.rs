@@ -302,8 +302,9 @@ fn each_tenant_has_names_of_its_own() {
     both_libcs_find_them(&scene.host);
     the_agent_follows_the_router(&scene.host);
 
-    // Without the agent, libc goes to its next server at once, also after the kernel's usual six replies.
+    // Without the server, libc goes to its next server at once, also after the kernel's usual six replies.
     scene.agent.kill();
+    super::process::await_dns_end(&scene.host);
     let app = scene.host.known("app");
     for server in [SHOP, "fd01::1"].repeat(10) {
         let socket = socket(&app, server, PATIENCE).unwrap();

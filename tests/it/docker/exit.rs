@@ -2,8 +2,11 @@
 
 use std::net::TcpListener;
 
+use nix::sys::signal::Signal;
+
 use super::tenants::{first, site, world};
 use crate::dns::dnsmasq_in;
+use crate::dns::process::{await_dns_end, signal_dns};
 use crate::docker::engine::needs_docker_28;
 
 #[test]
@@ -40,7 +43,7 @@ fn a_docker_network_gives_its_tenant_an_exit() {
         .status(1)
         .stderr_has("has the exit `192.0.2.11`");
 
-    // Docker's server asks a resolver on the loopback from the host, so it stays closed without the agent.
+    // Docker's server asks a resolver on the loopback from the host, so it stays closed without netpipe's.
     let run =
         "run -d --stop-timeout 0 --name web --network mail --dns 192.0.2.2 local/busybox sleep 999";
     site.engine.client(run).status(0);
@@ -51,6 +54,8 @@ fn a_docker_network_gives_its_tenant_an_exit() {
     };
     connect("far.test").status(0);
     site.agent.kill();
+    signal_dns(&site.host, Signal::SIGKILL);
+    await_dns_end(&site.host);
     connect("far.test").status(1).stderr_has("bad address");
     connect("192.0.2.2").status(0);
     site.renew_agent("");

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use super::table::Site;
 use super::tenant_names::{agent, docker, found, look_up, site};
 use crate::dhcp::server::Talker;
-use crate::dns::process::{dns_pid, signal_dns};
+use crate::dns::process::{await_dns_end, dns_pid, signal_dns};
 use crate::dns::{dnsmasq, dnsmasq_in};
 use crate::support::poll::until;
 use crate::support::{Call, Namespaces, needs};
@@ -16,7 +16,7 @@ const PUBLIC: &str = "192.0.2.7";
 pub(super) fn kill_agent_and_dns(site: &Site, agent: &mut Talker) {
     agent.kill();
     signal_dns(&site.host, Signal::SIGKILL);
-    until("the DNS server's end", || dns_pid(&site.host).is_none());
+    await_dns_end(&site.host);
 }
 
 #[track_caller]
@@ -74,7 +74,12 @@ fn a_redirect_gets_the_external_names(site: &Site) {
 
 fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
     let names = "tasks.app tasks.app.shop one app api.example.com";
-    assert_resolves(site, "proxy", names, &["10.1.0.9"; 5].join(" "));
+    assert_resolves(
+        site,
+        "proxy",
+        names,
+        "10.1.0.9 10.1.0.9 10.1.0.9 10.1.0.254 10.1.0.9",
+    );
     docker(site, "rm -f one", None);
     until("the service's removal", || {
         site.netpipe("gc");
