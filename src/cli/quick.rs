@@ -51,6 +51,7 @@ pub(crate) fn parse(words: &[OsString]) -> Option<Cli> {
         "ip" => group(words, Command::Ip),
         "wait" => alone(words, Command::Wait),
         "agent" => alone(words, Command::Agent),
+        "dns-server" => alone(words, Command::DnsServer),
         "events" => alone(words, Command::Events),
         "setup" => alone(words, Command::Setup),
         "hook" => alone(words, Command::Hook),

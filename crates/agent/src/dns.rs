@@ -149,9 +149,9 @@ fn ensure_server(
         command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
         command
             .stdout(relay(1, move |line| {
-                json_log
-                    .zip(line.parse().ok())
-                    .map_or((), |(log, line)| log(&line))
+                if let (Some(log), Ok(line)) = (json_log, line.parse()) {
+                    log(&line);
+                }
             })?)
             .stderr(relay(2, |line| drop(writeln!(io::stderr(), "{line}")))?);
         command.spawn().map(|it| it.id())
