@@ -284,10 +284,7 @@ fn a_command_that_fails_changes_nothing_and_one_that_is_killed_is_repeated() {
             run.stderr_has("nothing has changed");
             before.assert_same(&scene.host(number).kernel());
             // A controller that was still starting finds no membership, and ends.
-            until_within(FAILOVER, "a process is left", || {
-                let all = scene.processes(number);
-                all.is_empty().then_some(()).ok_or(all)
-            });
+            scene.await_no_process(number);
             assert!(!scene.file(number, "").exists());
             scene
                 .netpipe(number, "network list")

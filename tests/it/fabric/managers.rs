@@ -162,7 +162,7 @@ fn a_host_writes_only_its_own_and_nothing_once_it_is_removed() {
         run.err.contains("is running").then_some(()).ok_or(run)
     });
     scene.stop_agent(2, nix::sys::signal::Signal::SIGTERM);
-    assert_eq!(scene.processes(2), [], "the agent ends the controller");
+    scene.await_no_process(2);
     scene.does(1, "host del h2");
     as_host(&scene, 2, "put /netpipe/v1/marks/h2/any 1").status(1);
     scene

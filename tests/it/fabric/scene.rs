@@ -186,6 +186,15 @@ impl Scene {
         all.collect()
     }
 
+    /// Waits for the end of those processes. An unused DNS server ends a moment after its agent.
+    #[track_caller]
+    pub fn await_no_process(&self, number: usize) {
+        until_within(FAILOVER, "processes are left", || {
+            let all = self.processes(number);
+            all.is_empty().then_some(()).ok_or(all)
+        });
+    }
+
     /// Kills all of netpipe on a host. Its kernel goes on.
     pub fn kill(&self, number: usize) {
         self.stop_agent(number, Signal::SIGKILL);

@@ -80,7 +80,7 @@ fn upgrade(scene: &Scene, number: usize) {
     eprintln!("h{number} is upgraded");
     scene.install(number, checkout::program());
     scene.stop_agent(number, Signal::SIGTERM);
-    assert_eq!(scene.processes(number), [], "old processes are left");
+    scene.await_no_process(number);
     scene.start_agent(number);
     scene.does(number, "fabric status");
     scene.does(number, "check");
