@@ -255,9 +255,15 @@ fn fixed(ip: IpNetwork) -> AddressSpec {
 /// another container by now, since engines rename containers and clean up late.
 pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let named = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
-    match named.filter(|named| is_called(ctx, named)) {
-        Some(own) => remove(ctx, &own),
-        None => renamed(ctx, ifname)?.map_or(Ok(()), |own| remove(ctx, &own)),
+    let named = named.filter(|named| is_called(ctx, named));
+    if let Some(own) = named.map_or_else(|| renamed(ctx, ifname), |it| Ok(Some(it)))? {
+        return remove(ctx, &own);
+    }
+    // The local copy lacks a record that was written just before the outage.
+    let has_link = |it: Inside| it.links.iter().any(|link| link.name == ifname.as_str());
+    match ctx.records.outage() {
+        Some(outage) if inside(ctx, target).is_ok_and(has_link) => Err(outage),
+        _ => Ok(()),
     }
 }
 

@@ -146,6 +146,25 @@ fn a_runtime_stops_and_starts_its_containers() {
     taken.stdout_has("10.0.0.2 ").stdout_lacks("10.0.0.3 ");
 }
 
+/// The store has stopped between a write and the refresh of the copy.
+#[test]
+fn a_removal_that_the_copy_cannot_do_fails_until_the_store_is_back() {
+    let mut site = Site::new();
+    let web = site.host.container("web");
+    let state = site.host.state_dir().display().to_string();
+    site.host.sh(&format!("cd {state}; cp -a copy before"));
+    site.cni(&link(), "ADD", "web", &web).status(0);
+    site.etcd.stop();
+    site.host
+        .sh(&format!("cd {state}; rm -r copy; mv before copy"));
+    let refused = site.cni(&link(), "DEL", "web", &web);
+    refused.status(1).stdout_has("does not answer");
+    site.etcd.start_again();
+    for command in ["DEL", "ADD"] {
+        site.cni(&link(), command, "web", &web).status(0);
+    }
+}
+
 #[test]
 fn podman_stops_and_starts_its_containers() {
     let mut site = Site::new();

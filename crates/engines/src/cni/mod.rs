@@ -146,14 +146,12 @@ impl Plugin<'_> {
             false => Some(self.call.sandbox()?),
         };
         let is_known = sandbox.is_some();
-        Ok(self
-            .context(Purpose::RESTORE, sandbox)?
-            .finish(self.warn, |ctx| {
-                if is_known {
-                    engine_network::disconnect(ctx, &target, &ifname)?;
-                }
-                engine_nat::sweep(ctx)
-            })?)
+        finish(self.context(Purpose::RESTORE, sandbox)?, self.warn, |ctx| {
+            if is_known {
+                engine_network::disconnect(ctx, &target, &ifname)?;
+            }
+            Ok(engine_nat::sweep(ctx)?)
+        })
     }
 
     fn check(&self) -> Result<(), Refused> {

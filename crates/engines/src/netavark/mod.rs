@@ -371,7 +371,8 @@ fn teardown(request: &Request, netns: &str, warn: Warn<'_>) -> Result<()> {
         .context(Purpose::RESTORE, Interrupt::install()?)?;
     let target = call.target.clone();
     ctx.for_origin(Origin::Driver(call)).finish(warn, |ctx| {
-        engine_network::disconnect(ctx, &target, &request.network_options.interface_name)?;
+        let ifname = &request.network_options.interface_name;
+        ctx.patiently(|ctx| engine_network::disconnect(ctx, &target, ifname))?;
         remove_bridge(ctx, &request.network);
         Ok(())
     })
