@@ -154,19 +154,24 @@ impl Update {
         }))
     }
 
-    /// Whether a copy with this update has as many records as the shared store. If not, somebody else
-    /// has deleted one.
-    pub fn completes(&self, copy: &dyn Kv) -> Result<bool> {
+    /// The keys in which a copy with this update still differs from the shared store, because somebody else has
+    /// deleted them. Only the ranges whose counts differ are read.
+    pub fn find_missed(&self, shared: &dyn Kv, copy: &dyn Kv) -> Result<BTreeSet<Vec<u8>>> {
+        let mut missed = BTreeSet::new();
         for (range, count) in &self.counts {
-            let request = RangeRequest {
-                count_only: true,
+            let request = |count_only| RangeRequest {
+                count_only,
+                keys_only: true,
                 ..range.clone()
             };
-            if copy.range(&request)?.count != *count {
-                return Ok(false);
+            let keys =
+                |all: RangeResponse| BTreeSet::from_iter(all.kvs.into_iter().map(|it| it.key));
+            if copy.range(&request(true))?.count != *count {
+                let all = request(false);
+                missed.extend(&keys(copy.range(&all)?) ^ &keys(shared.range(&all)?));
             }
         }
-        Ok(true)
+        Ok(missed)
     }
 }
 

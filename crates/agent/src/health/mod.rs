@@ -3,6 +3,7 @@
 //! A stopping container still gets new connections until its record changes. So the writes have a queue of their own,
 //! and never wait for an engine, which may have locked the container. Questions to engines have a second queue.
 
+mod links;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,6 @@ use netpipe_context::agent::{self, What};
 use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::lease::now;
 use netpipe_registry::listing::{Description, Listing};
-use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::created::SHORT;
 use netpipe_resolve::events::{Event, Sign};
@@ -68,6 +68,7 @@ impl Ranked for Job {
 pub struct Follower {
     work: Arc<Work>,
     containers: Mutex<BTreeMap<String, State>>,
+    links: links::LinksById,
     /// The engines whose events arrive.
     connected: Mutex<BTreeSet<PathBuf>>,
     /// The followed containers that each Podman has.
@@ -84,6 +85,7 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
     let follower = Arc::new(Follower {
         work,
         containers: Mutex::default(),
+        links: Default::default(),
         connected: Mutex::default(),
         polled: Mutex::default(),
         unrouted: Mutex::default(),
@@ -104,11 +106,13 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
     let review =
         move || drop(questions.send(Message::Add(Job::Review, Duration::ZERO, Priority::Engine)));
     let _ = follower.work.discovery.review.set(Box::new(review));
+    let host = follower.work.reader(None)?.host;
     let weak = Arc::downgrade(&follower);
-    follower.work.cache.subscribe(move |event, _| {
+    follower.work.cache.subscribe(move |event, contents| {
         let Some(follower) = weak.upgrade() else {
             return;
         };
+        follower.links.follow_cache(event, contents, &host);
         match event {
             CacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
                 let discovery = &follower.work.discovery;
@@ -264,7 +268,7 @@ impl Follower {
 
     /// The followed attachments of a container. One that has none is forgotten.
     fn followed(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
-        let mut all = ctx.registry()?.select(&[Having::ShortId(id)])?;
+        let mut all = self.links.find_records(ctx, id)?;
         all.retain(|record| self.follows(record));
         if all.is_empty() {
             locked(&self.containers).remove(id);

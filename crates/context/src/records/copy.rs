@@ -185,34 +185,45 @@ impl HostCopy {
 
     /// Updates the copy from the shared store, incrementally if possible.
     pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
-        if self.update(shared, touched)? {
-            return Ok(());
+        let mut touched = touched.clone();
+        for _ in 0..2 {
+            match self.update(shared, &touched)? {
+                Some(missed) if missed.is_empty() => return Ok(()),
+                Some(missed) => touched.extend(missed),
+                None => break,
+            }
         }
-        self.renew(shared, touched)
+        self.renew(shared, &touched)
     }
 
-    /// Applies the changes since the last refresh; returns whether these were enough.
-    fn update(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<bool> {
+    /// Applies the changes since the last refresh. Returns the keys that still differ, or none if all must be read.
+    fn update(
+        &self,
+        shared: &dyn Kv,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<BTreeSet<Vec<u8>>>> {
         let Ok(Some((kv, since))) = self.open() else {
-            return Ok(false);
+            return Ok(None);
         };
         let Some(update) = Update::read(shared, &kv, &self.source.host, since, touched)? else {
-            return Ok(false);
+            return Ok(None);
         };
         if update.pairs.contains_key(&keys::restored()) {
-            return Ok(false);
+            return Ok(None);
         }
         let _lock = lock_copy(&self.state_dir)?;
         let now = source(&kv).unwrap_or_default();
         let Some(now) = now.filter(|now| now.is_same(&self.source) && now.revision >= since) else {
-            return Ok(false);
+            return Ok(None);
         };
         let is_late = now.revision != since && now.revision >= update.revision;
         if has_offline_changes(&kv) {
-            return Ok(true);
+            return Ok(Some(BTreeSet::new()));
         }
         if is_late {
-            return self.write_addresses(&kv, shared, touched).map(|()| true);
+            return self
+                .write_addresses(&kv, shared, touched)
+                .map(|()| Some(BTreeSet::new()));
         }
         let mut ops = Vec::new();
         for (key, value) in &update.pairs {
@@ -222,9 +233,7 @@ impl HostCopy {
         // The revision may be written before the counts are compared: the next refresh compares them
         // again.
         let written = self.write(&kv, ops, update.revision);
-        Ok(written
-            .and_then(|()| update.completes(&kv))
-            .unwrap_or(false))
+        Ok(written.and_then(|()| update.find_missed(shared, &kv)).ok())
     }
 
     /// Reads all of the host's records again.
@@ -479,26 +488,46 @@ fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
 mod tests {
     use super::*;
 
+    fn copy_in(state_dir: &std::path::Path, in_fabric: bool) -> HostCopy {
+        let source = Source {
+            members: vec!["http://a:1".into()],
+            prefix: String::new(),
+            host: "h".into(),
+            revision: 0,
+            position: 0,
+            fabric: in_fabric.then_some(Hex32([0; 32])),
+        };
+        HostCopy {
+            state_dir: state_dir.into(),
+            directory: state_dir.join(DIRECTORY),
+            source,
+            given_back: None,
+        }
+    }
+
+    #[test]
+    fn the_deletion_of_another_process_is_found_by_its_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let shared = LocalKv::open(&directory.path().join("shared")).unwrap();
+        let (copy, none) = (copy_in(directory.path(), false), BTreeSet::new());
+        let [kept, gone] = ["kept", "gone"].map(|it| keys::network(&it.parse().unwrap()));
+        let puts = [&kept, &gone].map(|key| Op::put(key.clone(), "{}"));
+        shared.txn(&Txn::all(puts)).unwrap();
+        copy.refresh(&shared, &none).unwrap();
+        shared.txn(&Txn::all([Op::delete(gone.clone())])).unwrap();
+        let missed = copy.update(&shared, &none).unwrap().unwrap();
+        assert_eq!(missed, [gone].into());
+        assert_eq!(copy.update(&shared, &missed).unwrap(), Some(none));
+        assert!(copy.read_all().unwrap().pairs.keys().eq([&kept]));
+    }
+
     #[test]
     fn a_process_of_a_fabric_that_the_host_has_left_makes_no_copy() {
         let directory = tempfile::tempdir().unwrap();
         let (state_dir, shared) = (directory.path(), directory.path().join("shared"));
         let shared = LocalKv::open(&shared).unwrap();
         for in_fabric in [true, false] {
-            let source = Source {
-                members: vec!["http://a:1".into()],
-                prefix: String::new(),
-                host: "h".into(),
-                revision: 0,
-                position: 0,
-                fabric: in_fabric.then_some(Hex32([0; 32])),
-            };
-            let copy = HostCopy {
-                state_dir: state_dir.into(),
-                directory: state_dir.join(DIRECTORY),
-                source,
-                given_back: None,
-            };
+            let copy = copy_in(state_dir, in_fabric);
             copy.renew(&shared, &BTreeSet::new()).unwrap();
             assert_eq!(find(state_dir).is_none(), in_fabric);
         }

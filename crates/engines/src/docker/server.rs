@@ -254,17 +254,23 @@ async fn answer(
         ),
         Ok(Ok(body)) => {
             let body = body.to_bytes();
-            // The work blocks on locks and on the network.
             let is_removal = ["Delete", "Release", "Revoke"].map(|it| method.contains(it));
-            let turn = is_removal.contains(&true).then(|| REMOVALS.acquire());
-            let work = tokio::task::spawn_blocking(move || {
-                let _turn = turn.map(|it| tokio::runtime::Handle::current().block_on(it));
+            let work = move || {
                 let begin = Instant::now();
                 let answer = driver.answer(&method, &body, is_repeated);
                 tracing::debug!(method, spent = ?begin.elapsed(), "for Docker");
                 answer
+            };
+            // A task of its own goes on if Docker gives the call up.
+            let work = tokio::spawn(async move {
+                let _turn = REMOVALS
+                    .acquire_many(is_removal.contains(&true).into())
+                    .await;
+                // The work blocks on locks and on the network.
+                tokio::task::spawn_blocking(work).await
             });
             work.await
+                .flatten()
                 .unwrap_or_else(|_| (StatusCode::INTERNAL_SERVER_ERROR, refused("netpipe failed")))
         }
     };
