@@ -161,6 +161,30 @@ fn it_is_upgraded_removed_and_purged_beside_running_containers() {
 }
 
 #[test]
+fn running_containers_resolve_names_after_an_upgrade_a_downgrade_and_a_removal() {
+    let machine = with_old_package();
+    machine.sh("netpipe network add shop --tenant acme --subnet 10.2.0.0/24
+        docker run -d --name web --network shop busybox");
+    let resolves = |name: &str| {
+        machine.until(&format!(
+            "docker exec web nslookup -type=a {name}. | grep 'Address: 10.2.0.'"
+        ));
+    };
+    for package in ["new", "old", "new"] {
+        machine.sh(&format!("dpkg -i /{package}.deb"));
+        // Docker does not know this name.
+        resolves("web.netpipe.internal");
+        machine.sh("systemctl stop netpipe-agent.socket netpipe-agent");
+        resolves("web");
+        machine.sh("systemctl start netpipe-agent.socket netpipe-agent");
+        machine.no_unit_has_failed();
+    }
+    machine.sh("dpkg --remove netpipe");
+    nothing_runs(&machine);
+    resolves("web");
+}
+
+#[test]
 fn a_host_of_a_shared_store_keeps_that_store() {
     let machine = with_old_package();
     machine.sh(

@@ -208,6 +208,16 @@ fn without_systemd_setup_says_what_to_run() {
 }
 
 #[test]
+fn status_names_a_stopped_dns_server_and_its_remedy_works() {
+    let machine = with_a_container();
+    machine.sh("systemctl stop netpipe-dns");
+    let remedy = "systemctl restart netpipe-dns";
+    machine.run("netpipe status").status(1).stdout_has(remedy);
+    machine.sh(remedy);
+    machine.until("netpipe status && docker exec web nslookup -type=a web.netpipe.internal");
+}
+
+#[test]
 fn queries_wait_for_the_next_dns_server_and_an_undo_brings_dockers_back() {
     let machine = with_a_container();
     // Docker does not know this name.

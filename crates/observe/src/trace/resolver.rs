@@ -80,7 +80,25 @@ fn ask(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
 
 #[cfg(test)]
 mod tests {
-    use super::in_hosts;
+    use netpipe_exec::dns::resolver::Listed;
+
+    use super::{ResolvConf, in_hosts, servers};
+
+    #[test]
+    fn a_hidden_server_is_not_asked() {
+        for (is_alone, hides_fallback, count) in
+            [(false, false, 2), (true, false, 1), (false, true, 1)]
+        {
+            let (server, process) = ([10, 0, 0, 1].into(), None);
+            let conf = ResolvConf {
+                listed: Some(Listed { server, process }),
+                is_alone,
+                hides_fallback,
+                engines: "nameserver 192.0.2.53\n".into(),
+            };
+            assert_eq!((servers(&conf)[0], servers(&conf).len()), (server, count));
+        }
+    }
 
     #[test]
     fn a_comment_in_a_hosts_file_names_nothing() {
