@@ -80,7 +80,7 @@ impl Run for Dns {
         });
         if self.name.is_none() && !out.is_json() {
             let tenants: Vec<_> = asked.iter().filter_map(|names| names.tenant()).collect();
-            let is_answered = !tenants.is_empty() && server::agent_answers(ctx);
+            let is_answered = !tenants.is_empty() && server::serves_dns(ctx);
             for tenant in tenants.into_iter().filter(|_| is_answered) {
                 out.line(&format!(
                     "DNS is served for {tenant} at {}",

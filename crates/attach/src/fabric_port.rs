@@ -84,7 +84,7 @@ fn refuse_own(ctx: &Context, ports: &[Publish]) -> Result<()> {
     if !ports.iter().any(|one| one.fabric) {
         return Ok(());
     }
-    let dns = |protocol| (protocol, port::OWN, "the agent's DNS server");
+    let dns = |protocol| (protocol, port::OWN, "netpipe's DNS server");
     let mut own = Vec::from(Protocol::ALL.map(dns));
     if let Some(membership) = &ctx.membership {
         let fabric = &membership.fabric;

@@ -246,7 +246,7 @@ pub fn insist_on_dns<T: DeserializeOwned>(state_dir: &Path, request: &DnsRequest
     }
 }
 
-/// Waits until a running agent answers a container's queries by its current lists.
+/// Waits until a running DNS server answers a container's queries by its current lists.
 pub fn await_dns(state_dir: &Path, cookie: u64) {
     ask_dns(state_dir, &DnsRequest::Follow(cookie));
 }

@@ -40,7 +40,7 @@ pub struct Link {
     forward: Option<Forward>,
     /// The container's own servers (`--dns`).
     servers: Vec<IpAddr>,
-    /// Whether the agent takes the place of Docker's server.
+    /// Whether netpipe takes the place of Docker's server.
     replaces_docker: bool,
 }
 
@@ -258,7 +258,7 @@ impl Container {
         })
     }
 
-    /// Its sandbox, if the agent is to answer there in the place of Docker's server. With `is_needed`, which a
+    /// Its sandbox, if netpipe is to answer there in the place of Docker's server. With `is_needed`, which a
     /// list `out` causes, `netpipe.dns=false` does not count.
     pub fn replaced(&self, is_needed: bool) -> Option<Sandbox> {
         let wanted = self

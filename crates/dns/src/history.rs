@@ -1,4 +1,4 @@
-//! The agent's bounded memory of the names that one link has looked up.
+//! The bounded memory of the names that one link has looked up.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

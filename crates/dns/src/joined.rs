@@ -20,7 +20,7 @@ pub(crate) const ENDED: usize = 256;
 /// Tells the DNS server that a container has changed.
 pub struct Notice {
     pub cookie: u64,
-    /// Receives whether the agent now answers in the container.
+    /// Receives whether netpipe now answers in the container.
     pub reply: Option<oneshot::Sender<bool>>,
 }
 

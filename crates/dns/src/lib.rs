@@ -33,7 +33,7 @@ pub use directory::Directory;
 pub use liveness::Liveness;
 pub use named::Named;
 pub use names::Names;
-pub use netpipe_host::dns::server::{is_served, needs_agent, server_for, servers};
+pub use netpipe_host::dns::server::{is_served, needs_netpipe_dns, server_for, servers};
 pub use sandboxes::Sandboxes;
 
 use std::net::IpAddr;
@@ -59,7 +59,7 @@ use wire::{
     refusal, subject,
 };
 
-/// Whether a socket of this host has port 53 at one of the agent's addresses, or at all addresses.
+/// Whether a socket of this host has port 53 at one of netpipe's addresses, or at all addresses.
 fn is_shared(server: IpAddr) -> bool {
     // proc_net(5) has an address as words in the machine's order.
     let bytes = octets(server);

@@ -1,4 +1,4 @@
-//! The names that containers with a list `out` have looked up, as the agent reports them to `netpipe denied`.
+//! The names that containers with a list `out` have looked up, as the DNS server reports them to `netpipe denied`.
 //! Field names are stable.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,13 +29,13 @@ pub struct Lookups {
     pub is_watched: bool,
 }
 
-/// The last records of this host's addresses that are free now, as far as the agent remembers them.
+/// The last records of this host's addresses that are free now, as far as the DNS server remembers them.
 pub fn ended(state_dir: &Path) -> Vec<AttachmentRecord> {
     let answer = agent::ask_dns(state_dir, &DnsRequest::Ended).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()
 }
 
-/// Asks this host's agent. The list is empty if no agent serves DNS.
+/// Asks this host's DNS server. The list is empty if none runs.
 pub fn read(state_dir: &Path) -> Vec<Lookups> {
     let answer = agent::ask_dns(state_dir, &DnsRequest::Lookups).unwrap_or_default();
     serde_json::from_slice(&answer).unwrap_or_default()

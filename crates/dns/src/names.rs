@@ -44,7 +44,7 @@ pub struct Names {
     /// The attachments of this host.
     clients: Index<IpAddr, Client>,
     seats: Index<Seat, ()>,
-    /// The addresses at which the agent answers, each with its bridge.
+    /// The addresses at which netpipe answers, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
 }
 
@@ -276,7 +276,7 @@ impl Names {
             .or_else(|| joined.cookie(client.endpoint.as_ref()?))
     }
 
-    /// The addresses of this host's containers that reach the agent on their bridge.
+    /// The addresses of this host's containers that reach netpipe on their bridge.
     pub fn clients(&self) -> impl Iterator<Item = IpAddr> {
         let all = self.clients.0.keys().copied();
         all.filter(|address| self.client_at(*address).is_some())

@@ -156,14 +156,14 @@ impl Policy {
         self.exits.iter().any(|exit| exit.list.watch)
     }
 
-    /// Whether Docker's server is closed in the container, to the agent too.
+    /// Whether Docker's server is closed in the container, to netpipe too.
     pub fn closes_docker(&self) -> bool {
         self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.restricts_names())
     }
 
-    /// Whether the agent has to answer in the container, whatever `netpipe.dns` says.
-    pub fn needs_agent(&self) -> bool {
-        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.needs_agent())
+    /// Whether netpipe has to answer in the container, whatever `netpipe.dns` says.
+    pub fn needs_netpipe_dns(&self) -> bool {
+        self.by_exit_of.is_some() || self.exits.iter().any(|exit| exit.list.needs_netpipe_dns())
     }
 
     /// Whether the router may stop or note the queries that Docker's server sends from the container's address.

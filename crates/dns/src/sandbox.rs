@@ -1,4 +1,4 @@
-//! The DNS servers that are asked from a container's namespace: its engine's, or its own. The agent forwards
+//! The DNS servers that are asked from a container's namespace: its engine's, or its own. netpipe forwards
 //! unknown names to them.
 
 use std::fs::File;
@@ -30,7 +30,7 @@ pub fn podmans_server(conf: &ResolvConf) -> Option<IpAddr> {
 }
 
 /// Whether Docker's server listens in the namespace of a process. Another server of the container may
-/// have all addresses, and ask the agent in turn.
+/// have all addresses, and ask netpipe in turn.
 fn listens(pid: u32) -> bool {
     let file = File::open(format!("/proc/{pid}/net/udp"));
     let sockets = file.and_then(|file| procfile::read_open(file.take(SOCKETS)));

@@ -152,7 +152,7 @@ impl<'v> View<'v> {
         scopes.any(|scope| scope.names.tenant().is_some())
     }
 
-    /// The agent's address on a bridge of the client's.
+    /// netpipe's address on a bridge of the client's.
     pub fn bridge_server(&self) -> Option<IpAddr> {
         let mut scopes = self.scopes.iter();
         let plain = scopes.find(|scope| scope.is_wide && scope.names.tenant().is_none());

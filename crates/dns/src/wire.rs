@@ -92,7 +92,7 @@ fn reply(view: &View<'_>, query: &Message<'_>, asker: Asker) -> Reply {
     }
     let found = find(view, short.unwrap_or(&name), asker);
     let is_dockers = found.as_ref().is_some_and(|it| it.is_far) && view.has_other_server();
-    // From the agent's domain the client goes on to the bare name, for which Docker's server comes first.
+    // From netpipe's domain the client goes on to the bare name, for which Docker's server comes first.
     let ttl = found.as_ref().and_then(|it| it.ttl).unwrap_or(TTL);
     let Some(Records { all, rivals, .. }) = found.filter(|_| !is_dockers || short.is_none()) else {
         if may_forward {
@@ -143,7 +143,7 @@ pub fn from_hosts(hosts: &Hosts, query: &Message<'_>, asker: Asker) -> Option<Ve
     told(query, &all, asker, TTL)
 }
 
-/// A name without the agent's own domain; none if it is in another.
+/// A name without netpipe's own domain; none if it is in another.
 pub fn below_domain(name: &str) -> Option<&str> {
     let (short, domain) = name.split_at_checked(name.len().checked_sub(DOMAIN.len())?)?;
     short
@@ -234,7 +234,7 @@ pub fn refusal(query: &Message<'_>, may_exist: bool) -> Vec<u8> {
     response
 }
 
-/// Whether a query is the probe for the agent.
+/// Whether a query is the probe for netpipe.
 pub fn is_probe(question: &[u8]) -> bool {
     question == asks_itself()
 }
@@ -261,7 +261,7 @@ fn find(view: &View<'_>, name: &str, asker: Asker) -> Option<Records> {
     if let Some(address) = reversed(name) {
         return only(Vec::from_iter(pointer(view.holder(address)?)));
     }
-    // Nobody probes the agent inside a container.
+    // Nobody probes netpipe inside a container.
     if name.eq_ignore_ascii_case(ITSELF) && !asker.server.ip().is_loopback() {
         return only(vec![data(asker.server.ip())]);
     }

@@ -180,7 +180,7 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// The agent's DNS server on a bridge.
+    /// netpipe's DNS server on a bridge.
     pub fn dns(&mut self, bridge: &str, client: IpAddr, server: IpAddr) -> Result<()> {
         self.check(&dns(bridge, client, server))
     }

@@ -143,7 +143,7 @@ fn a_learnt_address_is_open_for_its_client_and_a_connection_outlasts_it() {
     scene.network("shop", &["--out", "pay.example:80 *.cdn.example"]);
     scene.attach("api", "shop", &[]);
     scene.attach("web", "shop", &[]);
-    // The agent's DNS server writes the same elements.
+    // netpipe's DNS server writes the same elements.
     for (domain, place) in [
         ("pay.example", "world"),
         ("*.cdn.example", "world2"),

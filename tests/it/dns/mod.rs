@@ -1,4 +1,4 @@
-//! The agent's DNS server between containers and the host's servers.
+//! netpipe's DNS server between containers and the host's servers.
 
 mod answers;
 mod containers;

@@ -1,4 +1,4 @@
-//! The agent's line in the resolv.conf of a running container that gains or loses a link.
+//! netpipe's line in the resolv.conf of a running container that gains or loses a link.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 use netpipe_base::{Kind, Result};
 use netpipe_context::{Context, agent};
 use netpipe_exec::dns::resolver::{Listed, ResolvConf};
-use netpipe_host::dns::server::{is_refused, needs_agent, server_for};
+use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::starting;
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{Scope, converge};
 
-/// Lists the agent first for a running container on a served network, unless the container asks the agent
-/// already. One with servers of its own gets the agent only in the place of Docker's server. A list `out` that
-/// needs the agent makes it the only server in every case. The record gets the file. The link stays if this fails.
+/// Lists netpipe first for a running container on a served network, unless the container asks netpipe
+/// already. One with servers of its own gets netpipe only in the place of Docker's server. A list `out` that
+/// needs netpipe makes it the only server in every case. The record gets the file. The link stays if this fails.
 pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the hook name the servers of the containers that they connect.
     let is_engines = record.engine_network.is_some() || record.at_start.is_some();
@@ -27,8 +27,8 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
     {
         return;
     }
-    let is_alone = needs_agent(ctx, record);
-    if !is_alone && !server::agent_answers(ctx) {
+    let is_alone = needs_netpipe_dns(ctx, record);
+    if !is_alone && !server::serves_dns(ctx) {
         return;
     }
     let listed = list(ctx, record, is_alone);
@@ -66,7 +66,7 @@ fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<
         return Ok(());
     };
     let _lock = ctx.lock_targets([&record.owner.target])?;
-    // The agent finds the engine's own server by the file, so the record comes first.
+    // netpipe finds the engine's own server by the file, so the record comes first.
     let Some(noted) = note(ctx, record, |it| it.resolv_conf = Some(file.clone()))? else {
         return Ok(());
     };
@@ -79,8 +79,8 @@ fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<
     Ok(())
 }
 
-/// Records a container's own DNS servers, to which the agent then forwards its other names. With `process`, the
-/// agent answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
+/// Records a container's own DNS servers, to which netpipe then forwards its other names. With `process`, the
+/// server answers in that process's namespace, in the place of Docker's server. The link stays if this fails.
 pub fn note_servers(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -120,8 +120,8 @@ fn note(
     Ok(Some(noted))
 }
 
-/// Takes the agent out of the resolv.conf of a container that has reached it only by an attachment
-/// that is removed or replaced. Each of its questions would wait for the agent first. The gateway of
+/// Takes netpipe out of the resolv.conf of a container that has reached it only by an attachment
+/// that is removed or replaced. Each of its questions would wait for netpipe first. The gateway of
 /// another served network takes its place.
 pub fn forget(ctx: &Context, former: &AttachmentRecord) {
     let is_listed = |file: &PathBuf| ResolvConf::read(file).is_ok_and(|conf| conf.listed.is_some());
@@ -156,7 +156,7 @@ fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
 
 fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
-    // On an engine's network, the engine or the agent names the next server.
+    // On an engine's network, the engine or netpipe names the next server.
     if !leads_to_agent || record.engine_network.is_some() {
         return None;
     }
@@ -165,7 +165,7 @@ fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
         Some(all) => starting::resolv_conf(all, id),
         None if record.resolv_conf.is_some() => record.resolv_conf.clone(),
         None if ctx.origin.is_engine() => None,
-        // A link that was added later may be the last way to the agent.
+        // A link that was added later may be the last way to netpipe.
         None => {
             let mut engine = ctx.engine_of(record).ok()?;
             engine.resolver(id, &ctx.interrupt).ok()?.file

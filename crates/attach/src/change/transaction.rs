@@ -167,8 +167,8 @@ struct Begun<'a> {
     leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
     later: &'a [Step],
     netns: &'a Netns,
-    /// Whether a list `out` of its links needs the agent's DNS server.
-    needs_agent: bool,
+    /// Whether a list `out` of its links needs netpipe's DNS server.
+    needs_netpipe_dns: bool,
 }
 
 impl<'a> Begun<'a> {
@@ -206,7 +206,7 @@ impl<'a> Begun<'a> {
             leased: Vec::new(),
             later,
             netns: &place.netns,
-            needs_agent: false,
+            needs_netpipe_dns: false,
         };
         let pending = Vec::from_iter(begun.pending());
         let done = fault::point("the reservation")
@@ -236,8 +236,8 @@ impl<'a> Begun<'a> {
         port_claims::claim(ctx, record)?;
         let list = network.as_ref().and_then(|it| record.outbound_list(it));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
-        self.needs_agent |=
-            !record.awaits_engine() && (uses_exit || list.is_some_and(|it| it.needs_agent()));
+        self.needs_netpipe_dns |=
+            !record.awaits_engine() && (uses_exit || list.is_some_and(|it| it.needs_netpipe_dns()));
         guard::prepare(record, network.as_ref(), self.netns)
     }
 
@@ -253,7 +253,7 @@ impl<'a> Begun<'a> {
     fn take_back(&mut self, ctx: &Context, error: Error) -> Error {
         let leftover = self.executor.roll_back();
         let new = self.reservations.iter().filter(|one| one.known.is_none());
-        for one in new.filter(|_| self.needs_agent) {
+        for one in new.filter(|_| self.needs_netpipe_dns) {
             if let Err(error) = guard::release(one.pending, self.netns) {
                 ctx.warn(error.to_string());
             }
@@ -277,7 +277,7 @@ impl<'a> Begun<'a> {
             }
         }
         // The agent may still know the address's last holder, which had another list.
-        if let Some((record, _)) = self.leased.first().filter(|_| self.needs_agent) {
+        if let Some((record, _)) = self.leased.first().filter(|_| self.needs_netpipe_dns) {
             agent::await_dns(&ctx.state_dir, record.netns_cookie);
         }
         if let Err(error) = self.executor.run(self.later)

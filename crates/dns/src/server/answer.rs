@@ -1,4 +1,4 @@
-//! Answers one query, from the agent's own names, the host's /etc/hosts, or other servers.
+//! Answers one query, from netpipe's own names, the host's /etc/hosts, or other servers.
 
 use std::net::IpAddr;
 
@@ -56,7 +56,7 @@ impl Server {
         answer.or_else(|| crate::failure(question))
     }
 
-    /// The answer of the host's /etc/hosts or of other servers. Only Docker's server comes before the agent's `own`.
+    /// The answer of the host's /etc/hosts or of other servers. Only Docker's server comes before netpipe's `own`.
     pub(super) async fn ask_others(
         &self,
         query: &Message<'_>,
@@ -90,7 +90,7 @@ impl Server {
             None => View::of_address(names, address, asker.server),
         };
         let view = view.with_hosts(&known.liveness, &known.withheld);
-        // The host may name the agent as its server, which gives a tenant no names but its own.
+        // The host may name netpipe as its server, which gives a tenant no names but its own.
         let reply = match account == Account::Host && self.others.is_tenants(question) {
             true => Reply::Forward,
             false => self.reply(&known, &view, container.as_ref(), question, asker),
@@ -115,7 +115,7 @@ impl Server {
             Reply::UnlessDocker(answer, subnets) => (None, Some((answer, subnets))),
             Reply::Forward => (None, None),
         };
-        // A container's own server may be the agent, which then gets its own query back.
+        // A container's own server may be netpipe, which then gets its own query back.
         let has_own_servers = container.as_ref().is_some_and(Container::has_own_servers)
             && !self.others.is_own(question);
         let is_internal = container.is_none() && names.is_internal(address);

@@ -69,7 +69,7 @@ impl Peer<'_> {
         }
     }
 
-    /// In a container, only this source reaches Docker's server and is not diverted to the agent.
+    /// In a container, only this source reaches Docker's server and is not diverted to netpipe.
     fn source(self) -> SocketAddr {
         let ip = match self.address.ip() {
             DOCKERS if self.sandbox.is_some() => FORWARDER,

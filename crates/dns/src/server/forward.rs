@@ -1,4 +1,4 @@
-//! Questions that the agent's DNS server passes on to other servers.
+//! Questions that the DNS server passes on to other servers.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,10 +20,10 @@ use netpipe_sys::lock::locked;
 
 const PORT: u16 = 53;
 
-/// The time in which Docker answers for a name of its own. Clients wait 5 s for the agent's answer after it.
+/// The time in which Docker answers for a name of its own. Clients wait 5 s for netpipe's answer after it.
 const DOCKERS_OWN: Duration = Duration::from_secs(2);
 
-/// The same for a name that the agent knows too. Docker asks outside servers about one that only other hosts have.
+/// The same for a name that netpipe knows too. Docker asks outside servers about one that only other hosts have.
 const DOCKERS_TOO: Duration = Duration::from_millis(500);
 
 /// The longest time for which a server is asked alone.
@@ -188,12 +188,12 @@ impl Forwarder {
         told.await.clone()
     }
 
-    /// Whether a question is one that the agent has passed on for a tenant.
+    /// Whether a question is one that netpipe has passed on for a tenant.
     pub fn is_tenants(&self, question: &[u8]) -> bool {
         self.has_sent(question, |flight| flight.is_tenants)
     }
 
-    /// Whether a question is one that the agent has passed on.
+    /// Whether a question is one that netpipe has passed on.
     pub fn is_own(&self, question: &[u8]) -> bool {
         self.has_sent(question, |_| true)
     }
@@ -211,8 +211,8 @@ impl Forwarder {
         let (is_tenants, client) = (client.is_tenants, (client.account, client.address));
         let (key, mut flights) = (query.key(), locked(&self.flights));
         let alike = flights.get(&key).map_or(&[][..], Vec::as_slice);
-        // With the id of a flight it is the agent's own question. Docker passes that back if the agent
-        // is its server; otherwise the host names the agent as one of its own.
+        // With the id of a flight it is netpipe's own question. Docker passes that back if netpipe
+        // is its server; otherwise the host names netpipe as one of its own.
         if let Some(own) = alike.iter().find(|flight| flight.id == query.id()) {
             route.docker = false;
             route.host &= own.route.docker;
@@ -314,8 +314,8 @@ impl Round<'_> {
         Some(told)
     }
 
-    /// The answer of the host's servers, unless only a server that shares the agent's address has the
-    /// name: without the agent, the client would have asked that one. It knows its own names at once.
+    /// The answer of the host's servers, unless only a server that shares netpipe's address has the
+    /// name: without netpipe, the client would have asked that one. It knows its own names at once.
     async fn or_beside(&self, told: Option<Told>, server: IpAddr) -> Option<Told> {
         if verdict(told.as_ref()) == Some(Verdict::Found) || !crate::is_shared(server) {
             return told;
@@ -335,7 +335,7 @@ impl Round<'_> {
     }
 
     /// Asks the first server, and the others once it has failed or had its head start. A client waits
-    /// no longer for the agent than the host waits for one server, so these times have to overlap.
+    /// no longer for netpipe than the host waits for one server, so these times have to overlap.
     fn in_turn<'a>(&'a self, peers: &'a [Peer<'a>]) -> Answer<'a> {
         Box::pin(async move {
             let (&first, others) = peers.split_first()?;

@@ -94,7 +94,7 @@ impl Listeners {
         Ok((port, server.serve(sockets, At { place, address })?))
     }
 
-    /// Tells the kernel the agent's addresses, and those of the containers that ask there.
+    /// Tells the kernel netpipe's addresses, and those of the containers that ask there.
     pub(super) fn follow_containers(&mut self, server: &Server) {
         let Some(redirect) = &mut self.redirect else {
             return;

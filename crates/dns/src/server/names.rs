@@ -30,7 +30,7 @@ use netpipe_tenants::mesh;
 /// How long a query waits for the store before it is answered from the cache.
 const SOON: Duration = Duration::from_millis(300);
 
-/// How long Docker's driver waits for the store, to learn whether the agent answers in a container.
+/// How long Docker's driver waits for the store, to learn whether netpipe answers in a container.
 const CATCHES_UP: Duration = Duration::from_secs(2);
 
 /// The minimum interval of store reads for unknown clients and refused names.
@@ -100,10 +100,10 @@ impl Known {
         self.joined.container(&self.containers, cookie)
     }
 
-    /// A container's sandbox, if the agent is to answer there in the place of Docker's server.
+    /// A container's sandbox, if netpipe is to answer there in the place of Docker's server.
     pub fn replaced(&self, cookie: u64) -> Option<Sandbox> {
         let container = self.container(cookie);
-        container.replaced(Policy::of(self, &container).needs_agent())
+        container.replaced(Policy::of(self, &container).needs_netpipe_dns())
     }
 
     /// Takes in a record that was not known before.
@@ -178,7 +178,7 @@ impl Known {
                 self.tenants.insert(tenant.clone());
                 self.tenants_changed.notify_one();
                 if spec.outbound.is_some() || spec.exit.is_some() {
-                    // Both decide whether the agent answers in spite of `netpipe.dns=false`.
+                    // Both decide whether netpipe answers in spite of `netpipe.dns=false`.
                     self.containers
                         .cookies()
                         .for_each(|it| self.joined.notify(it));

@@ -10,7 +10,7 @@ use crate::{Asker, Container, Message, Policy, Resolves, Subject, Verdict};
 use netpipe_tenants::access::lan;
 use netpipe_tenants::access::wanted::Told;
 
-/// A query that the agent has no own answer for.
+/// A query that netpipe has no own answer for.
 pub(super) struct Outside {
     policy: Policy,
     /// In lower case; empty if no list could have it.

@@ -67,7 +67,7 @@ fn bind(at: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let made = socket::socket(family, kind, flags, None)?;
     socket::setsockopt(&made, sockopt::IpFreebind, &true)?;
-    // The connections of an earlier agent may be in TIME-WAIT.
+    // The connections of an earlier server may be in TIME-WAIT.
     socket::setsockopt(&made, sockopt::ReuseAddr, &(kind == SockType::Stream))?;
     socket::bind(made.as_raw_fd(), &SockaddrStorage::from(at))?;
     // systemd drops a TCP socket that does not listen yet.

@@ -1,6 +1,6 @@
 //! DNS for containers on Docker networks that netpipe drives. A network driver cannot set a DNS server, and
-//! Docker embeds its own in each container. The agent therefore answers at that server's address, and forwards
-//! unknown names to it. Where the kernel does not allow that, the agent lists itself first in resolv.conf.
+//! Docker embeds its own in each container. netpipe therefore answers at that server's address, and forwards
+//! unknown names to it. Where the kernel does not allow that, netpipe lists itself first in resolv.conf.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ use netpipe_context::agent::{self, DnsRequest};
 use netpipe_exec::dns::hosts_file;
 use netpipe_exec::dns::resolver::{Listed, ResolvConf};
 use netpipe_host::dns::fallback::Fallbacks;
-use netpipe_host::dns::server::{agent_answers, is_refused, needs_agent, server_for};
+use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for, serves_dns};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_resolve::connected::{Endpoint, Endpoints};
@@ -59,7 +59,7 @@ fn is_near(record: &AttachmentRecord, server: IpAddr) -> bool {
     own.iter().any(|own| own.contains(server))
 }
 
-/// Whether an attachment is of a Docker network, and can ask the agent at a gateway. In a VLAN without a
+/// Whether an attachment is of a Docker network, and can ask netpipe at a gateway. In a VLAN without a
 /// router of netpipe's, another container may have the same address.
 fn can_ask(record: &AttachmentRecord) -> bool {
     record.is_dockers() && (record.vlan.is_none() || record.tenant.is_some())
@@ -98,7 +98,8 @@ pub fn has_joined(
             driver.serve_asker.wait()(&found.container, sandbox);
         }
     }
-    let starting = starting.filter(|found| !is_refused(&found.labels) || needs_agent(ctx, record));
+    let starting =
+        starting.filter(|found| !is_refused(&found.labels) || needs_netpipe_dns(ctx, record));
     let dns = starting.as_ref().map(|found| ContainerDns {
         servers: found.dns.clone(),
         ..ContainerDns::default()
@@ -106,7 +107,7 @@ pub fn has_joined(
     let endpoint = records::endpoint_id(record);
     driver.sandboxes.connect(endpoint, record, dns);
     let request = DnsRequest::Endpoint(endpoint.into());
-    if starting.is_none() || !agent_answers(ctx) {
+    if starting.is_none() || !serves_dns(ctx) {
         agent::tell_dns(&ctx.state_dir, &request);
         return Ok(());
     }
@@ -155,11 +156,11 @@ fn is_gone(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
 }
 
-/// Follows a change of a running container's networks. If the agent cannot answer inside the container, it stays
+/// Follows a change of a running container's networks. If netpipe cannot answer inside the container, it stays
 /// first in resolv.conf while one of the networks reaches it. Reachability is tested when the container gains a
 /// link or loses the one in use.
 pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> {
-    if !agent_answers(ctx) {
+    if !serves_dns(ctx) {
         return Ok(());
     }
     let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
@@ -187,7 +188,7 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
     let choose = |conf: &mut ResolvConf| {
         let stays = conf.listed.as_ref().map_or(!has_new_link, is_reached);
         if is_inside {
-            // A line with a process is that of a device or of `attach`, and leads the agent to the container.
+            // A line with a process is that of a device or of `attach`, and leads netpipe to the container.
             conf.listed.take_if(|listed| listed.process.is_none());
         } else if conf.has_only_dockers() && !stays {
             let mut own = records.iter().filter(|record| can_ask(record));

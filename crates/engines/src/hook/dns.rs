@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_attach::change::resolver::note_servers;
 use netpipe_context::{Context, agent};
-use netpipe_dns::{needs_agent, sandbox, server_for};
+use netpipe_dns::{needs_netpipe_dns, sandbox, server_for};
 use netpipe_exec::dns::resolver::{self, Listed, ResolvConf};
 use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_host::dns::server::is_refused;
@@ -35,11 +35,11 @@ const HOSTS: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"
 const DEFAULTS: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\n";
 const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Lists the agent first in a starting container's resolv.conf. A container with its own DNS servers keeps its
-/// file, and gets the agent only in the place of Docker's server. A list `out` that needs the agent makes it the only
+/// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers keeps its
+/// file, and gets netpipe only in the place of Docker's server. A list `out` that needs netpipe makes it the only
 /// server in every case.
 pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
-    let needy = records.iter().find(|record| needs_agent(ctx, record));
+    let needy = records.iter().find(|record| needs_netpipe_dns(ctx, record));
     let is_alone = needy.is_some();
     if is_refused(&starting.labels) && !is_alone {
         return;
@@ -133,12 +133,12 @@ enum Engines {
     Podmans,
 }
 
-/// The listing of the agent before the engine's servers.
+/// The listing of netpipe before the engine's servers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Listing {
     file: PathBuf,
     listed: Listed,
-    /// Whether the agent takes the place of all other servers.
+    /// Whether netpipe takes the place of all other servers.
     #[serde(default)]
     is_alone: bool,
     #[serde(default)]
@@ -189,7 +189,7 @@ impl Listing {
         }
     }
 
-    /// Waits until the engine has named its servers, and lists the agent.
+    /// Waits until the engine has named its servers, and lists netpipe.
     pub fn wait(&self) -> io::Result<()> {
         let end = Instant::now() + CONNECTS;
         let changes = watch::directory(self.file.parent().unwrap_or(&self.file))?;
@@ -206,7 +206,7 @@ impl Listing {
     }
 }
 
-/// The search list for a container whose engine takes the agent as its only server: with the
+/// The search list for a container whose engine takes netpipe as its only server: with the
 /// domains of its leases, or else the host's.
 pub fn search_list(leased: &[String]) -> Vec<String> {
     let text = match leased {

@@ -230,7 +230,7 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
         let own = found.map_or_else(Vec::new, |found| found.dns_servers().to_vec());
         // The agent learns a name's addresses only if it is the container's server.
         let (given, own) = match given {
-            Some(given) if netpipe_dns::needs_agent(ctx, &record) => {
+            Some(given) if netpipe_dns::needs_netpipe_dns(ctx, &record) => {
                 (None, if own.is_empty() { given } else { own })
             }
             given => (given, own),

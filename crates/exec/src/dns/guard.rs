@@ -2,10 +2,10 @@
 //! server asks a resolver on the host's loopback from the host's namespace, where neither applies.
 //!
 //! The server listens at 127.0.0.11, at a random port for each of UDP and TCP, to which Docker translates port 53.
-//! So a packet that still has port 53 at the input is one that [`crate::dns::divert`] brings to the agent. The
-//! agent has no exemption, because a container can send with any source address or mark that the agent could use.
+//! So a packet that still has port 53 at the input is one that [`crate::dns::divert`] brings to netpipe. The
+//! server has no exemption, because a container can send with any source address or mark that netpipe could use.
 //!
-//! The table outlasts the agent. Several targets may share a namespace, so a set names the links that need it.
+//! The table outlasts netpipe's server. Several targets may share a namespace, so a set names the links that need it.
 
 use std::collections::BTreeSet;
 

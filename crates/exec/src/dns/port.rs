@@ -1,12 +1,12 @@
-//! Brings questions for port 53 to the agent, which listens at another port and leaves that one to others.
+//! Brings questions for port 53 to netpipe, which listens at another port and leaves that one to others.
 //!
 //! The port of a packet is rewritten after all filters, and that of an answer before them. So firewalls
 //! and connection tracking see port 53 alone, and no state outlives the table, which ends when the server is stopped.
 //!
-//! | Question to an address of the agent | Goes to |
+//! | Question to an address of netpipe | Goes to |
 //! |---|---|
-//! | from a container on that bridge; the probe | the agent |
-//! | all others | another server at port 53 if there is one, otherwise the agent |
+//! | from a container on that bridge; the probe | netpipe |
+//! | all others | another server at port 53 if there is one, otherwise netpipe |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ use netpipe_sys::inherited::{self, Kept};
 
 pub const DNS: u16 = 53;
 
-/// The agent's port, above those that the kernel gives to clients by default.
+/// netpipe's port, above those that the kernel gives to clients by default.
 pub const OWN: u16 = 61053;
 
 /// Before the translations of the engines, which are at -100.
@@ -31,7 +31,7 @@ pub(super) const LAST: i32 = 1 << 30;
 const SERVERS: &str = "servers";
 const ASKERS: &str = "askers";
 
-/// The addresses at which the agent listens, and each container with the one that it asks.
+/// The addresses at which netpipe listens, and each container with the one that it asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wanted {
     pub servers: BTreeSet<IpAddr>,
@@ -45,7 +45,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Makes the table, or takes the former server's. `probe` is the question by which netpipe finds the agent.
+    /// Makes the table, or takes the former server's. `probe` is the question by which commands find the server.
     pub fn create(probe: &[u8]) -> Result<Self> {
         let cannot = || "cannot create the nftables table `netpipe-dns`".to_owned();
         let create = || OwnTable::create("dns", &sets(), &chains(probe));

@@ -23,14 +23,14 @@ const HIDDEN: &str = "# hidden by netpipe, because of the list `out`: ";
 const FALLBACK: &str = "# hidden by netpipe, so that its names stay private: ";
 const PROCESS: &str = "; process ";
 
-/// The domain below which the agent answers all its names, and forwards none.
+/// The domain below which netpipe answers all its names, and forwards none.
 pub const DOMAIN: &str = "netpipe.internal";
 
-/// The agent, as the first server of a file.
+/// netpipe, as the first server of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     pub server: IpAddr,
-    /// The container's process, through which the agent reaches the engine's server. The container can
+    /// The container's process, through which netpipe reaches the engine's server. The container can
     /// write the file, so this is no more than a hint.
     pub process: Option<u32>,
 }
@@ -38,7 +38,7 @@ pub struct Listed {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvConf {
     pub listed: Option<Listed>,
-    /// Whether the engine's servers are commented out while the agent is listed.
+    /// Whether the engine's servers are commented out while netpipe is listed.
     pub is_alone: bool,
     /// The same for as long as netpipe's DNS server is in use. musl asks all servers at once.
     pub hides_fallback: bool,

@@ -1,11 +1,11 @@
-//! Keeps a container with a list `out` or an exit from other DNS servers than the agent: closes Docker's server, and hides
-//! the other servers of its resolv.conf. This works without the agent.
+//! Keeps a container with a list `out` or an exit from other DNS servers than netpipe: closes Docker's server, and hides
+//! the other servers of its resolv.conf. This works without netpipe's server.
 
 use std::io::ErrorKind;
 
 use ipnetwork::IpNetwork;
 
-use crate::dns::server::needs_agent;
+use crate::dns::server::needs_netpipe_dns;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest};
@@ -76,7 +76,7 @@ pub fn difference(ctx: &Context, record: &AttachmentRecord, found: &Guard) -> Re
     Ok((!found.suits(port, is_needed)).then_some(is_needed))
 }
 
-/// Has the agent learn the earlier answers of these clients for the names of a list that they are about to get.
+/// Has the DNS server learn the earlier answers of these clients for the names of a list that they are about to get.
 /// Otherwise the change would end their connections to those names.
 fn announce(
     ctx: &Context,
@@ -95,7 +95,7 @@ fn announce(
     }
 }
 
-/// Follows a recorded change of a link's own list, around the `router`'s. Returns when the agent knows of it.
+/// Follows a recorded change of a link's own list, around the `router`'s. Returns when the DNS server knows of it.
 pub fn change(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -159,7 +159,7 @@ fn follow(ctx: &Context, records: &[AttachmentRecord]) -> Result<()> {
     Ok(())
 }
 
-/// Hides or shows the other servers in a resolv.conf that lists the agent, as the target's lists say. musl asks all
+/// Hides or shows the other servers in a resolv.conf that lists netpipe, as the target's lists say. musl asks all
 /// servers at once, and the addresses in another server's answer would not be learnt.
 pub fn hide_others(ctx: &Context, record: &AttachmentRecord) {
     let file = match (&record.described_in, &record.container) {
@@ -169,7 +169,7 @@ pub fn hide_others(ctx: &Context, record: &AttachmentRecord) {
     let Some(file) = file else { return };
     let is_alone = || {
         let all = ctx.registry()?.of_target(&record.owner.target);
-        all.map(|all| all.iter().any(|link| needs_agent(ctx, link)))
+        all.map(|all| all.iter().any(|link| needs_netpipe_dns(ctx, link)))
     };
     let edited = ResolvConf::edit(&file, |conf| {
         if conf.listed.is_some() {

@@ -1,4 +1,4 @@
-//! DNS as the host sees it: the agent's server, the upstream servers, and the guards in containers.
+//! DNS as the host sees it: netpipe's server, the upstream servers, and the guards in containers.
 
 pub mod fallback;
 pub mod guard;

@@ -1,4 +1,4 @@
-//! The agent's DNS server as others find it: its addresses, and the probe that it answers there.
+//! The DNS server as others find it: its addresses, and the probe that it answers there.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -33,7 +33,7 @@ pub fn is_engines(name: &str) -> bool {
     known.iter().any(|start| name.starts_with(start)) || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// The addresses at which the agent answers, each with its bridge: those of netpipe's bridges, and of
+/// The addresses at which netpipe answers, each with its bridge: those of netpipe's bridges, and of
 /// others that containers are attached to or that a network is on.
 pub fn servers(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
     let registry = ctx.registry()?;
@@ -86,11 +86,14 @@ pub fn served(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkSpec> {
     network.ok()?.filter(NetworkSpec::is_served)
 }
 
-/// Whether the attachment's list `out` or exit works only with the agent as its container's DNS server.
-pub fn needs_agent(ctx: &Context, record: &AttachmentRecord) -> bool {
+/// Whether the attachment's list `out` or exit works only with netpipe as its container's DNS server.
+pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
     let network = record.port_in_tenant().and_then(|_| served(ctx, record));
     network.is_some_and(|it| {
-        it.uses_exit() || record.outbound_list(&it).is_some_and(|it| it.needs_agent())
+        it.uses_exit()
+            || record
+                .outbound_list(&it)
+                .is_some_and(|it| it.needs_netpipe_dns())
     })
 }
 
@@ -106,7 +109,7 @@ pub fn gateway_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     near(record, &all)
 }
 
-/// The address at which the agent would answer an attachment.
+/// The address at which netpipe would answer an attachment.
 fn address_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     match record.tenant {
         Some(_) => gateway_for(ctx, record),
@@ -114,11 +117,12 @@ fn address_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     }
 }
 
-/// The agent's address, if the attachment can reach it, or has to use it once the agent runs.
+/// netpipe's address, if the attachment can reach it, or has to use it once the server runs.
 pub fn server_for(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
     let server = address_for(ctx, record)?;
     let place = ctx.place(&record.owner.target, None).ok()?;
-    (is_reached(ctx, record, server, &place.netns) || needs_agent(ctx, record)).then_some(server)
+    (is_reached(ctx, record, server, &place.netns) || needs_netpipe_dns(ctx, record))
+        .then_some(server)
 }
 
 /// The same for an attachment whose link is in this namespace.
@@ -130,11 +134,11 @@ fn is_reached(ctx: &Context, record: &AttachmentRecord, server: IpAddr, netns: &
     // A firewall or a VLAN may be in the way, so query from inside the container.
     let answers = || netns.run(|| is_served(server)).unwrap_or_default();
     if record.tenant.is_some() {
-        // Only netpipe's own rules are on the way to a router, so a running agent is at most late.
+        // Only netpipe's own rules are on the way to a router, so a running server is at most late.
         if answers() {
             return true;
         }
-        let is_coming = agent_answers(ctx);
+        let is_coming = serves_dns(ctx);
         if is_coming {
             await_answer(ctx, server, answers);
         }
@@ -142,7 +146,7 @@ fn is_reached(ctx: &Context, record: &AttachmentRecord, server: IpAddr, netns: &
     }
     let is_meant = || servers(ctx).is_ok_and(|all| all.iter().any(|(_, own)| own.ip() == server));
     let anybody_answers = || who_answers(server).is_some();
-    if !anybody_answers() && agent_answers(ctx) && is_meant() {
+    if !anybody_answers() && serves_dns(ctx) && is_meant() {
         await_answer(ctx, server, anybody_answers);
     }
     if answers() {
@@ -165,13 +169,13 @@ fn is_reached(ctx: &Context, record: &AttachmentRecord, server: IpAddr, netns: &
 }
 
 /// Whether netpipe serves DNS on this host. Its server may be restarting.
-pub fn agent_answers(ctx: &Context) -> bool {
+pub fn serves_dns(ctx: &Context) -> bool {
     let is_builtin = || agent::status(&ctx.state_dir).is_ok_and(|status| status.dns);
     Fallbacks::of(&ctx.state_dir).is_in_charge()
         || agent::has_builtin_dns(&ctx.state_dir) && is_builtin()
 }
 
-/// How long a starting container waits for the agent to listen on a newly used bridge or router.
+/// How long a starting container waits for netpipe to listen on a newly used bridge or router.
 const BEGINS: Duration = Duration::from_secs(3);
 
 fn await_answer(ctx: &Context, server: IpAddr, answers: impl Fn() -> bool) {
@@ -197,12 +201,12 @@ pub fn asks_itself() -> Vec<u8> {
 /// The probe's timeout. A container's start waits for it, and a local answer is immediate.
 const SOON: Duration = Duration::from_millis(400);
 
-/// Whether netpipe's agent answers at an address.
+/// Whether netpipe's server answers at an address.
 pub fn is_served(server: IpAddr) -> bool {
     who_answers(server) == Some(true)
 }
 
-/// Whether the server at an address is netpipe's agent; none if nothing answers.
+/// Whether the server at an address is netpipe's server; none if nothing answers.
 fn who_answers(server: IpAddr) -> Option<bool> {
     let ask = || {
         let socket = UdpSocket::bind((everywhere(server).ip(), 0))?;

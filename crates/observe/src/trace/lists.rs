@@ -13,7 +13,7 @@ use crate::access::members::{AccessSubject, Peer, Zone};
 use crate::access::probes::{self, Probe};
 use netpipe_context::Context;
 use netpipe_dns::lookups;
-use netpipe_host::dns::server::agent_answers;
+use netpipe_host::dns::server::serves_dns;
 use netpipe_plan::router::names;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::AttachmentRecord;
@@ -203,10 +203,9 @@ impl<'a> Gates<'a> {
 
     pub fn notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
         let mut all = Vec::from_iter(self.0.iter().filter_map(|gate| gate.note(has_passed)));
-        if !has_passed && self.0.iter().any(Gate::has_dns_names) && !agent_answers(ctx) {
+        if !has_passed && self.0.iter().any(Gate::has_dns_names) && !serves_dns(ctx) {
             all.push(
-                "no agent answers DNS queries, so the DNS names in a list `out` allow no address"
-                    .into(),
+                "netpipe's DNS is off, so the DNS names in a list `out` allow no address".into(),
             );
         }
         all

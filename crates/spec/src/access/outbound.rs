@@ -194,7 +194,7 @@ impl OutList {
     }
 
     /// Whether the agent has to be the container's only DNS server.
-    pub fn needs_agent(&self) -> bool {
+    pub fn needs_netpipe_dns(&self) -> bool {
         self.restricts_names() || self.domains().next().is_some()
     }
 }
