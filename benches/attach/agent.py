@@ -49,15 +49,15 @@ class Agent:
             return (time.perf_counter() - begin) * 1000
 
     def memory(self) -> float:
-        """Its resident memory in MB."""
-        return field(Path(f"/proc/{self.process.pid}/status"), "VmRSS") / 1024
+        return read_memory(self.process.pid)
 
     def sleeps(self) -> dict[str, int]:
-        """How often each of its threads has gone to sleep."""
+        """How often each of its threads has gone to sleep, except the watchdog's."""
         counts = {}
         for task in Path(f"/proc/{self.process.pid}/task").iterdir():
             try:
-                counts[task.name] = field(task / "status", "voluntary_ctxt_switches")
+                if (task / "comm").read_text() != "watchdog\n":
+                    counts[task.name] = field(task / "status", "voluntary_ctxt_switches")
             except (FileNotFoundError, ProcessLookupError):
                 continue  # it has just ended
         return counts
@@ -68,6 +68,14 @@ class Agent:
         now = self.sleeps()
         ended = len(before.keys() - now.keys())
         return ended + sum(count - before.get(thread, 0) for thread, count in now.items())
+
+
+def read_memory(agent: int) -> float:
+    """The resident MB of an agent and its DNS server, which share the program's pages."""
+    command = ["pgrep", "-P", str(agent), "-f", "dns-server"]
+    servers = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
+    private = sum(field(Path(f"/proc/{pid}/status"), "RssAnon") for pid in servers)
+    return (field(Path(f"/proc/{agent}/status"), "VmRSS") + private) / 1024
 
 
 def field(status: Path, name: str) -> int:

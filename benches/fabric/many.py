@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from agent import field
+from agent import read_memory
 from hosts import Host, fabric, until
 from report import Result, goal
 from run import sh
@@ -94,7 +94,7 @@ def many(program: str, directory: Path, count: int) -> Result:
         # The agent has compared everything with the kernel once.
         other.netpipe("check")
         full = start_costs(starter, other, trace)
-        memory = field(Path(f"/proc/{other.agent.pid}/status"), "VmRSS") / 1024
+        memory = read_memory(other.agent.pid)
     lines = [
         f"{count} hosts: all reach all",
         f"a start costs another host {few[0]:.0f} bytes and {few[1]:.0f} netlink messages; with "
