@@ -7,9 +7,10 @@ mod upgrade;
 use std::time::{Duration, Instant};
 
 use requests::{ALL, Grade, Headway, MOST, RUNNING};
-use scene::LoadedSite;
+use scene::{LONGEST_WAIT, LoadedSite};
 
 use crate::checkout;
+use crate::poll::until_within;
 
 /// The manual's limit for the replacement of a process that hangs.
 const LONGEST_HANG: Duration = Duration::from_secs(30);
@@ -21,6 +22,8 @@ struct Victim {
     restart: &'static str,
     serves: &'static str,
 }
+
+const STORE: &str = "the store";
 
 const VICTIMS: [Victim; 3] = [
     Victim {
@@ -36,7 +39,7 @@ const VICTIMS: [Victim; 3] = [
         serves: "systemctl is-active netpipe-dns",
     },
     Victim {
-        name: "the store",
+        name: STORE,
         pid: "pgrep -of 'kv [s]erve'",
         restart: "kill $pid",
         serves: "netpipe kv member list",
@@ -46,18 +49,28 @@ const VICTIMS: [Victim; 3] = [
 const STOP_AGENT: &str = "systemctl stop netpipe-agent.socket netpipe-agent";
 
 impl Victim {
-    /// Waits for a process with another number than `old`.
+    /// Waits for another process than `old`, and returns its host and its number. A store that keeps ending moves to
+    /// the other host.
     #[track_caller]
-    fn other_than(&self, site: &LoadedSite, old: &str) -> String {
-        site.hosts[0].until(&format!("{} | grep -vx -e 0 -e {old}", self.pid))
+    fn other_than(&self, site: &LoadedSite, old: Option<&(usize, String)>) -> (usize, String) {
+        let hosts = if self.name == STORE { 2 } else { 1 };
+        let mut found = None;
+        until_within(LONGEST_WAIT, self.name, || {
+            let mut all =
+                (0..hosts).map(|it| (it, site.hosts[it].run(self.pid).out.trim().to_owned()));
+            found = all.find(|it| !["", "0"].contains(&&*it.1) && Some(it) != old);
+            found.is_some()
+        });
+        found.unwrap()
     }
 
     /// Runs a command with the process's number in `$pid`, and returns the time until another process serves.
     #[track_caller]
     fn suffers(&self, site: &LoadedSite, fault: &str) -> Duration {
-        let (pid, began) = (self.other_than(site, "0"), Instant::now());
-        site.hosts[0].sh(&format!("pid={pid}; {fault}"));
-        self.other_than(site, &pid);
+        let (old, began) = (self.other_than(site, None), Instant::now());
+        let (host, pid) = &old;
+        site.hosts[*host].sh(&format!("pid={pid}; {fault} || test ! -e /proc/$pid"));
+        self.other_than(site, Some(&old));
         site.hosts[0].until(self.serves);
         began.elapsed()
     }
@@ -113,7 +126,7 @@ fn a_frozen_process_is_replaced_and_a_busy_one_is_not() {
         });
         site.becomes_whole();
     }
-    let pids = || VICTIMS.map(|it| it.other_than(&site, "0"));
+    let pids = || VICTIMS.map(|it| it.other_than(&site, None));
     let before = pids();
     site.allows(Grade::Failed, "a busy host", ALL, || {
         // The kernel may share time between sessions first, so each has its own.

@@ -12,7 +12,7 @@ use crate::poll::until_within;
 use crate::ssh::{on_each, rename};
 
 /// A client without a DNS server takes ten seconds for each of its names.
-const LONGEST_WAIT: Duration = Duration::from_secs(180);
+pub const LONGEST_WAIT: Duration = Duration::from_secs(180);
 
 pub struct LoadedSite {
     /// The first is the only manager, and has the proxies and all clients.
