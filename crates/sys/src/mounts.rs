@@ -3,10 +3,13 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd as _, AsRawFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
@@ -56,6 +59,19 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
         same.filter_map(|it| Some(it.point.join(inner.strip_prefix(&it.root).ok()?)))
             .find(is_it)
     })
+}
+
+/// Calls `find` after each change of a process's mounts, until it finds something or the time is over.
+pub fn await_mount<T>(pid: i32, timeout: Duration, find: impl Fn() -> Option<T>) -> Option<T> {
+    let mounts = File::open(format!("/proc/{pid}/mountinfo")).ok()?;
+    let end = Instant::now() + timeout;
+    loop {
+        if let Some(found) = find() {
+            return Some(found);
+        }
+        let left = PollTimeout::try_from(end.checked_duration_since(Instant::now())?).ok()?;
+        let _ = poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], left);
+    }
 }
 
 pub fn is_same_file(one: &Path, other: &Path) -> bool {

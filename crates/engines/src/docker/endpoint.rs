@@ -46,7 +46,7 @@ pub struct Request {
     interface: Option<Interface>,
     /// The file of the container's network namespace.
     #[serde(default)]
-    sandbox_key: String,
+    pub sandbox_key: String,
     pub options: Option<BTreeMap<String, Value>>,
 }
 
@@ -229,7 +229,7 @@ fn address_space_of(ctx: &Context, ip: IpAddr, mac: Option<Mac>) -> Result<Optio
 
 /// The path by which this process finds a sandbox. A Docker with mounts of its own, as in Ubuntu's snap, leaves only
 /// an empty file outside them.
-fn reachable(driver: &Driver, sandbox: &str) -> String {
+pub(super) fn reachable(driver: &Driver, sandbox: &str) -> String {
     let daemon = driver.daemon.load(std::sync::atomic::Ordering::Relaxed);
     // An absolute link would lead back to this process's mounts.
     let inside = format!(

@@ -9,6 +9,7 @@ mod gateway;
 pub mod holder;
 mod ifname;
 pub mod kept;
+mod late_sandbox;
 mod network;
 mod offer;
 mod options;
@@ -25,7 +26,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use hyper::StatusCode;
@@ -33,7 +34,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::one_line;
-use netpipe_base::{Context as _, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::records::membership::{File, SWITCH};
 use netpipe_context::records::{BOOT_TIMEOUT, ELECTION_TIMEOUT, RESTART_TIMEOUT};
 use netpipe_context::{Context, Purpose, Settings};
@@ -106,6 +107,8 @@ pub struct Driver {
     /// For each joining endpoint, the routes of other links that have made way for its addresses.
     lifted: Mutex<BTreeMap<String, Vec<DevRoute>>>,
     spared: gateway::Spared,
+    /// A network that Docker began before this time is missing in `pending`.
+    started: Instant,
     pending: tenant::pending::Pending,
     pub boot: reboot::Boot,
 }
@@ -113,7 +116,12 @@ pub struct Driver {
 impl Driver {
     /// Answers a call. Docker expects a driver's errors with status 200. The former agent may have done any part of a
     /// call that `is_repeated`.
-    fn answer(&self, method: &str, body: &[u8], is_repeated: bool) -> (StatusCode, Value) {
+    fn answer(
+        self: &Arc<Self>,
+        method: &str,
+        body: &[u8],
+        is_repeated: bool,
+    ) -> (StatusCode, Value) {
         let request = match serde_json::from_slice(body) {
             Ok(request) => request,
             Err(_) if method == "Plugin.Activate" || method.contains("Driver.Get") => Value::Null,
@@ -123,13 +131,24 @@ impl Driver {
             }
             Err(_) => return (StatusCode::BAD_REQUEST, refused("this is no JSON")),
         };
-        let failed = |error| refused(&format!("netpipe: {}", one_line(&error)));
+        let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
+        let failed = |mut error: Error| {
+            if creates_network && self.started.elapsed() < tenant::pending::WINDOW {
+                error = error.hint(
+                    "the agent has just started: if that interrupted this command, repeat it",
+                );
+            }
+            refused(&format!("netpipe: {}", one_line(&error)))
+        };
         // The local copy lacks what a killed agent has written last. A starting Docker must not wait.
         if self.api_responds.load(Ordering::Relaxed)
             && self.settings.cache.iter().any(|it| !it.is_current())
             && let Ok(ctx) = self.settings.context(Purpose::Read, Interrupt::default())
         {
-            let limit = [ELECTION_TIMEOUT, RESTART_TIMEOUT][usize::from(is_repeated)];
+            let limit = match is_repeated || creates_network {
+                true => RESTART_TIMEOUT,
+                false => ELECTION_TIMEOUT,
+            };
             ctx.records.await_store(limit, &ctx.interrupt);
         }
         match self.call(method, &request, is_repeated).transpose() {
@@ -139,7 +158,12 @@ impl Driver {
     }
 
     /// Runs a call; none if there is no such method.
-    fn call(&self, method: &str, body: &Value, mut is_repeated: bool) -> Result<Option<Value>> {
+    fn call(
+        self: &Arc<Self>,
+        method: &str,
+        body: &Value,
+        mut is_repeated: bool,
+    ) -> Result<Option<Value>> {
         let mut is_again = || std::mem::replace(&mut is_repeated, true);
         let empty = |()| json!({});
         let (ipam, ids) = (read::<address::Request>, read::<endpoint::Request>);
@@ -164,7 +188,10 @@ impl Driver {
             (NETWORK, "CreateEndpoint") => {
                 self.on_records(|ctx| endpoint::create(self, ctx, &ids(body)?, is_again()))?
             }
-            (NETWORK, "Join") => self.on_records(|ctx| endpoint::join(self, ctx, &ids(body)?))?,
+            (NETWORK, "Join") => self.on_records(|ctx| {
+                let answer = endpoint::join(self, ctx, &ids(body)?)?;
+                late_sandbox::await_start(self, ctx, ids(body)?).map(|()| answer)
+            })?,
             (NETWORK, "EndpointOperInfo") => {
                 self.on_records(|ctx| Ok(endpoint::info(self, ctx, &ids(body)?)))?
             }

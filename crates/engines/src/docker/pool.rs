@@ -119,6 +119,7 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
     if own.is_none() && !wanted.v6 {
         return Err(Error::usage("no subnet is given for IPv4")
             .hint("pass --subnet 10.0.0.0/24")
+            .hint("the option `tenant`, which chooses a subnet, needs Docker 28 or later")
             .hint(FOR_DHCP));
     }
     // Docker before 27 retries for ever if it dislikes a subnet that it did not name.

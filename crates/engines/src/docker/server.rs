@@ -116,6 +116,7 @@ pub fn start(
         is_serving: found.is_some(),
         sandboxes: netpipe_dns::Sandboxes::new(&settings.state_dir),
         serve_asker: Default::default(),
+        started: Instant::now(),
         api_responds: false.into(),
         daemon: Default::default(),
         data_root: Default::default(),

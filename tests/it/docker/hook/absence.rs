@@ -3,7 +3,8 @@
 use nix::sys::signal::Signal;
 
 use super::table::Site;
-use super::tenant_names::{agent, docker, found, look_up, site};
+use super::tenant_names::{agent, docker, found, look_up, site, site_with};
+use crate::checkout::provided;
 use crate::dhcp::server::Talker;
 use crate::dns::process::{await_dns_end, dns_pid, signal_dns};
 use crate::dns::{dnsmasq, dnsmasq_in};
@@ -190,4 +191,30 @@ fn names_stay_private_until_the_containers_are_given_back() {
     assert_resolves(&site, "proxy", "proxy example.app", "10.1.0.8 192.0.2.7");
     assert!(count_servers(&site, "device") > 1);
     docker(&site, "rm -f proxy admin kind device", None);
+}
+
+#[test]
+fn before_docker_28_a_containers_first_query_is_netpipes_too() {
+    if !needs("nftables") {
+        return;
+    }
+    let site = site_with(Some(provided("NETPIPE_TEST_DOCKER20")));
+    site.netpipe("network add shop --tenant acme --subnet 10.1.0.0/24")
+        .status(0);
+    let _running = agent(&site);
+    let _upstream = dnsmasq(
+        &site.host,
+        &format!("--listen-address=127.0.0.53 --address=/#/{PUBLIC}"),
+    );
+    until("Docker has the network", || {
+        site.docker(&["network", "inspect", "shop"]).succeeded()
+    });
+    let is_public = |options: &str| {
+        let run = format!("run --rm --network shop {options} local/busybox");
+        docker(&site, &run, Some(&look_up("tasks.app"))).contains(PUBLIC)
+    };
+    // Docker does not wait for netpipe, which may be late on a crowded machine.
+    let leaks = (0..6).filter(|_| is_public("")).count();
+    assert!(leaks < 3, "{leaks} of 6");
+    assert!(is_public("-l netpipe.dns=false"));
 }

@@ -14,7 +14,12 @@ use crate::support::{Host, Namespaces};
 /// A host that shares the engine's mounts, and whose server is on the loopback interface, as
 /// systemd-resolved is.
 pub(super) fn site() -> Site {
-    let site = Site::within(None, |private, _| {
+    site_with(None)
+}
+
+/// The same with the programs of another Docker.
+pub(super) fn site_with(programs: Option<String>) -> Site {
+    let site = Site::within(programs, |private, _| {
         let keeper = std::fs::read_to_string(private.directory().join("keeper")).unwrap();
         Host::within(Namespaces::of_process(keeper.trim()))
     });

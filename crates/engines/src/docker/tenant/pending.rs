@@ -20,7 +20,7 @@ use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::network;
 
 /// The time in which a busy Docker goes on from its first call to `CreateNetwork`.
-const WINDOW: Duration = Duration::from_secs(10);
+pub const WINDOW: Duration = Duration::from_secs(10);
 
 /// Networks that begin within this time are created together, as by Compose.
 const CONCURRENT: Duration = Duration::from_secs(1);
