@@ -38,7 +38,7 @@ fn every_lease_is_renewed_with_the_agent_and_without() {
         netpipe attach by-hand br0 dhcp"
     ));
     are_renewed(&machine, 3);
-    let processes = "pgrep -cx netpipe";
+    let processes = "pgrep -ax netpipe | grep -cv dns-server";
     assert_eq!(machine.sh(processes), "1", "the agent alone renews them");
     machine.sh("systemctl restart quadlet netpipe-agent");
     are_renewed(&machine, 3);

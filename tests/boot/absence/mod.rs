@@ -76,8 +76,8 @@ impl Victim {
     }
 }
 
-fn restarts_and_kills(site: &LoadedSite, clients: &str, rounds: usize) {
-    for victim in VICTIMS {
+fn restarts_and_kills(site: &LoadedSite, victims: &[Victim], clients: &str, rounds: usize) {
+    for victim in victims {
         let what = format!("{rounds} restarts and {rounds} kills of {}", victim.name);
         site.allows(Grade::Right, &what, clients, || {
             for fault in [victim.restart, "kill -KILL $pid"].repeat(rounds) {
@@ -100,18 +100,27 @@ fn names_resolve_without_the_agent(site: &LoadedSite) {
 fn two_restarts_and_kills_of_each_process_lose_no_request() {
     // Beside other tests, a process may take longer to start than the 5 seconds for which musl waits.
     let site = LoadedSite::start(checkout::program(), "timeout:20 attempts:5");
-    restarts_and_kills(&site, MOST, 2);
+    restarts_and_kills(&site, &VICTIMS, MOST, 2);
     names_resolve_without_the_agent(&site);
     site.finish();
 }
 
-#[test]
-fn twenty_lose_none_either() {
+fn restart_and_kill_twenty_times(victims: &[Victim]) {
     let site = LoadedSite::start(checkout::program(), "");
-    restarts_and_kills(&site, ALL, 20);
+    restarts_and_kills(&site, victims, ALL, 20);
     site.hosts[0].until("netpipe check && netpipe fabric status");
     site.hosts[0].no_unit_has_failed();
     site.finish();
+}
+
+#[test]
+fn twenty_of_the_agent_and_the_dns_server_lose_none() {
+    restart_and_kill_twenty_times(&VICTIMS[..2]);
+}
+
+#[test]
+fn twenty_of_the_store_lose_none() {
+    restart_and_kill_twenty_times(&VICTIMS[2..]);
 }
 
 #[test]
