@@ -211,7 +211,7 @@ impl HostCopy {
         if update.pairs.contains_key(&keys::restored()) {
             return Ok(None);
         }
-        let _lock = lock_copy(&self.state_dir)?;
+        let lock = lock_copy(&self.state_dir)?;
         let now = source(&kv).unwrap_or_default();
         let Some(now) = now.filter(|now| now.is_same(&self.source) && now.revision >= since) else {
             return Ok(None);
@@ -233,6 +233,7 @@ impl HostCopy {
         // The revision may be written before the counts are compared: the next refresh compares them
         // again.
         let written = self.write(&kv, ops, update.revision);
+        drop(lock);
         Ok(written.and_then(|()| update.find_missed(shared, &kv)).ok())
     }
 
