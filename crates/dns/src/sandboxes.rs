@@ -16,7 +16,7 @@ use netpipe_sys::netns::Netns;
 pub(crate) struct EndpointNote {
     pub path: PathBuf,
     pub cookie: u64,
-    /// None until Docker has moved the link into the sandbox.
+    /// None until [`Sandboxes::connect`].
     pub link: Option<(AttachmentRecord, Option<ContainerDns>)>,
 }
 

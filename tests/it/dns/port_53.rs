@@ -153,6 +153,6 @@ fn without_its_table_the_agent_listens_at_port_53() {
     let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
     host.sh(&format!("echo '{taken}' | nft -j -f -"));
     let agent = agent(&host);
-    agent.awaits("the agent needs port 53 for itself");
+    agent.awaits("the DNS server needs port 53 for itself");
     is_told(host.known("db").place(), "db", DB);
 }

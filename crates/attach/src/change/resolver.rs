@@ -156,7 +156,7 @@ fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
 
 fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
-    // On an engine's network, the engine or netpipe names the next server.
+    // On an engine's network, the engine or the agent names the next server.
     if !leads_to_agent || record.engine_network.is_some() {
         return None;
     }

@@ -75,7 +75,7 @@ impl Listeners {
         } else if self.redirect.is_none() {
             let made = Redirect::create(&crate::asks_itself());
             if let Err(error) = &made {
-                tracing::warn!(%error, "the agent needs port 53 for itself");
+                tracing::warn!(%error, "the DNS server needs port 53 for itself");
             }
             self.redirect = made.ok();
         }

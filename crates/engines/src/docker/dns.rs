@@ -111,9 +111,12 @@ pub fn has_joined(
         agent::tell_dns(&ctx.state_dir, &request);
         return Ok(());
     }
-    if is_answered_inside(ctx, &request, netns.cookie()?, sandbox)
-        || server::served(ctx, record).is_none()
-    {
+    let cookie = netns.cookie()?;
+    if is_answered_inside(ctx, &request, cookie, sandbox) {
+        return Ok(());
+    }
+    Fallbacks::of(&ctx.state_dir).open_docker(cookie);
+    if server::served(ctx, record).is_none() {
         return Ok(());
     }
     let Some(file) = starting.and_then(|found| found.resolv_conf) else {

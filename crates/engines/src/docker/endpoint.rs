@@ -419,6 +419,8 @@ pub fn delete(driver: &Driver, ctx: &Context, endpoint: &str) -> Result<()> {
         }));
         detach::detach(ctx, &target, &Which::Named(ifname))?;
     }
+    // `late_sandbox` may have written the note meanwhile.
+    driver.sandboxes.remove(endpoint);
     offer::leave(driver, ctx, endpoint, has_run);
     stray::remove_returned(ctx, records::link_name(endpoint)?).map(drop)
 }

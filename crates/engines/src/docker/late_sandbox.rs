@@ -13,7 +13,9 @@ use super::{Driver, dns, records};
 use netpipe_base::Result;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::dns::fallback::Fallbacks;
+use netpipe_host::dns::server::is_refused;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Starting;
 use netpipe_sys::mounts;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;
@@ -41,19 +43,20 @@ fn serve_names(driver: &Driver, call: &Request, record: &AttachmentRecord) -> Op
         .context(Purpose::Report, Interrupt::default())
         .ok()?;
     let daemon = driver.daemon.load(Ordering::Relaxed);
-    let (sandbox, cookie) = mounts::await_mount(daemon, TIMEOUT, || {
+    let (sandbox, netns) = mounts::await_mount(daemon, TIMEOUT, || {
         let path = reachable(driver, &call.sandbox_key);
-        let cookie = Netns::open(path.as_ref()).ok()?.cookie().ok()?;
-        Some((path, cookie))
+        Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
     })?;
-    // netpipe's server opens Docker's again in a container that refuses it.
-    Fallbacks::of(&ctx.state_dir).hold_queries(cookie, sandbox.as_ref());
+    Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels))?;
+    let (fallbacks, cookie) = (Fallbacks::of(&ctx.state_dir), netns.cookie().ok()?);
+    fallbacks.hold_queries(cookie, sandbox.as_ref());
     driver.sandboxes.join(&call.endpoint, &sandbox);
-    let joined = dns::has_joined(driver, &ctx, record, sandbox.as_ref());
-    // The container may have ended meanwhile.
-    if joined.is_err() || Netns::open(sandbox.as_ref()).is_err() {
+    if dns::has_joined(driver, &ctx, record, sandbox.as_ref()).is_err() {
+        fallbacks.open_docker(cookie);
+    }
+    // The container may have ended before its note was written.
+    if let Ok(None) = driver.on_records(|ctx| records::attachment(ctx, &call.endpoint)) {
         driver.sandboxes.remove(&call.endpoint);
-        Fallbacks::of(&ctx.state_dir).open_docker(cookie);
     }
     Some(())
 }

@@ -60,6 +60,9 @@ impl Fallbacks {
 
     /// Has a container's queries wait for netpipe's server, which does not listen there yet.
     pub fn hold_queries(&self, cookie: u64, netns: &Path) {
+        // The thread of a container's other network must not call the server before the table is written.
+        static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        let _turn = netpipe_sys::lock::locked(&TURN);
         if !self.note(cookie, "net").is_symlink() && self.add(cookie, netns) {
             self.visit(cookie, docker::close_silently);
         }

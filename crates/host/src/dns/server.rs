@@ -185,7 +185,7 @@ fn await_answer(ctx: &Context, server: IpAddr, answers: impl Fn() -> bool) {
             return;
         }
     }
-    ctx.warn(format!("the agent does not answer DNS at {server}"));
+    ctx.warn(format!("netpipe does not answer DNS at {server}"));
 }
 
 /// The probe: a query for the server's own name.
