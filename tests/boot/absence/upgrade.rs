@@ -39,7 +39,7 @@ fn running_containers_follow_an_upgrade_a_rollback_and_an_uninstall() {
     site.becomes_whole();
     names_resolve_without_the_agent(&site);
     site.becomes_whole();
-    restarts_and_kills(&site, ALL, 1);
+    restarts_and_kills(&site, &super::VICTIMS, ALL, 1);
     h1.until("netpipe fabric status");
     site.allows(Grade::Right, "the next upgrade", ALL, || {
         // One more byte makes them other programs.
