@@ -259,7 +259,7 @@ pub fn disconnect(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()>
     if let Some(own) = named.map_or_else(|| renamed(ctx, ifname), |it| Ok(Some(it)))? {
         return remove(ctx, &own);
     }
-    // The local copy lacks a record that was written just before the outage.
+    // Without a journal, the local copy may lack a record that was written just before the outage.
     let has_link = |it: Inside| it.links.iter().any(|link| link.name == ifname.as_str());
     match ctx.records.outage() {
         Some(outage) if inside(ctx, target).is_ok_and(has_link) => Err(outage),

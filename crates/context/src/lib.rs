@@ -174,13 +174,13 @@ impl Context {
         let is_back = || waits && self.records.await_store(RESTART_TIMEOUT, &self.interrupt);
         for _ in 0..2 {
             let kind = outcome.as_ref().err().map(Error::kind);
-            // The copy may lack the last change before the outage.
+            // The copy lacks a change whose answer was lost, and other hosts' latest changes.
             let is_stale = kind == Some(Kind::Conflict) && again.records.is_offline();
             if !((is_stale || kind == Some(Kind::Unreachable)) && is_back()) {
                 break;
             }
             let purpose = Purpose::restore_within(records::ELECTION_TIMEOUT);
-            again.records = Rc::new(Records::open(self.records.config().clone(), purpose));
+            again.records = Rc::new(Records::open(self.records.reread_config(), purpose));
             outcome = work(&again);
             again.records.refresh_copy(&outcome);
         }

@@ -76,8 +76,17 @@ pub fn read(kv: &dyn Kv, host: &str, others: &BTreeSet<Vec<u8>>) -> Result<(Revi
 pub fn addresses_among(kv: &dyn Kv, host: &str, all: &BTreeSet<Vec<u8>>) -> Result<Pairs> {
     let addresses: Vec<_> = all.iter().filter(|key| is_address(key)).cloned().collect();
     let found = get_all(kv, &addresses)?.into_iter();
-    let own = found.filter(|pair| is_of(host, pair));
+    let own = found.filter(|pair| is_of(host, &pair.key, &pair.value));
     Ok(own.map(|pair| (pair.key, pair.value)).collect())
+}
+
+fn has_key(range: &RangeRequest, key: &[u8]) -> bool {
+    key == range.key || (&*range.key..&*range.range_end).contains(&key)
+}
+
+/// Whether a record is in a host's part of the store.
+pub fn includes(host: &str, key: &[u8], value: &[u8]) -> bool {
+    ranges(host).iter().any(|it| has_key(it, key)) || is_address(key) && is_of(host, key, value)
 }
 
 fn is_address(key: &[u8]) -> bool {
@@ -85,8 +94,8 @@ fn is_address(key: &[u8]) -> bool {
 }
 
 /// Whether an attachment or a link of this host has an address, or one of its engines has reserved it.
-fn is_of(host: &str, address: &KeyValue) -> bool {
-    let held = decode::<AddressRecord>(&address.key, &address.value);
+fn is_of(host: &str, key: &[u8], value: &[u8]) -> bool {
+    let held = decode::<AddressRecord>(key, value);
     held.is_ok_and(|held| held.involves(host))
 }
 
@@ -139,7 +148,8 @@ impl Update {
         let (held_before, held_now) = (addresses(&before), addresses(&now));
         let held: Vec<_> = (&(&held_before | &held_now) | &new).into_iter().collect();
         // Another attachment of this host may have taken an address that one has given up.
-        let is_own = |pair: &KeyValue| held_now.contains(&pair.key) || is_of(host, pair);
+        let is_own =
+            |pair: &KeyValue| held_now.contains(&pair.key) || is_of(host, &pair.key, &pair.value);
         let mut now: Vec<_> = now.into_iter().chain(get_all(shared, &held)?).collect();
         now.retain(|pair| !is_address(&pair.key) || is_own(pair));
 
@@ -154,25 +164,40 @@ impl Update {
         }))
     }
 
-    /// The keys in which a copy with this update still differs from the shared store, because somebody else has
-    /// deleted them. Only the ranges whose counts differ are read.
-    pub fn find_missed(&self, shared: &dyn Kv, copy: &dyn Kv) -> Result<BTreeSet<Vec<u8>>> {
-        let mut missed = BTreeSet::new();
+    /// The ranges in which a copy will still have other keys than the shared store, because somebody else has deleted
+    /// some. `growth` is 1 for each key that this update will add, and -1 for each that it will delete.
+    pub fn find_miscounted(
+        &self,
+        copy: &dyn Kv,
+        growth: &[(&[u8], i64)],
+    ) -> Result<Vec<RangeRequest>> {
+        let mut ranges = Vec::new();
         for (range, count) in &self.counts {
-            let request = |count_only| RangeRequest {
-                count_only,
-                keys_only: true,
+            let request = RangeRequest {
+                count_only: true,
                 ..range.clone()
             };
-            let keys =
-                |all: RangeResponse| BTreeSet::from_iter(all.kvs.into_iter().map(|it| it.key));
-            if copy.range(&request(true))?.count != *count {
-                let all = request(false);
-                missed.extend(&keys(copy.range(&all)?) ^ &keys(shared.range(&all)?));
-            }
+            let growth = growth.iter().filter(|(key, _)| has_key(range, key));
+            let growth: i64 = growth.map(|(_, by)| by).sum();
+            ranges.extend((copy.range(&request)?.count + growth != *count).then(|| range.clone()));
         }
-        Ok(missed)
+        Ok(ranges)
     }
+}
+
+/// The keys of these ranges that only the copy or only the shared store has.
+pub fn find_missed(
+    shared: &dyn Kv,
+    copy: &dyn Kv,
+    ranges: Vec<RangeRequest>,
+) -> Result<BTreeSet<Vec<u8>>> {
+    let keys = |all: RangeResponse| BTreeSet::from_iter(all.kvs.into_iter().map(|it| it.key));
+    let mut missed = BTreeSet::new();
+    for mut range in ranges {
+        range.keys_only = true;
+        missed.extend(&keys(copy.range(&range)?) ^ &keys(shared.range(&range)?));
+    }
+    Ok(missed)
 }
 
 /// The keys of the addresses that these records hold.

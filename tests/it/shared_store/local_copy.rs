@@ -146,23 +146,32 @@ fn a_runtime_stops_and_starts_its_containers() {
     taken.stdout_has("10.0.0.2 ").stdout_lacks("10.0.0.3 ");
 }
 
-/// The store has stopped between a write and the refresh of the copy.
-#[test]
-fn a_removal_that_the_copy_cannot_do_fails_until_the_store_is_back() {
-    let mut site = Site::new();
-    let web = site.host.container("web");
+/// Stops the store as if between a command's last write and its refresh of the copy.
+fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> Run) {
     let state = site.host.state_dir().display().to_string();
     site.host.sh(&format!("cd {state}; cp -a copy before"));
-    site.cni(&link(), "ADD", "web", &web).status(0);
+    command(site).status(0);
     site.etcd.stop();
     site.host
         .sh(&format!("cd {state}; rm -r copy; mv before copy"));
-    let refused = site.cni(&link(), "DEL", "web", &web);
-    refused.status(1).stdout_has("does not answer");
+}
+
+#[test]
+fn the_copy_has_the_last_changes_before_an_outage() {
+    let mut site = Site::new();
+    let [web, db] = ["web", "db"].map(|name| site.host.container(name));
+    stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
+    site.cni(&link(), "DEL", "web", &web).status(0);
+    assert!(!web.sh("ip link").contains("eth0"));
     site.etcd.start_again();
-    for command in ["DEL", "ADD"] {
-        site.cni(&link(), command, "web", &web).status(0);
-    }
+    site.cni(&link(), "ADD", "web", &web).status(0);
+
+    site.call("attach netns:db net:lab").run().status(0);
+    stop_before_refresh(&mut site, |site| site.call("detach netns:db").run());
+    site.call("check --repair").run().stdout_lacks("netns:db");
+    assert!(!db.sh("ip link").contains("eth1"));
+    site.etcd.start_again();
+    site.is_in_order();
 }
 
 #[test]

@@ -2,56 +2,58 @@
 //! before the network or the members are up.
 //!
 //! The copy is an embedded store in the state directory. During an outage [`super::offline`] works on
-//! it, and saves the previous value of each record that it changes. Once the shared store answers,
-//! these changes are replayed there, each only if the record still has that previous value.
+//! it, and saves the previous value of each record that it changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 use super::journal::{Head, LOST};
 use super::membership::{File, Membership, remove_all};
-use super::offline::{PREVIOUS, lock_copy, previous_entry};
+use super::offline::{PREVIOUS, lock_copy};
 use super::{Records, Remote, StoreConfig};
 use netpipe_base::{Context as _, Result};
 use netpipe_registry::entry::Entry;
 use netpipe_registry::own::{self, Pairs, Update};
 use netpipe_registry::record::{AddressRecord, decode, encode};
-use netpipe_registry::{Registry, found, keys, restored};
+use netpipe_registry::{keys, restored};
 use netpipe_spec::Hex32;
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, KeyValue, Kv, LocalKv, Op, Revision, Txn};
+use netpipe_store::{KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const DIRECTORY: &str = "copy";
 
 /// The key of the [`Source`]. Records have the same keys as in the shared store, which begin with a
 /// slash.
-const SOURCE: &[u8] = b"source";
-
-/// The maximum number of changes per transaction, leaving room for the client's own operations.
-const MAX_CHANGES: usize = MAX_TXN_OPS - 2;
+pub(super) const SOURCE: &[u8] = b"source";
 
 /// The store that the copy mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Source {
+pub(super) struct Source {
     /// Its members' addresses, some of which may change.
     members: Vec<String>,
     prefix: String,
-    host: String,
-    revision: Revision,
+    pub host: String,
+    pub revision: Revision,
+    /// The last revision whose deletions the copy has, if it lacks later ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_at: Option<Revision>,
     /// The revision of the host's last change, as far as it is known.
     #[serde(default)]
-    position: Revision,
+    pub position: Revision,
     /// The id of its fabric. A restore may change all of a fabric's addresses.
     #[serde(default)]
-    fabric: Option<Hex32>,
+    pub fabric: Option<Hex32>,
 }
 
 impl Source {
+    pub(super) fn complete_at(&self) -> Revision {
+        self.complete_at.unwrap_or(self.revision)
+    }
+
     fn is_same(&self, other: &Self) -> bool {
         let mut members = self.members.iter();
         self.prefix == other.prefix
@@ -61,27 +63,11 @@ impl Source {
     }
 }
 
-/// A record that was changed while the shared store was unreachable.
-struct Changed {
-    key: Vec<u8>,
-    before: Option<Vec<u8>>,
-    now: Option<Vec<u8>>,
-}
-
-impl Changed {
-    fn is_unchanged_in_store(&self) -> Compare {
-        match &self.before {
-            Some(value) => Compare::value(self.key.clone(), value.clone()),
-            None => Compare::missing(self.key.clone()),
-        }
-    }
-}
-
-fn set(key: &[u8], value: Option<&[u8]>) -> Op {
+pub(super) fn set(key: &[u8], value: Option<&[u8]>) -> Op {
     value.map_or_else(|| Op::delete(key), |value| Op::put(key, value))
 }
 
-fn write_in_parts(kv: &LocalKv, ops: &[Op]) -> Result<()> {
+pub(super) fn write_in_parts(kv: &LocalKv, ops: &[Op]) -> Result<()> {
     for part in netpipe_store::batches(ops, MAX_TXN_OPS, Op::size) {
         // No sync: the next command refreshes whatever a power failure loses.
         kv.txn_later(&Txn::all(part.to_vec()))?;
@@ -90,9 +76,9 @@ fn write_in_parts(kv: &LocalKv, ops: &[Op]) -> Result<()> {
 }
 
 pub(super) struct HostCopy {
-    state_dir: PathBuf,
+    pub state_dir: PathBuf,
     directory: PathBuf,
-    source: Source,
+    pub source: Source,
     /// The time of the last restore that the host has given its records back to, if there is a journal.
     given_back: Option<u64>,
 }
@@ -108,6 +94,7 @@ impl HostCopy {
                 prefix: remote.prefix.clone(),
                 host: config.host.clone(),
                 revision: 0,
+                complete_at: None,
                 position: 0,
                 fabric: config.fabric,
             },
@@ -144,30 +131,6 @@ impl HostCopy {
         })
     }
 
-    /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
-    /// there was nothing to replay.
-    pub(super) fn replay(&self, shared: &dyn Kv) -> Result<Option<usize>> {
-        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
-            return Ok(None);
-        };
-        let _lock = lock_copy(&self.state_dir)?;
-        let mut refused = 0;
-        let registry = Registry::new(shared, "").noting_freed(self.source.fabric.is_some());
-        for changes in changes(&kv)?
-            .values()
-            .flat_map(|all| all.chunks(MAX_CHANGES))
-        {
-            if !replay_together(shared, changes, freed(&registry, changes)?)? {
-                refused += 1;
-            }
-            let notes = changes
-                .iter()
-                .map(|change| Op::delete(previous_entry(&change.key, None).0));
-            kv.txn_later(&Txn::all(notes))?;
-        }
-        Ok(Some(refused))
-    }
-
     /// The records in the copy. The copy is deleted if it is unreadable, such as one of another
     /// release, or if it belongs to another host or store, where its changes could never be
     /// replayed.
@@ -197,7 +160,7 @@ impl HostCopy {
     }
 
     /// Applies the changes since the last refresh. Returns the keys that still differ, or none if all must be read.
-    fn update(
+    pub(super) fn update(
         &self,
         shared: &dyn Kv,
         touched: &BTreeSet<Vec<u8>>,
@@ -225,16 +188,29 @@ impl HostCopy {
                 .write_addresses(&kv, shared, touched)
                 .map(|()| Some(BTreeSet::new()));
         }
-        let mut ops = Vec::new();
+        // The journal has brought the copy further.
+        if now.position > update.revision {
+            return Ok(None);
+        }
+        let (mut ops, mut growth) = (Vec::new(), Vec::new());
         for (key, value) in &update.pairs {
             let there = kv.get(key).ok().flatten().map(|pair| pair.value);
             ops.extend((there != *value).then(|| set(key, value.as_deref())));
+            growth.push((
+                &**key,
+                i64::from(value.is_some()) - i64::from(there.is_some()),
+            ));
         }
-        // The revision may be written before the counts are compared: the next refresh compares them
-        // again.
-        let written = self.write(&kv, ops, update.revision);
+        let miscounted = update.find_miscounted(&kv, &growth).and_then(|ranges| {
+            // If the store goes away now, only the journal has the missed deletions.
+            let complete_at = (!ranges.is_empty()).then(|| now.complete_at());
+            self.write(&kv, ops, update.revision, complete_at)?;
+            Ok(ranges)
+        });
         drop(lock);
-        Ok(written.and_then(|()| update.find_missed(shared, &kv)).ok())
+        Ok(miscounted
+            .and_then(|it| own::find_missed(shared, &kv, it))
+            .ok())
     }
 
     /// Reads all of the host's records again.
@@ -259,11 +235,12 @@ impl HostCopy {
                 || wanted.contains_key(key)
         });
         let now = source(&kv)?;
-        let is_late = now != before && now.is_some_and(|now| now.revision >= revision);
+        let is_late = now != before
+            && now.is_some_and(|now| now.revision >= revision || now.position > revision);
         match (has_offline_changes(&kv), is_late) {
             (true, _) => Ok(()),
             (false, true) => self.write_addresses(&kv, shared, touched),
-            (false, false) => self.write(&kv, difference(there, wanted), revision),
+            (false, false) => self.write(&kv, difference(there, wanted), revision, None),
         }
     }
 
@@ -283,13 +260,20 @@ impl HostCopy {
         write_in_parts(kv, &Vec::from_iter(ops))
     }
 
-    fn write(&self, kv: &LocalKv, mut ops: Vec<Op>, revision: Revision) -> Result<()> {
+    fn write(
+        &self,
+        kv: &LocalKv,
+        mut ops: Vec<Op>,
+        revision: Revision,
+        complete_at: Option<Revision>,
+    ) -> Result<()> {
         // A copy without a setting that names its store would have all commands refuse to work.
         if self.source.fabric.is_some() && !File::Membership.path(&self.state_dir).exists() {
             return Ok(());
         }
         let source = Source {
             revision,
+            complete_at,
             ..self.source.clone()
         };
         // Write the source last, since the update may take several transactions.
@@ -370,7 +354,7 @@ impl Copied {
     }
 }
 
-fn source(kv: &LocalKv) -> Result<Option<Source>> {
+pub(super) fn source(kv: &LocalKv) -> Result<Option<Source>> {
     let found = kv.get(SOURCE)?;
     Ok(found.and_then(|pair| serde_json::from_slice(&pair.value).ok()))
 }
@@ -378,97 +362,6 @@ fn source(kv: &LocalKv) -> Result<Option<Source>> {
 /// Whether the copy has changes to replay. An unreadable copy has none.
 pub(super) fn has_offline_changes(kv: &LocalKv) -> bool {
     kv.prefix(PREVIOUS).is_ok_and(|notes| !notes.is_empty())
-}
-
-/// The changes, grouped by the record that they belong to.
-fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
-    let mut all: BTreeMap<_, Vec<Changed>> = BTreeMap::new();
-    for pair in kv.prefix(PREVIOUS)? {
-        let key = pair.key[PREVIOUS.len()..].to_vec();
-        let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
-        let now = kv.get(&key)?.map(|pair| pair.value);
-        let known = before.as_ref().or(now.as_ref());
-        let whole = own::whole(&key, known.map_or(&[], Vec::as_slice));
-        let changed = Changed { key, before, now };
-        all.entry(whole).or_default().push(changed);
-    }
-    Ok(all)
-}
-
-/// The operations that note the addresses which an attachment has given up or passed on during the outage.
-fn freed(registry: &Registry<'_>, changes: &[Changed]) -> Result<Vec<Op>> {
-    let changed = changes.iter().filter(|it| it.before != it.now);
-    let attachments = changes
-        .iter()
-        .filter(|it| keys::parse_attachment(&it.key).is_some());
-    let mut before = attachments.filter_map(|it| found::read(&it.key, it.before.as_ref()?).ok());
-    let notes = before
-        .next()
-        .map(|record| registry.notes_of(&record, changed.map(|it| &it.key)));
-    notes.unwrap_or_else(|| Ok(Vec::new()))
-}
-
-/// Applies changes to the shared store atomically, with the `notes` that fit. Returns whether it has them now.
-fn replay_together(shared: &dyn Kv, changes: &[Changed], notes: Vec<Op>) -> Result<bool> {
-    let real = || changes.iter().filter(|change| change.before != change.now);
-    if real().next().is_none() {
-        return Ok(true);
-    }
-    // Docker never uses an endpoint's placeholder again, so it goes even if its health has changed in the store.
-    let before = |it: &Changed| found::read(&it.key, it.before.as_ref()?).ok();
-    let is_placeholder = |it| before(it).is_some_and(|it| it.awaits_engine());
-    let compared = real().filter(|it| it.now.is_some() || !is_placeholder(*it));
-    let txn = Txn::when(compared.map(Changed::is_unchanged_in_store));
-    let ops = real().map(|change| set(&change.key, change.now.as_deref()));
-    if shared
-        .txn(&txn.then(ops.chain(notes.clone()).take(MAX_CHANGES)))?
-        .succeeded
-    {
-        return Ok(true);
-    }
-    for note in notes {
-        shared.txn(&Txn::all([note]))?;
-    }
-    let mut are_replayed = true;
-    for change in real() {
-        are_replayed &= is_replayed(shared, change)?;
-    }
-    Ok(are_replayed)
-}
-
-/// Whether the shared store already has a change, because a process died after replaying it. If
-/// someone else changed the record, their change wins and only the other fields are merged: only
-/// this host knows the link's namespace and boot.
-fn is_replayed(shared: &dyn Kv, change: &Changed) -> Result<bool> {
-    let theirs = shared.get(&change.key)?;
-    if theirs.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
-        return Ok(true);
-    }
-    // An address has one holder: two records of it cannot be merged.
-    if let Some(theirs) = theirs.filter(|_| keys::parse_address(&change.key).is_none())
-        && let Some(both) = merged(change, &theirs.value)
-    {
-        let same = Compare::mod_revision(theirs.key.clone(), theirs.mod_revision);
-        shared.txn(&Txn::when([same]).then([Op::put(theirs.key, both)]))?;
-    }
-    Ok(false)
-}
-
-/// Their record with the fields that only this host changed; none if it was created or deleted.
-fn merged(change: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
-    let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
-    let (before, now) = (read(change.before.as_ref()?)?, read(change.now.as_ref()?)?);
-    let mut both = read(theirs)?;
-    for name in before.keys().chain(now.keys()) {
-        let (old, new) = (before.get(name), now.get(name));
-        if old != new && both.get(name) == old {
-            match new {
-                Some(new) => both.insert(name.clone(), new.clone()),
-                None => both.remove(name),
-            };
-        }
-    }
-    serde_json::to_vec(&both).ok()
 }
 
 /// The operations that turn the copy's records into the wanted ones.
@@ -486,15 +379,16 @@ fn difference(there: Vec<KeyValue>, mut wanted: Pairs) -> Vec<Op> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn copy_in(state_dir: &std::path::Path, in_fabric: bool) -> HostCopy {
+    pub fn copy_in(state_dir: &std::path::Path, in_fabric: bool) -> HostCopy {
         let source = Source {
             members: vec!["http://a:1".into()],
             prefix: String::new(),
             host: "h".into(),
             revision: 0,
+            complete_at: None,
             position: 0,
             fabric: in_fabric.then_some(Hex32([0; 32])),
         };
@@ -532,49 +426,5 @@ mod tests {
             copy.renew(&shared, &BTreeSet::new()).unwrap();
             assert_eq!(find(state_dir).is_none(), in_fabric);
         }
-    }
-
-    #[test]
-    fn a_placeholder_goes_even_if_the_store_has_changed_it() {
-        let directory = tempfile::tempdir().unwrap();
-        let shared = LocalKv::open(directory.path()).unwrap();
-        for sandbox in [Some("/proc/7/ns/net"), None] {
-            let record = serde_json::json!({
-                "version": 1, "host": "h", "target": "web", "ifname": "eth0", "boot_id": "now", "kind": "bridge",
-                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
-                "addresses": [], "sandbox": sandbox, "engine_network": {"name": "Docker network lan", "container": "4f"},
-            });
-            let (before, now) = (Some(record.to_string().into_bytes()), None);
-            let key = keys::attachment(&serde_json::from_value(record).unwrap());
-            shared
-                .txn(&Txn::all([Op::put(key.clone(), "changed")]))
-                .unwrap();
-            let changes = [Changed { key, before, now }];
-            replay_together(&shared, &changes, Vec::new()).unwrap();
-            assert_eq!(
-                shared.get(&changes[0].key).unwrap().is_some(),
-                sandbox.is_some()
-            );
-        }
-    }
-
-    fn both(before: &str, now: &str, theirs: &str) -> Option<String> {
-        let changed = Changed {
-            key: Vec::new(),
-            before: Some(before.into()),
-            now: Some(now.into()),
-        };
-        let both = merged(&changed, theirs.as_bytes())?;
-        Some(String::from_utf8(both).unwrap())
-    }
-
-    #[test]
-    fn what_somebody_else_changed_stays() {
-        let before = r#"{"boot":"a","mtu":1500,"saved":1}"#;
-        let now = r#"{"boot":"b","mtu":1300,"new":true}"#;
-        let theirs = r#"{"boot":"a","mtu":1400,"saved":1}"#;
-        let want = r#"{"boot":"b","mtu":1400,"new":true}"#;
-        assert_eq!(both(before, now, theirs).as_deref(), Some(want));
-        assert_eq!(both(before, now, "x"), None);
     }
 }

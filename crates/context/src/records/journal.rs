@@ -20,9 +20,6 @@ use netpipe_registry::own::Pairs;
 use netpipe_spec::StoreId;
 use netpipe_store::{Op, Revision};
 
-/// The revision, key and value of a record's last change.
-type Written = (Revision, Vec<u8>, Vec<u8>);
-
 const DIRECTORY: &str = "/run/netpipe/journal";
 
 /// The position while the store is known to lack changes.
@@ -35,6 +32,9 @@ const HEAD: usize = 4096;
 
 /// The journal is rewritten when it has doubled, and grown by this many bytes.
 const SLACK: u64 = 256 << 10;
+
+/// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
+const KEPT_DELETIONS: usize = 1000;
 
 /// The store that a journal belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,6 +158,16 @@ impl Journal {
         })
     }
 
+    /// The same after a rewrite has ended. The caller does not hold the lock.
+    pub fn await_head(&self) -> Option<Head> {
+        self.head()
+            .or_else(|| self.lock().ok().and_then(|_lock| self.head()))
+    }
+
+    pub fn length(&self) -> Result<u64> {
+        Ok(self.0.metadata()?.len())
+    }
+
     pub fn set_position(&self, position: Revision) -> Result<()> {
         let digits = format!("{position:0DIGITS$}");
         self.0.write_all_at(digits.as_bytes(), 0)
@@ -166,11 +176,14 @@ impl Journal {
     /// The records after all changes. Two processes may have appended in another order than the store's.
     pub fn pairs(&self) -> Result<Pairs> {
         let all = self.latest()?.into_iter();
-        Ok(all.map(|(_, key, value)| (key, value)).collect())
+        Ok(all
+            .filter_map(|(_, key, value)| Some((key, value?)))
+            .collect())
     }
 
-    fn latest(&self) -> Result<Vec<Written>> {
-        let length = usize::try_from(self.0.metadata()?.len()).unwrap_or_default();
+    /// The last change of each key.
+    pub fn latest(&self) -> Result<Vec<Change<Vec<u8>>>> {
+        let length = usize::try_from(self.length()?).unwrap_or_default();
         let mut text = vec![0; length];
         self.0.read_exact_at(&mut text, 0)?;
         let lines = text.split(|byte| *byte == b'\n').skip(2);
@@ -178,22 +191,31 @@ impl Journal {
         let mut changes: Vec<Change<String>> = changes.collect();
         changes.sort_by(|a, b| (&a.1, b.0).cmp(&(&b.1, a.0)));
         changes.dedup_by(|older, newer| older.1 == newer.1);
-        let there = |(revision, key, value): Change<String>| {
-            Some((revision, key.into_bytes(), value?.into_bytes()))
+        let bytes = |(revision, key, value): Change<String>| {
+            (revision, key.into_bytes(), value.map(String::into_bytes))
         };
-        Ok(changes.into_iter().filter_map(there).collect())
+        Ok(changes.into_iter().map(bytes).collect())
     }
 
     /// Replaces all contents. The caller holds the lock.
     pub fn write(&self, header: &Header, position: Revision, pairs: Pairs) -> Result<()> {
-        let all = pairs.into_iter().map(|(key, value)| (0, key, value));
+        let all = pairs.into_iter().map(|(key, value)| (0, key, Some(value)));
         self.rewrite(header, position, all.collect())
     }
 
-    fn rewrite(&self, header: &Header, position: Revision, all: Vec<Written>) -> Result<()> {
-        let mut changes = Vec::new();
+    fn rewrite(
+        &self,
+        header: &Header,
+        position: Revision,
+        mut all: Vec<Change<Vec<u8>>>,
+    ) -> Result<()> {
+        let (mut changes, mut deletions) = (Vec::new(), 0);
+        all.sort_by_key(|(revision, ..)| -revision);
         for (revision, key, value) in all {
-            line(&mut changes, revision, &key, Some(&value))?;
+            deletions += usize::from(value.is_none());
+            if value.is_some() || deletions <= KEPT_DELETIONS {
+                line(&mut changes, revision, &key, value.as_deref())?;
+            }
         }
         let header = serde_json::to_string(&(header, changes.len()))?;
         let head = format!("{position:0DIGITS$}\n{header}");
@@ -229,7 +251,7 @@ impl Journal {
         let Some(head) = self.head().filter(|head| head.header.is_same(header)) else {
             return Ok(());
         };
-        let (end, position) = (self.0.metadata()?.len(), position.max(head.position));
+        let (end, position) = (self.length()?, position.max(head.position));
         self.0.write_all_at(&text, end)?;
         if end > 2 * head.base + SLACK {
             return self.rewrite(&head.header, position, self.latest()?);
@@ -239,16 +261,11 @@ impl Journal {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::{Header, Journal, Op, Pairs, SLACK};
 
-    #[test]
-    fn the_latest_change_counts_and_the_file_stays_small() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("below/journal");
-        let journal = Journal::create(&path).unwrap();
-        assert!(journal.head().is_none());
-        let header = Header {
+    pub fn header() -> Header {
+        Header {
             boot: "b".into(),
             id: "0123abcd".parse().unwrap(),
             prefix: None,
@@ -256,7 +273,16 @@ mod tests {
             lost_at: 0,
             lost_when: 0,
             restored: 0,
-        };
+        }
+    }
+
+    #[test]
+    fn the_latest_change_counts_and_the_file_stays_small() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("below/journal");
+        let journal = Journal::create(&path).unwrap();
+        assert!(journal.head().is_none());
+        let header = header();
         let pairs = |all: &[(&str, &str)]| -> Pairs {
             let bytes = |text: &str| text.as_bytes().to_vec();
             all.iter().map(|(k, v)| (bytes(k), bytes(v))).collect()
@@ -264,6 +290,7 @@ mod tests {
         let first = pairs(&[("gone", "1"), ("kept", "a\n\"b\"")]);
         journal.write(&header, 3, first).unwrap();
         let append = |at, op| journal.append(&header, at, at, &[op]).unwrap();
+        append(4, Op::delete("early"));
         append(6, Op::put("passed", "on"));
         append(5, Op::delete("passed"));
         assert_eq!(journal.head().unwrap().position, 6);
@@ -273,6 +300,9 @@ mod tests {
         append(600, Op::delete("gone"));
         let left = pairs(&[("kept", "a\n\"b\""), ("passed", "on")]);
         assert_eq!(journal.pairs().unwrap(), left);
+        let is_deletion =
+            |(_, key, value): &super::Change<Vec<u8>>| key == b"early" && value.is_none();
+        assert!(journal.latest().unwrap().iter().any(is_deletion));
         assert!(path.metadata().unwrap().len() < SLACK + 10_000);
     }
 }

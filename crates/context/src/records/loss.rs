@@ -391,6 +391,13 @@ impl Records {
         read().unwrap_or_default()
     }
 
+    /// The journal, if it belongs to this boot and store.
+    pub(super) fn open_journal(&self) -> Option<Journal> {
+        let detector = self.read_only_detector()?;
+        let header = detector.journal.await_head()?.header;
+        header.is_same(&detector.header).then_some(detector.journal)
+    }
+
     /// The journal's head, which a refresh of the copy records.
     pub(super) fn journal_head(&self) -> Option<Head> {
         self.read_only_detector()?.head()

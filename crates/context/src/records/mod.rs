@@ -4,6 +4,7 @@
 //! A [`Registry`] may be stale. Code that must not decide on stale records asks for [`Current`].
 
 mod applied;
+mod catch_up;
 mod copy;
 mod dry_run;
 mod embedded;
@@ -15,6 +16,7 @@ mod offline;
 pub mod question;
 pub mod remote;
 pub mod removed;
+mod replay;
 mod shared;
 mod store;
 

@@ -249,8 +249,9 @@ pub fn join(driver: &Driver, ctx: &Context, call: &Request) -> Result<Value> {
     let sandbox = reachable(driver, &call.sandbox_key);
     driver.sandboxes.join(&call.endpoint, &sandbox);
     let mut network = records::network(ctx, &call.network)?;
+    let missing = || Error::not_found("netpipe has created no link for this container");
     let record = records::attachment(ctx, &call.endpoint)?
-        .ok_or_else(|| Error::not_found("netpipe has created no link for this container"))?;
+        .ok_or_else(|| ctx.records.outage().unwrap_or_else(missing))?;
     let labelled = access::join(driver, ctx, &record, &call.network, &sandbox)?;
     if let Some(joining) = labelled {
         offer::join(driver, ctx, &record, joining, || delete_ended(driver, ctx))?;

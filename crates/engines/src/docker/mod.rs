@@ -140,7 +140,7 @@ impl Driver {
             }
             refused(&format!("netpipe: {}", one_line(&error)))
         };
-        // The local copy lacks what a killed agent has written last. A starting Docker must not wait.
+        // The local copy lacks a write whose answer a killed agent has missed. A starting Docker must not wait.
         if self.api_responds.load(Ordering::Relaxed)
             && self.settings.cache.iter().any(|it| !it.is_current())
             && let Ok(ctx) = self.settings.context(Purpose::Read, Interrupt::default())

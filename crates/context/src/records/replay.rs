@@ -1,0 +1,231 @@
+//! Writes the local copy's offline changes to the shared store, each only if the record still has its previous value.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+use super::copy::{HostCopy, has_offline_changes, set};
+use super::offline::{PREVIOUS, lock_copy, previous_entry};
+use netpipe_base::Result;
+use netpipe_registry::{Registry, found, keys, own};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, Kv, LocalKv, Op, Txn};
+
+/// The maximum number of changes per transaction, leaving room for the client's own operations.
+const MAX_CHANGES: usize = MAX_TXN_OPS - 2;
+
+/// A record that was changed while the shared store was unreachable.
+pub(super) struct Changed {
+    pub key: Vec<u8>,
+    pub before: Option<Vec<u8>>,
+    pub now: Option<Vec<u8>>,
+}
+
+impl Changed {
+    fn is_unchanged_in_store(&self) -> Compare {
+        match &self.before {
+            Some(value) => Compare::value(self.key.clone(), value.clone()),
+            None => Compare::missing(self.key.clone()),
+        }
+    }
+}
+
+impl HostCopy {
+    /// Replays the offline changes to the shared store. Returns the number of conflicts, or none if
+    /// there was nothing to replay.
+    pub(super) fn replay(&self, shared: &dyn Kv) -> Result<Option<usize>> {
+        let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
+            return Ok(None);
+        };
+        let _lock = lock_copy(&self.state_dir)?;
+        let mut refused = 0;
+        let registry = Registry::new(shared, "").noting_freed(self.source.fabric.is_some());
+        for changes in changes(&kv)?
+            .values()
+            .flat_map(|all| all.chunks(MAX_CHANGES))
+        {
+            if !replay_together(shared, changes, freed(&registry, changes)?)? {
+                refused += 1;
+            }
+            let notes = changes
+                .iter()
+                .map(|change| Op::delete(previous_entry(&change.key, None).0));
+            kv.txn_later(&Txn::all(notes))?;
+        }
+        Ok(Some(refused))
+    }
+}
+
+/// The changes, grouped by the record that they belong to.
+fn changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<Changed>>> {
+    let mut all: BTreeMap<_, Vec<Changed>> = BTreeMap::new();
+    for pair in kv.prefix(PREVIOUS)? {
+        let key = pair.key[PREVIOUS.len()..].to_vec();
+        let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
+        let now = kv.get(&key)?.map(|pair| pair.value);
+        let known = before.as_ref().or(now.as_ref());
+        let whole = own::whole(&key, known.map_or(&[], Vec::as_slice));
+        let changed = Changed { key, before, now };
+        all.entry(whole).or_default().push(changed);
+    }
+    Ok(all)
+}
+
+/// The operations that note the addresses which an attachment has given up or passed on during the outage.
+fn freed(registry: &Registry<'_>, changes: &[Changed]) -> Result<Vec<Op>> {
+    let changed = changes.iter().filter(|it| it.before != it.now);
+    let attachments = changes
+        .iter()
+        .filter(|it| keys::parse_attachment(&it.key).is_some());
+    let mut before = attachments.filter_map(|it| found::read(&it.key, it.before.as_ref()?).ok());
+    let notes = before
+        .next()
+        .map(|record| registry.notes_of(&record, changed.map(|it| &it.key)));
+    notes.unwrap_or_else(|| Ok(Vec::new()))
+}
+
+/// Applies changes to the shared store atomically, with the `notes` that fit. Returns whether it has them now.
+fn replay_together(shared: &dyn Kv, changes: &[Changed], notes: Vec<Op>) -> Result<bool> {
+    let real = || changes.iter().filter(|change| change.before != change.now);
+    if real().next().is_none() {
+        return Ok(true);
+    }
+    // Docker never uses an endpoint's placeholder again, so it goes even if its health has changed in the store.
+    let before = |it: &Changed| found::read(&it.key, it.before.as_ref()?).ok();
+    let is_placeholder = |it| before(it).is_some_and(|it| it.awaits_engine());
+    // The outage may have lost only the answer to a record's activation.
+    let was_activated = |it: &Changed| {
+        let pending = before(it).filter(|it| it.is_unfinished() && !it.detaching)?;
+        let stored = shared.get(&it.key).ok()??;
+        Some(found::read(&it.key, &stored.value).ok()? == pending.activated())
+    };
+    let goes_anyway = |it| is_placeholder(it) || was_activated(it) == Some(true);
+    let compared = real().filter(|it| it.now.is_some() || !goes_anyway(*it));
+    let txn = Txn::when(compared.map(Changed::is_unchanged_in_store));
+    let ops = real().map(|change| set(&change.key, change.now.as_deref()));
+    if shared
+        .txn(&txn.then(ops.chain(notes.clone()).take(MAX_CHANGES)))?
+        .succeeded
+    {
+        return Ok(true);
+    }
+    for note in notes {
+        shared.txn(&Txn::all([note]))?;
+    }
+    let mut are_replayed = true;
+    for change in real() {
+        are_replayed &= is_replayed(shared, change)?;
+    }
+    Ok(are_replayed)
+}
+
+/// Whether the shared store already has a change, because a process died after replaying it. If
+/// someone else changed the record, their change wins and only the other fields are merged: only
+/// this host knows the link's namespace and boot.
+fn is_replayed(shared: &dyn Kv, change: &Changed) -> Result<bool> {
+    let theirs = shared.get(&change.key)?;
+    if theirs.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
+        return Ok(true);
+    }
+    if let Some(theirs) = theirs
+        && let Some(both) = merged(change, &theirs.value)
+    {
+        let same = Compare::mod_revision(theirs.key.clone(), theirs.mod_revision);
+        shared.txn(&Txn::when([same]).then([Op::put(theirs.key, both)]))?;
+    }
+    Ok(false)
+}
+
+/// Their record with the fields that only this host changed; none if it was created or deleted.
+pub(super) fn merged(change: &Changed, theirs: &[u8]) -> Option<Vec<u8>> {
+    // An address has one holder: two records of it cannot be merged.
+    if keys::parse_address(&change.key).is_some() {
+        return None;
+    }
+    let read = |text: &[u8]| serde_json::from_slice::<Map<String, Value>>(text).ok();
+    let (before, now) = (read(change.before.as_ref()?)?, read(change.now.as_ref()?)?);
+    let mut both = read(theirs)?;
+    for name in before.keys().chain(now.keys()) {
+        let (old, new) = (before.get(name), now.get(name));
+        if old != new && both.get(name) == old {
+            match new {
+                Some(new) => both.insert(name.clone(), new.clone()),
+                None => both.remove(name),
+            };
+        }
+    }
+    serde_json::to_vec(&both).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_placeholder_goes_even_if_the_store_has_changed_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let shared = LocalKv::open(directory.path()).unwrap();
+        for sandbox in [Some("/proc/7/ns/net"), None] {
+            let record = serde_json::json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth0", "boot_id": "now", "kind": "bridge",
+                "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "addresses": [], "sandbox": sandbox, "engine_network": {"name": "Docker network lan", "container": "4f"},
+            });
+            let (before, now) = (Some(record.to_string().into_bytes()), None);
+            let key = keys::attachment(&serde_json::from_value(record).unwrap());
+            shared
+                .txn(&Txn::all([Op::put(key.clone(), "changed")]))
+                .unwrap();
+            let changes = [Changed { key, before, now }];
+            replay_together(&shared, &changes, Vec::new()).unwrap();
+            assert_eq!(
+                shared.get(&changes[0].key).unwrap().is_some(),
+                sandbox.is_some()
+            );
+        }
+    }
+
+    #[test]
+    fn a_record_goes_even_if_the_store_has_activated_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let shared = LocalKv::open(directory.path()).unwrap();
+        let record = |state, cookie| {
+            serde_json::json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth0", "boot_id": "now", "kind": "bridge",
+                "state": state, "netns_cookie": cookie, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "addresses": [],
+            })
+        };
+        for (cookie, stays) in [(1, false), (2, true)] {
+            let (pending, stored) = (record("pending", 1), record("active", cookie));
+            let (before, now) = (Some(pending.to_string().into_bytes()), None);
+            let key = keys::attachment(&serde_json::from_value(pending).unwrap());
+            shared
+                .txn(&Txn::all([Op::put(key.clone(), stored.to_string())]))
+                .unwrap();
+            let changes = [Changed { key, before, now }];
+            replay_together(&shared, &changes, Vec::new()).unwrap();
+            assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), stays);
+        }
+    }
+
+    fn both(before: &str, now: &str, theirs: &str) -> Option<String> {
+        let changed = Changed {
+            key: Vec::new(),
+            before: Some(before.into()),
+            now: Some(now.into()),
+        };
+        let both = merged(&changed, theirs.as_bytes())?;
+        Some(String::from_utf8(both).unwrap())
+    }
+
+    #[test]
+    fn what_somebody_else_changed_stays() {
+        let before = r#"{"boot":"a","mtu":1500,"saved":1}"#;
+        let now = r#"{"boot":"b","mtu":1300,"new":true}"#;
+        let theirs = r#"{"boot":"a","mtu":1400,"saved":1}"#;
+        let want = r#"{"boot":"b","mtu":1400,"new":true}"#;
+        assert_eq!(both(before, now, theirs).as_deref(), Some(want));
+        assert_eq!(both(before, now, "x"), None);
+    }
+}
