@@ -13,6 +13,7 @@ use netpipe_context::undo::collected;
 use netpipe_context::{Context, DriverCall, Origin};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::keys;
+use netpipe_registry::lifecycle::Phase;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
 use netpipe_resolve::created::SHORT;
@@ -20,9 +21,13 @@ use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{AddressSpec, Attachment, IfName, StaticAddress, Target};
 use netpipe_tenants::{Scope, converge};
 
-/// Refuses to connect a container that already has the interface.
-pub fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
-    let Some(there) = ctx.registry()?.attachment(&ctx.owner(target, ifname))? else {
+/// Refuses to connect a container that already has the interface. A call that has lost the store leaves a record
+/// without a link, which must not stop its repetition.
+fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
+    let _lock = ctx.lock_target(target)?;
+    let there = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
+    let Some(there) = there.filter(|it| !matches!(it.phase(), Phase::Pending | Phase::Leaving))
+    else {
         return Ok(());
     };
     let cookie = ctx.place(target, None)?.netns.cookie()?;

@@ -64,6 +64,10 @@ impl Site {
     }
 
     fn cni(&self, config: &Value, command: &str, id: &str, container: &Container) -> Run {
+        self.cni_call(config, command, id, container).run()
+    }
+
+    fn cni_call(&self, config: &Value, command: &str, id: &str, container: &Container) -> Call<'_> {
         self.call("")
             .env("CNI_COMMAND", command)
             .env("CNI_CONTAINERID", id)
@@ -71,7 +75,6 @@ impl Site {
             .env("CNI_IFNAME", "eth0")
             .env("CNI_PATH", self.host.directory())
             .input(&config.to_string())
-            .run()
     }
 
     #[track_caller]
@@ -171,6 +174,18 @@ fn the_copy_has_the_last_changes_before_an_outage() {
     site.call("check --repair").run().stdout_lacks("netns:db");
     assert!(!db.sh("ip link").contains("eth1"));
     site.etcd.start_again();
+    site.is_in_order();
+}
+
+#[test]
+fn an_unfinished_record_does_not_stop_a_repeated_call() {
+    let site = Site::new();
+    let web = site.host.container("web");
+    let add = || site.cni_call(&link(), "ADD", "web", &web);
+    add().fault("kill:1").run().killed();
+    site.call("list").run().stdout_has("pending");
+    assert_eq!(address(add().run()), "10.0.0.2/24");
+    add().run().status(1).stdout_has("already");
     site.is_in_order();
 }
 
