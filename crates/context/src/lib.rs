@@ -180,7 +180,7 @@ impl Context {
                 break;
             }
             let purpose = Purpose::restore_within(records::ELECTION_TIMEOUT);
-            again.records = Rc::new(Records::open(self.records.reread_config(), purpose));
+            again.records = Rc::new(Records::open(self.records.config().clone(), purpose));
             outcome = work(&again);
             again.records.refresh_copy(&outcome);
         }

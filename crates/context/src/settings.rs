@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::records::managers::CurrentManagers;
 use crate::records::membership::{File, Membership};
 use crate::records::remote::Remote;
 use crate::records::{self, Purpose, Records, StoreConfig};
@@ -71,7 +72,11 @@ impl HostOptions {
         let Some(membership) = Membership::read(&settings.state_dir)? else {
             return Ok(settings);
         };
-        let its = membership.remote(&settings.state_dir, File::Certificate)?;
+        let mut its = membership.remote(&settings.state_dir, File::Certificate)?;
+        if membership.etcd.is_none() {
+            let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
+            its.access.directory = Some(Arc::new(CurrentManagers { state_dir, first }));
+        }
         match &settings.remote {
             // The settings may have newer credentials for the fabric's etcd.
             Some(given) if given.is_same(&its) => {}

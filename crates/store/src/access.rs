@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::watch::Watchable;
@@ -46,11 +47,18 @@ impl fmt::Debug for User {
     }
 }
 
+/// Knows the current members of a store that moves between hosts.
+pub trait MemberDirectory: fmt::Debug + Send + Sync {
+    fn list_members(&self) -> Vec<KvUrl>;
+}
+
 /// Where a store is, and who asks: all that is needed to connect.
 #[derive(Debug, Clone)]
 pub struct Access {
     /// The members; any of them answers.
     pub endpoints: Vec<KvUrl>,
+    /// Names further members at each dial, so that an open store follows a move.
+    pub directory: Option<Arc<dyn MemberDirectory>>,
     pub tls: Tls,
     /// The user; none where there is no authentication, or where the certificate says it.
     pub user: Option<User>,
@@ -65,6 +73,7 @@ impl Access {
     pub fn new(endpoints: impl IntoIterator<Item = KvUrl>) -> Self {
         Self {
             endpoints: endpoints.into_iter().collect(),
+            directory: None,
             tls: Tls::default(),
             user: None,
             dial_timeout: DIAL_TIMEOUT,

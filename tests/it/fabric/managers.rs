@@ -2,6 +2,10 @@
 
 use std::fs;
 
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::Pid;
+
 use super::scene::{FAILOVER, Scene, matrix, of_role};
 use crate::support::Run;
 use crate::support::poll::until_within;
@@ -96,6 +100,21 @@ fn a_voter_hands_over_only_to_a_host_that_it_reaches() {
         .netpipe(2, "doctor")
         .stdout_has("revision")
         .stdout_lacks("permission denied");
+}
+
+#[test]
+fn a_running_command_follows_the_store_to_another_host() {
+    let scene = Scene::joined(2, 2, "");
+    let _web = scene.host(2).container("web");
+    let attach = scene.call(2, "attach netns:web br0 10.0.0.5/24");
+    let attach = attach.fault("stop:1").spawn_piped();
+    let pid = Pid::from_raw(attach.id().cast_signed());
+    let stopped = waitpid(pid, Some(WaitPidFlag::WUNTRACED)).unwrap();
+    assert_eq!(stopped, WaitStatus::Stopped(pid, Signal::SIGSTOP));
+    scene.does(1, "fabric leave");
+    kill(pid, Signal::SIGCONT).unwrap();
+    Run::wait(attach, "attach", FAILOVER).status(0).stderr("");
+    scene.does(2, "check netns:web");
 }
 
 #[test]

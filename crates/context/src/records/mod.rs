@@ -11,6 +11,7 @@ mod embedded;
 mod give_back;
 pub(crate) mod journal;
 mod loss;
+pub(crate) mod managers;
 pub mod membership;
 mod offline;
 pub mod question;

@@ -11,10 +11,9 @@ use std::{fs, path::PathBuf};
 
 use super::catch_up::CaughtUpCopy;
 use super::copy::{HostCopy, has_offline_changes};
-use super::membership::{File, Membership};
 use super::offline::{OfflineStore, outage_error, previous_values};
 use super::removed::{self, Fence};
-use super::{ELECTION_TIMEOUT, Purpose, Records, Remote, StoreConfig};
+use super::{ELECTION_TIMEOUT, Purpose, Records, Remote};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_exec::pretend;
 use netpipe_registry::cache::{Addresses, RecordCache};
@@ -91,20 +90,17 @@ impl Records {
         let dir = &self.config.state_dir;
         let waits = self.purpose == Purpose::RESTORE && self.expects_store();
         let limit = timeout(self.purpose, || !waits && remote.has_outage(dir));
-        let open = |remote: &Remote, limit| {
+        let open = |limit| {
             let kv = remote.open(&self.config.host, limit);
             self.note_attempt(kv.is_ok());
             kv
         };
         // A refusal shows that the store's host is up. Only the text of that error passes gRPC.
         let is_cut_off = |error: Error| !error.to_string().contains("Connection refused");
-        let is_up = || !open(remote, Some(OUTAGE_TIMEOUT)).is_err_and(is_cut_off);
-        let mut kv = open(remote, limit);
+        let is_up = || !open(Some(OUTAGE_TIMEOUT)).is_err_and(is_cut_off);
+        let mut kv = open(limit);
         if waits && kv.is_err() && is_up() && self.await_store(BRIEF, &Interrupt::default()) {
-            kv = open(
-                self.reread_config().remote.as_ref().unwrap_or(remote),
-                limit,
-            );
+            kv = open(limit);
         }
         let kv = kv.map_err(|error| {
             if self.is_removed() {
@@ -149,23 +145,10 @@ impl Records {
         self.config.fabric.is_some() && self.outage_age().is_none_or(|age| age < BRIEF)
     }
 
-    /// The configuration with the fabric's current managers, because a store that keeps failing moves to another host.
-    pub(crate) fn reread_config(&self) -> StoreConfig {
-        let mut config = self.config.clone();
-        if config.fabric.is_some()
-            && let Ok(Some(own)) = Membership::read(&config.state_dir)
-            && own.etcd.is_none()
-            && let Ok(remote) = own.remote(&config.state_dir, File::Certificate)
-        {
-            config.remote = Some(remote);
-        }
-        config
-    }
-
     /// Waits for a shared store until its outage has lasted for `limit`. Returns whether it has answered.
     pub fn await_store(&self, limit: Duration, interrupt: &Interrupt) -> bool {
         let began = Instant::now();
-        while let Some(remote) = self.reread_config().remote.filter(|_| !self.is_removed()) {
+        while let Some(remote) = self.remote().filter(|_| !self.is_removed()) {
             let is_old = self.outage_age().max(Some(began.elapsed())) > Some(limit);
             let open = || remote.open(&self.config.host, Some(ELECTION_TIMEOUT));
             if is_old || interrupt.pause(OUTAGE_TIMEOUT).is_err() {

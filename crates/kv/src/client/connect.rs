@@ -98,6 +98,8 @@ impl Connect {
                 _ => Access::parse(DEFAULT_ENDPOINT)?,
             },
         };
+        // Some commands ask one member, and no other may answer for it.
+        access.directory = None;
         let files = [
             (&self.cacert, &mut access.tls.ca),
             (&self.cert, &mut access.tls.cert),

@@ -126,7 +126,9 @@ impl Access {
             true => Some(self.tls_config()?),
             false => None,
         };
-        let endpoints = self.endpoints.iter().map(|url| {
+        let current = self.directory.iter().flat_map(|it| it.list_members());
+        let new = Vec::from_iter(current.filter(|url| !self.endpoints.contains(url)));
+        let endpoints = self.endpoints.iter().chain(&new).map(|url| {
             let text = url.url(secured);
             let tls = tls.clone().filter(|_| encrypts(url));
             let endpoint = self.endpoint(&text, tls)?;

@@ -50,7 +50,7 @@ pub struct Transport {
     shared: Arc<Shared>,
 }
 
-/// Makes the members' endpoints with the files of TLS as they are now.
+/// Makes the endpoints of the current members, with the files of TLS as they are now.
 pub(super) type Reload = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
 
 struct Shared {
@@ -175,12 +175,13 @@ impl Shared {
         if let Some(channel) = &line.channel {
             return Ok((channel.clone(), line.number));
         }
-        // The last connection may have ended because the certificates were replaced.
+        // The last connection may have ended because the certificates or the members were replaced.
         let is_again = std::mem::replace(&mut line.has_dialled, true);
         let reloaded = is_again.then(|| (self.reload)().ok()).flatten();
         let members = reloaded.as_ref().unwrap_or(&self.members);
         let mut failures = Vec::new();
-        for _ in 0..self.members.len() {
+        for _ in 0..members.len() {
+            line.member %= members.len();
             let (url, endpoint) = &members[line.member];
             let why = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
                 Ok(Ok(channel)) => {
@@ -193,11 +194,11 @@ impl Shared {
                 Err(_) => format!("no answer within {:?}", self.dial_timeout),
             };
             tracing::debug!("cannot connect to {url}: {why}");
-            failures.push(match self.members.len() {
+            failures.push(match members.len() {
                 1 => why,
                 _ => format!("{url}: {why}"),
             });
-            line.member = (line.member + 1) % self.members.len();
+            line.member += 1;
         }
         let mut status = Status::unavailable(failures.join("; "));
         status.set_source(Arc::new(NotSent));
@@ -226,7 +227,7 @@ impl Shared {
         let mut line = self.line.lock().await;
         if line.number == number && line.channel.is_some() {
             line.channel = None;
-            line.member = (line.member + 1) % self.members.len();
+            line.member += 1;
         }
     }
 

@@ -1,0 +1,26 @@
+//! Lets a running process follow the fabric's store to other managers.
+
+use std::path::PathBuf;
+
+use super::membership::{File, Membership};
+use netpipe_store::KvUrl;
+use netpipe_store::access::MemberDirectory;
+
+/// The managers in the host's membership file, which the controller keeps current.
+#[derive(Debug)]
+pub struct CurrentManagers {
+    pub state_dir: PathBuf,
+    /// The membership that the process has started with.
+    pub first: Membership,
+}
+
+impl MemberDirectory for CurrentManagers {
+    fn list_members(&self) -> Vec<KvUrl> {
+        // Another fabric or epoch is another store, in which the process's revisions mean nothing.
+        let store_of = |it: &Membership| (it.fabric.id, it.fabric.epoch());
+        let now = Membership::read(&self.state_dir).ok().flatten();
+        let now = now.filter(|now| store_of(now) == store_of(&self.first));
+        let remote = now.and_then(|now| now.remote(&self.state_dir, File::Certificate).ok());
+        remote.map(|it| it.access.endpoints).unwrap_or_default()
+    }
+}
