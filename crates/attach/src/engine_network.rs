@@ -13,7 +13,6 @@ use netpipe_context::undo::collected;
 use netpipe_context::{Context, DriverCall, Origin};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::keys;
-use netpipe_registry::lifecycle::Phase;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName, Owner, decode};
 use netpipe_resolve::created::SHORT;
@@ -25,11 +24,12 @@ use netpipe_tenants::{Scope, converge};
 /// without a link, which must not stop its repetition.
 fn refuse_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let _lock = ctx.lock_target(target)?;
-    let there = ctx.registry()?.attachment(&ctx.owner(target, ifname))?;
-    let Some(there) = there.filter(|it| !matches!(it.phase(), Phase::Pending | Phase::Leaving))
-    else {
+    let Some(there) = ctx.registry()?.attachment(&ctx.owner(target, ifname))? else {
         return Ok(());
     };
+    if there.is_unfinished() && inside(ctx, target)?.link(ifname).is_none() {
+        return Ok(());
+    }
     let cookie = ctx.place(target, None)?.netns.cookie()?;
     match there.is_of(ctx.boot_id()?, cookie) {
         true => Err(Error::conflict(format!(

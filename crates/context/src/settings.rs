@@ -77,9 +77,9 @@ impl HostOptions {
             let (state_dir, first) = (settings.state_dir.clone(), membership.clone());
             its.access.directory = Some(Arc::new(CurrentManagers { state_dir, first }));
         }
-        match &settings.remote {
+        match &mut settings.remote {
             // The settings may have newer credentials for the fabric's etcd.
-            Some(given) if given.is_same(&its) => {}
+            Some(given) if given.is_same(&its) => given.access.directory = its.access.directory,
             Some(given) => {
                 return Err(netpipe_base::Error::conflict(format!(
                     "this host is in a fabric, whose store is not the one at {}",

@@ -182,10 +182,17 @@ fn an_unfinished_record_does_not_stop_a_repeated_call() {
     let site = Site::new();
     let web = site.host.container("web");
     let add = || site.cni_call(&link(), "ADD", "web", &web);
-    add().fault("kill:1").run().killed();
+    // Each call gets further, until one leaves the link.
+    for nth in 1.. {
+        add().fault(&format!("kill:{nth}")).run().killed();
+        if web.sh("ip link").contains("eth0") {
+            break;
+        }
+    }
+    add().run().status(1).stdout_has("already");
+    web.sh("ip link del eth0");
     site.call("list").run().stdout_has("pending");
     assert_eq!(address(add().run()), "10.0.0.2/24");
-    add().run().status(1).stdout_has("already");
     site.is_in_order();
 }
 

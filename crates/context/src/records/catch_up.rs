@@ -81,7 +81,11 @@ fn plan_change(copy: &dyn Kv, key: Vec<u8>, stored: Option<Vec<u8>>) -> Result<V
         (Some(note), Some(stored)) => {
             let before = note.value.strip_prefix(b"=").map(<[u8]>::to_vec);
             let change = Changed { key, before, now };
-            let both = merged(&change, &stored).unwrap_or(stored);
+            let is_undone = change.before == change.now;
+            // A record is created or deleted together with its addresses, so the replay decides for all of them.
+            let Some(both) = merged(&change, &stored).or(is_undone.then_some(stored)) else {
+                return Ok(Vec::new());
+            };
             vec![Op::put(change.key, both), Op::put(note_key, new_note)]
         }
     })
@@ -202,6 +206,18 @@ mod tests {
         outage.write_to_store(Op::put(key("b"), r#"{"w":2}"#));
         assert_eq!(outage.read_values(), [r#"{"w":2,"x":1}"#, r#"{"x":1}"#]);
         assert_eq!(outage.copy.replay(&outage.shared).unwrap(), Some(0));
+    }
+
+    #[test]
+    fn an_offline_deletion_of_a_changed_record_is_left_to_the_replay() {
+        let outage = Outage::begin();
+        outage
+            .request
+            .txn(&Txn::all([Op::delete(key("a"))]))
+            .unwrap();
+        outage.write_to_store(Op::put(key("a"), "new"));
+        assert_eq!(outage.read_values(), ["old"]);
+        assert_eq!(outage.copy.replay(&outage.shared).unwrap(), Some(1));
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Access {
     fn found(&self) -> Result<Self> {
         let mut access = self.clone();
         access.endpoints.clear();
-        for url in &self.endpoints {
+        for url in &self.list_members() {
             let Some((domain, name)) = url.srv() else {
                 access.endpoints.push(url.clone());
                 continue;
@@ -103,6 +103,13 @@ impl Access {
             access.tls.server_name.get_or_insert_with(|| domain.into());
         }
         Ok(access)
+    }
+
+    /// The given members, and behind them those that only the directory has.
+    fn list_members(&self) -> Vec<KvUrl> {
+        let current = self.directory.iter().flat_map(|it| it.list_members());
+        let new = current.filter(|url| !self.endpoints.contains(url));
+        self.endpoints.iter().cloned().chain(new).collect()
     }
 
     fn way(&self) -> Result<Transport> {
@@ -126,11 +133,9 @@ impl Access {
             true => Some(self.tls_config()?),
             false => None,
         };
-        let current = self.directory.iter().flat_map(|it| it.list_members());
-        let new = Vec::from_iter(current.filter(|url| !self.endpoints.contains(url)));
-        let endpoints = self.endpoints.iter().chain(&new).map(|url| {
+        let endpoints = self.list_members().into_iter().map(|url| {
             let text = url.url(secured);
-            let tls = tls.clone().filter(|_| encrypts(url));
+            let tls = tls.clone().filter(|_| encrypts(&url));
             let endpoint = self.endpoint(&text, tls)?;
             Ok((text, endpoint))
         });
