@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use crate::checkout::{self, provided};
-use crate::support::Host;
+use crate::support::{Call, Host, Run};
 
 /// The start of both: a place of their own for what they mount, and the file system of a container.
 const BEGIN: &str = r#"
@@ -120,6 +120,9 @@ while ctr task ls | grep -q ^web; do ctr task rm web || sleep 0.1; done
 trap 'kill $!; wait' EXIT
 "#;
 
+/// A script starts many containers, and each of its waits may take a minute.
+const SCRIPT_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);
+
 /// Runs a script with an engine of its own; gives the names of the containers that netpipe listed.
 #[track_caller]
 pub(super) fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
@@ -129,11 +132,13 @@ pub(super) fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let file = directory.join("script");
     fs::write(&file, [BEGIN, script].concat()).unwrap();
     let engine = format!("{}/scripts/engine", checkout::ROOT);
-    host.sh(&format!(
+    let line = format!(
         "unshare --mount --propagation private bash {} {} {engine} {programs}",
         file.display(),
         directory.display()
-    ));
+    );
+    let script = Call::new(host.place(), "sh", ["-c", &line]).spawn_piped();
+    Run::wait(script, &line, SCRIPT_TIMEOUT).status(0);
     let listed = fs::read_to_string(directory.join("list")).unwrap();
     let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
     let names = listed.iter().map(|one| one["target"].as_str().unwrap());
