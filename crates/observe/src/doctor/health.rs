@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::this_host::{self, Records};
 use super::{Check, Status, fabric as of_fabric, others, services};
@@ -66,17 +66,17 @@ impl Health {
 
     /// The same, after new managers have taken up their role. `ctx` is replaced if that has changed the store's addresses.
     pub fn settled(options: &HostOptions, ctx: &mut Context, places: &Places) -> Result<Self> {
-        let health = Self::judge(ctx, places, Records::Compare);
-        let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
-        let own = ctx.membership.clone();
-        let Some(own) = own.filter(|_| found.is_some_and(|it| fabric::is_settling(ctx, it))) else {
-            return Ok(health);
-        };
-        let interrupt = ctx.interrupt.clone();
-        let reopen = || options.context(Purpose::Report, interrupt.clone());
-        fabric::settled_status(ctx, &own, reopen)?;
-        *ctx = reopen()?;
-        Ok(Self::judge(ctx, places, Records::Compare))
+        let end = Instant::now() + fabric::PROMOTION;
+        // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
+        loop {
+            let health = Self::judge(ctx, places, Records::Compare);
+            let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
+            if Instant::now() > end || !found.is_some_and(|it| fabric::is_settling(ctx, it)) {
+                return Ok(health);
+            }
+            ctx.interrupt.pause(Duration::from_millis(500))?;
+            *ctx = options.context(Purpose::Report, ctx.interrupt.clone())?;
+        }
     }
 
     /// Each problem with its remedy, for a command that has just changed or compared this host's records.

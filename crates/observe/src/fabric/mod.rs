@@ -4,7 +4,7 @@ mod faults;
 mod settle;
 
 pub use faults::{Backups, NO_AGENT, fault, loss, restore_hint};
-pub use settle::{is_settling, limit_wait_for_store, settled_status};
+pub use settle::{PROMOTION, is_settling, limit_wait_for_store, settled_status};
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};

@@ -12,7 +12,7 @@ use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::{Context, Settings};
 
 /// The time that new managers get to become voters.
-const PROMOTION: Duration = Duration::from_secs(15);
+pub const PROMOTION: Duration = Duration::from_secs(15);
 
 /// The time that agents get to restart with a new list of voters.
 const RESTART: Duration = Duration::from_secs(5);
