@@ -12,12 +12,12 @@ use std::{fs, thread};
 use crate::inbox::Key;
 use crate::queue::Notice;
 use netpipe_base::{Context as _, Result};
+use netpipe_containers::awake;
 use netpipe_context::agent::{self, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
 use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
-use netpipe_resolve::awake;
 use netpipe_sys::lock::locked;
 
 /// The pause after a connection could not be accepted, which is for lack of descriptors.

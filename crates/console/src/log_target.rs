@@ -10,8 +10,9 @@ use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
 /// The start of a module's path, and that of its target. The first row that fits counts.
-const TARGETS: [(&str, &str); 12] = [
+const TARGETS: [(&str, &str); 13] = [
     ("netpipe_attach", "netpipe::ops::attachment"),
+    ("netpipe_containers", "netpipe::resolve"),
     ("netpipe_context", "netpipe::ops"),
     ("netpipe_dns::server", "netpipe::agent::dns"),
     ("netpipe_dns", "netpipe::ops::dns"),
@@ -80,6 +81,7 @@ mod tests {
     fn modules_log_under_the_targets_of_version_0_3() {
         for (module, target) in [
             ("netpipe_exec::apply", "netpipe::exec::apply"),
+            ("netpipe_containers::api", "netpipe::resolve::api"),
             (
                 "netpipe_context::records::loss",
                 "netpipe::ops::records::loss",

@@ -35,9 +35,10 @@ use std::time::Instant;
 
 use locks::Held;
 use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_containers::Container;
 use netpipe_plan::router::Overlay;
 use netpipe_registry::Registry;
-use netpipe_resolve::{Container, ovs};
+use netpipe_resolve::ovs;
 use netpipe_spec::{OvsdbRemote, StoreId};
 use netpipe_sys::elsewhere;
 use netpipe_sys::netlink::NetlinkSocket;

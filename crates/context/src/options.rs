@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::records::remote::{PASSWORD, Remote};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_resolve::endpoint;
+use netpipe_containers::endpoint;
 use netpipe_spec::options;
 use netpipe_spec::options::parse;
 use netpipe_spec::{OvsdbRemote, is_name};

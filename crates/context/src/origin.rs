@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use crate::typed;
 use netpipe_base::{Error, Result};
+use netpipe_containers::Starting;
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork};
-use netpipe_resolve::Starting;
 use netpipe_spec::{Target, TopologyName, shown};
 
 #[derive(Clone, Default)]

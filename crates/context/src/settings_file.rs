@@ -13,7 +13,7 @@ use toml_edit::{Document, Item, Key};
 
 use crate::options::HostOptions;
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_resolve::endpoint;
+use netpipe_containers::endpoint;
 use netpipe_spec::options::{Entry, Options as _};
 use netpipe_spec::{near_miss, shown};
 

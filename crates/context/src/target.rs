@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use crate::Context;
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::Engine;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::place::canonical;
-use netpipe_resolve::{Engine, Place, Wait};
+use netpipe_resolve::{Place, Wait};
 use netpipe_spec::{HOST_PATH, HOST_WORD, IfName, Target, TargetArg};
 
 impl Context {

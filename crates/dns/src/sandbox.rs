@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::rationed::Rationed;
+use netpipe_containers::starting;
 use netpipe_exec::dns::divert::DOCKERS;
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolver::{self, ResolvConf};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::starting;
 use netpipe_spec::Target;
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::procfile;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use nix::sys::inotify::Inotify;
 
-use crate::docker::{Container, Engine};
-use crate::labels::LinkLabels;
-use crate::{cgroup, endpoint};
+use crate::cgroup;
 use netpipe_base::{Context, Error, Kind, Result};
+use netpipe_containers::labels::LinkLabels;
+use netpipe_containers::{Container, Engine, endpoint};
 use netpipe_spec::{Alias, Health, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::{Netns, PinnedProcess};

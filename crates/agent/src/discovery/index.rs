@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use super::view::{Container, ContainerId, Link, NetworkId, View};
 use crate::inbox::GRACE;
+use netpipe_containers::created::SHORT;
 use netpipe_registry::keys;
 use netpipe_registry::listing::Listing;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::created::SHORT;
 use netpipe_spec::{Health, shown};
 
 /// How long a new asker waits for the next of the descriptions that are missing. A host without an agent, or with

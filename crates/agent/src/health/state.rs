@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use netpipe_containers::events::Sign;
+use netpipe_containers::health::{Signals, Vitals};
 use netpipe_registry::listing::Description;
-use netpipe_resolve::events::Sign;
-use netpipe_resolve::health::{Signals, Vitals};
 use netpipe_spec::Health;
 
 /// The agent's knowledge of one container.

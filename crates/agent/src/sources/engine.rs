@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use crate::inbox::{GRACE, Hint, Inbox, Key};
 use crate::status::Reporter;
+use netpipe_containers::events::{self, Event};
+use netpipe_containers::{awake, endpoint};
 use netpipe_context::agent::{self, What};
 use netpipe_engines::docker::Driver;
 use netpipe_reconcile::Topic;
-use netpipe_resolve::events::{self, Event};
-use netpipe_resolve::{awake, endpoint};
 use netpipe_spec::Target;
 
 /// Services are listed after this time, because containers come several at once.

@@ -5,9 +5,9 @@ use std::path::Path;
 use super::Work;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
+use netpipe_containers::created::SHORT;
 use netpipe_context::agent::{Event, What};
 use netpipe_registry::query::Having;
-use netpipe_resolve::created::SHORT;
 use netpipe_sys::lock::locked;
 
 /// Finds an engine's askers, and warns once of each label that is ignored.

@@ -11,10 +11,10 @@ use super::presence::Services;
 use crate::inbox::Key;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
+use netpipe_containers::running::Shown;
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::running::Shown;
 use netpipe_spec::{Announced, ServiceLabel, Target, shown};
 use netpipe_sys::lock::locked;
 

@@ -2,11 +2,12 @@
 
 use crate::access;
 use netpipe_base::{Error, Result};
+use netpipe_containers::Engine;
+use netpipe_containers::labels::Labelled;
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::labels::Labelled;
-use netpipe_resolve::{Engine, Place};
+use netpipe_resolve::Place;
 use netpipe_spec::labels::{IN, OUT, PUBLISH, is_list, is_set_aside, unknown};
 use netpipe_spec::{
     ContainerLabels, Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown,

@@ -4,10 +4,11 @@
 use crate::check;
 use crate::link::names;
 use netpipe_base::{Error, Result};
+use netpipe_containers::{endpoint, starting};
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::{Place, endpoint, starting};
+use netpipe_resolve::Place;
 use netpipe_spec::Target;
 use netpipe_tenants::{Scope, converge};
 

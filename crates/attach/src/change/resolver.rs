@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use netpipe_base::{Kind, Result};
+use netpipe_containers::starting;
 use netpipe_context::{Context, agent};
 use netpipe_exec::dns::resolver::{Listed, ResolvConf};
 use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_resolve::starting;
 use netpipe_spec::LinkKind;
 use netpipe_tenants::{Scope, converge};
 

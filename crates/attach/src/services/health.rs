@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use netpipe_containers::{awake, endpoint};
 use netpipe_context::{Context, agent};
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
-use netpipe_resolve::{Place, awake, endpoint};
+use netpipe_resolve::Place;
 use netpipe_spec::{Health, Target};
 
 /// Sets the health of a backend that gets a link in a namespace for the first time.

@@ -3,7 +3,7 @@
 use super::spelling;
 use crate::{Context, Origin, links};
 use netpipe_base::{Error, Kind};
-use netpipe_resolve::{Engine, endpoint};
+use netpipe_containers::{Engine, endpoint};
 use netpipe_spec::{Attachment, IfName, LinkSpec, Target, VlanId, is_ovs_name};
 use netpipe_sys::netlink::NetlinkSocket;
 

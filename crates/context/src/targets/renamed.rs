@@ -2,8 +2,8 @@
 //! container may have now.
 
 use crate::Context;
+use netpipe_containers::Engine;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Engine;
 use netpipe_spec::{Target, shown};
 
 /// Warns about each record whose container has been renamed. A slow engine is skipped.

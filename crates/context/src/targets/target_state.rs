@@ -4,8 +4,9 @@
 use crate::locks::TargetLock;
 use crate::{Context, links};
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::{Container, Engine, starting};
 use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::{Container, Engine, Place, Wait, starting};
+use netpipe_resolve::{Place, Wait};
 use netpipe_spec::{LinkKind, Target};
 use netpipe_sys::netns::Netns;
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::call::Call;
 use super::config::{Config, typed};
 use netpipe_base::{Error, Result};
-use netpipe_resolve::podman_database::PodmanContainer;
+use netpipe_containers::podman_database::PodmanContainer;
 use netpipe_spec::labels::{IN, OUT, PUBLISH};
 use netpipe_spec::{ContainerLabels, Lists, ServiceLabel, ServicesAndPorts};
 

@@ -6,9 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::parse_ip;
 use netpipe_attach::publish::{self, FreePorts};
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::ports::Binding;
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, Owner};
-use netpipe_resolve::ports::Binding;
 use netpipe_spec::labels::add_ports;
 use netpipe_spec::{Protocol, Publish};
 

@@ -11,6 +11,8 @@ use ipnetwork::IpNetwork;
 
 use super::{Driver, records};
 use netpipe_base::{Context as _, Result};
+use netpipe_containers::connected::{Endpoint, Endpoints};
+use netpipe_containers::{Starting, created};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest};
 use netpipe_exec::dns::hosts_file;
@@ -19,8 +21,6 @@ use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for, serves_dns};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_resolve::connected::{Endpoint, Endpoints};
-use netpipe_resolve::{Starting, created};
 use netpipe_spec::{ComposeName, NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use super::pool::{self, Pool};
 use netpipe_base::{Error, Result};
+use netpipe_containers::connected::{Endpoints, Listed};
+use netpipe_containers::networks::DRIVER;
+use netpipe_containers::{awake, created};
 use netpipe_context::Context;
 use netpipe_registry::note::Holder;
-use netpipe_resolve::connected::{Endpoints, Listed};
-use netpipe_resolve::networks::DRIVER;
-use netpipe_resolve::{awake, created};
 use netpipe_spec::{NetworkName, shown};
 use netpipe_tenants::ipam::network;
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::networks::ListedNetwork;
+use netpipe_containers::{Engine, awake, endpoint};
 use netpipe_context::{Context, agent};
 use netpipe_registry::record::NetworkRecord;
-use netpipe_resolve::networks::ListedNetwork;
-use netpipe_resolve::{Engine, awake, endpoint};
 use netpipe_spec::{NetworkName, NetworkSpec, listed};
 use netpipe_sys::lock::{self, Lock};
 use netpipe_tenants::ipam::network;

@@ -73,7 +73,7 @@ impl fmt::Display for Cleanup {
     }
 }
 
-type ServeAsker = Box<dyn Fn(&netpipe_resolve::Container, &std::path::Path) + Send + Sync>;
+type ServeAsker = Box<dyn Fn(&netpipe_containers::Container, &std::path::Path) + Send + Sync>;
 
 /// What the driver remembers between Docker's calls. The server, the agent's queue and DNS share it.
 pub struct Driver {
@@ -238,7 +238,7 @@ impl Driver {
             if self.boot.is_new.load(Ordering::Relaxed) {
                 return outcome;
             }
-            let sockets = Vec::from_iter(netpipe_resolve::endpoint::find(ctx.engine.as_deref()));
+            let sockets = Vec::from_iter(netpipe_containers::endpoint::find(ctx.engine.as_deref()));
             let mut engines = kept::awake(&sockets).flat_map(|it| kept::engine_at(it));
             let (none, stop) = (["0".repeat(64)], &ctx.interrupt);
             let responds = engines.any(|mut it| it.listed_with("id", &none, stop).is_some());

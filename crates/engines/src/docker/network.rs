@@ -12,11 +12,11 @@ use crate::bridge;
 use crate::builtin::{self, Map};
 use netpipe_attach::attach;
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::networks::TENANT;
 use netpipe_context::{Context, Origin, links};
 use netpipe_host::tunnel;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::VERSION;
-use netpipe_resolve::networks::TENANT;
 use netpipe_spec::{
     AddressSpec, AttachArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
     NicMode, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanId,

@@ -7,8 +7,8 @@ use super::read;
 use crate::builtin::{self, BRIDGE_NAME, Map, only, take, take_switch, undone};
 use crate::options::{names_link, take_attach, take_link};
 use netpipe_base::{Error, Result};
+use netpipe_containers::networks::TENANT;
 use netpipe_context::HostOptions;
-use netpipe_resolve::networks::TENANT;
 use netpipe_spec::options::Given;
 use netpipe_spec::{
     Exit, IfName, LinkConfig, Lists, NicMode, TenantName, Trunk, TunnelOptions, shown,

@@ -14,12 +14,13 @@ use super::endpoint::{Request, past_ended};
 use super::{Driver, offer, read, records};
 use netpipe_attach::multihomed::INTERNAL;
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::Starting;
+use netpipe_containers::connected::Endpoints;
+use netpipe_containers::ports::Binding;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::connected::Endpoints;
-use netpipe_resolve::ports::Binding;
-use netpipe_resolve::{Inside, Starting};
+use netpipe_resolve::Inside;
 use netpipe_spec::{NetworkSpec, Target};
 use netpipe_sys::netns::Netns;
 

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use netpipe_attach::change::resolver::note_servers;
+use netpipe_containers::Starting;
 use netpipe_context::{Context, agent};
 use netpipe_dns::{needs_netpipe_dns, sandbox, server_for};
 use netpipe_exec::dns::resolver::{self, Listed, ResolvConf};
 use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_host::dns::server::is_refused;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Starting;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
 
@@ -59,7 +59,7 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
     let with_own_servers = || {
         let all = needy?.described_in.as_ref();
         let all = all.filter(|_| !own.is_empty() && !starting.gets_dockers_server)?;
-        netpipe_resolve::starting::resolv_conf(all, &starting.container.id)
+        netpipe_containers::starting::resolv_conf(all, &starting.container.id)
     };
     let Some(file) = starting.resolv_conf.clone().or_else(with_own_servers) else {
         return;

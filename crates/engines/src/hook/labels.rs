@@ -8,9 +8,9 @@ use crate::options::{OF_COMMANDS, only_for_commands};
 use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{attach, engine_host, multihomed};
 use netpipe_base::{Error, Result};
+use netpipe_containers::Starting;
+use netpipe_containers::starting::is_own_label;
 use netpipe_context::Context;
-use netpipe_resolve::Starting;
-use netpipe_resolve::starting::is_own_label;
 use netpipe_spec::labels::{
     ADDRESS, ATTACH, DISCOVERY, DNS, OPTIONAL, PUBLISH, in_label, switch, unknown,
 };

@@ -21,9 +21,9 @@ use netpipe_attach::change::resolver::note_servers;
 use netpipe_attach::services::{health, offer};
 use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Context as _, Error, Result};
+use netpipe_containers::podman_database::PodmanContainer;
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use netpipe_resolve::podman_database::PodmanContainer;
 use netpipe_spec::labels::{IN, OUT, meant};
 use netpipe_spec::{
     Attachment, ContainerLabels, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target,

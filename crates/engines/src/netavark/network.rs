@@ -10,8 +10,8 @@ use serde_json::Value;
 use crate::builtin::{self, Map, only, take_switch, undone};
 use crate::options::{NetworkOptions, names_link};
 use netpipe_base::{Error, Result};
+use netpipe_containers::networks::TENANT;
 use netpipe_context::{Context, HostOptions};
-use netpipe_resolve::networks::TENANT;
 use netpipe_spec::{AddressRange, AddressSpec, AttachArgs, IfName, LinkArg, LinkConfig, RouteSpec};
 use netpipe_tenants::ipam;
 

@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 
 use crate::dns::server::needs_netpipe_dns;
 use netpipe_base::Result;
+use netpipe_containers::starting;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest};
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -15,7 +16,6 @@ use netpipe_exec::dns::guard::Guard;
 use netpipe_exec::dns::resolver::ResolvConf;
 use netpipe_exec::pretend;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::starting;
 use netpipe_spec::{NetworkName, NetworkSpec, OutList, TenantName};
 use netpipe_sys::netns::Netns;
 

@@ -27,7 +27,7 @@ use serde::Serialize;
 
 use files::{is_closed, read, remove, replace};
 use netpipe_base::Result;
-use netpipe_resolve::abilities::{Abilities, Devices};
+use netpipe_containers::abilities::{Abilities, Devices};
 
 const FILE: &str = "netpipe.json";
 

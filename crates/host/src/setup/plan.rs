@@ -13,9 +13,9 @@ use super::{
 };
 use crate::dns::fallback::{self, Fallbacks};
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::endpoint;
 use netpipe_context::settings_file::{self, MemberSettings, SettingsFile};
 use netpipe_context::{Context, HostOptions, Purpose, Settings, agent};
-use netpipe_resolve::endpoint;
 use netpipe_spec::{NetworkName, shown};
 use netpipe_store::local::taken::was_taken;
 use netpipe_sys::signal::Interrupt;

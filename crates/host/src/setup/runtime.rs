@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value, json};
 
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_resolve::starting;
+use netpipe_containers::starting;
 use netpipe_sys::{process, syslog};
 
 /// The wrapped runtime, unless NETPIPE_RUNTIME names another.

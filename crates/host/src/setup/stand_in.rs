@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use super::files::read;
 use super::{Places, Step};
 use netpipe_base::Result;
+use netpipe_containers::awake;
 use netpipe_context::Context;
-use netpipe_resolve::awake;
 use netpipe_spec::shown;
 
 /// The colon makes the address no URL; Docker would try to reach any other text.

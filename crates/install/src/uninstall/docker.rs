@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 
 use netpipe_base::{Error, Result};
+use netpipe_containers::endpoint;
+use netpipe_containers::networks::DRIVER;
 use netpipe_context::{Context, agent};
 use netpipe_engines::docker::kept;
-use netpipe_resolve::endpoint;
-use netpipe_resolve::networks::DRIVER;
 use netpipe_spec::shown;
 
 pub(super) struct Network {

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::{Check, Status};
 use crate::fabric::NO_AGENT;
+use netpipe_containers::Abilities;
+use netpipe_containers::abilities::Devices;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, Problem};
 use netpipe_context::settings_file::SettingsFile;
 use netpipe_host::setup::systemd::{self, Unit};
 use netpipe_host::setup::units::{AGENT, BOOT, DRAIN, MEMBER, SOCKET};
 use netpipe_host::setup::{self, Places, devices, files};
-use netpipe_resolve::Abilities;
-use netpipe_resolve::abilities::Devices;
 use netpipe_spec::shown;
 use netpipe_tenants::lookup;
 

@@ -11,12 +11,12 @@ use super::{
 };
 use netpipe_attach::access::{Doubt, labels::unguarded, unknown_clients};
 use netpipe_base::Result;
+use netpipe_containers::{Engine, awake};
 use netpipe_context::Context;
 use netpipe_context::agent::Problem;
 use netpipe_host::setup::{Places, systemd};
 use netpipe_reconcile::{Diff, Finding, Remedy, Scope};
 use netpipe_registry::note::Note;
-use netpipe_resolve::{Engine, awake};
 use netpipe_spec::listed;
 use netpipe_sys::ovsdb;
 use netpipe_sys::signal::Interrupt;

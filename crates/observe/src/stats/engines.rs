@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::ImageUse;
 use crate::saved;
 use netpipe_base::Result;
+use netpipe_containers::running::{Image, Shown};
+use netpipe_containers::{Engine, awake, endpoint};
 use netpipe_context::Context;
-use netpipe_resolve::running::{Image, Shown};
-use netpipe_resolve::{Engine, awake, endpoint};
 use netpipe_sys::signal::Interrupt;
 
 /// The number of containers from which the lists are cached: Docker then takes longer to list them

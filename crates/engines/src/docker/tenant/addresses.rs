@@ -12,6 +12,7 @@ use ipnetwork::IpNetwork;
 
 use super::super::{Driver, ifname, pool};
 use netpipe_base::{Context as _, Error, Result};
+use netpipe_containers::Starting;
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
@@ -19,7 +20,6 @@ use netpipe_exec::dns::hosts_file;
 use netpipe_plan::{Side, Step};
 use netpipe_registry::pool::Pool;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_resolve::Starting;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, overlap};
 use netpipe_sys::netns::Netns;
 
