@@ -209,7 +209,7 @@ impl Engine {
     }
 
     /// Where it describes its containers, if that is known.
-    pub(super) fn directory(&self) -> Option<PathBuf> {
+    pub fn directory(&self) -> Option<PathBuf> {
         let starting = self.starting.as_ref()?;
         Some(starting.directory().to_owned())
     }
@@ -218,6 +218,11 @@ impl Engine {
     pub fn address(&self) -> String {
         let real = self.socket.canonicalize();
         real.as_ref().unwrap_or(&self.socket).display().to_string()
+    }
+
+    /// Its socket, as records name it.
+    pub fn recorded_socket(&self) -> String {
+        endpoint::recorded(&self.socket).display().to_string()
     }
 
     /// Whether it is the engine at this socket.

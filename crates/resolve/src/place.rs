@@ -10,7 +10,7 @@ use nix::sys::inotify::Inotify;
 use crate::cgroup;
 use netpipe_base::{Context, Error, Kind, Result};
 use netpipe_containers::labels::LinkLabels;
-use netpipe_containers::{Container, Engine, endpoint};
+use netpipe_containers::{Container, Engine};
 use netpipe_spec::{Alias, Health, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::{Netns, PinnedProcess};
@@ -216,7 +216,7 @@ impl Place {
                 .hostname
                 .filter(|it| it.len() < 12 && !it.is_empty() || !container.id.starts_with(it)),
             container: Some(container.id),
-            engine: Some(endpoint::recorded(&engine.socket).display().to_string()),
+            engine: Some(engine.recorded_socket()),
             described_in: engine.directory(),
             has_networks: container.networks > 0,
             service: container.service,
