@@ -2,6 +2,8 @@
 //!
 //! Source: sock_diag(7), linux/inet_diag.h, and `struct tcp_info` in linux/tcp.h.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -20,6 +22,8 @@ const TCP_ESTABLISHED: u32 = 1;
 /// The offsets in `struct tcp_info`.
 const LAST_DATA_SENT: usize = 44;
 const LAST_DATA_RECV: usize = 52;
+const LAST_ACK_RECV: usize = 56;
+const SEGS_OUT: usize = 136;
 const DATA_SEGS_IN: usize = 152;
 const DATA_SEGS_OUT: usize = 156;
 
@@ -29,9 +33,8 @@ pub struct Accepted {
     pub client: IpAddr,
     /// The time since its last data, in either direction.
     pub quiet: Duration,
-    /// Whether the client has sent the last data, or has yet to receive some. Data within one tick of the kernel's
-    /// clock counts as a request and its answer.
-    pub awaits_answer: bool,
+    /// Whether the client has sent the last data, or has yet to receive some. None if the kernel does not tell.
+    pub awaits_answer: Option<bool>,
     port: u16,
     family: u8,
     /// `struct inet_diag_sockid`, with a cookie that no later socket has.
@@ -39,18 +42,30 @@ pub struct Accepted {
 }
 
 impl Accepted {
-    fn read(body: &[u8]) -> Option<Self> {
+    fn read(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
         let (head, rest) = body.split_first_chunk::<ANSWER>()?;
         let info = attribute(rest, INET_DIAG_INFO)?;
         let field = |at: usize| number(info.get(at..at + 4)?);
         let (sent, received) = (field(LAST_DATA_SENT)?, field(LAST_DATA_RECV)?);
-        let is_unanswered =
-            field(DATA_SEGS_IN)? > 0 && (received < sent || field(DATA_SEGS_OUT)? == 0);
+        let (data_in, data_out) = (field(DATA_SEGS_IN)?, field(DATA_SEGS_OUT)?);
+        let has_delayed_ack = (20..500).contains(&sent.saturating_sub(field(LAST_ACK_RECV)?));
+        // The times count in ticks. Within one, only acknowledgements tell the order: docs/design/discovery.md.
+        let awaits_answer = if number(&head[60..64])? > 0 {
+            Some(true)
+        } else if data_in == 0 || data_out == 0 {
+            Some(data_in > 0)
+        } else if received != sent || has_delayed_ack {
+            Some(received < sent)
+        } else if is_interactive(number(&head[68..72])?) {
+            (field(SEGS_OUT)?.wrapping_sub(data_out) <= 1 || data_in == data_out).then_some(false)
+        } else {
+            Some(true)
+        };
         Some(Self {
             server: address_at(head, 8)?,
             client: address_at(head, 24)?,
             quiet: Duration::from_millis(sent.min(received).into()),
-            awaits_answer: is_unanswered || number(&head[60..64])? > 0,
+            awaits_answer,
             port: u16::from_be_bytes([head[4], head[5]]),
             family: head[0],
             id: head[4..52].to_vec(),
@@ -58,14 +73,25 @@ impl Accepted {
     }
 }
 
+/// The inodes of the sockets in ping-pong mode, which netlink does not report (`get_tcp4_sock` in net/ipv4/tcp_ipv4.c).
+fn interactive(table: &str) -> BTreeSet<u32> {
+    let text = std::fs::read_to_string(format!("/proc/thread-self/net/{table}"));
+    let inode = |line: &str| {
+        let column = |nth| line.split_whitespace().nth(nth)?.parse::<u32>().ok();
+        (column(14)? & 1 == 1).then_some(column(9)?)
+    };
+    text.unwrap_or_default().lines().filter_map(inode).collect()
+}
+
 /// The established connections at the ports that have a listener.
 pub fn list() -> KernelResult<Vec<Accepted>> {
     let (mut socket, mut all) = (NetlinkSocket::open_on(NETLINK_SOCK_DIAG)?, Vec::new());
-    for family in [libc::AF_INET, libc::AF_INET6] {
+    for (family, table) in [(libc::AF_INET, "tcp"), (libc::AF_INET6, "tcp6")] {
+        let inodes = LazyCell::new(|| interactive(table));
         let mut body = request_for(family as u8, Transport::Tcp, 1 << TCP_ESTABLISHED);
         body[2] = 1 << (INET_DIAG_INFO - 1);
         let request = Request::new(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, &body);
-        all.extend(socket.ask(request, Accepted::read)?);
+        all.extend(socket.ask(request, |it| Accepted::read(it, |n| inodes.contains(&n)))?);
     }
     let ports = listeners::get_ports(Transport::Tcp);
     all.retain(|one| ports.contains(&one.port));

@@ -18,6 +18,9 @@ use netpipe_sys::netns::Netns;
 /// A connection is idle after this time without data, unless it awaits an answer.
 const QUIET: Duration = Duration::from_secs(10);
 
+/// The same if it may await one. Proxies keep idle connections for longer than a drain's usual timeout.
+const IN_DOUBT: Duration = Duration::from_secs(50);
+
 /// The most clients that a report names for one container.
 const MOST: usize = 8;
 
@@ -41,7 +44,8 @@ pub struct Client {
 }
 
 fn is_idle(one: &Accepted) -> bool {
-    one.quiet >= QUIET && !one.awaits_answer
+    let is_over = |awaits: bool| !awaits && one.quiet >= QUIET;
+    one.awaits_answer.map_or(one.quiet >= IN_DOUBT, is_over)
 }
 
 /// Calls `each` for the followed containers of this host, with the connections that a drain is about: all of a backend's,
