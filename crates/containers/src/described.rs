@@ -6,7 +6,8 @@ use bollard::models::ContainerInspectResponse;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::docker::{Engine, bare, own_name};
+use crate::container::bare;
+use crate::docker::Engine;
 use crate::health::check_of;
 use netpipe_base::Result;
 use netpipe_registry::listing::Description;
@@ -35,6 +36,7 @@ pub(super) fn description(found: &ContainerInspectResponse) -> Description {
         id: found.id.clone().unwrap_or_default(),
         name: bare(found.name.as_deref().unwrap_or_default()),
         image: config.and_then(|it| it.image.clone()).unwrap_or_default(),
+        image_id: found.image.clone().unwrap_or_default(),
         created: seconds(found.created.as_ref()),
         started: seconds(state.and_then(|it| it.started_at.as_ref())),
         has_check: check_of(found).is_some(),
@@ -49,31 +51,44 @@ pub(super) fn description(found: &ContainerInspectResponse) -> Description {
 type Asks = std::result::Result<bool, String>;
 
 impl Engine {
+    /// The running containers whose ids begin with `id` and that share another's network, each with that one's id.
+    pub fn sidecars(&mut self, id: &str, stop: &Interrupt) -> Result<Vec<(String, String)>> {
+        let only = Vec::from_iter((!id.is_empty()).then_some(("id", std::slice::from_ref(&id))));
+        let rows = self.ask("", stop, async |api| {
+            api.list_containers(false, &only).await
+        })?;
+        let pairs = rows.into_iter().filter_map(|row| {
+            let mode = row.summary.host_config?.network_mode?;
+            Some((row.summary.id?, mode.strip_prefix("container:")?.into()))
+        });
+        Ok(pairs.collect())
+    }
+
     /// The containers with the label `netpipe.discovery`, by their ids.
     pub fn askers(&mut self, interrupt: &Interrupt) -> Result<BTreeMap<String, Asks>> {
-        let only = [("label", &[DISCOVERY][..])];
-        let rows = self.ask("", interrupt, async |api| api.containers(&only).await)?;
         let mut all = BTreeMap::new();
-        for found in rows.into_iter().map(|row| row.summary) {
-            let value = found.labels.and_then(|mut all| all.remove(DISCOVERY));
-            let (Some(id), Some(value)) = (found.id, value) else {
+        for found in self.list(&[("label", &[DISCOVERY])], interrupt)? {
+            let Some(value) = found.labels.get(DISCOVERY) else {
                 continue;
             };
-            // A container of Podman's `--rootfs` has no image.
-            let image = found.image_id.filter(|id| !id.is_empty());
-            let of_image = image.map(|id| self.image_labels(&id, interrupt));
-            let of_image = of_image.unwrap_or(Ok(Some(BTreeMap::new())))?;
-            let name = shown(&own_name(&found.names.unwrap_or_default()).unwrap_or_default());
-            let asks = match (switch(&value), of_image) {
+            let of_image = found
+                .labels
+                .unchecked_image()
+                .map(|id| self.image_labels(id, interrupt));
+            let name = shown(&found.name);
+            let asks = match (
+                switch(value),
+                of_image.unwrap_or(Ok(Some(BTreeMap::new())))?,
+            ) {
                 (None, _) => Err("its value is not true or false"),
                 (Some(true), None) => Err("its image is gone, and may have set it"),
-                (Some(true), Some(all)) if all.get(DISCOVERY) == Some(&value) => {
+                (Some(true), Some(all)) if all.get(DISCOVERY) == Some(value) => {
                     Err("the image has the same label, and an image cannot turn discovery on")
                 }
                 (Some(asks), _) => Ok(asks),
             };
             let ignored = |why| format!("container `{name}`: {DISCOVERY} is ignored: {why}");
-            all.insert(id, asks.map_err(ignored));
+            all.insert(found.id, asks.map_err(ignored));
         }
         Ok(all)
     }

@@ -34,6 +34,7 @@ fn open(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
         container: Arc::new(container),
         health: Health::Starting,
         asks: true,
+        sidecars: Vec::new(),
     };
     amend::record_only(ctx, &record.owner, |it| it.listing = Some(listing))?;
     if !is_followed(ctx, record.engine.as_deref()) {

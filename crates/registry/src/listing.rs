@@ -12,6 +12,7 @@ use crate::record::{AttachmentRecord, encode};
 use crate::{Registry, keys};
 use netpipe_base::Result;
 use netpipe_spec::Health;
+use netpipe_spec::labels::{COMPOSE_PROJECT, COMPOSE_SERVICE};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
@@ -20,6 +21,17 @@ pub struct Listing {
     /// Whether the container is an asker: it has the label `netpipe.discovery=true`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub asks: bool,
+    /// The running containers that share its network namespace, and so have no attachment.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub sidecars: Vec<(Arc<Description>, Health)>,
+}
+
+impl Listing {
+    /// The container, and then its sidecars.
+    pub fn all(&self) -> impl Iterator<Item = (&Arc<Description>, Health)> {
+        let sidecars = self.sidecars.iter().map(|(about, health)| (about, *health));
+        std::iter::once((&self.container, self.health)).chain(sidecars)
+    }
 }
 
 /// All that leaves a container's engine. No other fact can reach the store or an asker.
@@ -29,6 +41,8 @@ pub struct Description {
     pub id: String,
     pub name: String,
     pub image: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub image_id: String,
     /// Seconds since 1970.
     pub created: i64,
     pub started: i64,
@@ -62,9 +76,11 @@ impl Description {
     /// Whether both are likely to be replicas: of one Compose service, or else of one image in any version.
     pub fn is_replica_of(&self, other: &Self) -> bool {
         fn origin(of: &Description) -> (Option<&String>, &str) {
-            let label = |name| of.labels.get(&format!("com.docker.compose.{name}"));
-            let service = label("service").map_or(of.repository(), String::as_str);
-            (label("project"), service)
+            let service = of
+                .labels
+                .get(COMPOSE_SERVICE)
+                .map_or(of.repository(), String::as_str);
+            (of.labels.get(COMPOSE_PROJECT), service)
         }
         origin(self) == origin(other)
     }

@@ -34,7 +34,9 @@ fn an_attachment() {
         "addresses":["10.21.0.2/30"],"shape":{"delay":"5ms"},
         "saved":["net/ipv4/ip_forward=0"]},
         "host_ifname":"np1","host_mac":"02:00:00:00:00:01","mac":"02:00:00:00:00:02","mtu":1500,
-        "network":"lan","addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],
+        "network":"lan",
+        "compose":{"project":"shop","service":"app","job_of":["app"],"has_volume":true},
+        "addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],
         "adding":["10.0.0.5/24"],
         "leasing":{"asks":["dhcp","dhcp6","slaac"],"adding":["dhcp"],"told":{"hostname":"web"},
         "leases":[{"kind":"dhcp","address":"10.0.0.9/24","server":"10.0.0.1","client":"00:01",
@@ -187,5 +189,15 @@ fn a_service_of_compose() {
         "ranges":[],"exclude":[]},"made":true},
         "tunnel":{"name":"vx10","made":true,"wire":{"kind":"vxlan","local":null,
         "remote":"192.0.2.20","id":10,"ttl":64,"tos":0,"port":4789,"learning":true}}}"#,
+    );
+}
+
+#[test]
+fn a_listing() {
+    pin::<crate::listing::Listing>(
+        r#"{"container":{"id":"4f","name":"vpn","image":"vpn:1","created":1,"started":2,
+        "has_check":false,"labels":{},"ports":[]},"health":"healthy","asks":true,
+        "sidecars":[[{"id":"5e","name":"app","image":"app:1","image_id":"sha256:6d","created":3,
+        "started":4,"has_check":true,"labels":{"a":"b"},"ports":[[80,"tcp"]]},"unhealthy"]]}"#,
     );
 }

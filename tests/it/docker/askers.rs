@@ -1,8 +1,8 @@
 //! The label `netpipe.discovery` on Docker's containers.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
@@ -34,6 +34,10 @@ fn start(site: &Site, name: &str, options: &str) -> Namespaces {
         site,
         &format!("run -d {own} {options} local/busybox httpd -f -r top-secret"),
     );
+    namespace(site, name)
+}
+
+fn namespace(site: &Site, name: &str) -> Namespaces {
     let pid = does(site, &format!("inspect -f {{{{.State.Pid}}}} {name}"));
     let keeper = site.engine.url["unix://".len()..].replace("docker.sock", "keeper");
     let keeper = std::fs::read_to_string(keeper).unwrap();
@@ -143,6 +147,7 @@ fn answers_like_the_engine(site: &Site, asker: &Namespaces) {
     let others = [
         "/Id",
         "/Name",
+        "/Image",
         "/Config/Image",
         "/Config/Labels",
         "/Config/ExposedPorts",
@@ -159,6 +164,12 @@ fn answers_like_the_engine(site: &Site, asker: &Namespaces) {
         own.pointer(&format!("{link}/NetworkID")),
         Some(&get(asker, "/networks")[0]["Id"])
     );
+    let (own, engines) = both(&format!(
+        "/images/{}/json",
+        &own["Image"].as_str().unwrap()[7..]
+    ));
+    assert_eq!(own["RepoTags"][0], "local/busybox:latest");
+    assert_eq!(own["Id"], engines["Id"]);
     for path in ["/version", "/info", "/networks/shop"] {
         let (own, engines) = both(path);
         has_the_shape(&own, &engines, path);
@@ -233,26 +244,45 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
     does(site, "rm -f pretender large outside");
 }
 
-/// An asker keeps an idle connection, and one whose request has no answer yet.
+/// Both ends of connections on which a request and its answer, and in two of them the next request, follow at once.
+fn reused_connections(asker: &Namespaces, web: &Namespaces, ip: &str) -> impl Sized + use<> {
+    let listener = web.run(|| TcpListener::bind("0.0.0.0:81")).unwrap();
+    let all = [&[9, 9][..], &[9, 9, 9], &[9, 9, 4000]].map(|sizes| {
+        let client = asker.run(|| TcpStream::connect((ip, 81))).unwrap();
+        let mut ends = [client, listener.accept().unwrap().0];
+        for size in sizes {
+            let mut data = vec![0; *size];
+            ends[0].write_all(&data).unwrap();
+            ends[1].read_exact(&mut data).unwrap();
+            ends.reverse();
+        }
+        ends
+    });
+    (listener, all)
+}
+
+/// An asker keeps idle connections, and some whose request has no answer yet.
 fn only_a_request_holds_up_a_drain(site: &Site, asker: &Namespaces) {
     let link = &get(asker, "/containers/web/json")["NetworkSettings"]["Networks"]["shop"];
     let server = (link["IPAddress"].as_str().unwrap(), 80);
-    // The router forgets both connections after a second.
+    let web = namespace(site, "web");
+    // The router forgets the connections after a second.
     let sysctl = "cd /run/netns; ip netns exec netpipe-acme-* busybox sysctl";
     let key = "net.netfilter.nf_conntrack_tcp_timeout_established";
     let usual = site.host.sh(&format!("{sysctl} -n {key}"));
     site.host.sh(&format!("{sysctl} -w {key}=1"));
     let [idle, mut busy] = [(); 2].map(|()| asker.run(|| TcpStream::connect(server)).unwrap());
     busy.write_all(b"GET /").unwrap();
+    let _reused = reused_connections(asker, &web, server.0);
     let failed = netpipe(site, "host drain --timeout 11").status(1);
     site.host.sh(&format!("{sysctl} -w {key}={usual}"));
     // This has the router track the connection again, so that a reset passes.
     busy.write_all(b"x").unwrap();
     failed
-        .stderr_has("within 11 s: 1 connection is open")
+        .stderr_has("within 11 s: 3 connections are open")
         .stderr_has("raise --timeout");
     let closed = netpipe(site, "host drain --timeout 0 --close --json").status(0);
-    assert_eq!(closed.json()["closed"], 1);
+    assert_eq!(closed.json()["closed"], 3);
     assert!(busy.write_all(b"x").is_err());
     let answer = exchange(idle, "GET /", "");
     assert!(answer.starts_with("HTTP/1."), "{answer}");
@@ -344,5 +374,56 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_nothing_else() {
     until("the labels leave the store", || {
         !is_stored(&site, "\"app\"")
     });
+    clear(&site);
+}
+
+#[test]
+fn sidecars_are_listed_and_unhealthy_containers_on_request() {
+    if !needs("nftables") {
+        return;
+    }
+    needs_docker_28();
+    let mut site = site();
+    add(&site, "shop");
+    start(&site, "vpn", "--network shop -p 8080:80");
+    let sidecar = "run -d --network container:vpn --stop-timeout 0";
+    does(
+        &site,
+        &format!("{sidecar} --name app {CHECK} local/busybox"),
+    );
+    let asker = start(&site, "proxy", &format!("--network shop {ASKS}"));
+    let list = |query: &str| names(&get(&asker, &format!("/containers/json?{query}")));
+    let only = |name, value| list(&format!("filters=%7B%22{name}%22:[%22{value}%22]%7D"));
+    comes_to_list(&asker, "app proxy vpn");
+    until("app fails", || only("health", "unhealthy") == "app");
+    assert_eq!(list("all=0"), "proxy vpn");
+    let [app, vpn] = ["app", "vpn"].map(|it| get(&asker, &format!("/containers/{it}/json")));
+    assert_eq!(app["State"]["Health"]["Status"], "unhealthy");
+    let mode = does(&site, "inspect -f {{.HostConfig.NetworkMode}} app");
+    assert_eq!(app["HostConfig"]["NetworkMode"], mode);
+    let links = "/NetworkSettings/Networks/shop";
+    assert_eq!(app.pointer(links).unwrap(), vpn.pointer(links).unwrap());
+
+    does(&site, "exec app touch /ok");
+    does(&site, &format!("{sidecar} --name late local/busybox"));
+    until("all are ready", || list("") == "app late proxy vpn");
+    assert_eq!(only("publish", "8000-8080"), "vpn");
+    assert_eq!(only("publish", "8080/udp"), "");
+
+    site.agent.kill();
+    does(&site, "rm -f late");
+    site.renew_agent("");
+    until("only late goes", || {
+        let all = list("");
+        assert!(all.contains("app"), "{all}");
+        all == "app proxy vpn"
+    });
+    // The sidecar stays in the former namespace.
+    does(&site, "restart vpn");
+    comes_to_list(&asker, "proxy vpn");
+    does(&site, "restart app");
+    comes_to_list(&asker, "app proxy vpn");
+    does(&site, "rm -f app");
+    comes_to_list(&asker, "proxy vpn");
     clear(&site);
 }

@@ -24,8 +24,21 @@ struct Entry {
     listing: Listing,
     /// As far as the record tells.
     is_ready: bool,
+    is_reachable: bool,
     /// Whether it is an asker of this host, in this boot.
     asks_here: bool,
+}
+
+impl Entry {
+    /// Traefik asks for all containers. So one that is not ready is shown only if its health check tells that.
+    fn shows(&self, id: &str, ready: bool) -> bool {
+        let mut all = self.listing.all().filter(|it| it.0.id == id);
+        all.any(|(about, health)| match health {
+            Health::Healthy => self.is_ready && !about.is_too_large,
+            Health::Starting | Health::Unhealthy if !ready => self.is_reachable && about.has_check,
+            _ => false,
+        })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -38,6 +51,8 @@ pub struct Index {
     /// The entries of each container, by the keys of their records.
     containers: BTreeMap<ContainerId, BTreeMap<Vec<u8>, Entry>>,
     by_key: BTreeMap<Vec<u8>, ContainerId>,
+    /// The ids of the sidecars that the views may show with each container.
+    sidecars: BTreeMap<ContainerId, BTreeSet<String>>,
     /// The hosts that are drained or dead.
     out: BTreeSet<String>,
     /// The networks that have an asker, and those that had one until some moment.
@@ -132,7 +147,7 @@ impl Index {
             view.awaited = pairs().filter_map(undescribed).collect();
             view.progress = Some(Instant::now());
             // The former agent has answered this asker, whatever containers are starting now.
-            view.is_settled = !self.is_loaded && view.listed.keys().any(|it| !it.1.starts_with(id));
+            view.is_settled = !self.is_loaded && view.has_others(id);
         }
         self.needs_load = false;
     }
@@ -151,7 +166,7 @@ impl Index {
         let no_view = "this container is in no network of netpipe's, or has not started yet";
         let view = self.views.get_mut(short_id).ok_or(no_view)?;
         let awaited = view.awaited.values().find(|it| !self.out.contains(*it));
-        let has_others = || view.listed.keys().any(|(_, id)| !id.starts_with(short_id));
+        let has_others = || view.has_others(short_id);
         let is_stalled = view.progress.is_none_or(|last| last + PATIENCE <= now);
         if let Some(host) = awaited.filter(|_| !(view.is_settled || is_stalled && has_others())) {
             return Err(format!(
@@ -186,6 +201,7 @@ impl Index {
             addresses: record.own_addresses(),
             gateways: record.gateways.clone(),
             mac: record.mac,
+            publish: record.publish.clone(),
         };
         let is_own = record.owner.host == self.host;
         // Only a fabric connects the routers of different hosts.
@@ -197,6 +213,7 @@ impl Index {
         let asks = listing.asks;
         let entry = Entry {
             is_ready: is_reachable && record.is_listed() && !link.addresses.is_empty(),
+            is_reachable,
             asks_here: asks && is_own && is_reachable,
             link: Arc::new(link),
             listing,
@@ -220,12 +237,12 @@ impl Index {
         }
         self.views.retain(|id, _| here.contains_key(id));
         for (id, entries) in here {
-            let view = self.views.entry(id).or_default();
+            let view = self.views.entry(id.clone()).or_default();
             let links = entries.iter().map(|it| Arc::clone(&it.link));
             let networks = BTreeMap::from_iter(links.map(|it| (it.network.clone(), it)));
             self.needs_load |= !view.is_settled && networks != view.networks;
             view.networks = networks;
-            view.own = seen(view, entries.into_iter()).map(Arc::new);
+            view.own = seen(view, &id, entries.into_iter()).map(Arc::new);
         }
         let now = Instant::now();
         self.asked.retain(|network, until| {
@@ -242,38 +259,49 @@ impl Index {
     }
 
     fn show_all(&mut self) {
-        let listed = self.views.values().flat_map(|view| view.listed.keys());
+        let views = self.views.values();
+        let shown = views.flat_map(|view| view.listed.iter().chain(&view.unready));
+        let mains = shown.filter(|it| it.1.main.is_none()).map(|it| it.0);
         let known = self.containers.keys().filter(|_| !self.views.is_empty());
-        for id in BTreeSet::from_iter(listed.chain(known).cloned()) {
+        for id in BTreeSet::from_iter(mains.chain(known).chain(self.sidecars.keys()).cloned()) {
             self.show(&id);
         }
     }
 
-    /// Brings all views to the entries of one container.
+    /// Brings all views to the entries of one container, with its sidecars.
     fn show(&mut self, id: &ContainerId) {
         let own = self.containers.get(id);
         let entries = || own.into_iter().flat_map(BTreeMap::values);
-        let is_unhealthy = entries().any(|it| it.listing.health == Health::Unhealthy);
+        let sidecars = entries().flat_map(|it| &it.listing.sidecars);
+        let now = BTreeSet::from_iter(sidecars.map(|(about, _)| about.id.clone()));
+        let sidecars = &self.sidecars.remove(id).unwrap_or_default() | &now;
+        self.sidecars
+            .extend((!now.is_empty()).then(|| (id.clone(), now)));
         for (asker, view) in &mut self.views {
             // A drained proxy still serves, and its own labels often define what the routes of other hosts need.
             let is_itself = id.0 == self.host && id.1.starts_with(asker);
             let is_out = self.out.contains(&id.0) && !is_itself;
-            let ready = entries().filter(|it| it.is_ready && !is_out);
-            view.set(id, seen(view, ready), is_unhealthy);
+            for one in sidecars.iter().chain([&id.1]) {
+                let shown = |ready| entries().filter(move |it| it.shows(one, ready) && !is_out);
+                let now = seen(view, one, shown(true)).or_else(|| seen(view, one, shown(false)));
+                view.set(&(id.0.clone(), one.clone()), now);
+            }
         }
     }
 }
 
-/// A container with those of these entries that are in the networks of a view.
-fn seen<'e>(view: &View, entries: impl Iterator<Item = &'e Entry>) -> Option<Container> {
+/// The container whose id begins with `id`, with those of these entries that are in the networks of a view.
+fn seen<'e>(view: &View, id: &str, entries: impl Iterator<Item = &'e Entry>) -> Option<Container> {
     let mut container = None;
     for Entry { link, listing, .. } in entries {
         let Some(own) = view.networks.get(&link.network) else {
             continue;
         };
+        let (about, health) = listing.all().find(|it| it.0.id.starts_with(id))?;
         let container = container.get_or_insert_with(|| Container {
-            about: Arc::clone(&listing.container),
-            health: listing.health,
+            about: Arc::clone(about),
+            health,
+            main: Some(listing.container.id.clone()).filter(|it| *it != about.id),
             links: BTreeMap::new(),
         });
         container.links.insert(own.name.clone(), Arc::clone(link));

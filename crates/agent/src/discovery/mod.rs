@@ -321,6 +321,6 @@ impl Discovery {
     }
 }
 
-fn short(id: &str) -> &str {
+pub fn short(id: &str) -> &str {
     id.get(..SHORT).unwrap_or(id)
 }

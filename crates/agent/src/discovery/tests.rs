@@ -19,8 +19,7 @@ fn record(line: &str) -> AttachmentRecord {
         panic!("{line}");
     };
     let id = name.repeat(64);
-    let listing =
-        json!({"container": {"id": id, "name": name}, "health": state, "asks": name == "a"});
+    let listing = json!({"container": {"id": id, "name": name, "has_check": true}, "health": state, "asks": name == "a"});
     let record = json!({
         "version": 1, "host": host, "target": name.repeat(2), "ifname": network, "boot_id": "now", "kind": "bridge",
         "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
@@ -167,7 +166,7 @@ fn only_a_network_with_an_asker_is_described_and_a_replacement_finds_it_so() {
 fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
     let mut index = loaded(&["h1 a shop healthy"]);
     now(&mut index);
-    index.view(ASKER).unwrap().list();
+    index.view(ASKER).unwrap().list(false);
     set(&mut index, "h2 b shop healthy", true);
     let view = index.view(ASKER).unwrap();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! What one asker sees: the ready containers of its networks, and their latest changes.
+//! What one asker sees: the containers of its networks, and their latest changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use ipnetwork::IpNetwork;
 
 use netpipe_registry::listing::Description;
-use netpipe_spec::{Health, Mac, NetworkName, TenantName};
+use netpipe_spec::{Health, Mac, NetworkName, Publish, TenantName};
 
 /// The changes that are kept for `since`, and for a client that reads its events slowly.
 const HISTORY: usize = 2048;
@@ -32,6 +32,7 @@ pub struct Link {
     pub addresses: Vec<IpNetwork>,
     pub gateways: Vec<IpAddr>,
     pub mac: Mac,
+    pub publish: Vec<Publish>,
 }
 
 /// A container as one asker sees it.
@@ -39,6 +40,8 @@ pub struct Link {
 pub struct Container {
     pub about: Arc<Description>,
     pub health: Health,
+    /// For a sidecar, the id of the container whose links it shares.
+    pub main: Option<String>,
     /// Only those in the asker's networks, by the asker's names for them.
     pub links: BTreeMap<String, Arc<Link>>,
 }
@@ -67,6 +70,8 @@ pub struct View {
     /// The asker itself, ready or not.
     pub own: Option<Arc<Container>>,
     pub listed: BTreeMap<ContainerId, Arc<Container>>,
+    /// Those whose health check has yet to pass, or fails. They are shown only on request.
+    pub unready: BTreeMap<ContainerId, Arc<Container>>,
     /// Whether the hosts have once described all containers of its networks.
     pub is_settled: bool,
     /// Until then, the hosts of the attachments that lack a listing, by their keys, and when the last one came.
@@ -80,25 +85,29 @@ pub struct View {
 }
 
 impl View {
-    /// Lists a container, or takes it off the list. `is_unhealthy` tells why it is not ready.
-    pub fn set(&mut self, id: &ContainerId, now: Option<Container>, is_unhealthy: bool) {
-        if self.listed.get(id).map(Arc::as_ref) == now.as_ref() {
-            return;
-        }
-        let before = self.listed.remove(id);
+    /// Shows a container, or hides it.
+    pub fn set(&mut self, id: &ContainerId, now: Option<Container>) {
+        use Health::{Healthy, Unhealthy};
+        let before = self.listed.remove(id).or_else(|| self.unready.remove(id));
         let now = now.map(Arc::new);
-        self.listed.extend(now.clone().map(|it| (id.clone(), it)));
-        let (step, container) = match (before, now) {
-            (None, Some(now)) => (Step::Joined, now),
-            (Some(_), Some(now)) => (Step::Changed, now),
-            (Some(before), None) if is_unhealthy => (Step::Failed, before),
-            (Some(before), None) => (Step::Left, before),
-            (None, None) => return,
+        let [was, is] = [&before, &now].map(|it| it.as_ref().map(|it| it.health));
+        let entry = now.clone().map(|it| (id.clone(), it));
+        match is {
+            Some(Healthy) => self.listed.extend(entry),
+            _ => self.unready.extend(entry),
+        }
+        let step = match (was, is) {
+            _ if before == now => return,
+            (Some(Healthy), Some(Healthy)) => Step::Changed,
+            (_, Some(Healthy)) => Step::Joined,
+            (_, Some(Unhealthy)) if was != is => Step::Failed,
+            (Some(Healthy), _) | (_, None) => Step::Left,
+            _ => return,
         };
         // The containers that were there before the asker's first answer are no news.
-        if !self.is_settled {
+        let Some(container) = now.or(before).filter(|_| self.is_settled) else {
             return;
-        }
+        };
         if self.history.len() == HISTORY {
             self.history.pop_front();
             self.first += 1;
@@ -110,10 +119,21 @@ impl View {
         });
     }
 
-    /// The listed containers, the newest first.
-    pub fn list(&mut self) -> Vec<Arc<Container>> {
+    /// Whether it lists more than the asker with this short id, and its sidecars.
+    pub fn has_others(&self, asker: &str) -> bool {
+        let mut all = self.listed.values();
+        all.any(|it| !it.main.as_ref().unwrap_or(&it.about.id).starts_with(asker))
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Container>> + Clone {
+        self.listed.values().chain(self.unready.values())
+    }
+
+    /// The containers, the newest first.
+    pub fn list(&mut self, with_unready: bool) -> Vec<Arc<Container>> {
         self.last_list = Some((Instant::now(), self.first + self.history.len()));
-        let mut all = Vec::from_iter(self.listed.values().cloned());
+        let mut all = Vec::from_iter(self.all().cloned());
+        all.retain(|it| with_unready || it.health == Health::Healthy);
         all.sort_by_key(|it| std::cmp::Reverse(it.about.created));
         all
     }

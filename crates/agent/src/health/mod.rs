@@ -4,6 +4,7 @@
 //! and never wait for an engine, which may have locked the container. Questions to engines have a second queue.
 
 mod links;
+mod sidecars;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
+use crate::discovery::short;
 use crate::inbox::Key;
 use crate::queue::{GATHER, Notice, Outcome, Priority, Ranked};
 use crate::run::{self, Message, Runner};
@@ -54,6 +56,8 @@ enum Job {
     Review,
     /// Finds the containers that the Podman at this socket stops.
     Poll(PathBuf),
+    /// Finds the sidecars among an engine's containers whose ids begin with this.
+    Sidecars(PathBuf, String),
 }
 
 impl Ranked for Job {
@@ -69,6 +73,8 @@ pub struct Follower {
     work: Arc<Work>,
     containers: Mutex<BTreeMap<String, State>>,
     links: links::LinksById,
+    /// The main container of each sidecar.
+    mains: Mutex<BTreeMap<String, String>>,
     /// The engines whose events arrive.
     connected: Mutex<BTreeSet<PathBuf>>,
     /// The followed containers that each Podman has.
@@ -86,6 +92,7 @@ pub fn start(work: Arc<Work>) -> Result<Arc<Follower>> {
         work,
         containers: Mutex::default(),
         links: Default::default(),
+        mains: Mutex::default(),
         connected: Mutex::default(),
         polled: Mutex::default(),
         unrouted: Mutex::default(),
@@ -159,8 +166,14 @@ impl Follower {
     /// Takes in an event of the engine at a socket. It does not wait.
     pub fn hear(&self, socket: &Path, event: &Event) {
         match event {
-            Event::Removed { id } => self.work.discovery.remove_asker(id),
-            Event::Started { id, .. } => self.work.memory.services.add_candidate(socket, id),
+            Event::Removed { id } => {
+                self.work.discovery.remove_asker(id);
+                self.remove_sidecar(short(id));
+            }
+            Event::Started { id, .. } => {
+                self.work.memory.services.add_candidate(socket, id);
+                self.seek_sidecars(socket, id);
+            }
             _ => {}
         }
         match event {
@@ -228,10 +241,12 @@ impl Follower {
         let recorded = record.listing.as_ref().map(|it| &it.container);
         let described = state.description.as_ref().or(recorded);
         let described = described.filter(|_| is_listed);
+        let ids = self.sidecars_of(record.short_id()?);
         after.listing = described.cloned().map(|container| Listing {
             container,
             health,
             asks,
+            sidecars: sidecars::listed(&ids, &containers, record.listing.as_ref(), is_in),
         });
         after.set_health(health);
         Some(after)
@@ -252,6 +267,7 @@ impl Follower {
             Job::Route => self.route(),
             Job::Ask(id) => self.ask(id),
             Job::Review => self.review(),
+            Job::Sidecars(socket, id) => self.find_sidecars(socket, id),
             Job::Poll(socket) => Ok(self.poll(socket)),
         };
         outcome.unwrap_or_else(|error| match error.kind() {
@@ -262,13 +278,49 @@ impl Follower {
         })
     }
 
+    fn seek_sidecars(&self, socket: &Path, id: &str) {
+        if self.work.discovery.is_used() {
+            self.add(Job::Sidecars(socket.into(), id.into()), Duration::ZERO);
+        }
+    }
+
+    fn find_sidecars(&self, socket: &Path, id: &str) -> Result<Outcome> {
+        if !awake::answers(socket) {
+            return Ok(Outcome::Done);
+        }
+        let ctx = self.work.reader(Some(socket))?;
+        for (id, main) in ctx.engine()?.sidecars(id, &ctx.interrupt)? {
+            self.add_sidecar(short(&id), short(&main));
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn add_sidecar(&self, id: &str, main: &str) {
+        locked(&self.mains).insert(id.into(), main.into());
+        self.add(Job::Ask(id.into()), Duration::ZERO);
+    }
+
+    fn remove_sidecar(&self, id: &str) {
+        if let Some(main) = locked(&self.mains).remove(id) {
+            self.add(Job::Write(main), Duration::ZERO);
+        }
+    }
+
+    fn sidecars_of(&self, main: &str) -> BTreeSet<String> {
+        let all = locked(&self.mains);
+        BTreeSet::from_iter(all.iter().filter(|it| it.1 == main).map(|it| it.0.clone()))
+    }
+
     fn follows(&self, record: &AttachmentRecord) -> bool {
         record.followed_health().is_some() || self.work.discovery.lists(record)
     }
 
-    /// The followed attachments of a container. One that has none is forgotten.
+    /// The followed attachments of a container, or of a sidecar's main one. One that has none is forgotten.
     fn followed(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
-        let mut all = self.links.find_records(ctx, id)?;
+        let main = locked(&self.mains).get(id).cloned();
+        let mut all = self
+            .links
+            .find_records(ctx, main.as_deref().unwrap_or(id))?;
         all.retain(|record| self.follows(record));
         if all.is_empty() {
             locked(&self.containers).remove(id);
@@ -326,6 +378,14 @@ impl Follower {
         let Some(record) = followed.first() else {
             return Ok(Outcome::Done);
         };
+        let (is_main, mut is_gone) = (record.short_id() == Some(id), false);
+        // A restarted agent keeps the recorded sidecars until their engine has answered.
+        let listings = followed.iter().flat_map(|it| &it.listing);
+        let recorded = listings.flat_map(|it| &it.sidecars).filter(|_| is_main);
+        recorded.for_each(|(about, _)| self.add_sidecar(short(&about.id), id));
+        for sidecar in self.sidecars_of(id) {
+            self.add(Job::Ask(sidecar), Duration::ZERO);
+        }
         let mut engines = locked(&self.connected).clone();
         if let Some(own) = &record.engine {
             engines.retain(|socket| endpoint::is_same(socket, own));
@@ -337,13 +397,18 @@ impl Follower {
                 .or_default()
                 .events;
             let vitals = match ctx.engine()?.vitals(id, &ctx.interrupt) {
-                Err(error) if error.kind() == Kind::NotFound => continue,
+                Err(error) if error.kind() == Kind::NotFound => {
+                    is_gone = true;
+                    continue;
+                }
                 vitals => vitals?,
             };
             if vitals.is_podmans {
                 self.watch(socket, id, vitals.health != Health::Stopped);
             }
-            let asker = vitals.process.filter(|_| self.work.discovery.asks(record));
+            let asker = vitals
+                .process
+                .filter(|_| is_main && self.work.discovery.asks(record));
             let cookie = vitals.cookie;
             let mut containers = locked(&self.containers);
             let state = containers.get_mut(id);
@@ -356,7 +421,10 @@ impl Follower {
                 let path = format!("/proc/{pid}/ns/net");
                 self.work.discovery.open(id, path.as_ref(), asker, cookie)?;
             }
-            break;
+            return Ok(Outcome::Done);
+        }
+        if is_gone {
+            self.remove_sidecar(id);
         }
         Ok(Outcome::Done)
     }
@@ -368,6 +436,10 @@ impl Follower {
             true => reader.registry()?.attachments()?.records,
             false => reader.registry()?.own_followed()?,
         };
+        let engines = locked(&self.connected).clone();
+        for socket in &engines {
+            self.seek_sidecars(socket, "");
+        }
         let followed = all.iter().filter(|it| self.follows(it));
         for (id, record) in followed.filter_map(|it| it.short_id().zip(Some(it))) {
             let (ask, discovery) = (Job::Ask(id.into()), &self.work.discovery);
@@ -428,7 +500,11 @@ fn warn_of_size(ctx: &Context, before: &AttachmentRecord, after: &AttachmentReco
         .listing
         .as_ref()
         .filter(|_| before.listing != after.listing);
-    if let Some(large) = new.map(|it| &it.container).filter(|it| it.is_too_large) {
+    for (large, _) in new
+        .into_iter()
+        .flat_map(Listing::all)
+        .filter(|it| it.0.is_too_large)
+    {
         ctx.warn(format!(
             "discovery does not list container `{}`, because its labels and exposed ports are larger than {} KiB",
             shown(&large.name),

@@ -47,6 +47,27 @@ pub fn network_id(link: &Link) -> String {
     format!("{:x}", Sha256::digest(format!("{tenant}/{name}")))
 }
 
+/// Release 0.4 records only the image's name, but clients need an id.
+fn image_id(container: &Container) -> String {
+    match container.about.image_id.trim_start_matches("sha256:") {
+        "" => format!("sha256:{:x}", Sha256::digest(&container.about.image)),
+        digest => format!("sha256:{digest}"),
+    }
+}
+
+/// The image of a container, if it has this name or id. docker-py reads the name from here.
+pub fn image(container: &Container, wanted: &str) -> Option<Value> {
+    let (id, name) = (image_id(container), &container.about.image);
+    let is_it = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&wanted);
+    let latest = (container.about.repository() == name).then(|| format!("{name}:latest"));
+    is_it.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
+}
+
+fn network_mode(container: &Container) -> Option<String> {
+    let shared = container.main.as_ref().map(|id| format!("container:{id}"));
+    shared.or_else(|| container.links.keys().next().cloned())
+}
+
 /// None if the container has no health check.
 pub fn check_result(container: &Container) -> Option<&'static str> {
     container.about.has_check.then_some(match container.health {
@@ -62,12 +83,13 @@ pub fn summary(container: &Container, now: i64) -> Value {
     let ports = about.ports.iter();
     let ports = ports.map(|(port, protocol)| json!({"PrivatePort": port, "Type": protocol}));
     let checked = check_result(container).map(|result| format!(" ({result})"));
+    let checked = checked.map(|it| it.replace("starting", "health: starting"));
     let age = age(now.saturating_sub(about.started));
     json!({
-        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": "", "Command": "",
-        "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
+        "Id": about.id, "Names": [format!("/{}", about.name)], "Image": about.image, "ImageID": image_id(container),
+        "Command": "", "Created": about.created, "Ports": Vec::from_iter(ports), "Labels": about.labels,
         "State": "running", "Status": format!("Up {age}{}", checked.unwrap_or_default()),
-        "HostConfig": {"NetworkMode": container.links.keys().next()},
+        "HostConfig": {"NetworkMode": network_mode(container)},
         "NetworkSettings": {"Networks": endpoints(container)}, "Mounts": [],
     })
 }
@@ -87,9 +109,9 @@ pub fn inspected(container: &Container) -> Value {
     }
     json!({
         "Id": about.id, "Name": format!("/{}", about.name), "Created": date(about.created),
-        "Path": "", "Args": [], "Image": "", "Platform": "linux", "State": state, "Mounts": [],
+        "Path": "", "Args": [], "Image": image_id(container), "Platform": "linux", "State": state, "Mounts": [],
         "Config": {"Image": about.image, "Labels": about.labels, "ExposedPorts": ports(json!({})), "Env": []},
-        "HostConfig": {"NetworkMode": container.links.keys().next()},
+        "HostConfig": {"NetworkMode": network_mode(container)},
         "NetworkSettings": {"Ports": ports(Value::Null), "Networks": endpoints(container)},
     })
 }
@@ -134,7 +156,7 @@ pub fn network(own: &Link, containers: &[Arc<Container>]) -> Value {
     })
 }
 
-/// Docker's actions for a change. A container that is not ready is in no list, so it comes and goes as a whole.
+/// Docker's actions for a change. A container that is not ready is not in the usual list, so it comes and goes as a whole.
 pub fn actions(change: &Change) -> &'static [&'static str] {
     match (change.step, change.container.about.has_check) {
         (Step::Joined, false) => &["create", "start"],

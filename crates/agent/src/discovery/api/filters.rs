@@ -10,7 +10,8 @@ use super::refusal::Refusal;
 use crate::discovery::view::{Container, Link};
 use netpipe_spec::shown;
 
-pub const OF_CONTAINERS: &str = "ancestor, expose, health, id, label, name, network, status";
+pub const OF_CONTAINERS: &str =
+    "ancestor, expose, health, id, label, name, network, publish, status";
 pub const OF_NETWORKS: &str = "driver, id, label, name, scope, type";
 pub const OF_EVENTS: &str = "container, event, image, label, scope, type";
 
@@ -70,6 +71,10 @@ impl Filters {
         Ok(filters)
     }
 
+    pub fn has_health(&self) -> bool {
+        !self.any("health", |_| false)
+    }
+
     fn any(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {
         let values = self.values.get(name).filter(|all| !all.is_empty());
         values.is_none_or(|all| all.iter().any(|value| is_met(value)))
@@ -95,11 +100,16 @@ impl Filters {
             links.any(|(name, link)| name == wanted || network_id(link).starts_with(wanted))
         };
         let exposes = |wanted: &str| {
-            let (ports, protocol) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
-            let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-            let range = first.parse().unwrap_or(u16::MAX)..=last.parse().unwrap_or(0);
             let mut all = about.ports.iter();
-            all.any(|(port, its)| range.contains(port) && its == protocol)
+            all.any(|(port, protocol)| has_port(wanted, *port..=*port, protocol))
+        };
+        let publishes = |wanted: &str| {
+            let own = container
+                .links
+                .values()
+                .filter(|_| container.main.is_none());
+            let mut all = own.flat_map(|link| &link.publish);
+            all.any(|it| has_port(wanted, it.host_ports(), &it.protocol.to_string()))
         };
         self.has_labels(&about.labels)
             && self.any("id", |start| about.id.starts_with(start))
@@ -108,6 +118,7 @@ impl Filters {
             && self.any("ancestor", |image| has_image(container, image))
             && self.any("network", is_in)
             && self.any("expose", exposes)
+            && self.any("publish", publishes)
             && self.has_name(&[&about.name, &format!("/{}", about.name)])
     }
 
@@ -132,6 +143,14 @@ impl Filters {
             && self.any("container", is_it)
             && self.has_labels(&about.labels)
     }
+}
+
+/// Whether `PORT[-PORT][/PROTOCOL]` includes one of these ports.
+fn has_port(wanted: &str, own: std::ops::RangeInclusive<u16>, protocol: &str) -> bool {
+    let (ports, its) = wanted.split_once('/').unwrap_or((wanted, "tcp"));
+    let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+    let (first, last) = (first.parse().unwrap_or(u16::MAX), last.parse().unwrap_or(0));
+    its == protocol && first.max(*own.start()) <= last.min(*own.end())
 }
 
 fn has_image(container: &Container, image: &str) -> bool {

@@ -122,8 +122,8 @@ impl Asker {
             Request::Ping => Full::from("OK").boxed_unsync(),
             Request::Version => whole(&answers::version()),
             Request::Info => whole(&answers::info(self.read(|it| it.listed.len()).await?)),
-            Request::Containers(filters, limit) => {
-                let mut all = self.read(View::list).await?;
+            Request::Containers(filters, limit, all) => {
+                let mut all = self.read(|it| it.list(all || filters.has_health())).await?;
                 all.retain(|container| filters.pass_container(container));
                 let now = since_1970().as_secs().cast_signed();
                 let each = (0..limit).zip(all).map(move |(nth, container)| {
@@ -137,13 +137,20 @@ impl Asker {
                 let found = self.read(|view| find(view, &name)).await??;
                 whole(&answers::inspected(&found))
             }
+            Request::Image(name) => {
+                let image = |view: &mut View| view.all().find_map(|it| answers::image(it, &name));
+                let found = self.read(image).await?;
+                whole(&found.ok_or_else(|| Refusal::missing("image", &name))?)
+            }
             Request::Networks(filters) => {
                 let all = self.read(|view| view.networks.clone()).await?;
                 let all = all.values().filter(|link| filters.pass_network(link));
                 whole(&all.map(|link| answers::network(link, &[])).collect())
             }
             Request::Network(name) => {
-                let (all, containers) = self.read(|it| (it.networks.clone(), it.list())).await?;
+                let (all, containers) = self
+                    .read(|it| (it.networks.clone(), it.list(false)))
+                    .await?;
                 let is_it = |it: &&Arc<Link>| it.name == name || network_id(it).starts_with(&name);
                 let found = all.values().filter(is_it).max_by_key(|it| it.name == name);
                 let found = found.ok_or_else(|| Refusal::missing("network", &name))?;
@@ -210,7 +217,7 @@ fn since_1970() -> Duration {
 
 /// As in Docker, a name comes before the start of an id. Hosts may have containers of the same name.
 fn find(view: &View, text: &str) -> Result<Arc<Container>, Refusal> {
-    let all = view.listed.values().chain(&view.own);
+    let all = view.all().chain(&view.own);
     let mut found = Vec::from_iter(all.clone().filter(|it| it.about.name == text));
     if found.is_empty() {
         found.extend(all.filter(|it| it.about.id.starts_with(text)));

@@ -43,7 +43,7 @@ fn requests() {
         let answered = Request::parse(&Method::GET, target).and_then(|request| {
             match request {
                 Request::Container(name) => drop(find(view, &name)?),
-                Request::Containers(filters, _)
+                Request::Containers(filters, ..)
                 | Request::Networks(filters)
                 | Request::Events(filters, _) => {
                     for container in view.listed.values() {
@@ -107,7 +107,10 @@ fn is_specified<T: Serialize + DeserializeOwned>(answer: &Value) {
 #[test]
 fn the_answers_are_those_of_the_specification() {
     let mut index = loaded(&["h1 a shop healthy"]);
-    let all = index.settle("aaaaaaaaaaaa", Instant::now()).unwrap().list();
+    let all = index
+        .settle("aaaaaaaaaaaa", Instant::now())
+        .unwrap()
+        .list(false);
     is_specified::<SystemVersion>(&answers::version());
     is_specified::<SystemInfo>(&answers::info(1));
     is_specified::<ContainerSummary>(&answers::summary(&all[0], 0));

@@ -17,10 +17,11 @@ pub enum Request {
     Ping,
     Version,
     Info,
-    /// With the most containers to list.
-    Containers(Filters, usize),
+    /// With the most containers to list, and whether to list those that are not ready.
+    Containers(Filters, usize, bool),
     /// By its id, the start of that, or its name.
     Container(String),
+    Image(String),
     Networks(Filters),
     Network(String),
     /// With the times `since` and `until`, which count from 1970.
@@ -53,9 +54,12 @@ impl Request {
             ["info"] => Self::Info,
             ["containers", "json"] => {
                 let limit = value("limit").map_or(Ok(usize::MAX), limit)?;
-                Self::Containers(filters(OF_CONTAINERS)?, limit)
+                let all = value("all").unwrap_or("0").to_lowercase();
+                let all = !["0", "no", "false", "none"].contains(&all.trim());
+                Self::Containers(filters(OF_CONTAINERS)?, limit, all)
             }
             ["containers", name, "json"] => Self::Container(name.into()),
+            ["images", ref name @ .., "json"] if !name.is_empty() => Self::Image(name.join("/")),
             ["networks"] => Self::Networks(filters(OF_NETWORKS)?),
             ["networks", name] => Self::Network(name.into()),
             ["events"] => Self::Events(filters(OF_EVENTS)?, [time("since")?, time("until")?]),
