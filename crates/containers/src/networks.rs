@@ -3,8 +3,11 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkDisconnectRequest};
-use bollard::query_parameters::ListNetworksOptions;
+use bollard::models::{
+    Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest,
+    NetworkDisconnectRequest,
+};
+use bollard::query_parameters::{ListNetworksOptions, PruneNetworksOptions};
 use ipnetwork::IpNetwork;
 
 use crate::Engine;
@@ -112,6 +115,13 @@ fn request(
         }),
         ..NetworkCreateRequest::default()
     }
+}
+
+/// The MAC that a stopped container has asked for in a network. Only its file has that.
+fn fixed_mac(file: &std::path::Path, network: &str) -> Option<String> {
+    let all: serde_json::Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    let mac = &all["NetworkSettings"]["Networks"][network]["DesiredMacAddress"];
+    mac.as_str().map(Into::into)
 }
 
 impl Engine {
@@ -245,6 +255,52 @@ impl Engine {
             let done = api.get(async |client| client.disconnect_network(network, request).await);
             verdict(done.await)
         })?
+    }
+
+    /// Whether Docker is pruning. It refuses a second prune before it reads the filters (moby's daemon/prune.go), and
+    /// these are invalid and match nothing.
+    pub fn is_pruning(&mut self, interrupt: &Interrupt) -> Result<bool> {
+        let filters = filters(&[("until", &["never"]), ("label", &["no such label"])]);
+        let options = Some(PruneNetworksOptions { filters });
+        self.ask("", interrupt, async |api| {
+            let answer = api.get(async |it| it.prune_networks(options).await).await;
+            Ok(matches!(answer, Err(Fault::Refused { status: 409, .. })))
+        })
+    }
+
+    /// Has the stopped containers of a removed network start in the next one of its name. Docker would look for its
+    /// id. `connect` replaces such a container's settings (`ConnectToNetwork` in moby).
+    pub fn carry_over(&mut self, name: &str, id: &str, interrupt: &Interrupt) -> Result<()> {
+        let only = [("network", &[id][..])];
+        let rows = self.ask("", interrupt, async |api| api.containers(&only).await)?;
+        let mut outcome = Ok(());
+        for container in rows.into_iter().filter_map(|row| row.summary.id) {
+            let root = self.abilities(interrupt)?.data_root().unwrap_or_default();
+            let file = root.join(format!("containers/{container}/config.v2.json"));
+            let mac = fixed_mac(&file, name);
+            let lost = format!("Docker drops the MAC of {container:.12}, so recreate it");
+            let moved = self.ask("", interrupt, async |api| {
+                let all = api.inspect(&container).await?.network_settings;
+                let Some(mut own) = all.and_then(|it| it.networks?.remove(name)) else {
+                    return Ok(Ok(()));
+                };
+                (own.network_id, own.mac_address) = (None, mac.clone());
+                let request = NetworkConnectRequest {
+                    container,
+                    endpoint_config: Some(own),
+                };
+                verdict(
+                    api.get(async |it| it.connect_network(name, request).await)
+                        .await,
+                )
+            });
+            // Docker 25 to 28 ignore the MAC of a stopped container.
+            let kept = (fixed_mac(&file, name) == mac).then_some(());
+            outcome = outcome
+                .and(moved.flatten())
+                .and(kept.ok_or(Error::failed(lost)));
+        }
+        outcome
     }
 
     /// Has Docker remove a network, and succeeds if it has none of that id.

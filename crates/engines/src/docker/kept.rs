@@ -10,8 +10,10 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{Engine, awake, endpoint};
 use netpipe_context::{Context, agent};
+use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{NetworkName, NetworkSpec, listed};
+use netpipe_spec::labels::{COMPOSE_HASH, COMPOSE_PROJECT};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, listed};
 use netpipe_sys::lock::{self, Lock};
 use netpipe_tenants::ipam::network;
 
@@ -23,6 +25,9 @@ const RESERVED: &str = "default";
 
 /// The class of the lock that [`suspend`] takes.
 const SUSPENSION: &str = "keeping";
+
+/// Docker cannot change a network, and removes none that has running containers.
+const UPDATE: &str = " (stop its containers, repeat the command that changed it, and start them)";
 
 /// The parts of a network that Docker is told, and cannot change later.
 fn definition(spec: &NetworkSpec) -> String {
@@ -38,9 +43,9 @@ fn for_compose(name: &NetworkName) -> Vec<(&'static str, &str)> {
     let (project, key) = name.as_str().rsplit_once('_').unzip();
     let mut labels = vec![
         ("com.docker.compose.network", key.unwrap_or(name.as_str())),
-        ("com.docker.compose.config-hash", LABEL),
+        (COMPOSE_HASH, LABEL),
     ];
-    labels.extend(project.map(|project| ("com.docker.compose.project", project)));
+    labels.extend(project.map(|project| (COMPOSE_PROJECT, project)));
     labels
 }
 
@@ -117,8 +122,15 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
         }
         let removed = engine.remove_network(&found.id, &ctx.interrupt);
         removed.map_err(|error| {
-            error.while_doing(&format!("Docker keeps its outdated network `{name}`"))
+            let remedy = wanted.as_ref().map(|_| UPDATE);
+            let remedy = remedy.unwrap_or_default();
+            error.while_doing(&format!(
+                "Docker keeps its outdated network `{name}`{remedy}"
+            ))
         })?;
+        if wanted.is_some() {
+            carry_over(ctx, &mut engine, name, &found.id);
+        }
     }
     let Some(spec) = wanted else { return Ok(None) };
     match others.first() {
@@ -142,6 +154,31 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
              does not lead to netpipe's. Remove it with `docker network rm {name}`, or choose another name"
         ))),
     }
+}
+
+fn carry_over(ctx: &Context, engine: &mut Engine, name: &NetworkName, id: &str) {
+    if let Err(error) = engine.carry_over(name.as_str(), id, &ctx.interrupt) {
+        ctx.warn(format!("a stopped container of `{name}`: {error}"));
+    }
+}
+
+/// Replaces a kept network while a prune is deleting it, so that the next line of a script finds one. A driver cannot
+/// refuse, but Docker has freed the name by now. After any other removal, the name may be meant for another network.
+pub(super) fn outlast_prune(ctx: &Context, deleted: &DockerNetwork) -> Result<()> {
+    let socket = endpoint::find(ctx.engine.as_deref())?;
+    let mut engine = engine_at(&socket)?;
+    if let (LinkArg::Network(name), None) = (deleted.link()?, &deleted.declaration)
+        && ctx
+            .registry()?
+            .network_record(&name)?
+            .and_then(to_keep)
+            .is_some()
+        && engine.is_pruning(&ctx.interrupt)?
+    {
+        keep(ctx, &socket, &name)?;
+        carry_over(ctx, &mut engine, &name, &deleted.id);
+    }
+    Ok(())
 }
 
 /// Keeps the agent from creating networks in Docker, for as long as the lock is held.

@@ -203,7 +203,7 @@ impl Driver {
             }
             (NETWORK, "Leave" | "DiscoverNew" | "DiscoverDelete") => json!({}),
             (NETWORK, "DeleteEndpoint") => self.remove(Cleanup::Endpoint(ids(body)?.endpoint))?,
-            (NETWORK, "DeleteNetwork") => self.remove(Cleanup::Network(ids(body)?.network))?,
+            (NETWORK, "DeleteNetwork") => self.delete_network(ids(body)?.network)?,
             (IPAM, "GetCapabilities") => {
                 json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false })
             }
@@ -254,6 +254,16 @@ impl Driver {
         {
             (self.queue)(Cleanup::Recovery);
         }
+    }
+
+    fn delete_network(&self, id: String) -> Result<Value> {
+        let network = self.on_records(|ctx| records::network(ctx, &id));
+        let answer = self.remove(Cleanup::Network(id))?;
+        if let (Ok(network), true) = (network, self.api_responds.load(Ordering::Relaxed)) {
+            // The agent tries again after Docker's event, and reports.
+            let _ = self.on_store(|ctx| kept::outlast_prune(ctx, &network));
+        }
+        Ok(answer)
     }
 
     /// Answers a call that removes something, and queues the cleanup if it fails.
