@@ -24,7 +24,7 @@ use netpipe_tenants::ipam::{defaults, network};
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
 pub enum Network {
-    /// Create a network, or change its access lists or its exit
+    /// Create a network, add IPv6 to it, or change its access lists or its exit
     ///
     /// With --tenant or --nat, netpipe also creates the network's gateway. Without --tenant,
     /// --bridge and --subnet, the network belongs to a tenant with the same name. Such a network is
@@ -34,6 +34,9 @@ pub enum Network {
     /// For an existing network, --in and --out change the default access lists while containers are
     /// running, and --exit changes the exit of the network's tenant. You do not need to repeat the
     /// other options. A list or an exit that you do not specify stays unchanged.
+    ///
+    /// --ipv6 adds IPv6 to an existing network. Stop its Docker containers first, and start them
+    /// afterwards: Docker cannot change a network that is in use.
     #[command(visible_alias = "create")]
     Add(Box<Add>),
     /// Remove a network that has no registered addresses
@@ -251,10 +254,11 @@ impl Add {
         })
     }
 
-    /// Changes the defaults and the exit of an existing network, and returns whether they differ. Returns none if the
-    /// command names neither, or describes another network.
+    /// Changes the defaults, the exit or IPv6 of an existing network, and returns whether it differs. Returns none if
+    /// the command names none of them, or describes another network.
     fn change(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
-        if !request.spec.is_restricted() && !self.no_in && !self.no_out && !self.no_exit {
+        let removes = self.no_in || self.no_out || self.no_exit;
+        if !request.spec.is_restricted() && !removes && !self.ipv6 {
             return Ok(None);
         }
         let known = ctx.registry()?.network_record(&self.name)?;
@@ -268,7 +272,7 @@ impl Add {
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
         let lists = request.spec.lists().or(kept);
         let exit = request.spec.exit.clone().or(kept_exit);
-        defaults::set(ctx, &self.name, &known, lists, exit).map(Some)
+        defaults::set(ctx, &self.name, &known, lists, exit, self.ipv6).map(Some)
     }
 
     /// Adds the network, and returns whether it is new.

@@ -83,7 +83,6 @@ impl NetworkRequest {
             asked.iter().all(|item| has.contains(item))
         }
         let asked = &self.spec;
-        let has_ipv6 = known.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
         let switches = [
             (asked.internal, known.internal),
             (asked.layer2, known.layer2),
@@ -91,7 +90,8 @@ impl NetworkRequest {
             (asked.default_route, known.default_route),
             (asked.port_security, known.port_security),
             (self.auto_vlan, known.vlan.is_some()),
-            (self.ipv6, has_ipv6),
+            // IPv6 can be added later.
+            (self.ipv6, known.is_served()),
         ];
         switches.iter().all(|(asked, has)| !asked || *has)
             && one(asked.tenant.as_ref(), known.tenant.as_ref())

@@ -14,6 +14,8 @@ pub mod engine;
 mod exit;
 pub mod hook;
 mod ipam;
+mod kept;
+mod isolation;
 mod kinds;
 mod lifecycle;
 mod locks;

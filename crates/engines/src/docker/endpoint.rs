@@ -79,6 +79,7 @@ pub fn create(driver: &Driver, ctx: &Context, call: &Request, is_again: bool) ->
     if let Some((_, spec)) = joined.as_ref().filter(|_| is_unaddressed) {
         // `--ipam-driver null` leaves the choice to the driver.
         offered = tenant::addresses::any(spec);
+        offered.retain(|ip| ip.is_ipv4() || network.declaration.iter().any(|it| it.ipv6));
     }
     offered.retain(|ip| ip.is_ipv4() || !asked.lacks_ipv6);
     let mac = (!own.mac_address.is_empty()).then(|| own.mac_address.parse());

@@ -6,8 +6,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::{
-    Check, Status, connections, exits, firewall, host, managers, services, setup, store, tunnels,
-    uplinks,
+    Check, Status, connections, exits, firewall, host, ipv6, managers, services, setup, store,
+    tunnels, uplinks,
 };
 use netpipe_attach::access::{Doubt, labels::unguarded, unknown_clients};
 use netpipe_base::Result;
@@ -49,6 +49,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, records: Records
         all.extend(differences(ctx, scope, &unrepaired));
         all.extend(tunnels::examine(ctx));
         all.extend(exits::examine(ctx));
+        all.extend(ipv6::closed_ports(ctx));
         let unknown = is_online.then(|| unknown_clients(ctx, None).unwrap_or_default());
         let fix = "correct the list (for a label, recreate the container), or start the container that it names";
         let check = |it: Doubt| {
@@ -65,8 +66,9 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, records: Records
         Check::warn("agent", detail).fix("netpipe check --repair")
     }));
     let labels = answers.then(|| unguarded(ctx, None).unwrap_or_default());
-    let check = |detail| {
-        Check::warn("access labels", detail)
+    let check = |it: Doubt| {
+        Check::warn("access labels", it.text)
+            .risk_if(!it.is_mistake)
             .fix("correct its labels or networks, and recreate the container")
     };
     all.extend(labels.into_iter().flatten().map(check));

@@ -60,9 +60,8 @@ fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkReques
     } else if known.internal != wanted.internal {
         let not = if known.internal { "" } else { "not " };
         format!("is {not}internal")
-    } else if has_ipv6 != request.ipv6 {
-        let no = if has_ipv6 { "" } else { "no " };
-        format!("has {no}IPv6")
+    } else if request.ipv6 && !has_ipv6 {
+        format!("has no IPv6, which `netpipe network add {name} --ipv6` adds")
     } else if let Some(other) = wanted.subnets.iter().find(|it| !known.subnets.contains(it)) {
         format!("has the subnet {}, not {other}", listed(&known.subnets))
     } else if let Some(other) = wanted

@@ -84,7 +84,7 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<
     // The change makes its network permanent, so one that is permanent already is the first choice.
     match own.min_by_key(|(_, record)| record.is_declared()) {
         Some((network, record)) => {
-            defaults::set(ctx, network, record, record.spec.lists(), exit).map(drop)
+            defaults::set(ctx, network, record, record.spec.lists(), exit, false).map(drop)
         }
         None => find(ctx, name).map(drop),
     }

@@ -1,0 +1,83 @@
+//! The Docker networks that netpipe keeps, through prunes and changes.
+
+use super::access::{docker, netpipe};
+use super::engine::needs_docker_28;
+use super::tenants::{add, first, site, source, start, world};
+use crate::support::poll::until;
+
+#[test]
+fn containers_start_right_after_a_prune() {
+    needs_docker_28();
+    let site = site();
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let link = "name=shop,ip=10.1.0.9,alias=sql,mac-address=02:00:00:00:00:09";
+    let db = start(&site, "db", &format!("--network {link}"));
+    db.client("stop -t 0");
+    docker(&site, "network prune -f").stdout_has("shop");
+    db.client("start");
+    if !db.sh("ip link").contains("02:00:00:00:00:09") {
+        site.agent.awaits("Docker drops the MAC");
+    }
+    first(&site, "--network shop", "ping -c 1 -W 20 sql").stdout_has("from 10.1.0.9");
+    drop(db);
+    docker(&site, "system prune -f").stdout_has("shop");
+    first(&site, "--network shop", "true").status(0);
+}
+
+#[test]
+fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
+    needs_docker_28();
+    let site = site();
+    let world = world(&site);
+    site.host.sh("ip route add default via 2001:db8::2");
+    add(&site, "shop");
+    let web = start(
+        &site,
+        "web",
+        "--network shop -p 8080:80 -l netpipe.service=www",
+    );
+    let advice = "network add shop --ipv6";
+    netpipe(&site, "status").status(1).stdout_has(advice);
+    netpipe(&site, advice)
+        .status(0)
+        .stdout_has("updated: ")
+        .stderr_has("stop its containers");
+    first(&site, "--network shop", "true").status(0);
+    web.client("stop -t 0");
+    netpipe(&site, advice).status(0);
+    web.client("start");
+    source(&world, "[2001:db8::1]:8080", &web, 80);
+    netpipe(&site, "status").stdout_lacks(advice);
+    until("all is in order", || netpipe(&site, "check").succeeded());
+
+    docker(&site, "network create -d netpipe -o tenant=blog blog").status(0);
+    let old = start(&site, "old", "--network blog");
+    add(&site, "blog --ipv6");
+    old.client("restart -t 0");
+}
+
+/// The recipe of docs/proxy.md. Without the priority, Docker would choose `blog` by its name.
+#[test]
+fn a_shared_proxy_leaves_and_is_reached_through_its_own_network() {
+    needs_docker_28();
+    let site = site();
+    let world = world(&site);
+    site.host.sh("ip address add 192.0.2.11/24 dev out0");
+    add(&site, "blog --in none --out none");
+    add(&site, "edge --ipv6 --exit 192.0.2.11");
+    add(&site, "art --ipv6 --in none --out none");
+    let options = "--network blog --network name=edge,gw-priority=1 -p 8080:80";
+    let proxy = start(&site, "proxy", options);
+    let server = world
+        .run(|| std::net::TcpListener::bind("192.0.2.2:80"))
+        .unwrap();
+    for line in ["start proxy", "network connect art proxy"] {
+        docker(&site, line).status(0);
+        source(&world, "192.0.2.1:8080", &proxy, 80);
+        let _client = proxy
+            .place()
+            .run(|| std::net::TcpStream::connect("192.0.2.2:80"))
+            .unwrap();
+        assert_eq!(server.accept().unwrap().1.ip().to_string(), "192.0.2.11");
+    }
+}
