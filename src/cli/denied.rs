@@ -48,6 +48,9 @@ pub struct Denied {
     suggest: bool,
 }
 
+const MASQUERADED: &str = "the host has masqueraded a client of a published port, so no list can name it; let a \
+    container connect by name, and for other clients exempt the interfaces `npr*` from the MASQUERADE rule of your VPN or firewall";
+
 impl Run for Denied {
     const PURPOSE: Purpose = Purpose::Report;
 
@@ -57,6 +60,9 @@ impl Run for Denied {
         // Without the store, the containers of other hosts are not known.
         if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {
             survey.require(target)?;
+        }
+        if rows.iter().any(|row| row.is_masqueraded) {
+            ctx.warn(MASQUERADED.to_owned());
         }
         if self.suggest {
             let all = survey.suggestions(target);
@@ -112,7 +118,8 @@ fn table(rows: &[Row], has_hosts: bool, out: &Output) {
         cells.extend(has_tenants.then(|| row.tenant.to_string()));
         cells.extend(has_hosts.then(|| listed(&row.hosts)));
         cells.push(format!("{} of {}", row.list.word(), row.of));
-        cells.push(row.entry.clone());
+        let hidden = row.is_masqueraded.then_some("(masqueraded)");
+        cells.push(hidden.unwrap_or(&row.entry).to_owned());
         cells
     };
     out.table_sparing(&head, &["HOST"], rows.iter().map(cells));

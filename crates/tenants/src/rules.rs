@@ -24,6 +24,9 @@ pub(crate) const RAW: i32 = -300;
 pub(crate) const FILTER: i32 = 0;
 pub(crate) const SRCNAT: i32 = 100;
 
+/// Before the masquerading of iptables, firewalld and netpipe.
+pub(crate) const FIRST_SRCNAT: i32 = 90;
+
 /// Behind the administrator's rules in iptables (100) and firewalld (110). The first translation of a connection counts.
 pub(crate) const LAST_SRCNAT: i32 = 120;
 
@@ -68,7 +71,7 @@ pub(crate) fn chain(name: &'static str, at: At, priority: i32, rules: Vec<NftRul
     NftChain {
         name,
         hook: Some((at, priority)),
-        is_nat: matches!(priority, DSTNAT | SRCNAT | LAST_SRCNAT),
+        is_nat: matches!(priority, DSTNAT | FIRST_SRCNAT | SRCNAT | LAST_SRCNAT),
         rules,
     }
 }

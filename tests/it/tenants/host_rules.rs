@@ -72,3 +72,52 @@ fn containers_fit_the_mtu_of_the_default_route() {
     site.host.netpipe("check").status(0);
     site.holds("a5 203.0.113.1:80 far 192.168.7.2");
 }
+
+#[test]
+fn a_masqueraded_client_keeps_its_address_or_is_told_why_not() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.attach(
+        "a1",
+        "shop",
+        "10.1.0.5",
+        &(published("8080:80") + " --in lan"),
+    );
+    site.attach("a2", "shop", "10.1.0.6", &published("8081:80"));
+    let (host, far) = (&site.host, site.host.known("far"));
+    let comes_from = |ip: &str| {
+        let (to, nodad) = match ip.contains(':') {
+            true => ("fd00:192:168:7::2", "nodad"),
+            false => ("192.168.7.2", ""),
+        };
+        far.sh(&format!(
+            "ip address replace {ip} dev lo {nodad}; ip route replace {to} dev eth0 src {ip}"
+        ));
+        to
+    };
+    host.sh("for it in iptables-legacy ip6tables-nft; do $it -w -t nat -A POSTROUTING -j MASQUERADE; done");
+    for (ip, answer) in [
+        ("100.90.0.2", "8080 a1"),
+        ("fd7a:115c:a1e0::2", "8080 a1"),
+        ("203.0.113.1", "8081 a2"),
+        ("2001:db8::2", "8081 a2"),
+    ] {
+        site.holds(&format!("far 4 {}:{answer} {ip}", comes_from(ip)));
+    }
+    // Only masquerading lets a client in the tenant's own subnet get an answer.
+    comes_from("10.1.0.9");
+    site.holds(
+        "far 4 192.168.7.2:8081 a2
+        a1 192.168.7.2:8081 a2
+        side 4 192.168.8.2:8080 -",
+    );
+    for line in ["denied", "denied --suggest"] {
+        let said = host.netpipe(line).status(0).stderr_has("MASQUERADE").out;
+        assert!(
+            said.contains("masqueraded") && !said.contains("from internet"),
+            "{said}"
+        );
+    }
+    host.sh("iptables-legacy -w -t nat -I POSTROUTING -o npr+ -j ACCEPT");
+    site.holds("side 4 192.168.8.2:8080 a1 192.168.8.9");
+}

@@ -77,7 +77,7 @@ impl Peer {
         Self::Client(Client { address, known_as })
     }
 
-    /// Whether it is one of the host's containers at a published port, which only `internet` would allow.
+    /// Whether it is one of the host's containers or a masqueraded client at a published port, which only `internet` would allow.
     pub fn is_behind_uplink(&self) -> bool {
         matches!(self, Self::Client(it) if is_shared(it.address) && it.word() == Who::Internet)
     }
@@ -157,7 +157,8 @@ impl AccessSubject {
     /// The words that stand for it in a list `in`, first the one that survives a new container.
     pub fn known_as(&self) -> Vec<Who> {
         let (record, all) = (&self.record, self.record.names());
-        let service = record.compose_service();
+        let of_job = record.compose.as_ref().and_then(|role| role.job_of.first());
+        let service = record.compose_service().or(of_job.map(|it| it.as_str()));
         let backed = record.services().map(|it| it.name.as_str());
         let preferred = service
             .into_iter()

@@ -38,6 +38,9 @@ pub struct Row {
     pub age: Option<u64>,
     /// Whether the probes of `netpipe trace` explain all its packets.
     pub only_trace: bool,
+    /// Whether the host has hidden the client's address, so that the entry would admit the whole internet.
+    #[serde(skip)]
+    pub is_masqueraded: bool,
 }
 
 impl Row {
@@ -72,6 +75,7 @@ impl Row {
             to_addresses: BTreeSet::new(),
             age: None,
             only_trace: true,
+            is_masqueraded: seen.peer.is_behind_uplink(),
         }
     }
 

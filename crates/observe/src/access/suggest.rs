@@ -156,7 +156,10 @@ fn notes(seen: &[Seen<'_>]) -> Vec<String> {
         } else if one.pair.is_searched {
             "left out, because a resolver has added a search domain; if the name exists, add:"
         } else if one.peer.is_behind_uplink() {
-            "left out, because a container came by the published port; have it connect by name, or add:"
+            let why =
+                "left out, because a container or a masqueraded client came by the published port:";
+            note(why, one.pair.traffic.to_string());
+            continue;
         } else {
             "left out, because no container has the address any more:"
         };

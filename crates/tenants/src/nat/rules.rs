@@ -1,15 +1,15 @@
 //! The host's nftables table for NAT and published ports.
 
 use std::collections::BTreeSet;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
 use super::engines::{BRIDGES, BridgeGuard};
 use super::tunnels;
 use crate::rules::{
-    DSTNAT, FILTER, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge, chain,
-    closed, ipv6, link, link_local, loopback, other, published, rule, table,
+    DSTNAT, FILTER, FIRST_SRCNAT, LAST_SRCNAT, LEAVING, NAT_TABLE, NEIGHBOURS, RAW, branch, bridge,
+    chain, closed, ipv6, link, link_local, loopback, other, published, rule, table,
 };
 use crate::served::nat::Nat;
 use crate::{access, rate};
@@ -22,6 +22,12 @@ use netpipe_sys::firewall::{At, Family, NftChain, NftRule, NftTable, Set, Transp
 
 /// The bridges of engines that their names give away. [`BridgeGuard`] finds the others.
 const ENGINES: [&str; 3] = ["docker*", "podman*", "cni-podman*"];
+
+/// The addresses of Tailscale, which masquerades all that the host forwards for it.
+const TAILNET: [(IpAddr, u8); 2] = [
+    (IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
+    (IpAddr::V6(Ipv6Addr::from_bits(0xfd7a_115c_a1e0 << 80)), 48),
+];
 
 /// What the host forwards only because NAT needs it.
 #[derive(Debug, Default)]
@@ -66,6 +72,7 @@ impl Nat {
             chain("publish_own", At::Output, DSTNAT, publish_own),
             chain("input", At::Input, FILTER, input),
             chain("forward", At::Forward, FILTER, forward),
+            chain("clients", At::Postrouting, FIRST_SRCNAT, self.clients()),
             chain("translate", At::Postrouting, LAST_SRCNAT, self.translate()),
             chain("leaving", At::Postrouting, LEAVING, leaving),
             guard,
@@ -179,6 +186,21 @@ impl Nat {
         rules.extend(own.map(|term| rule!("neighbour discovery" => term, Accept)));
         rules.push(rule!("the host is no router" => Drop));
         branch("between_bridges", rules)
+    }
+
+    /// Keeps other programs from masquerading a tenant's clients, whose addresses its access lists need. Private
+    /// ones are left to them: a client in one of the tenant's own subnets gets an answer only that way.
+    fn clients(&self) -> Vec<NftRule> {
+        let mut left = vec![other(Destination, UPLINKS), Term::FromLocal, bridge(Source)];
+        left.extend(self.links().into_iter().map(|name| link(Source, name)));
+        let leave = |term| rule!("may be masqueraded" => term, Accept);
+        let mut rules = Vec::from_iter(left.into_iter().map(leave));
+        let from = |(ip, length)| Within(Source, prefixed(ip, length));
+        let keep = |term, family| rule!("keeps its address" => term, Term::KeepSource(family));
+        rules.extend(TAILNET.map(|it| keep(from(it), Family::of(it.0))));
+        rules.extend(access::wanted::PRIVATE.map(from).map(leave));
+        rules.extend(Family::ALL.map(|family| keep(Term::IsFamily(family), family)));
+        rules
     }
 
     fn translate(&self) -> Vec<NftRule> {

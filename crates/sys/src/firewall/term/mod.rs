@@ -206,6 +206,8 @@ pub enum Term {
     SetPortWithoutChecksum(End, u16),
     /// Translates the destination of the connection to itself, so that no later chain translates it.
     KeepDestination(Family),
+    /// The same for its source.
+    KeepSource(Family),
     /// Translates the destination of an IPv4 connection to this address and port.
     Dnat(Ipv4Addr, u16),
     /// Translates the destination of the connection to the address and port that the named map has for

@@ -177,6 +177,10 @@ impl Term {
                 load_address(list, family, End::Destination, 0);
                 translate(list, NFT_NAT_DNAT, family, false);
             }
+            Self::KeepSource(family) => {
+                load_address(list, family, End::Source, 0);
+                translate(list, NFT_NAT_SNAT, family, false);
+            }
             Self::Dnat(ip, port) => {
                 immediate(list, &ip.octets());
                 immediate_in(list, 1, &port.to_be_bytes());

@@ -14,7 +14,7 @@ use netpipe_sys::firewall::{Element, End, Family, Field, Set, Term, Type, Value}
 pub const LOOPBACK: Ipv4Addr = Ipv4Addr::new(169, 254, 64, 0);
 
 /// RFC 1918, RFC 6598 and RFC 4193.
-const PRIVATE: [(IpAddr, u8); 5] = [
+pub const PRIVATE: [(IpAddr, u8); 5] = [
     (IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
     (IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
     (IpAddr::V4(Ipv4Addr::new(192, 168, 0, 0)), 16),

@@ -12,7 +12,7 @@ mod notes;
 mod whole;
 
 pub use frame::{bare_size, frame, frame_sets, layout};
-pub use lan::{LOOPBACK, Lan};
+pub use lan::{LOOPBACK, Lan, PRIVATE};
 pub use learnt::{LEARNT_FOR, Learnt, Told, learnt_set};
 pub use lists::{add_lists, chains_of, keep_copies, list_keys};
 pub use members::{Holder, Holding, index_key, stale};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Outbound;
-use crate::rules::{self, FILTER, LEAVING, RAW, branch, chain, link, rule};
+use crate::rules::{self, FILTER, FIRST_SRCNAT, LEAVING, RAW, branch, chain, link, rule};
 use crate::served::nat::Nat;
 use netpipe_plan::router::names::UPLINKS;
 use netpipe_spec::StoreId;
@@ -28,9 +28,6 @@ const ON_HOST: &str = "on_host";
 
 /// Behind the translation of the destination and wg-quick's marks, and before firewalld's check of the reverse path.
 const STEERING: i32 = -90;
-
-/// Before the masquerading of iptables, firewalld and netpipe. The first translation of a connection counts.
-const FIRST_SRCNAT: i32 = 90;
 
 /// The offset of TCP's flags, and the bit of SYN (RFC 9293 section 3.1).
 const SYN: (u32, u8) = (13, 0x02);
@@ -120,10 +117,7 @@ fn translate(all: &[Outbound]) -> NftChain {
     };
     let rules = [others(), ports()].into_iter();
     let rules = rules.chain(all.iter().filter_map(snat)).collect();
-    NftChain {
-        is_nat: true,
-        ..chain("translate", At::Postrouting, FIRST_SRCNAT, rules)
-    }
+    chain("translate", At::Postrouting, FIRST_SRCNAT, rules)
 }
 
 /// Stops a connection that has another translation, and all of them once the host has lost the address.
