@@ -127,3 +127,53 @@ fn nftables() {
     let start = "systemctl enable --now nftables; systemctl restart docker";
     beside(start, "systemctl reload nftables", [2, 1, 2]);
 }
+
+/// `start` closes the firewall, and has the administrator keep everybody from 10.4.0.2.
+fn a_tenant_beside(start: &str, reload: &str) {
+    let machine = Machine::start();
+    machine.configure(Manager::Ifupdown, Addressing::Static);
+    machine.write("/etc/nftables.conf", NFTABLES);
+    machine.sh(&format!("images docker; netpipe setup; {start}"));
+    machine
+        .lan("ip address add 10.4.0.1/32 dev lan; ip address add 10.4.0.2/32 dev lan")
+        .status(0);
+    assert_ne!(follow(&machine, "netpipe network add shop"), 0);
+    machine.until("docker network inspect shop");
+    machine.sh(
+        "docker run -d --name web --network shop -p 8080:80 busybox httpd -f
+        docker run -d --name db busybox httpd -f",
+    );
+    for step in ["true", reload] {
+        machine.sh(step);
+        machine.until("docker exec web nc -w 1 10.4.0.1 53");
+        machine.until_on_lan(&format!("timeout 1 bash -c ': </dev/tcp/{ADDRESS}/8080'"));
+        for closed in ["10.4.0.2 53", "172.17.0.2 80"] {
+            machine.until(&format!("busybox nc -w 1 {closed} </dev/null"));
+            machine
+                .run(&format!("docker exec web nc -w 1 {closed}"))
+                .status(1);
+        }
+        machine.until("netpipe status");
+    }
+}
+
+#[test]
+fn a_tenant_beside_ufw() {
+    let start = "ufw default reject routed; ufw route deny to 10.4.0.2; ufw --force enable";
+    a_tenant_beside(start, "ufw reload");
+}
+
+#[test]
+fn a_tenant_beside_firewalld() {
+    let start = "systemctl start firewalld; firewall-cmd --permanent --new-policy=own
+        for it in --add-{in,e}gress-zone=ANY --add-rich-rule='rule family=ipv4 destination address=10.4.0.2 drop'; do
+          firewall-cmd --permanent --policy=own \"$it\"; done; firewall-cmd --reload";
+    a_tenant_beside(start, "firewall-cmd --reload");
+}
+
+#[test]
+fn a_tenant_beside_nftables() {
+    let start = "sed -i '/established,related/a ip daddr 10.4.0.2 drop; reject' /etc/nftables.conf
+        systemctl start nftables; systemctl restart docker";
+    a_tenant_beside(start, "systemctl reload nftables");
+}

@@ -35,7 +35,8 @@ pub(crate) fn missed_rule(
         has_any_source: true,
         ..flow.clone()
     };
-    let met = probe.hazards(&flow)?;
+    // A rule that matches, such as a final REJECT, is not missed because an earlier one lets the port pass.
+    let met = probe.hazards(&flow, true)?;
     let own = next.to.ip();
     for destination in [own].into_iter().chain(own.is_ipv4().then_some(DOCKERS)) {
         let direct = Flow {
@@ -43,9 +44,9 @@ pub(crate) fn missed_rule(
             service: service(next),
             ..flow.clone()
         };
-        if let Some(chain) = surplus(probe.hazards(&direct)?, &met) {
+        if let Some(chain) = surplus(probe.hazards(&direct, false)?, &met) {
             let output = UNNAMED.to_owned();
-            let of_any_link = probe.hazards(&Flow { output, ..flow })?;
+            let of_any_link = probe.hazards(&Flow { output, ..flow }, true)?;
             return Ok(surplus(met, &of_any_link).is_none().then_some(chain));
         }
     }

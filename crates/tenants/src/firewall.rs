@@ -93,10 +93,26 @@ pub fn outbound_access(
     name: &NetworkName,
 ) -> Result<()> {
     for flow in outbound_flows(survey, served, name)? {
-        survey.check(&flow)?;
+        let found = survey.obstacles(&flow)?;
+        let is_closed = !found.is_empty();
+        survey.keep(found);
         survey.check(&flow.answers())?;
+        // An engine shows no warning when it publishes a port, so that rule comes with the others.
+        if is_closed {
+            survey.check(&inbound(&flow, name))?;
+        }
     }
     Ok(())
+}
+
+/// Connections to any published port of the network with this outbound traffic.
+fn inbound(outbound: &Flow, name: &NetworkName) -> Flow {
+    let family = Family::of(outbound.source);
+    let what = format!("{family} to the published ports of network `{name}`");
+    Flow {
+        is_translated: true,
+        ..reversed(outbound.clone(), what, Hook::Forward)
+    }
 }
 
 /// Connections from other hosts to the ports that an attachment publishes.
@@ -151,15 +167,10 @@ fn forwards(
         let Some(flow) = outbound.iter().find(is_its) else {
             continue;
         };
-        let what = format!(
-            "{} to the published ports of network `{name}`",
-            Family::of(to)
-        );
         let flow = Flow {
             destination: to,
             service: exposure::service(&forward),
-            is_translated: true,
-            ..reversed(flow.clone(), what, Hook::Forward)
+            ..inbound(flow, name)
         };
         let mut found = survey.obstacles(&flow)?;
         let is_next = |next: &&Forward| {

@@ -188,8 +188,7 @@ fn another_table_wins_until_the_advice_is_followed() {
          ct state established,related accept; ct status dnat accept; reject; }; }'",
     );
     let said = host.netpipe(NETWORKS[0]).status(0).err;
-    let rule =
-        "--policy=netpipe --add-rich-rule='rule family=ipv4 source address=172.16.192.0/18 accept'";
+    let rule = "--policy=netpipe-last --add-rich-rule='rule family=ipv4 source address=172.16.192.0/18 accept'";
     assert!(said.contains(rule) && advice(&said).len() == 2, "{said}");
 }
 

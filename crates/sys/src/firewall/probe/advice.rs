@@ -5,7 +5,7 @@ use std::{fmt, fs};
 use ipnetwork::IpNetwork;
 
 use super::flow::{Flow, Hook, Scope, Service};
-use super::walk::Cause;
+use super::walk::{Cause, Halt};
 use crate::firewall::Backend;
 use crate::firewall::nfchain::BaseChain;
 use netpipe_spec::shown;
@@ -39,15 +39,16 @@ impl fmt::Display for Obstacle {
 }
 
 impl Obstacle {
-    /// `entered` are the chains that the packet has passed on its way to `chain`.
+    /// `entered` are the chains that the packet has passed on its way to the `halt`.
     pub(super) fn new(
         flow: &Flow,
         backend: Backend,
         base: &BaseChain,
-        chain: &str,
-        cause: Cause,
+        halt: &Halt,
         entered: &[String],
     ) -> Self {
+        let (chain, cause) = (halt.chain.as_str(), halt.cause);
+        let at = (halt.remedy.0.as_str(), halt.remedy.1);
         if base.table == DOCKERS_TABLE {
             return Self::of_docker(flow, chain);
         }
@@ -80,7 +81,7 @@ impl Obstacle {
         } else if base.table == "firewalld" {
             (
                 format!("firewalld (chain `{}`)", base.name),
-                firewalld(flow, entered, chain.ends_with("_deny")),
+                firewalld(flow, entered, chain),
             )
         } else if is_ufw {
             (
@@ -89,9 +90,9 @@ impl Obstacle {
             )
         } else {
             let (legacy, fix) = match backend {
-                Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", chain)),
-                Backend::Nft if base.is_iptables() => ("", iptables(flow, "", chain)),
-                Backend::Nft => ("", nft(flow, &table, chain, file_of(&table, chain))),
+                Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", at)),
+                Backend::Nft if base.is_iptables() => ("", iptables(flow, "", at)),
+                Backend::Nft => ("", nft(flow, &table, at, file_of(&table, at.0))),
             };
             let (chain, table) = (shown(chain), shown(&table));
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
@@ -215,7 +216,7 @@ fn ufw(flow: &Flow, is_denied: bool) -> String {
     }
 }
 
-fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
+fn iptables(flow: &Flow, flavour: &str, (chain, behind): (&str, usize)) -> String {
     let scope = conditions(&flow.scope, ["-i", "-o", "-s", "-d"], xt_link);
     let services = match flow.service {
         Service::Any if flow.is_translated => vec![" -m conntrack --ctstate DNAT".into()],
@@ -226,7 +227,8 @@ fn iptables(flow: &Flow, flavour: &str, chain: &str) -> String {
         Service::Udp(port) => vec![format!(" -p udp --dport {port}")],
         Service::Dns => vec![" -p udp --dport 53".into(), " -p tcp --dport 53".into()],
     };
-    let (program, chain) = (flow.family().program(), word(chain));
+    let (program, mut chain) = (flow.family().program(), word(chain));
+    chain.extend((behind > 0).then(|| format!(" {}", behind + 1)));
     let command = |service| format!("{program}{flavour} -I {chain}{scope}{service} -j ACCEPT");
     let commands: Vec<_> = services.iter().map(command).collect();
     format!(
@@ -268,7 +270,7 @@ fn defines(script: &str, table: &str, chain: &str) -> bool {
 }
 
 /// The rule is added to the kernel too, for a reload would flush the rules of the engines.
-fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
+fn nft(flow: &Flow, table: &str, (chain, behind): (&str, usize), file: Option<&str>) -> String {
     let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
     let (source, destination) = (format!("{ip} saddr"), format!("{ip} daddr"));
     let keywords = ["iifname", "oifname", &source, &destination];
@@ -282,10 +284,17 @@ fn nft(flow: &Flow, table: &str, chain: &str, file: Option<&str>) -> String {
         Service::Udp(port) => format!(" udp dport {port}"),
         Service::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
-    let rule = format!("insert rule {table} {chain}{scope}{service} accept");
-    let now = format!("nft {}", word(&rule));
+    let rule = match behind.checked_sub(1) {
+        Some(index) => format!("add rule {table} {chain} index {index}{scope}{service} accept"),
+        None => format!("insert rule {table} {chain}{scope}{service} accept"),
+    };
+    let (now, edit) = (format!("nft {}", word(&rule)), word(&format!("$a {rule}")));
     match file {
-        Some(file) => format!("{now} && sed -i {} {file}", word(&format!("$a {rule}"))),
+        // A file with fewer rules than the kernel would no longer load.
+        Some(file) if behind > 0 => {
+            format!("{now} && sed {edit} {file} | nft -c -f - && sed -i {edit} {file}")
+        }
+        Some(file) => format!("{now} && sed -i {edit} {file}"),
         None => format!("{now} # and add it to the file that defines the chain"),
     }
 }
@@ -299,8 +308,9 @@ fn zone(entered: &[String]) -> Option<&str> {
     })
 }
 
-fn firewalld(flow: &Flow, entered: &[String], is_denied: bool) -> String {
+fn firewalld(flow: &Flow, entered: &[String], chain: &str) -> String {
     const SET: &str = "firewall-cmd --permanent";
+    let is_denied = chain.ends_with("_deny");
     let zone = zone(entered).map(|zone| format!(" --zone={}", word(zone)));
     let zone = format!("{SET}{}", zone.unwrap_or_default());
     let commands = match flow.hook {
@@ -312,13 +322,16 @@ fn firewalld(flow: &Flow, entered: &[String], is_denied: bool) -> String {
         Hook::Input => format!("{zone} --add-rich-rule={}", rich_rule(flow, is_denied)),
         // Zones filter only what comes to the host. The policy may exist already.
         Hook::Forward | Hook::Output => {
-            let (name, from) = match flow.hook {
-                Hook::Output => ("netpipe-out", "HOST"),
-                _ => ("netpipe", "ANY"),
+            let (name, from, priority) = match flow.hook {
+                Hook::Output => ("netpipe-out", "HOST", -1),
+                _ if is_denied || chain.contains("_policy_") => ("netpipe", "ANY", -1),
+                // Only the zone's default is in the way, so all other policies come first.
+                _ => ("netpipe-last", "ANY", 32767),
             };
             let policy = format!("{SET} --policy={name}");
             format!(
-                "{SET} -q --new-policy={name} || true; {policy} --add-ingress-zone={from} && \
+                "{SET} -q --new-policy={name} || true; {policy} --set-priority={priority} && \
+                 {policy} --add-ingress-zone={from} && \
                  {policy} --add-egress-zone=ANY && {policy} --add-rich-rule={}",
                 rich_rule(flow, is_denied)
             )
@@ -384,7 +397,7 @@ mod tests {
         );
         let entered = ["filter_IN_policy_a_allow", "filter_IN_my_lan_allow"].map(String::from);
         assert_eq!(
-            firewalld(&flow, &entered, false),
+            firewalld(&flow, &entered, "filter_INPUT"),
             "firewall-cmd --permanent --zone=my_lan --add-rich-rule='rule family=ipv4 destination \
              address=10.0.0.1 service name=dns accept' && firewall-cmd --reload \
              # this opens it on every interface of the zone"
@@ -392,7 +405,7 @@ mod tests {
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
         assert_eq!(
-            nft(&flow, "inet f", "in", Some("/f")),
+            nft(&flow, "inet f", ("in", 0), Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")
         );
     }

@@ -33,6 +33,12 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
     }
 }
 
+/// Whether the rule may do more than accept or log, for any packet.
+pub(super) fn may_stop(rule: &str) -> bool {
+    let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
+    !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))
+}
+
 /// None if it cannot be decided.
 fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
     let is_link = |name: &str| covers(Some(value), name);

@@ -62,21 +62,20 @@ impl Probe {
     pub fn obstacles(&mut self, flow: &Flow, own: NfCall) -> Result<Vec<Obstacle>> {
         let mut found = Vec::new();
         self.each_table(flow, own, |backend, base, mut walk| {
-            let stop = walk.stop(&base.name, drops(base, flow))?;
-            if let Some((chain, cause)) = stop {
-                let entered = walk.entered();
-                found.push(Obstacle::new(flow, backend, base, &chain, cause, &entered));
+            if let Some(halt) = walk.stop(&base.name, drops(base, flow))? {
+                found.push(Obstacle::new(flow, backend, base, &halt, &walk.entered()));
             }
             Ok(())
         })?;
         Ok(found)
     }
 
-    /// The chain of each rule that may stop a routed flow.
-    pub fn hazards(&mut self, flow: &Flow) -> Result<Vec<String>> {
+    /// The chain of each rule that may stop a routed flow. `past_accepts` adds those behind a rule that accepts it.
+    pub fn hazards(&mut self, flow: &Flow, past_accepts: bool) -> Result<Vec<String>> {
         let mut found = Vec::new();
         self.each_table(flow, NfCall::default(), |_, base, mut walk| {
-            walk.hazards(&base.name).map(|all| found.extend(all))
+            walk.hazards(&base.name, past_accepts)
+                .map(|all| found.extend(all))
         })?;
         Ok(found)
     }
@@ -128,8 +127,9 @@ impl Probe {
             };
             let mut sets = |set: &str, key: &[Option<u8>]| element(nft, base, set, key);
             let sees_ports = base.family_name() == "bridge";
-            let meet = |rule: &Vec<u8>| nft_rule::meet(rule, flow, sees_ports, &mut sets);
-            Ok(rules.iter().filter_map(meet).collect())
+            let mut meet = |rule: &[u8]| nft_rule::meet(rule, flow, sees_ports, &mut sets);
+            let all = rules.iter().map(|it| (meet(it), nft_rule::may_stop(it)));
+            Ok(Met::of_chain(all))
         };
         visit(Backend::Nft, base, Walk::new(&mut rules as Rules<'_>))
     }
@@ -160,9 +160,8 @@ impl Probe {
         let mut rules = |chain: &str| -> Result<Vec<Met>> {
             let start = format!("-A {chain} ");
             let rules = listing.lines().filter_map(|line| line.strip_prefix(&start));
-            Ok(rules
-                .filter_map(|rule| legacy_rule::meet(rule, flow))
-                .collect())
+            let all = rules.map(|it| (legacy_rule::meet(it, flow), legacy_rule::may_stop(it)));
+            Ok(Met::of_chain(all))
         };
         visit(Backend::Legacy, &base, Walk::new(&mut rules as Rules<'_>))
     }

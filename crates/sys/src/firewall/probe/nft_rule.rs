@@ -93,6 +93,20 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
     None
 }
 
+/// Whether the rule has a verdict other than `accept`, for any packet.
+pub(super) fn may_stop(rule: &[u8]) -> bool {
+    let all = Attributes(rule).inside(NFTA_RULE_EXPRESSIONS).into_iter();
+    all.flatten().map(|(_, it)| Attributes(it)).any(|element| {
+        let data = element.inside(NFTA_EXPR_DATA).unwrap_or(Attributes(&[]));
+        match element.string(NFTA_EXPR_NAME) {
+            Some("immediate") => data.inside(2).and_then(verdict) != Some(Verdict::Accept),
+            Some("lookup") => data.be32(3) == Some(0),
+            Some("target") => matches!(data.string(1), Some("REJECT" | "NFQUEUE")),
+            name => matches!(name, Some("reject" | "queue")),
+        }
+    })
+}
+
 struct Registers(Bytes);
 
 impl Registers {

@@ -14,6 +14,8 @@ pub(super) struct Met {
     pub(super) verdict: Verdict,
     pub(super) is_certain: bool,
     pub(super) has_condition: bool,
+    /// The number of the last earlier rule of its chain that may stop any packet, or 0.
+    pub(super) behind: usize,
 }
 
 impl Met {
@@ -22,7 +24,19 @@ impl Met {
             verdict,
             is_certain: true,
             has_condition: false,
+            behind: 0,
         }
+    }
+
+    /// Those of a chain, and its end. Each rule comes with whether it may stop any packet.
+    pub(super) fn of_chain(rules: impl Iterator<Item = (Option<Self>, bool)>) -> Vec<Self> {
+        let (mut all, mut behind) = (Vec::new(), 0);
+        let end = (Some(Self::unconditional(Verdict::Return)), false);
+        for ((met, may_stop), number) in rules.chain([end]).zip(1..) {
+            all.extend(met.map(|met| Self { behind, ..met }));
+            behind = if may_stop { number } else { behind };
+        }
+        all
     }
 
     /// Adds a condition, of which `holds` is none if it cannot be decided. Returns none if it fails.
@@ -45,12 +59,32 @@ pub enum Cause {
     Missed,
 }
 
+/// Where a packet is stopped.
+#[derive(Clone)]
+pub(super) struct Halt {
+    pub(super) chain: String,
+    pub(super) cause: Cause,
+    /// The chain, and the number of the rule, behind which an `accept` undoes this and no earlier rule.
+    pub(super) remedy: (String, usize),
+}
+
+impl Halt {
+    fn new(chain: &str, cause: Cause, behind: usize) -> Self {
+        Self {
+            chain: chain.to_owned(),
+            cause,
+            remedy: (chain.to_owned(), behind),
+        }
+    }
+}
+
 /// What can become of the packet in a chain.
 #[derive(Clone, Default)]
 struct Fate {
     may_pass: bool,
-    may_return: bool,
-    stop: Option<(String, Cause)>,
+    /// [`Met::behind`] of the first rule at which it may return.
+    returns: Option<usize>,
+    stop: Option<Halt>,
 }
 
 /// The kernel's `NFT_JUMP_STACK_SIZE` is 16, and a `goto` does not count there.
@@ -74,24 +108,28 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
     }
 
     /// The chain that stops the packet, if it enters at `base`.
-    pub(super) fn stop(&mut self, base: &str, drops: bool) -> Result<Option<(String, Cause)>> {
+    pub(super) fn stop(&mut self, base: &str, drops: bool) -> Result<Option<Halt>> {
         let fate = self.follow(base, 0)?;
-        Ok(match (fate.may_pass, fate.may_return) {
+        Ok(match (fate.may_pass, fate.returns) {
             (true, _) => None,
-            (false, true) => drops.then(|| (base.to_owned(), Cause::Policy)),
-            (false, false) => fate.stop,
+            (false, Some(behind)) => drops.then(|| Halt::new(base, Cause::Policy, behind)),
+            (false, None) => fate.stop,
         })
     }
 
-    /// The chain of each rule that may stop the packet, on any of its ways from `base`.
-    pub(super) fn hazards(&mut self, base: &str) -> Result<Vec<String>> {
+    /// The chain of each rule that may stop the packet, on any of its ways from `base`, if no other has.
+    pub(super) fn hazards(&mut self, base: &str, past_accepts: bool) -> Result<Vec<String>> {
         let (mut due, mut found) = (vec![base.to_owned()], Vec::new());
         while let Some(chain) = due.pop() {
             if self.seen.insert(chain.clone(), Fate::default()).is_some() {
                 continue;
             }
             for rule in (self.rules)(&chain)? {
-                let is_last = rule.is_certain && !matches!(rule.verdict, Verdict::Jump(_));
+                let is_last = match rule.verdict {
+                    Verdict::Drop | Verdict::Jump(_) => false,
+                    Verdict::Accept if past_accepts => false,
+                    _ => rule.is_certain,
+                };
                 match rule.verdict {
                     Verdict::Drop => found.push(chain.clone()),
                     Verdict::Jump(other) | Verdict::Goto(other) => due.push(other),
@@ -121,23 +159,28 @@ impl<F: FnMut(&str) -> Result<Vec<Met>>> Walk<F> {
             goes_on = !rule.is_certain;
             match &rule.verdict {
                 Verdict::Accept => fate.may_pass = true,
-                Verdict::Return => fate.may_return = true,
+                Verdict::Return => fate.returns = fate.returns.or(Some(rule.behind)),
                 Verdict::Drop if rule.has_condition => {
-                    fate.stop = Some((chain.to_owned(), Cause::Rule));
+                    fate.stop = Some(Halt::new(chain, Cause::Rule, rule.behind));
                 }
-                Verdict::Drop => fate.stop = Some((chain.to_owned(), Cause::LastRule)),
+                Verdict::Drop => fate.stop = Some(Halt::new(chain, Cause::LastRule, rule.behind)),
                 Verdict::Jump(other) | Verdict::Goto(other) => {
-                    let inner = self.follow(other, depth + 1)?;
+                    let mut inner = self.follow(other, depth + 1)?;
+                    // Other rules may use a chain that only logs and drops.
+                    if let Some(halt) = &mut inner.stop
+                        && (halt.cause, halt.remedy.1) == (Cause::LastRule, 0)
+                    {
+                        halt.remedy = (chain.to_owned(), rule.behind);
+                    }
                     fate.may_pass |= inner.may_pass;
                     fate.stop = inner.stop.or(fate.stop);
                     match rule.verdict {
-                        Verdict::Jump(_) => goes_on |= inner.may_return,
-                        _ => fate.may_return |= inner.may_return,
+                        Verdict::Jump(_) => goes_on |= inner.returns.is_some(),
+                        _ => fate.returns = fate.returns.or(inner.returns.and(Some(rule.behind))),
                     }
                 }
             }
         }
-        fate.may_return |= goes_on;
         self.seen.insert(chain.to_owned(), fate.clone());
         Ok(fate)
     }
@@ -149,8 +192,10 @@ mod tests {
     use super::*;
 
     fn stop(base: &[Met], inner: &[Met], drops: bool) -> Option<(String, Cause)> {
-        let rules = |chain: &str| Ok(if chain == "base" { base } else { inner }.to_vec());
-        Walk::new(rules).stop("base", drops).unwrap()
+        let of = |all: &[Met]| Met::of_chain(all.iter().map(|it| (Some(it.clone()), true)));
+        let rules = |chain: &str| Ok(of(if chain == "base" { base } else { inner }));
+        let halt = Walk::new(rules).stop("base", drops).unwrap()?;
+        Some((halt.chain, halt.cause))
     }
 
     #[test]
@@ -160,9 +205,10 @@ mod tests {
         maybe.given(None);
         let jump = sure(Jump("inner".into()));
         let base = [maybe, jump.clone(), jump, sure(Return), sure(Drop)];
-        let inner = [sure(Drop), sure(Drop)];
+        let inner = [sure(Drop), sure(Accept), sure(Drop)];
         let rules = |chain: &str| Ok(if chain == "base" { &base[..] } else { &inner }.to_vec());
-        assert_eq!(Walk::new(rules).hazards("base").unwrap(), ["inner"]);
+        assert_eq!(Walk::new(rules).hazards("base", false).unwrap(), ["inner"]);
+        assert_eq!(Walk::new(rules).hazards("base", true).unwrap().len(), 2);
     }
 
     #[test]
