@@ -213,10 +213,12 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
         upgrade(&scene, number);
         scene.does(number, "check --repair");
     }
-    // Since 0.4.0, NAT has got new rules. Each start of the agent begins a generation of allowed connections.
+    // Since 0.4.0, NAT and routers have new rules. Each start of the agent begins a generation of allowed connections.
     let kept = |all: &[String; 2]| {
         let is_changed = |it: &&str| {
-            it.starts_with("inet netpipe-nat ") || it.starts_with("inet netpipe-access ")
+            ["nat", "router", "access"]
+                .iter()
+                .any(|name| it.starts_with(&format!("inet netpipe-{name} ")))
         };
         let tables = all.iter().flat_map(|it| it.split("\ntable "));
         String::from_iter(tables.filter(|it| !is_changed(it)))

@@ -2,6 +2,8 @@
 //!
 //! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
 
+mod bound;
+mod advice;
 mod changes;
 mod engines;
 mod exit;
@@ -11,6 +13,7 @@ mod nat;
 mod ports;
 mod reach;
 mod recovery;
+mod router;
 pub mod site;
 pub mod sockets;
 mod uplinks;

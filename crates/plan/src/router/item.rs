@@ -62,9 +62,9 @@ impl Item {
         matches!(self, Self::Setting { link: None, .. })
     }
 
-    /// Whether a kernel may lack this setting: it has no IPv6 or no br_netfilter, or is older.
+    /// Whether a kernel may lack this setting: it has no IPv6, br_netfilter or connection tracking, or is older.
     pub fn is_optional(key: &str) -> bool {
-        key.starts_with("net/ipv6/") || key.starts_with("net/bridge/")
+        matches!(key.split('/').nth(1), Some("ipv6" | "bridge" | "netfilter"))
     }
 
     pub fn global(key: &str, value: &'static str) -> Self {

@@ -1,21 +1,39 @@
 //! The nftables table of a tenant's router.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::IpNetwork;
 
 use crate::mesh::blocked;
 use crate::ports::ingress;
 use crate::rules::{
-    DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, chain, closed, link, link_local, other, rule, table,
+    DSTNAT, FILTER, RAW, ROUTER_TABLE, SRCNAT, branch, chain, closed, link, link_local, other,
+    rule, table,
 };
 use crate::transport;
-use netpipe_plan::router::names::{UPLINK, prefixed};
+use netpipe_plan::router::names::UPLINK;
 use netpipe_plan::router::{Overlay, PortMap};
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, Drop, Masquerade, Translated, Within};
-use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set};
+use netpipe_sys::firewall::{At, Family, Helper, NftChain, NftTable, Set, Transport, Verdict};
+
+/// The metadata services that are not link-local: Alibaba's, Azure's, Amazon's, Google's and Oracle's.
+const METADATA: [IpAddr; 5] = [
+    IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
+    IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe)),
+];
+
+/// Azure serves DNS at the same address. Queries return, because an internal network must still stop them.
+fn metadata() -> NftChain {
+    let dns = |it| rule!("DNS" => Term::Port(it, Destination, 53), Term::Verdict(Verdict::Return));
+    let mut rules = vec![dns(Transport::Udp), dns(Transport::Tcp)];
+    rules.extend(METADATA.map(|ip| rule!("metadata" => Within(Destination, ip.into()), Drop)));
+    branch("metadata", rules)
+}
 
 pub(crate) struct TableInputs<'t> {
     /// The subnets with outbound access, and those without.
@@ -70,10 +88,9 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         rule!("published ports" => from(), Translated, Accept),
         rule!("no way in" => from(), Drop),
     ]);
-    // Amazon's metadata service has an address for IPv6 that is not link-local.
-    let metadata = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-    let metadata = prefixed(metadata.into(), 128);
-    for subnet in link_local().into_iter().chain([metadata]) {
+    let metadata = metadata();
+    forward.push(rule!("a cloud's services" => to(), Term::Jump(metadata.name)));
+    for subnet in link_local() {
         forward.push(rule!("link-local addresses" => to(), Within(Destination, subnet), Drop));
     }
     for subnet in internal {
@@ -100,6 +117,7 @@ pub(crate) fn router_table(store: StoreId, inputs: TableInputs<'_>) -> NftTable 
         chain("forward", At::Forward, FILTER, forward),
         chain("translate", At::Postrouting, SRCNAT, translate),
         limit,
+        metadata,
     ];
     chains.extend(reused.into_iter().filter(|_| overlay.is_some()));
     NftTable {

@@ -258,6 +258,8 @@ fn settings(has_ipv6: bool) -> Vec<Item> {
         // While no agent runs, a container asks its next DNS server as soon as it is told so.
         Item::global("ipv4/icmp_ratelimit", "0"),
         Item::global("ipv6/icmp/ratelimit", "0"),
+        // A client that has closed its sending side may wait longer than the usual minute for its answer.
+        Item::global("netfilter/nf_conntrack_tcp_timeout_close_wait", "3600"),
     ];
     for links in ["all", "default"] {
         let off = [
