@@ -138,9 +138,13 @@ fn membership(
     let behind_nat = asked.advertise.is_none() && offer.seen != source;
     if behind_nat && offer.fabric.transport != Transport::Wireguard {
         let seen = offer.seen;
-        return Err(Error::failed(format!("this host is behind NAT: it has {source}, and the manager sees {seen}"))
-            .hint(format!("if {seen} leads to this host alone: --advertise {seen}"))
-            .hint("otherwise the fabric needs encryption, which passes NAT: fabric init --transport wireguard"));
+        return Err(Error::failed(format!(
+            "this host is behind NAT: it has {source}, and the manager sees {seen}"
+        ))
+        .hint(format!(
+            "if {seen} leads to this host alone, repeat the command with --advertise {seen}"
+        ))
+        .hint("otherwise it can join only a fabric that is created with --transport wireguard"));
     }
     if behind_nat {
         address = offer.seen;

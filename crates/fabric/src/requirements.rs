@@ -60,13 +60,19 @@ impl Requirements {
         let source = peer.map(|ip| underlay::source_towards(&[ip], ip.is_ipv6()));
         let source = source.transpose()?.flatten();
         let address = source.map_or_else(underlay::first_address, Ok);
-        let hint = "first run: netpipe fabric init --advertise ADDRESS";
+        let option = String::from_iter(transport.map(|it| format!(" --transport {it}")));
+        let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
         let address = address.map_err(|error| error.hint_instead(hint))?;
         let fabric = usual_options(transport).record(Hex32([0; 32]), address)?;
         let planned = Self { fabric, etcd: None };
         planned.check_at(ctx, address)?;
         let listener = listener::bind(address, planned.fabric.control_port)?;
         Ok((planned, listener))
+    }
+
+    /// Plans the manager at another address, which NAT leads to this host.
+    pub fn advertise(&mut self, address: IpAddr) {
+        self.fabric.managers = vec![address];
     }
 
     /// Creates the planned fabric.
@@ -151,8 +157,11 @@ impl Requirements {
     fn unreachable(&self) -> Error {
         let (first, last) = (self.fabric.control_port, self.fabric.peer_port());
         let managers = listed(&self.fabric.managers);
-        Error::unreachable(format!("it cannot connect to TCP port {first} of the manager at {managers}"))
-            .hint(format!("allow TCP ports {first} to {last} between the hosts"))
-            .hint("if other hosts reach the manager at another address, run there: netpipe fabric init --advertise ADDRESS")
+        Error::unreachable(format!(
+            "it cannot connect to TCP port {first} of the manager at {managers}"
+        ))
+        .hint(format!(
+            "allow TCP ports {first} to {last} between the hosts, also in the provider's firewall"
+        ))
     }
 }

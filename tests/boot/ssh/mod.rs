@@ -3,6 +3,7 @@
 //! `fabric.rs` has the manual's case, in which root adds two hosts with one command.
 
 mod add;
+mod nat;
 mod state;
 mod upgrade;
 

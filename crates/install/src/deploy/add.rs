@@ -148,7 +148,7 @@ impl Add<'_> {
             let host = check().map_err(cannot(destination))?;
             hosts.push(host);
         }
-        let (requirements, _listener) = match existing {
+        let (mut requirements, _listener) = match existing {
             Some(requirements) => (requirements, None),
             None => {
                 let first = self
@@ -165,7 +165,7 @@ impl Add<'_> {
         let new = hosts.iter_mut().filter_map(|(it, method)| {
             (method.is_some() && it.facts.fabric.is_none()).then_some(it)
         });
-        paths::check(&ctx, &requirements, new.collect(), self.advertise)?;
+        paths::check(&ctx, &mut requirements, new.collect(), self.advertise)?;
         Ok((hosts, requirements))
     }
 

@@ -27,18 +27,49 @@ fn seen_by(own: IpAddr, hosts: &[IpAddr]) -> Vec<IpAddr> {
     hosts.iter().filter(|ip| **ip != own).map(seen).collect()
 }
 
+/// Plans a new fabric at the address that SSH has reported, if a host cannot reach this one's own.
+fn pass_nat(needs: &mut Requirements, host: &mut Session) {
+    let own = needs.managers()[0];
+    let differs = |ip: &IpAddr| *ip != own && ip.is_ipv6() == own.is_ipv6();
+    if let Some(seen) = host.client.filter(differs)
+        && host.ask(&Request::Connect(needs.clone())).is_err()
+    {
+        needs.advertise(seen);
+        // If a firewall stops both, its rules have to name the public address.
+        let is_likely = is_public(seen) && !is_public(own);
+        if !is_likely && host.ask(&Request::Connect(needs.clone())).is_err() {
+            needs.advertise(own);
+        }
+    }
+}
+
+/// The hint for a host that reaches no manager. Another address would cut this host off from any others.
+fn other_way(needs: &Requirements, seen: Option<IpAddr>, has_others: bool) -> String {
+    if has_others {
+        return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
+    }
+    let seen = seen.filter(|ip| !needs.managers().contains(ip));
+    let address = seen.map_or("ADDRESS".into(), |ip| ip.to_string());
+    format!(
+        "if other hosts reach this one only at {address}, first run: netpipe fabric init --advertise {address} --transport {}",
+        needs.transport()
+    )
+}
+
 /// Fails if a new host certainly could not join, with the rules that all hosts' firewalls lack.
 pub fn check(
     ctx: &Context,
-    needs: &Requirements,
+    needs: &mut Requirements,
     mut new: Vec<&mut Session>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
-    let mut all = needs.managers().to_vec();
-    if ctx.membership.is_some() {
+    let mut all = if ctx.membership.is_some() {
         let hosts = Hosts::read(ctx.records.kv()?)?.0;
-        all = hosts.values().map(|(_, it)| it.address).collect();
-    }
+        hosts.values().map(|(_, it)| it.address).collect()
+    } else {
+        new.iter_mut().for_each(|host| pass_nat(needs, host));
+        needs.managers().to_vec()
+    };
     let known = all.len();
     for host in &mut new {
         let Reply::Address(address) = ask(host, &Request::Check(needs.clone()))? else {
@@ -58,7 +89,10 @@ pub fn check(
             is_fatal |= found.blocked.contains(&own);
             closed.push((format!("`{}`", host.label), found));
         }
-        failure = failure.or_else(|| ask(host, &Request::Connect(needs.clone())).err());
+        failure = failure.or_else(|| {
+            let error = ask(host, &Request::Connect(needs.clone())).err()?;
+            Some(error.hint(other_way(needs, host.client, known > 1)))
+        });
     }
     closed.retain(|(_, it)| !it.rules.is_empty());
     let rules = closed.iter().map(|(host, it)| {

@@ -163,11 +163,11 @@ impl Shell {
         Ok(rest.trim().into())
     }
 
-    /// Returns the host's machine type, and the address at which its SSH server was reached.
-    fn become_root(&mut self, label: &str) -> Result<(String, Option<IpAddr>)> {
+    /// Returns the host's machine type, and the addresses of the client and the server as its SSH server sees them.
+    fn become_root(&mut self, label: &str) -> Result<(String, [Option<IpAddr>; 2])> {
         self.send(BECOME_ROOT.as_bytes());
         let connection = self.expect("connected")?;
-        let server = connection.split(' ').nth(2).and_then(|it| it.parse().ok());
+        let ends = [0, 2].map(|nth| connection.split(' ').nth(nth)?.parse().ok());
         self.patience = Some(SILENCE);
         self.last_line.clear();
         let mut prompt = format!("Password for sudo on {label}: ");
@@ -180,7 +180,7 @@ impl Shell {
                 _ => error,
             })?;
             match Vec::from_iter(message.split(' '))[..] {
-                ["root", "Linux", machine] => return Ok((machine.into(), server)),
+                ["root", "Linux", machine] => return Ok((machine.into(), ends)),
                 ["root", ..] => return Err(Error::failed("it does not run Linux")),
                 ["password"] => {
                     let typed = password::ask(&prompt, &self.interrupt)?;
@@ -279,6 +279,8 @@ pub struct Session {
     pub facts: Facts,
     /// The address at which the host's SSH server was reached.
     pub server: Option<IpAddr>,
+    /// The address from which it was reached: that of this host, of a NAT, or of a jump host.
+    pub client: Option<IpAddr>,
     /// Whether the programs were taken from a Debian package.
     pub is_package: bool,
     /// The warnings that were shown.
@@ -305,7 +307,7 @@ impl Session {
             command.process_group(0);
         }
         let mut shell = Shell::start(command, interrupt)?;
-        let (machine, server) = shell.become_root(label)?;
+        let (machine, [client, server]) = shell.become_root(label)?;
         let release = releases.for_machine(&machine)?;
         shell.stage(label, release)?;
         tell(&format!("{label}: checking the host"));
@@ -318,6 +320,7 @@ impl Session {
             label: label.into(),
             facts,
             server,
+            client,
             is_package: release.is_package,
             shell,
             warnings: BTreeSet::new(),
