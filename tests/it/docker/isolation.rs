@@ -1,0 +1,72 @@
+//! Two tenants beside the networks of each supported Docker.
+
+use std::net::{TcpListener, TcpStream};
+
+use super::tenants::{add, site_with, source, start, world};
+use crate::checkout::provided;
+use crate::tenants::site::TRY;
+
+fn only_published_ports_are_reached(programs: &str) {
+    let site = site_with(Some(provided(programs)));
+    let _world = world(&site);
+    let create = |words| {
+        site.engine
+            .client(&format!("network create {words}"))
+            .status(0)
+    };
+    // One network is older than netpipe's rules, and one is newer.
+    create("plain");
+    for (name, subnet) in [("shop", "10.1.0.0/24"), ("blog", "10.2.0.0/24")] {
+        add(&site, &format!("{name} --tenant {name} --subnet {subnet}"));
+        crate::support::poll::until(name, || {
+            site.engine
+                .client(&format!("network inspect {name}"))
+                .succeeded()
+        });
+    }
+    create("-o com.docker.network.bridge.name=wiki named");
+    let networks = ["shop", "blog", "bridge", "plain", "named"].into_iter();
+    let all = Vec::from_iter(networks.zip(8080..).map(|(name, port)| {
+        let one = start(
+            &site,
+            &format!("in-{name}"),
+            &format!("--network {name} -p {port}:80"),
+        );
+        (one, format!("192.0.2.1:{port}"))
+    }));
+    let pairs = all[1..]
+        .iter()
+        .flat_map(|other| [(&all[0], other), (other, &all[0])]);
+    let mut closed = Vec::new();
+    for (((from, _), (to, published)), port) in pairs.zip(7000..) {
+        source(&from.place(), published, to, 80);
+        let ip = to.sh("ip -4 -o address show scope global | grep -oP 'inet \\K[0-9.]+'");
+        let listener = to
+            .place()
+            .run(|| TcpListener::bind((ip.trim(), port)))
+            .unwrap();
+        closed.push((&from.name, from.place(), listener));
+    }
+    std::thread::scope(|scope| {
+        for (name, place, listener) in &closed {
+            let to = listener.local_addr().unwrap();
+            let connect = move || TcpStream::connect_timeout(&to, TRY);
+            scope.spawn(move || assert!(place.run(connect).is_err(), "{name} reaches {to}"));
+        }
+    });
+}
+
+#[test]
+fn docker_20() {
+    only_published_ports_are_reached("NETPIPE_TEST_DOCKER20");
+}
+
+#[test]
+fn docker_26() {
+    only_published_ports_are_reached("NETPIPE_TEST_DOCKER26");
+}
+
+#[test]
+fn docker_28() {
+    only_published_ports_are_reached("NETPIPE_TEST_DOCKER28");
+}
