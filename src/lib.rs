@@ -9,6 +9,7 @@ pub mod cli;
 pub use netpipe_agent as agent;
 pub use netpipe_base::{self as error, Error, Result};
 pub use netpipe_console::telemetry;
+pub use netpipe_containers as containers;
 pub use netpipe_engines as engines;
 pub use netpipe_exec as exec;
 #[cfg(feature = "cluster")]

@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::thread;
 
-use netpipe::resolve::Engine;
-use netpipe::resolve::events::{Event, follow};
+use netpipe::containers::Engine;
+use netpipe::containers::events::{Event, follow};
 use netpipe::sys::signal::Interrupt;
 use serde_json::json;
 

@@ -56,6 +56,7 @@ pub fn run(
     let (queue, messages) = tokio::sync::mpsc::unbounded_channel();
     let (inbox, reporter) = (Arc::new(Inbox::new(queue)), Arc::new(Reporter::new(log)));
     let (retries, warnings) = (inbox.clone(), reporter.clone());
+    let _ports = netpipe_tenants::ports::bound::PortBinder::start();
     let plugin = server::start(
         options,
         &settings,
@@ -134,12 +135,16 @@ fn follow_engines(work: &Arc<Work>) -> Result<()> {
     for socket in &work.engines {
         let (docker, follower) = (work.docker.clone(), follower.clone());
         let (inbox, reporter) = (work.inbox.clone(), work.reporter.clone());
+        let state_dir = work.settings.state_dir.clone();
         sources::engine::start(
             socket.clone(),
             docker,
             inbox,
             reporter,
-            move |socket, event| follower.hear(socket, event),
+            move |socket, event| {
+                follower.hear(socket, event);
+                dns::claim_compose_names(&state_dir, socket, event);
+            },
         );
     }
     Ok(())

@@ -333,7 +333,7 @@ fn rejected<T: DeserializeOwned>(error: Error) -> Answer<T> {
 }
 
 /// Reads an object without the fields that the model rejects. All of the model's are optional.
-fn fitted<T: DeserializeOwned>(mut answer: Value) -> Answer<T> {
+pub(super) fn fitted<T: DeserializeOwned>(mut answer: Value) -> Answer<T> {
     // From bytes, as bollard does: `from_value` would compile each model a second time.
     let read = |value: &Value| serde_json::from_slice::<T>(value.to_string().as_bytes());
     read(&answer).or_else(|_| {

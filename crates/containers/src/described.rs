@@ -54,14 +54,20 @@ impl Engine {
     /// The running containers whose ids begin with `id` and that share another's network, each with that one's id.
     pub fn sidecars(&mut self, id: &str, stop: &Interrupt) -> Result<Vec<(String, String)>> {
         let only = Vec::from_iter((!id.is_empty()).then_some(("id", std::slice::from_ref(&id))));
-        let rows = self.ask("", stop, async |api| {
-            api.list_containers(false, &only).await
-        })?;
-        let pairs = rows.into_iter().filter_map(|row| {
-            let mode = row.summary.host_config?.network_mode?;
-            Some((row.summary.id?, mode.strip_prefix("container:")?.into()))
-        });
-        Ok(pairs.collect())
+        self.ask("", stop, async |api| {
+            let mut all = Vec::new();
+            for row in api.list_containers(false, &only).await? {
+                let id = row.summary.id.unwrap_or_default();
+                let mut mode = row.summary.host_config.and_then(|it| it.network_mode);
+                // Podman's list lacks the true mode.
+                if api.is_podman().await? {
+                    let found = api.inspect(&id).await.ok();
+                    mode = found.and_then(|it| it.host_config?.network_mode);
+                }
+                all.extend(mode.and_then(|it| Some((id, it.strip_prefix("container:")?.into()))));
+            }
+            Ok(all)
+        })
     }
 
     /// The containers with the label `netpipe.discovery`, by their ids.

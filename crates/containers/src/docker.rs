@@ -5,80 +5,24 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bollard::models::{ContainerInspectResponse, SystemVersion};
+use bollard::models::SystemVersion;
 use tokio::runtime::Runtime;
 
 use crate::abilities::Abilities;
 use crate::api::{Answer, Api, DEADLINE, Fault, within};
-use crate::connected::{Endpoints, Listed, Resolver};
+use crate::container::Container;
 use crate::events::until_running;
-use crate::labels::LinkLabels;
+use crate::listed::ListedContainer;
 use crate::starting::Starting;
 use crate::{endpoint, inspect};
 use netpipe_base::{Error, Result};
-use netpipe_spec::labels::ONE_OFF;
-use netpipe_spec::{Alias, Health, near_miss, shown};
+use netpipe_spec::{near_miss, shown};
 use netpipe_sys::connect::to_listener;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{boot, watch};
 
 /// The deadline of a request whose answer the caller can do without.
 pub(super) const SOON: Duration = Duration::from_secs(1);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Container {
-    pub id: String,
-    pub name: String,
-    pub pid: Option<u32>,
-    /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
-    pub networks: u32,
-    /// The service of Compose that it runs.
-    pub service: Option<Alias>,
-    pub hostname: Option<String>,
-    pub link_labels: LinkLabels,
-    /// The result of its health check; none if it has no check.
-    pub check: Option<Health>,
-}
-
-/// The label with the hash of a service's definition.
-pub(super) const COMPOSE_HASH: &str = "com.docker.compose.config-hash";
-
-/// A container's name without the slash that Docker puts before it.
-pub(super) fn bare(name: &str) -> String {
-    name.trim_start_matches('/').to_owned()
-}
-
-/// A container's own name among those of a list. Docker adds `/app/db` for each `--link` to it.
-pub(super) fn own_name(names: &[String]) -> Option<String> {
-    let all = names.iter().map(|name| bare(name));
-    all.min_by_key(|name| name.contains('/'))
-}
-
-impl Container {
-    /// From an engine's fields, where a process id of 0 means none.
-    pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
-        Self {
-            id,
-            name: bare(name),
-            pid: u32::try_from(pid).ok().filter(|pid| *pid > 0),
-            networks: 0,
-            service: None,
-            hostname: None,
-            link_labels: LinkLabels::default(),
-            check: None,
-        }
-    }
-
-    /// The service that a container's labels name. Images that Compose builds have the label of the service too,
-    /// and give it to any container, but not the hash. Containers of `docker compose run` do not answer for
-    /// their service.
-    pub(super) fn service_of<'l>(label: impl Fn(&str) -> Option<&'l String>) -> Option<Alias> {
-        let is_own =
-            label(COMPOSE_HASH).is_some() && label(ONE_OFF).is_none_or(|oneoff| oneoff != "True");
-        let name = label("com.docker.compose.service").filter(|_| is_own);
-        name?.parse().ok()
-    }
-}
 
 #[derive(Debug)]
 pub struct Engine {
@@ -112,7 +56,7 @@ impl Client {
     }
 
     /// All containers; none if the engine does not say.
-    fn all(&mut self, interrupt: &Interrupt) -> Vec<Listed> {
+    fn all(&mut self, interrupt: &Interrupt) -> Vec<ListedContainer> {
         self.list(&[], DEADLINE, interrupt).unwrap_or_default()
     }
 
@@ -122,12 +66,12 @@ impl Client {
         only: &[(&str, &[&str])],
         time: Duration,
         interrupt: &Interrupt,
-    ) -> Option<Vec<Listed>> {
+    ) -> Option<Vec<ListedContainer>> {
         let all = self.answer(interrupt, async |api| {
             within(time, api.containers(only)).await
         });
         let all = all.ok()?.into_iter();
-        Some(all.filter_map(|row| Listed::of(row.summary)).collect())
+        Some(all.filter_map(ListedContainer::of).collect())
     }
 
     /// The containers whose ids start so, as people know them. All are listed, for Docker's own
@@ -135,7 +79,7 @@ impl Client {
     fn candidates(&mut self, prefix: &str, interrupt: &Interrupt) -> Vec<String> {
         let found = self.all(interrupt).into_iter();
         let meant = found.filter(|one| one.id.starts_with(prefix));
-        let named = meant.map(|Listed { id, name, .. }| {
+        let named = meant.map(|ListedContainer { id, name, .. }| {
             let short: String = id.chars().take(12).collect();
             format!("`{}` ({})", shown(&name), shown(&short))
         });
@@ -280,7 +224,7 @@ impl Engine {
     }
 
     /// All containers, if the engine says them at once.
-    pub fn listed(&mut self, interrupt: &Interrupt) -> Option<Vec<Listed>> {
+    pub fn listed(&mut self, interrupt: &Interrupt) -> Option<Vec<ListedContainer>> {
         self.client().ok()?.list(&[], SOON, interrupt)
     }
 
@@ -290,7 +234,7 @@ impl Engine {
         key: &str,
         values: &[String],
         interrupt: &Interrupt,
-    ) -> Option<Vec<Listed>> {
+    ) -> Option<Vec<ListedContainer>> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
         if !values.iter().all(|value| value.chars().all(is_plain)) {
             return None;
@@ -323,17 +267,19 @@ impl Engine {
         })
     }
 
-    /// The links that the engine has given a container for its networks.
-    pub fn endpoints(&mut self, container: &str, interrupt: &Interrupt) -> Result<Endpoints> {
-        self.inspect(container, interrupt).map(Endpoints::from)
+    /// The container of this id, without its image's labels if the engine tells those.
+    pub fn inspect(&mut self, id: &str, interrupt: &Interrupt) -> Result<Container> {
+        let mut found =
+            Container::from(self.ask(id, interrupt, async |api| api.inspect(id).await)?);
+        // A caller that has to trust the labels asks again, and gets the error.
+        let _ = self.remove_image_labels(&mut found.labels, interrupt);
+        Ok(found)
     }
 
-    pub fn resolver(&mut self, container: &str, interrupt: &Interrupt) -> Result<Resolver> {
-        self.inspect(container, interrupt).map(Resolver::from)
-    }
-
-    fn inspect(&mut self, name: &str, interrupt: &Interrupt) -> Result<ContainerInspectResponse> {
-        self.ask(name, interrupt, async |api| api.inspect(name).await)
+    /// Whether this is a Docker that creates a container's process before it connects the networks.
+    pub fn creates_before_connecting(&mut self, interrupt: &Interrupt) -> Result<bool> {
+        let major = self.ask("", interrupt, async |api| api.major_version().await)?;
+        Ok(major.is_none_or(|major| major >= 28))
     }
 
     /// Whether a container runs. This is answered also while the engine starts or connects it.

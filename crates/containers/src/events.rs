@@ -11,11 +11,12 @@ use futures_util::StreamExt;
 
 use crate::api::{Answer, Api, Fault, filters, timestamp};
 use crate::awake;
-use crate::docker::{Container, bare};
+use crate::container::{Container, bare};
 use crate::health::verdict;
 use netpipe_base::{Context, Result};
+use netpipe_spec::ComposeName;
 use netpipe_spec::Health;
-use netpipe_spec::labels::DISCOVERY;
+use netpipe_spec::labels::{DISCOVERY, compose_alias, compose_names};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
@@ -42,8 +43,12 @@ pub enum Event {
     /// The engine answers, perhaps again. Earlier events are unknown; no later one is missed until
     /// [`Event::Gone`].
     Connected,
-    /// A container with the label `netpipe.discovery` was created. The label may be its image's.
-    AskerCreated,
+    /// A container with the label `netpipe.discovery`, or of a Compose project and service, was created. The labels may
+    /// be its image's.
+    Created {
+        asks: bool,
+        compose: Option<(ComposeName, ComposeName)>,
+    },
     Started {
         id: String,
         name: String,
@@ -233,7 +238,12 @@ impl Event {
                     was_paused,
                 });
             }
-            "create" if attributes.contains_key(DISCOVERY) => return Some(Self::AskerCreated),
+            "create" => {
+                let asks = attributes.contains_key(DISCOVERY);
+                let labels = attributes.into_iter().collect();
+                let compose = compose_alias(&labels).and(compose_names(&labels));
+                return (asks || compose.is_some()).then_some(Self::Created { asks, compose });
+            }
             "die" | "died" => return Some(Self::Stopped { id }),
             "destroy" | "remove" => return Some(Self::Removed { id }),
             "rename" => return Some(Self::Changed { id }),

@@ -1,83 +1,21 @@
 //! The one question that every command on a container asks the engine, without a runtime:
 //! a client that can do more takes longer to start than the engine to answer.
 
-use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
+use bollard::models::ContainerInspectResponse;
 
-use crate::connected::NetworkSettings;
-use crate::docker::{self, Container};
-use crate::health::verdict;
-use crate::labels::LinkLabels;
+use crate::api::fitted;
+use crate::container::Container;
+use crate::docker;
 use netpipe_base::Result;
 use netpipe_spec::shown;
 use netpipe_sys::connect::to_listener;
 use netpipe_sys::patience;
 use netpipe_sys::signal::Interrupt;
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Answer {
-    id: String,
-    name: String,
-    state: State,
-    #[serde(default)]
-    network_settings: NetworkSettings,
-    #[serde(default)]
-    config: Config,
-    image: Option<String>,
-    host_config: Option<Options>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Options {
-    annotations: Option<HashMap<String, String>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    labels: Option<HashMap<String, String>>,
-    hostname: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct State {
-    running: bool,
-    #[serde(default)]
-    restarting: bool,
-    pid: i64,
-    health: Option<Checked>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Checked {
-    status: Option<String>,
-}
-
-impl Answer {
-    fn container(self) -> Container {
-        let state = self.state;
-        let runs = state.running && !state.restarting;
-        let annotations = self.host_config.and_then(|options| options.annotations);
-        let (labels, image) = (self.config.labels.as_ref(), self.image.as_deref());
-        Container {
-            networks: self.network_settings.count(),
-            service: Container::service_of(|name| labels?.get(name)),
-            check: state.health.and_then(|it| verdict(&it.status?)),
-            hostname: self.config.hostname,
-            link_labels: LinkLabels::new(labels, annotations.as_ref(), image),
-            ..Container::new(self.id, &self.name, if runs { state.pid } else { 0 })
-        }
-    }
-}
 
 /// The most bytes of an answer that are read; a container's own is some 10 KiB.
 const LONGEST: u64 = 16 << 20;
@@ -173,8 +111,9 @@ fn parse(answer: &[u8]) -> Option<Container> {
     if status != "200" || chunked {
         return None;
     }
-    let answer: Answer = serde_json::from_slice(body).ok()?;
-    Some(answer.container())
+    let leniently = || fitted(serde_json::from_slice(body).ok()?).ok();
+    let found: ContainerInspectResponse = serde_json::from_slice(body).ok().or_else(leniently)?;
+    (found.id.is_some() && found.name.is_some() && found.state.is_some()).then(|| found.into())
 }
 
 #[cfg(test)]

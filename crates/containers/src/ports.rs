@@ -4,7 +4,7 @@ use bollard::models::{ContainerInspectResponse, PortBinding};
 use serde::Deserialize;
 
 /// One port of a container, as Docker passes it to a driver (`PortBinding` of moby's libnetwork/types).
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Binding {
     /// The number of the protocol in IP.

@@ -54,8 +54,11 @@ impl AttachmentRecord {
         Some(self.service.as_ref().or(of_docker)?.as_str())
     }
 
-    /// Its Compose project and service. Only Docker's driver records them; otherwise the container's name tells.
+    /// Its Compose project and service. In records of version 0.4.0, the DNS settings or the container's name tell.
     pub fn compose(&self) -> Option<(&str, &str)> {
+        if let Some(role) = &self.compose {
+            return Some((role.project.as_str(), role.service.as_str()));
+        }
         if let Some((project, service)) = self.dns.as_ref().and_then(|it| it.compose.as_ref()) {
             return Some((project.as_str(), service.as_str()));
         }
@@ -65,10 +68,17 @@ impl AttachmentRecord {
         number.parse::<u32>().is_ok().then_some((project, service))
     }
 
+    /// Whether its container is a one-off job of Compose.
+    pub fn is_job(&self) -> bool {
+        self.compose.iter().any(|role| !role.job_of.is_empty())
+    }
+
     /// The names that an entry of a list `in` matches. Only a member host has `host`, which no container can claim.
     pub fn names(&self) -> BTreeSet<String> {
         let mut names = self.dns_names();
         names.extend(self.services().map(|service| service.name.to_string()));
+        let of_job = self.compose.iter().flat_map(|role| &role.job_of);
+        names.extend(of_job.map(|name| name.as_str().to_ascii_lowercase()));
         names.remove(HOST_WORD);
         names.extend(self.is_host().then(|| HOST_WORD.to_owned()));
         names

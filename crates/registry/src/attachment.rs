@@ -17,9 +17,9 @@ use crate::stored;
 use netpipe_base::{Error, Result};
 use netpipe_spec::access::recorded;
 use netpipe_spec::{
-    Alias, Attachment, BridgeFlag, ComposeName, IfName, InList, Ipoib, LinkConfig, LinkKind,
-    LinkMode, Mac, MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish, RouteSpec,
-    Shape, StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
+    Alias, Attachment, BridgeFlag, ComposeName, ComposeRole, IfName, InList, Ipoib, LinkConfig,
+    LinkKind, LinkMode, Mac, MacSpec, Mtu, NetworkName, OutList, OvsdbRemote, PortVlan, Publish,
+    RouteSpec, Shape, StaticAddress, StoreId, Sysctl, Target, TenantName, TopologyName, VlanId,
 };
 use netpipe_sys::firewall::BridgeRule;
 use netpipe_sys::route::DevRoute;
@@ -167,6 +167,8 @@ pub struct AttachmentRecord {
     /// The container's Compose service, which is automatically a DNS name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub service: Option<Alias>,
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub compose: Option<Box<ComposeRole>>,
     /// The services that it is a backend of, and its health.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub backend: Option<Box<Backend>>,
@@ -289,6 +291,7 @@ impl AttachmentRecord {
             router_port: None,
             labelled_ports: Vec::new(),
             service: None,
+            compose: None,
             listing: None,
             addresses: Vec::new(),
             leasing: Leasing::default(),

@@ -9,8 +9,10 @@ use nix::sys::inotify::Inotify;
 
 use crate::cgroup;
 use netpipe_base::{Context, Error, Kind, Result};
-use netpipe_containers::labels::LinkLabels;
+use netpipe_containers::EngineLabels;
 use netpipe_containers::{Container, Engine};
+use netpipe_spec::ComposeRole;
+use netpipe_spec::labels::{compose_alias, is_one_off};
 use netpipe_spec::{Alias, Health, NETNS_DIR, Target};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::{Netns, PinnedProcess};
@@ -62,9 +64,10 @@ pub struct Place {
     pub has_networks: bool,
     /// The service of Compose that it runs.
     pub service: Option<Alias>,
+    pub compose: Option<Box<ComposeRole>>,
     /// The host name that the user has given the container.
     pub hostname: Option<String>,
-    pub labels: LinkLabels,
+    pub labels: EngineLabels,
     /// The result of its health check; none if it has no check.
     pub check: Option<Health>,
     process: Option<PinnedProcess>,
@@ -139,8 +142,9 @@ impl Place {
             described_in: None,
             has_networks: false,
             service: None,
+            compose: None,
             hostname: None,
-            labels: LinkLabels::default(),
+            labels: EngineLabels::default(),
             check: None,
             netns,
             process: None,
@@ -199,7 +203,7 @@ impl Place {
     /// The namespace of a container that its engine has told of.
     pub fn of_found(
         engine: &mut Engine,
-        container: Container,
+        mut container: Container,
         interrupt: &Interrupt,
     ) -> Result<Self> {
         let Some(pid) = container.pid else {
@@ -210,7 +214,12 @@ impl Place {
         };
         let process = pin(engine, &container, pid, interrupt)?;
         let netns = process.netns()?;
+        if is_one_off(&container.labels) {
+            // If this fails, the job does not get the rights of its Compose service.
+            let _ = engine.remove_image_labels(&mut container.labels, interrupt);
+        }
         let place = Self {
+            compose: container.compose_role(),
             // Engines otherwise name a container by the start of its id.
             hostname: container
                 .hostname
@@ -219,8 +228,8 @@ impl Place {
             engine: Some(engine.recorded_socket()),
             described_in: engine.directory(),
             has_networks: container.networks > 0,
-            service: container.service,
-            labels: container.link_labels,
+            service: compose_alias(&container.labels),
+            labels: container.labels,
             check: container.check,
             process: Some(process),
             ..Self::of_netns(&Target::Container(container.name), netns)

@@ -47,7 +47,7 @@ pub use fabric::{Hex32, Transport, is_public};
 pub use ifname::IfName;
 pub use ip::{destination, everywhere, ip, subnet};
 pub use ipoib::{Ipoib, IpoibMode, Pkey};
-pub use labels::{ContainerLabels, ServicesAndPorts};
+pub use labels::{ComposeRole, ContainerLabels, ServicesAndPorts};
 pub use link::{BridgeFlag, LinkArg, LinkKind, LinkSpec, is_ovs_name};
 pub use link_config::{AttachArgs, Diff, LinkConfig, samples};
 pub use mac::{Mac, MacSpec};

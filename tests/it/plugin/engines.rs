@@ -18,7 +18,7 @@ mkdir -p /run/netns root networks
 netpipe=$1/netavark/netpipe
 "#;
 
-pub(super) const PODMAN: &str = r#"
+pub const PODMAN: &str = r#"
 cat >containers.conf <<CONF
 [containers]
 default_ulimits = ["nofile=1024:1024", "nproc=4096:4096"]
@@ -125,7 +125,7 @@ const SCRIPT_TIMEOUT: std::time::Duration = std::time::Duration::from_mins(5);
 
 /// Runs a script with an engine of its own; gives the names of the containers that netpipe listed.
 #[track_caller]
-pub(super) fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
+pub fn run(host: &Host, script: &str, programs: &str) -> Vec<String> {
     let directory = host.directory();
     fs::create_dir(directory.join("netavark")).unwrap();
     symlink(checkout::program(), directory.join("netavark/netpipe")).unwrap();

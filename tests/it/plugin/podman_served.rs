@@ -18,7 +18,7 @@ lacks() { $netpipe list --json >list; if grep -- "$1" list; then false; fi; }
 "#;
 
 /// A host that is set up and has Podman.
-pub(super) const HOST: &str = r#"
+pub const HOST: &str = r#"
 kept=$1/setup/etc/containers/networks
 sed -i "s|$1/networks|$kept|; s|$1/netavark|$1/setup/usr/local/lib/netavark|" containers.conf
 mkdir -p setup/usr/bin "$kept"

@@ -92,7 +92,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
             inbox.publish(&topics);
             inbox.add(Key::Removed(socket.into(), id), GRACE);
         }
-        Event::AskerCreated => inbox.add(Key::Askers(socket.into()), Duration::ZERO),
+        Event::Created { asks: true, .. } => inbox.add(Key::Askers(socket.into()), Duration::ZERO),
         Event::NetworkCreated => inbox.add(Key::DeclaredNetworks, Duration::ZERO),
         Event::NetworkRemoved { name } => {
             if let Ok(name) = name.parse() {
@@ -101,6 +101,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         }
         // The kernel reports the end of a container's namespace.
         Event::Joined { .. }
+        | Event::Created { .. }
         | Event::Left { .. }
         | Event::Stopped { .. }
         | Event::Health { .. }

@@ -161,7 +161,12 @@ pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Out
     let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
     let warnings = work.answers(socket).then(look).flatten();
     let alone = container.and_then(|id| super::discovery::without_network(work, socket, id));
-    for warning in warnings.into_iter().flatten().chain(alone) {
+    for warning in warnings
+        .into_iter()
+        .flatten()
+        .map(|it| it.text)
+        .chain(alone)
+    {
         work.reporter.report(&Event::new(What::Warning, &warning));
     }
     Outcome::Done

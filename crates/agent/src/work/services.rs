@@ -1,6 +1,6 @@
 //! The services that the containers of this host announce by label to the hosts of a shared store.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use super::presence::Services;
 use crate::inbox::Key;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
-use netpipe_containers::running::Shown;
+use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
@@ -26,8 +26,6 @@ pub struct Memory {
     /// The ids of the containers that announce an address, or have just started. Other engines are asked for all.
     pub(super) candidates: Mutex<BTreeMap<PathBuf, Vec<String>>>,
     of_engines: Mutex<BTreeMap<PathBuf, Services>>,
-    /// The label of each image, which never changes.
-    of_images: Mutex<HashMap<String, Option<String>>>,
 }
 
 impl Memory {
@@ -47,9 +45,9 @@ impl Memory {
         let known = locked(&self.candidates).insert(socket.into(), Vec::new());
         let ids = Vec::from_iter(known.iter().flatten().map(String::as_str));
         let listed = match known {
-            None => engine.shown(&ctx.interrupt),
+            None => engine.list(&[], &ctx.interrupt),
             Some(_) if ids.is_empty() => return Ok(found),
-            Some(_) => engine.shown_with(&[("id", &ids)], &ctx.interrupt),
+            Some(_) => engine.list(&[("id", &ids)], &ctx.interrupt),
         };
         let mut all = listed.inspect_err(|_| locked(&self.candidates).clear())?;
         let has_port = |label: &String| label.contains(':');
@@ -59,24 +57,11 @@ impl Memory {
         let any = Vec::from_iter(names.map(Having::AnyId));
         let mut records = ctx.registry()?.select(&any)?;
         records.retain(|record| record.engine.as_ref().is_none_or(|own| engine.is_at(own)));
-        for container in all.iter().filter(|one| one.state == "running") {
-            // The builder of an image does not decide which names lead to its containers.
-            let of_image = self.label_of_image(ctx, &container.image_id)?;
-            if of_image.as_ref() != container.labels.get(ServiceLabel::NAME) {
-                found.extend(services_of(container, &records));
-            }
+        for container in all.iter_mut().filter(|one| one.state == "running") {
+            engine.remove_image_labels(&mut container.labels, &ctx.interrupt)?;
+            found.extend(services_of(container, &records));
         }
         Ok(found)
-    }
-
-    fn label_of_image(&self, ctx: &Context, id: &str) -> Result<Option<String>> {
-        if let Some(known) = locked(&self.of_images).get(id) {
-            return Ok(known.clone());
-        }
-        let labels = ctx.engine()?.image_labels(id, &ctx.interrupt)?;
-        let label = labels.and_then(|mut all| all.remove(ServiceLabel::NAME));
-        locked(&self.of_images).insert(id.to_owned(), label.clone());
-        Ok(label)
     }
 }
 
@@ -113,7 +98,7 @@ fn still_there(ctx: &Context, before: &Services) -> Result<Services> {
 }
 
 /// The services of a container, at its first address; IPv4 comes first.
-fn services_of(container: &Shown, records: &[AttachmentRecord]) -> Services {
+fn services_of(container: &ListedContainer, records: &[AttachmentRecord]) -> Services {
     let target = Target::Container(container.name.clone());
     let is_its = |record: &&AttachmentRecord| {
         let own = record.container.as_ref() == Some(&container.id) || record.owner.target == target;

@@ -1,25 +1,29 @@
 //! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
 
-use crate::access;
+use crate::access::{self, Doubt};
 use netpipe_base::{Error, Result};
-use netpipe_containers::Engine;
-use netpipe_containers::labels::Labelled;
+use netpipe_containers::{Engine, ListedContainer};
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, EngineNetworkName};
 use netpipe_resolve::Place;
-use netpipe_spec::labels::{IN, OUT, PUBLISH, is_list, is_set_aside, unknown};
-use netpipe_spec::{
-    ContainerLabels, Lists, Publish, ServiceLabel, ServiceName, ServicesAndPorts, shown,
+use netpipe_spec::labels::{
+    ATTACH, EntryPoint, Grammar, IN, LabelRule, OPTIONAL, OUT, PUBLISH, SERVICE, check_label,
+    is_list, is_netpipes, is_set_aside,
 };
+use netpipe_spec::{ContainerLabels, Lists, Publish, ServiceName, ServicesAndPorts, shown};
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
-    let engine = || {
+    if !place.labels.has_lists() {
+        return Ok(Lists::default());
+    }
+    let mut labels = place.labels.clone();
+    if labels.unchecked_image().is_some() {
         let socket = place.engine.as_ref().map(|it| ctx.engine_socket(it));
-        Engine::connect(socket.as_deref())
-    };
-    place.labels.parse(engine, &ctx.interrupt)?.lists
+        Engine::connect(socket.as_deref())?.remove_image_labels(&mut labels, &ctx.interrupt)?;
+    }
+    labels.parse().lists
 }
 
 /// Completes the lists from `--in` and `--out` with those of the labels. An option takes precedence over a label.
@@ -52,57 +56,82 @@ pub(crate) fn hand_over(
 
 /// A warning for each way in which the labels of a running container have no effect. With `id`, only that
 /// container is looked at.
-pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<String>> {
-    let mut containers = ctx.engine()?.labelled(id, &ctx.interrupt)?;
-    containers.retain(|container| container.is_running);
-    let mut warnings = Vec::new();
-    for container in &containers {
-        let labels = &container.labels;
-        let own = labels.without_images(|| ctx.engine(), &ctx.interrupt)?;
-        let mut found = Vec::new();
-        let explain = |error: Error| format!("{error}; {}", error.hints().join("; "));
-        found.extend(
-            container
-                .unknown
-                .iter()
-                .filter_map(|it| unknown(it))
-                .map(explain),
-        );
-        let is_kept = |name: &str| {
-            own.keys()
-                .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
-        };
-        for name in labels.names().filter(|name| !is_kept(name)) {
-            let remedy = match is_list(name) {
-                true => "the list, write it differently, such as with a comma at its end",
-                false => "it, write it differently, such as with a space at its end",
-            };
-            found.push(format!(
-                "its label `{}` has no effect, because its image has the same label; to keep {remedy}",
-                shown(name)
-            ));
+pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
+    let (mut engine, mut warnings) = (ctx.engine()?, Vec::new());
+    let by_id = id.is_some().then_some(("id", id.as_slice()));
+    let explain = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
+    for container in &engine.list(by_id.as_slice(), &ctx.interrupt)? {
+        let given = container.labels.iter();
+        let given =
+            Vec::from_iter(given.filter(|(name, _)| is_netpipes(&name.to_ascii_lowercase())));
+        if container.state != "running" || given.is_empty() {
+            continue;
         }
-        if !own.is_empty() {
-            let links = links(ctx, container)?;
-            let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(&own);
-            match lists {
-                Ok(lists) if lists.is_empty() => {}
-                Ok(lists) => {
-                    found.extend(gaps(container, &lists, &links));
-                    found.extend(narrowed(ctx, &lists, &links)?);
-                    found.extend(lists.doubts());
-                }
-                Err(error) => found.push(explain(error)),
+        let (mut own, links) = (container.labels.clone(), links(ctx, container)?);
+        engine.remove_image_labels(&mut own, &ctx.interrupt)?;
+        let used = Vec::from_iter(links.iter().map(entry_point));
+        let may_lack_links =
+            own.contains_key(OPTIONAL) && (links.is_empty() || own.contains_key(ATTACH));
+        // Mistakes leave a container open, or cut its clients off.
+        let (mut mistakes, mut others) = (Vec::new(), Vec::new());
+        for (name, value) in given {
+            let rule = LabelRule::find(name);
+            let is_offer =
+                rule.is_some_and(|it| matches!(it.grammar, Grammar::Services | Grammar::Ports));
+            let is_mistake =
+                rule.is_none() || is_list(name) || is_offer && container.labels.has_offer();
+            let found = if is_mistake {
+                &mut mistakes
+            } else {
+                &mut others
+            };
+            if let Some(error) = check_label(name, value).err().filter(|_| !is_list(name)) {
+                found.push(explain(error));
+            } else if !own
+                .keys()
+                .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
+            {
+                let mark = if is_list(name) { "comma" } else { "space" };
+                found.push(format!(
+                    "its label `{}` has no effect, because its image has the same label; to keep it, write it \
+                     differently, such as with a {mark} at its end",
+                    shown(name)
+                ));
+            } else if !is_mistake && !is_offer && !may_lack_links {
+                found.extend(rule.and_then(|it| it.explain_ignored(&used)));
             }
-            match offer {
-                Ok(offer) => found.extend(unoffered(ctx, container, &offer, &links)?),
-                Err(error) => found.push(explain(error)),
+        }
+        let ContainerLabels { lists, offer, .. } = own.parse();
+        match lists {
+            Ok(lists) if lists.is_empty() => {}
+            Ok(lists) => {
+                mistakes.extend(gaps(container, &lists, &links));
+                mistakes.extend(narrowed(ctx, &lists, &links)?);
+                mistakes.extend(lists.doubts());
             }
+            Err(error) => mistakes.push(explain(error)),
+        }
+        match offer {
+            Ok(offer) => mistakes.extend(unoffered(ctx, container, &offer, &links)?),
+            Err(error) => mistakes.push(explain(error)),
         }
         let name = shown(&container.name);
-        warnings.extend(found.iter().map(|why| format!("container `{name}`: {why}")));
+        for (all, is_mistake) in [(mistakes, true), (others, false)] {
+            let texts = all.iter().map(|why| format!("container `{name}`: {why}"));
+            warnings.extend(texts.map(|text| Doubt { text, is_mistake }));
+        }
     }
     Ok(warnings)
+}
+
+/// Podman is the only engine with an API that calls CNI plugins.
+fn entry_point(link: &AttachmentRecord) -> EntryPoint {
+    match link.engine_network.as_ref().map(|it| &it.name) {
+        Some(EngineNetworkName::Docker(_)) => EntryPoint::DockerNetwork,
+        Some(_) => EntryPoint::Podman,
+        None if link.at_start.is_some() => EntryPoint::Device,
+        None => EntryPoint::Attach,
+    }
 }
 
 /// The start of a container's id, which is one of its names on Docker's networks.
@@ -111,12 +140,12 @@ fn short(id: &str) -> &str {
 }
 
 /// The attachments in a container's network namespace.
-fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
+fn links(ctx: &Context, container: &ListedContainer) -> Result<Vec<AttachmentRecord>> {
     if !ctx.records.exist() {
         return Ok(Vec::new());
     }
     let owner = container.network_mode.strip_prefix("container:");
-    let endpoints = container.networks.values().map(String::as_str);
+    let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
     let endpoints = endpoints.filter(|id| short(id).len() == 12);
     let ids = endpoints.chain([short(owner.unwrap_or(&container.id))]);
     let any = Vec::from_iter(ids.map(Having::AnyId));
@@ -124,7 +153,7 @@ fn links(ctx: &Context, container: &Labelled) -> Result<Vec<AttachmentRecord>> {
 }
 
 /// The reasons why the lists of a container's labels are not in force on all of its networks.
-fn gaps(container: &Labelled, lists: &Lists, links: &[AttachmentRecord]) -> Vec<String> {
+fn gaps(container: &ListedContainer, lists: &Lists, links: &[AttachmentRecord]) -> Vec<String> {
     if container.network_mode == "host" {
         return vec!["its access lists have no effect, because it uses the host's network".into()];
     }
@@ -133,7 +162,7 @@ fn gaps(container: &Labelled, lists: &Lists, links: &[AttachmentRecord]) -> Vec<
         return Vec::from_iter(differ.then(|| SHARED.to_owned()));
     }
     let mut found = Vec::new();
-    for (network, endpoint) in &container.networks {
+    for (network, endpoint) in container.endpoints.iter().map(|it| (&it.network, &it.id)) {
         let mut own = links.iter().filter_map(|link| link.engine_network.as_ref());
         let is_netpipes = own.any(|own| {
             let name = own.engine_and_name().map(|(_, name)| name);
@@ -178,7 +207,7 @@ fn narrowed(ctx: &Context, lists: &Lists, links: &[AttachmentRecord]) -> Result<
 /// Why a container is no backend, or lacks the ports of its label.
 fn unoffered(
     ctx: &Context,
-    container: &Labelled,
+    container: &ListedContainer,
     offer: &ServicesAndPorts,
     links: &[AttachmentRecord],
 ) -> Result<Option<String>> {
@@ -210,9 +239,8 @@ fn unoffered(
     } else {
         "none of its networks is a routed network of a tenant; connect it to one created with `netpipe network add`"
     };
-    let label = ServiceLabel::NAME;
     Ok(Some(format!(
-        "its label {label} has no effect, because {why}"
+        "its label {SERVICE} has no effect, because {why}"
     )))
 }
 

@@ -11,7 +11,9 @@ use netpipe_host::dns::guard;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::Who;
-use netpipe_spec::{InList, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss};
+use netpipe_spec::{
+    ComposeRole, InList, Lists, NetworkName, NetworkSpec, Target, TenantName, near_miss,
+};
 use netpipe_tenants::{Scope, access};
 
 /// Gives an attachment exactly these lists of its own, and whatever names `name` adds to its record, all or
@@ -35,6 +37,23 @@ pub fn set(
         Ok(None)
     };
     amend::run(ctx, &record.owner, "the access lists", change, follow)
+}
+
+/// Records the Compose role of a container that a plugin has connected. The link stays if this fails.
+pub fn set_compose_role(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    role: Option<Box<ComposeRole>>,
+) {
+    if record.compose != role {
+        match set(ctx, record, record.lists(), |after| after.compose = role) {
+            Ok(after) => *record = after,
+            Err(error) => ctx.warn(format!(
+                "cannot record the Compose project of {}: {error}",
+                record.owner
+            )),
+        }
+    }
 }
 
 /// Has the router and the container's DNS follow a record that has been written.
@@ -64,10 +83,10 @@ fn network_for(
     }
 }
 
-/// A warning about an entry of a list.
+/// A warning about a label, or about an entry of a list.
 pub struct Doubt {
     pub text: String,
-    /// Whether the entry is probably wrong. Otherwise its client may just not be running.
+    /// Whether it probably does harm. Otherwise, for example, a listed client may just not be running.
     pub is_mistake: bool,
 }
 

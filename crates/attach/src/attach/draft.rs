@@ -112,6 +112,7 @@ impl Draft {
             engine_network: ctx.origin.network().cloned(),
             described_in: site.place.described_in.clone(),
             service: site.place.service.clone(),
+            compose: site.place.compose.clone(),
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
             host_ifname: free_host_ifname(site, request, &record)?,

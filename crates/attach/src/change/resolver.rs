@@ -46,17 +46,17 @@ pub fn offer(ctx: &Context, record: &mut AttachmentRecord) {
 
 fn list(ctx: &Context, record: &mut AttachmentRecord, is_alone: bool) -> Result<()> {
     let id = record.container.as_deref().unwrap_or_default();
-    let found = ctx.engine_of(record)?.resolver(id, &ctx.interrupt)?;
+    let found = ctx.engine_of(record)?.inspect(id, &ctx.interrupt)?;
     let Some(file) = found
-        .file
+        .resolv_conf
         .filter(|_| is_alone || !is_refused(&found.labels))
     else {
         return Ok(());
     };
-    if !found.servers.is_empty() {
+    if !found.dns.is_empty() {
         let has_dockers = ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_dockers());
         if has_dockers || is_alone {
-            note_servers(ctx, record, &found.servers, found.pid);
+            note_servers(ctx, record, &found.dns, found.pid);
         }
         if has_dockers || !is_alone {
             return Ok(());
@@ -168,7 +168,7 @@ fn file_of(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
         // A link that was added later may be the last way to netpipe.
         None => {
             let mut engine = ctx.engine_of(record).ok()?;
-            engine.resolver(id, &ctx.interrupt).ok()?.file
+            engine.inspect(id, &ctx.interrupt).ok()?.resolv_conf
         }
     }
 }

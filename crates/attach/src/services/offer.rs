@@ -7,13 +7,16 @@ use std::net::IpAddr;
 
 use crate::services::{backend, health};
 use crate::{multihomed, publish};
-use netpipe_base::Result;
+use netpipe_base::{Kind, Result};
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::add_ports;
-use netpipe_spec::{Attachment, NetworkSpec, Publish, ServiceName, ServicesAndPorts, TenantName};
+use netpipe_spec::labels::{PUBLISH, add_ports};
+use netpipe_spec::{
+    Attachment, NetworkSpec, Publish, ServiceName, ServicesAndPorts, Target, TenantName,
+};
+use netpipe_sys::syslog;
 
 /// Another link of the same container.
 #[derive(Debug, Default)]
@@ -141,6 +144,27 @@ pub fn add(
     labelled.retain(|port| !port.fabric);
     publish::refuse_hosts(&ctx.for_origin(Origin::Netpipe), &labelled)?;
     Ok(links)
+}
+
+/// Connects a container with its offer. As on Docker's networks, one that is no backend starts without its label's
+/// ports if they cannot be published.
+pub fn connect_with_optional_ports<T>(
+    ctx: &Context,
+    target: &Target,
+    offer: &ServicesAndPorts,
+    mut connect: impl FnMut(&ServicesAndPorts) -> Result<T>,
+) -> Result<T> {
+    let is_optional = offer.services.is_empty() && !offer.ports.is_empty();
+    match connect(offer) {
+        Err(error) if is_optional && matches!(error.kind(), Kind::Usage | Kind::Conflict) => {
+            connect(&ServicesAndPorts::default()).inspect(|_| {
+                let warning = format!("the label {PUBLISH} of `{target}` has no effect: {error}");
+                syslog::warn(&warning);
+                ctx.warn(warning);
+            })
+        }
+        done => done,
+    }
 }
 
 /// Takes the services from a container's other links in the tenant of a new backend. A failure is a warning,

@@ -16,14 +16,18 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use crate::container::Container;
 use crate::created::is_id;
 use crate::health::Check;
+use crate::labels::EngineLabels;
+use crate::starting::Mount;
 use netpipe_base::{Error, Result};
 use netpipe_spec::labels::{
-    DISCOVERY, IN, OUT, is_backend, is_list, is_offer, is_set_aside, set_aside, unknown,
+    ATTACH, DISCOVERY, EntryPoint, IN, OUT, SERVICE, depends_on_image, is_list, is_netpipes,
+    is_set_aside, keep_supported, set_aside,
 };
-use netpipe_spec::{Health, ServiceLabel, shown};
-use netpipe_sys::procfile;
+use netpipe_spec::shown;
+use netpipe_sys::{procfile, syslog};
 
 const SQLITE: &str = "db.sql";
 
@@ -59,6 +63,8 @@ struct Config {
     #[serde(rename = "netNsCtr")]
     network_of: String,
     healthcheck: Option<Check>,
+    #[serde(rename = "namedVolumes")]
+    volumes: Vec<Mount>,
     /// Only the SQLite database has them here.
     #[serde(rename = "newNetworks")]
     networks: Option<BTreeMap<String, IgnoredAny>>,
@@ -68,41 +74,86 @@ struct Config {
 #[serde(default)]
 struct Spec {
     annotations: Labels,
+    mounts: Vec<Mount>,
 }
 
-/// A container as Podman's database describes it.
+/// The result of a search in Podman's databases.
 #[derive(Default)]
-pub struct PodmanContainer {
+struct Search {
     own: Option<Config>,
     /// The containers that use its network, such as those of its pod.
     guests: Vec<Config>,
     /// Whether the container's database was there. With `static_dir`, the usual place may have an unused one.
-    pub is_read: bool,
+    is_read: bool,
     /// Whether any container in it has access lists or services.
     has_labels: bool,
     /// The directories that may be Podman's storage.
     roots: Vec<PathBuf>,
 }
 
-impl PodmanContainer {
-    /// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
-    pub fn of_caller(id: &str) -> Option<Self> {
-        let parent = std::os::unix::process::parent_id();
-        let stat = procfile::read(format!("/proc/{parent}/stat")).ok()?;
-        let above = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
-        let is_podman = |pid: &u32| {
-            let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-            let name = program.file_name().and_then(|name| name.to_str());
-            // Nix calls it `.podman-wrapped`.
-            name.is_some_and(|name| name.contains("podman"))
-        };
-        // netavark stands between Podman and its plugins.
-        let podman = [parent, above].into_iter().find(is_podman)?;
-        Some(Self::in_storage(roots_of(podman), id))
-    }
+/// The container for which Podman calls this process as a plugin; none if Podman is not the caller.
+pub fn find_callers_container(id: &str, warn: &dyn Fn(&str)) -> Option<Result<Container>> {
+    let parent = std::os::unix::process::parent_id();
+    let stat = procfile::read(format!("/proc/{parent}/stat")).ok()?;
+    let above = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+    let is_podman = |pid: &u32| {
+        let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+        let name = program.file_name().and_then(|name| name.to_str());
+        // Nix calls it `.podman-wrapped`.
+        name.is_some_and(|name| name.contains("podman"))
+    };
+    // netavark stands between Podman and its plugins.
+    let podman = [parent, above].into_iter().find(is_podman)?;
+    Some(find_container(roots_of(podman), id, warn))
+}
 
-    /// The container of this id, in the first of these directories that has it.
-    pub(super) fn in_storage(roots: Vec<PathBuf>, id: &str) -> Self {
+/// The container of this id, in the first of these directories that has it. Its networks include the hook's links as one.
+pub(super) fn find_container(
+    roots: Vec<PathBuf>,
+    id: &str,
+    warn: &dyn Fn(&str),
+) -> Result<Container> {
+    let found = Search::run(roots, id);
+    // Podman shows the output of a plugin or a hook only if it fails.
+    let warn = |why: &str| {
+        let name = found.own.as_ref().map_or(id, |own| &own.name);
+        let text = format!("container {}: {why}", shown(name));
+        syslog::warn(&text);
+        warn(&text);
+    };
+    if !found.is_read {
+        warn(&format!(
+            "cannot find Podman's database, so labels such as {IN} have no effect; {INSTEAD}, or as annotations with a device"
+        ));
+    }
+    let Some(own) = &found.own else {
+        let error = Error::failed("cannot read the container's labels in Podman's database");
+        return if found.has_labels {
+            Err(error.hint("try again"))
+        } else {
+            Ok(Container::default())
+        };
+    };
+    let labels = found.labels_of(own, &warn)?;
+    found.refuse_members_lists(own, &labels)?;
+    let has_hook = own.spec.annotations.contains_key(ATTACH);
+    let networks = own.networks.as_ref().map_or(0, BTreeMap::len) + usize::from(has_hook);
+    Ok(Container {
+        labels: EngineLabels::of_own(labels, Labels::new()),
+        check: own.healthcheck.as_ref().and_then(Check::at_start),
+        networks: networks.try_into().unwrap_or(u32::MAX),
+        dns: own.dns_servers.clone(),
+        has_volume: own
+            .volumes
+            .iter()
+            .chain(&own.spec.mounts)
+            .any(Mount::holds_data),
+        ..Container::new(own.id.clone(), &own.name, 0)
+    })
+}
+
+impl Search {
+    fn run(roots: Vec<PathBuf>, id: &str) -> Self {
         let mut found = Self {
             roots,
             ..Self::default()
@@ -142,9 +193,7 @@ impl PodmanContainer {
         };
         for row in &rows {
             let text = String::from_utf8_lossy(row);
-            self.has_labels |= [IN, OUT, ServiceLabel::NAME]
-                .iter()
-                .any(|it| text.contains(it));
+            self.has_labels |= [IN, OUT, SERVICE].iter().any(|it| text.contains(it));
             for config in naming(&text, id) {
                 if config.id == id {
                     self.own = Some(config);
@@ -156,45 +205,10 @@ impl PodmanContainer {
         }
     }
 
-    pub fn dns_servers(&self) -> &[IpAddr] {
-        self.own.as_ref().map_or(&[][..], |own| &own.dns_servers)
-    }
-
-    /// The result of its health check at its start; none if it has no check.
-    pub fn check(&self) -> Option<Health> {
-        self.own.as_ref()?.healthcheck.as_ref()?.at_start()
-    }
-
-    /// The number of links that it is known to get at its start. Those of the hook count as one.
-    pub fn links(&self) -> usize {
-        self.own.as_ref().map_or(0, |own| {
-            let has_hook = own.spec.annotations.contains_key("netpipe.attach");
-            own.networks.as_ref().map_or(0, BTreeMap::len) + usize::from(has_hook)
-        })
-    }
-
-    /// The container's labels and annotations that give access lists or were meant to, and those of a backend or an
-    /// asker. Those of its image are left out.
-    pub fn link_labels(&self) -> Result<Labels> {
-        let Some(own) = &self.own else {
-            let error = Error::failed("cannot read the container's labels in Podman's database");
-            return match self.has_labels {
-                true => Err(error.hint("try again")),
-                false => Ok(Labels::new()),
-            };
-        };
-        for error in own
-            .labels
-            .iter()
-            .flatten()
-            .filter_map(|(name, _)| unknown(name))
-        {
-            netpipe_sys::syslog::warn(&format!("container {}: {error}", shown(&own.name)));
-        }
-        let labels = self.labels_of(own)?;
+    fn refuse_members_lists(&self, own: &Config, labels: &Labels) -> Result<()> {
         let is_member = |guest: &&Config| own.is_infra && guest.pod == own.pod;
         for member in self.guests.iter().filter(is_member) {
-            let wanted = self.labels_of(member)?;
+            let wanted = self.labels_of(member, &|_| ())?;
             let differs = |(name, list): &(&String, &String)| {
                 is_list(name) && !is_set_aside(name) && labels.get(*name) != Some(*list)
             };
@@ -206,20 +220,27 @@ impl PodmanContainer {
                 .hint("give the label to the pod: podman pod create --label"));
             }
         }
-        Ok(labels)
+        Ok(())
     }
 
-    fn labels_of(&self, config: &Config) -> Result<Labels> {
+    /// The labels and annotations that take effect.
+    fn labels_of(&self, config: &Config, warn: &dyn Fn(&str)) -> Result<Labels> {
         let mut labels = config.labels.clone().unwrap_or_default();
         let mut annotations = config.spec.annotations.clone();
-        let has_service = is_backend(&labels) || is_backend(&annotations);
-        let is_always_meant = |name: &str| is_list(name) || name == DISCOVERY;
-        let is_meant = |name: &str| is_always_meant(name) || has_service && is_offer(name);
-        labels.retain(|name, _| is_meant(name));
-        annotations.retain(|name, _| is_meant(name));
+        keep_supported(&mut labels, EntryPoint::Podman, warn);
+        annotations.retain(|name, _| is_netpipes(name));
+        // The hook judges the other annotations.
+        keep_supported(&mut annotations, EntryPoint::Podman, &|_| ());
+        let mut names = labels.keys().chain(annotations.keys());
         // A container of `--rootfs` has no image.
-        if !(config.image.is_empty() || labels.is_empty() && annotations.is_empty()) {
-            let files = self.files_of(&config.image)?;
+        if !config.image.is_empty() && names.clone().any(|name| depends_on_image(name)) {
+            let files = match self.files_of(&config.image) {
+                Err(error) if !names.any(|it| is_list(it) || it == SERVICE || it == DISCOVERY) => {
+                    warn(&error.to_string());
+                    return Ok(Labels::new());
+                }
+                files => files?,
+            };
             for (given, at) in [
                 (&mut labels, "/config/Labels"),
                 (&mut annotations, "/annotations"),
@@ -231,9 +252,6 @@ impl PodmanContainer {
             }
         }
         labels.append(&mut annotations);
-        if !is_backend(&labels) {
-            labels.retain(|name, _| is_always_meant(name));
-        }
         Ok(labels)
     }
 

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::naming::Naming;
-use super::{
-    Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, is_own_label, read_json,
-};
+use super::{Bundle, Siblings, Starting, State, dockers_resolv_conf, is_id, read_json};
 use crate::connected::{NetworkSettings, dns_servers};
-use crate::docker::{COMPOSE_HASH, Container};
+use crate::container::Container;
 use crate::health::Check;
+use crate::labels::EngineLabels;
 use netpipe_base::{Context, Error, Result};
-use netpipe_spec::labels::set_aside;
+use netpipe_spec::labels::{depends_on_image, is_netpipes, set_aside};
 
 const FILE: &str = "config.v2.json";
 
@@ -132,7 +131,7 @@ fn of_image(described: &Described, all: &Path, bundle: &Path) -> Result<BTreeMap
         None => read_json(&in_docker(all, &described.image)?)?,
     };
     let mut labels = image.config.labels.unwrap_or_default();
-    labels.retain(|name, _| is_own_label(name) || name == COMPOSE_HASH);
+    labels.retain(|name, _| depends_on_image(name));
     // A missing or partial copy is written again at the next start.
     if let Ok(text) = serde_json::to_vec(&labels) {
         let _ = fs::write(copy, text);
@@ -175,47 +174,43 @@ pub(super) fn starting(state: &State, bundle: &Bundle, directory: &Path) -> Resu
     let described: Described = read_json(&directory.join(FILE))?;
     let all = directory.parent().unwrap_or(directory);
     let mut labels = described.config.labels.clone().unwrap_or_default();
-    let check = described.config.healthcheck.as_ref();
-    let mut container = Container {
-        networks: described.network_settings.count(),
-        check: check.and_then(Check::at_start),
-        hostname: described.config.hostname.clone(),
-        service: Container::service_of(|name| labels.get(name)),
-        ..Container::new(described.id.clone(), &described.name, state.pid.into())
-    };
-    // An image that `docker commit` has made of a service's container has all of its labels.
-    container.service.take_if(|_| {
-        let image = of_image(&described, all, &state.bundle);
-        !image.is_ok_and(|image| image.get(COMPOSE_HASH) != labels.get(COMPOSE_HASH))
-    });
-    if labels.keys().any(|name| is_own_label(name)) {
-        // The builder of an image does not decide which links its containers get on this host.
-        let of_image = of_image(&described, all, &state.bundle).map_err(|error| {
-            error
-                .while_doing("cannot distinguish the container's labels from those of its image")
-                .hint("create the container again, or use `--annotation` instead of the labels")
-        })?;
-        set_aside(&mut labels, |name, value| {
-            of_image.get(name).is_some_and(|it| it == value)
-        });
+    if labels.keys().any(|name| depends_on_image(name)) {
+        match of_image(&described, all, &state.bundle) {
+            Ok(of_image) => set_aside(&mut labels, |name, value| {
+                of_image.get(name).is_some_and(|it| it == value)
+            }),
+            Err(_) if !labels.keys().any(|name| is_netpipes(name)) => {
+                labels.retain(|name, _| !depends_on_image(name));
+            }
+            Err(error) => {
+                return Err(error
+                    .while_doing(
+                        "cannot distinguish the container's labels from those of its image",
+                    )
+                    .hint(
+                        "create the container again, or use `--annotation` instead of the labels",
+                    ));
+            }
+        }
     }
-    // Annotations come from `docker run --annotation` alone; Docker takes none from images.
-    labels.extend(state.annotations.clone());
     let own = dockers_resolv_conf(all, &state.id);
     let options = read_json::<Options>(&directory.join("hostconfig.json"));
-    let dns = dns_servers(options.ok().and_then(|options| options.dns));
-    let is_in_use = bundle.resolv_conf() == Some(own.as_path()) && dns.is_empty();
     Ok(Starting {
-        container,
-        labels,
+        container: Container {
+            hostname: described.config.hostname,
+            // Annotations come from `docker run --annotation` alone; Docker takes none from images.
+            labels: EngineLabels::of_own(labels, state.annotations.clone()),
+            check: described.config.healthcheck.and_then(|it| it.at_start()),
+            networks: described.network_settings.count(),
+            dns: dns_servers(options.ok().and_then(|options| options.dns)),
+            resolv_conf: (bundle.resolv_conf() == Some(own.as_path())).then_some(own),
+            ..Container::new(described.id, &described.name, state.pid.into())
+        },
         devices: Vec::new(),
         is_new: !described.has_been_started_before,
-        resolv_conf: is_in_use.then_some(own),
-        dns,
         gets_dockers_server: described.network_settings.has_users(),
         shares_network: bundle.joins_network(),
         naming: Naming {
-            hostname: described.config.hostname,
             networks: described.network_settings.networks.unwrap_or_default(),
         },
         siblings: Siblings::Docker(all.to_owned()),

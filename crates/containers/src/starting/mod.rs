@@ -8,7 +8,6 @@ mod podman;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -16,12 +15,11 @@ use serde::de::DeserializeOwned;
 
 pub use docker::about_to_start;
 
+use crate::container::{Container, holds_data};
 use crate::created::is_id;
-use crate::docker::Container;
 use crate::endpoint;
-use crate::labels::LinkLabels;
 use netpipe_base::{Context, Error, Result};
-use netpipe_spec::labels::is_list;
+use netpipe_spec::labels::is_netpipes;
 use netpipe_spec::shown;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::procfile;
@@ -29,21 +27,14 @@ use netpipe_sys::procfile;
 /// The most bytes of a file that describes a container, and of the state that a runtime tells.
 pub const LONGEST: u64 = 16 << 20;
 
-/// A container on its way, and where its engine keeps the others.
+/// The start of a container: what only the engine's files tell about it, and where the engine keeps the others.
 #[derive(Debug, Clone)]
 pub struct Starting {
     pub container: Container,
-    /// Its labels (Docker) or annotations (Podman).
-    pub labels: BTreeMap<String, String>,
     /// The networks whose devices it has.
     pub devices: Vec<String>,
     /// Whether it has never run, so that nobody can have attached it, under whatever name.
     pub is_new: bool,
-    /// The resolv.conf(5) that the engine has made for it. None if it has a user's file or another
-    /// container's there, or was given servers by Docker's `--dns`.
-    pub resolv_conf: Option<PathBuf>,
-    /// The servers of Docker's `--dns`.
-    pub dns: Vec<IpAddr>,
     /// Whether it is on a network with Docker's own DNS server.
     pub gets_dockers_server: bool,
     /// Whether Docker gives it the network of another container.
@@ -129,9 +120,19 @@ impl Bundle {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Mount {
+pub(super) struct Mount {
     source: PathBuf,
+    /// Podman's named volumes have the other key, and no source.
+    #[serde(alias = "dest")]
     destination: PathBuf,
+    options: Vec<String>,
+}
+
+impl Mount {
+    pub(super) fn holds_data(&self) -> bool {
+        let is_writable = !self.options.iter().any(|it| it == "ro" || it == "rro");
+        is_writable && self.source != Path::new("tmpfs") && holds_data(&self.destination)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -205,7 +206,7 @@ impl Starting {
             Some(directory) => docker::starting(state, &bundle, &directory)?,
             None => podman::starting(state, &bundle)?,
         };
-        starting.container.link_labels = LinkLabels::of_own(&starting.labels);
+        starting.container.has_volume = bundle.mounts.iter().any(Mount::holds_data);
         let hooks = bundle.hooks.create_runtime.into_iter();
         starting.devices = hooks.filter_map(|hook| device(&hook)).collect();
         Ok(starting)
@@ -292,11 +293,6 @@ fn dockers_resolv_conf(directory: &Path, id: &str) -> PathBuf {
     directory.join(id).join("resolv.conf")
 }
 
-/// Whether a label or an annotation is for netpipe.
-pub fn is_own_label(name: &str) -> bool {
-    name.starts_with("netpipe.") || is_list(name)
-}
-
 /// Whether the container of a bundle is known to have a label or an annotation for netpipe.
 pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
     read_json::<Bundle>(&bundle.join("config.json")).is_ok_and(|bundle| {
@@ -304,7 +300,7 @@ pub fn has_own_labels(bundle: &Path, id: &str) -> bool {
         let labels = directory.and_then(|directory| docker::labels(&directory));
         let labels = labels.unwrap_or_default();
         let mut names = bundle.annotations.keys().chain(labels.keys());
-        names.any(|name| is_own_label(name))
+        names.any(|name| is_netpipes(name))
     })
 }
 

@@ -6,7 +6,6 @@ use crate::connected::{Connection, is_users};
 
 #[derive(Debug, Clone, Default)]
 pub struct Naming {
-    pub hostname: Option<String>,
     /// By the name or id under which the user has given each network.
     pub(super) networks: BTreeMap<String, Connection>,
 }
@@ -61,7 +60,6 @@ mod tests {
             "shop2": { "Aliases": ["c"] },
         });
         let mut naming = Naming {
-            hostname: None,
             networks: serde_json::from_value(networks).unwrap(),
         };
         assert_eq!(naming.aliases("1f", Some("shop"), || None), ["a"]);

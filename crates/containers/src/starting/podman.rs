@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::naming::Naming;
-use super::{Bundle, Hook, Siblings, Starting, State, device, is_own_label, read_json};
-use crate::docker::Container;
-use crate::podman_database::PodmanContainer;
+use super::{Bundle, Hook, Siblings, Starting, State, device, read_json};
+use crate::container::Container;
+use crate::labels::EngineLabels;
+use crate::podman_database;
 use netpipe_base::{Error, Result};
-use netpipe_spec::labels::set_aside;
+use netpipe_spec::labels::{is_netpipes, set_aside};
 use netpipe_spec::shown;
-use netpipe_sys::syslog;
 
 /// The lists: of containers that stay, and of those that go with the boot.
 const LISTS: [&str; 2] = ["containers.json", "volatile-containers.json"];
 
 #[derive(Deserialize)]
-struct Listed {
+struct StorageEntry {
     id: String,
     #[serde(default)]
     names: Vec<String>,
@@ -46,7 +46,7 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         );
     };
     let mut labels = state.annotations.clone();
-    let asks = labels.keys().any(|name| is_own_label(name));
+    let asks = labels.keys().any(|name| is_netpipes(name));
     if !asks && bundle.hooks.create_runtime.iter().any(is_label) {
         return Err(Error::usage(format!(
             "`{}` has netpipe's device `label`, but no annotation says what to connect",
@@ -72,26 +72,18 @@ pub(super) fn starting(state: &State, bundle: &Bundle) -> Result<Starting> {
         .chain(bundle.root.path.ancestors().nth(3));
     let mut roots = Vec::from_iter(roots.map(Path::to_owned));
     roots.dedup();
-    let found = PodmanContainer::in_storage(roots, &listed.id);
-    labels.append(&mut found.link_labels()?);
-    if !found.is_read {
-        let name = shown(name(&listed));
-        syslog::warn(&format!(
-            "container {name}: Podman's database was not found, so only annotations can set access lists"
-        ));
-    }
+    let found = podman_database::find_container(roots, &listed.id, &|_| ())?;
     Ok(Starting {
         container: Container {
-            check: found.check(),
+            labels: EngineLabels::of_own(BTreeMap::clone(&found.labels), labels),
+            resolv_conf: resolv_conf(&listed.id, bundle),
+            check: found.check,
             hostname: bundle.hostname.clone(),
             networks: connected(state.pid, &[]),
             ..Container::new(listed.id.clone(), name(&listed), state.pid.into())
         },
-        labels,
         devices: Vec::new(),
         is_new: false,
-        resolv_conf: resolv_conf(&listed.id, bundle),
-        dns: Vec::new(),
         gets_dockers_server: false,
         shares_network: false,
         naming: Naming::default(),
@@ -161,14 +153,15 @@ pub(super) fn find(storage: &Path, wanted: &str) -> Result<Option<Container>> {
     Ok(Some(Container::new(found.id.clone(), name(&found), pid)))
 }
 
-fn listed(storage: &Path, wanted: &str) -> Result<Option<Listed>> {
+fn listed(storage: &Path, wanted: &str) -> Result<Option<StorageEntry>> {
     for list in LISTS {
         let path = storage.join(list);
         if !path.exists() {
             continue;
         }
-        let all: Vec<Listed> = read_json(&path)?;
-        let is_it = |one: &Listed| one.id == wanted || one.names.iter().any(|own| own == wanted);
+        let all: Vec<StorageEntry> = read_json(&path)?;
+        let is_it =
+            |one: &StorageEntry| one.id == wanted || one.names.iter().any(|own| own == wanted);
         if let Some(one) = all.into_iter().find(is_it) {
             return Ok(Some(one));
         }
@@ -176,7 +169,7 @@ fn listed(storage: &Path, wanted: &str) -> Result<Option<Listed>> {
     Ok(None)
 }
 
-fn name(listed: &Listed) -> &str {
+fn name(listed: &StorageEntry) -> &str {
     listed.names.first().unwrap_or(&listed.id)
 }
 

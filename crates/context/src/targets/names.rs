@@ -21,10 +21,16 @@ fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
     let bare = name
         .rsplit_once('.')
         .filter(|(_, scope)| scopes.contains(&Some(scope)));
+    // A job has its Compose service's names only in access lists.
+    let names = if record.is_job() {
+        record.dns_names()
+    } else {
+        record.names()
+    };
     let compose = record.compose();
     record.owner.target == *target
-        || record.names().contains(&name.to_ascii_lowercase())
-        || bare.is_some_and(|(bare, _)| record.names().contains(bare))
+        || names.contains(&name.to_ascii_lowercase())
+        || bare.is_some_and(|(bare, _)| names.contains(bare))
         || compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str())
 }
 

@@ -9,6 +9,7 @@ use super::keys::Gateway;
 use super::network::{AddressPlan, Network, bare, fixed};
 use super::result::Answer;
 use super::{labels, routes, served};
+use netpipe_attach::access::set_compose_role;
 use netpipe_attach::services::offer;
 use netpipe_attach::{engine_nat, engine_network, multihomed};
 use netpipe_base::{Error, Kind, Result};
@@ -82,7 +83,7 @@ impl Adding<'_> {
     /// Returns the record, and what came with its addresses.
     fn connect(&mut self) -> Result<(AttachmentRecord, Answer), Refused> {
         let (ctx, config, target) = (self.ctx, self.config, self.call.target()?);
-        let labels = labels::read(self.call, config)?;
+        let (labels, role) = labels::read(self.call, config, &|text| ctx.warn_once(text.into()))?;
         let mut args = self.network.args(ctx, labels.lists?)?;
         let mut inside = None;
         let AddressPlan { mut given, pool } = match self.delegate {
@@ -133,8 +134,12 @@ impl Adding<'_> {
             request.exclude.extend(gateways.map(AddressRange::from));
             request.ranges = pool.ranges;
         }
-        let record = self.attach(request, &network, &labels.offer?)?;
+        let mut record =
+            offer::connect_with_optional_ports(ctx, &target, &labels.offer?, |offer| {
+                self.attach(request.clone(), &network, offer)
+            })?;
         drop(lock);
+        set_compose_role(ctx, &mut record, role);
         Ok((record, given))
     }
 

@@ -183,7 +183,8 @@ impl Plugin<'_> {
         finish(self.context(Purpose::Report, None)?, self.warn, |ctx| {
             ctx.records.kv()?;
             ctx.records.outage().map_or(Ok(()), Err)?;
-            let mut args = network.args(ctx, labels::read(self.call, self.config)?.lists?)?;
+            let mut args =
+                network.args(ctx, labels::read(self.call, self.config, &|_| ())?.0.lists?)?;
             let (bare, _, spec) = network.registered(ctx, &args)?;
             engine_host::find_link(ctx, &bare)?;
             if let Some(delegate) = Delegate::of(self.config) {

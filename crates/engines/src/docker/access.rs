@@ -11,11 +11,12 @@ use super::{Driver, records};
 use crate::one_line;
 use netpipe_attach::access;
 use netpipe_base::{Error, Result};
-use netpipe_containers::connected::Endpoints;
+use netpipe_containers::Container;
 use netpipe_containers::{Starting, about_to_start, created};
 use netpipe_context::Context;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::access::List;
+use netpipe_spec::labels::{compose_alias, compose_names};
 use netpipe_spec::{Alias, ContainerLabels, Lists, NetworkSpec, shown};
 use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
@@ -57,8 +58,8 @@ pub(super) fn join(
             return close(ctx, record, responds, &Error::not_found(why)).map(|()| None);
         }
     };
-    let labels = &found.container.link_labels;
-    let parsed = labels.parse(|| ctx.engine(), &ctx.interrupt)?;
+    let labels = &found.container.labels;
+    let parsed = labels.parse();
     let lists = match found.is_new {
         true => parsed.lists?.if_meant()?,
         false => parsed.lists?,
@@ -70,15 +71,18 @@ pub(super) fn join(
     }
     // Docker's start event replaces these names, so a container that is renamed later does not keep them.
     let names = names(ctx, &found, record, network, responds);
-    let service = found.container.service.clone();
+    let service = compose_alias(labels);
     let dns = ContainerDns {
         service: service.filter(|name| names.contains(name)),
-        compose: super::dns::compose(&found.labels),
+        compose: compose_names(labels),
         names,
         ..ContainerDns::default()
     };
     let has_lists = !lists.is_empty();
-    match access::set(ctx, record, lists, |after| after.dns = Some(Box::new(dns))) {
+    let known = (Some(Box::new(dns)), found.container.compose_role());
+    match access::set(ctx, record, lists, |after| {
+        (after.dns, after.compose) = known;
+    }) {
         Err(error) if has_lists => return Err(error),
         Err(error) => ctx.warn(format!("cannot record a container's DNS names: {error}")),
         Ok(_) => {}
@@ -123,7 +127,7 @@ fn guess(driver: &Driver, ctx: &Context, record: &AttachmentRecord) -> Result<bo
 fn close(ctx: &Context, record: &AttachmentRecord, responds: bool, why: &Error) -> Result<()> {
     let may_have_lists = || -> Result<bool> {
         let mut engine = ctx.engine()?;
-        let labelled = engine.labelled(None, &ctx.interrupt)?;
+        let labelled = engine.list(&[], &ctx.interrupt)?;
         Ok(labelled.iter().any(|it| it.labels.has_lists())
             && engine.creates_before_connecting(&ctx.interrupt)?)
     };
@@ -156,7 +160,7 @@ fn names(
     let own = [
         container.id.get(..created::SHORT),
         Some(container.name.as_str()),
-        found.naming.hostname.as_deref(),
+        container.hostname.as_deref(),
     ];
     let all = own.into_iter().flatten();
     let mut names = Vec::new();
@@ -173,10 +177,10 @@ fn names(
 pub(super) fn follow(
     ctx: &Context,
     record: &AttachmentRecord,
-    found: &Endpoints,
+    found: &Container,
 ) -> Result<AttachmentRecord> {
     let is_known = !record.awaits_engine() || record.dns.is_some();
-    if is_known || !found.link_labels.has_lists() && record.lists().is_empty() {
+    if is_known || !found.labels.has_lists() && record.lists().is_empty() {
         return Ok(record.clone());
     }
     // Elsewhere, the agent reports the labels as having no effect.
@@ -184,7 +188,10 @@ pub(super) fn follow(
         return Ok(record.clone());
     };
     let name = shown(&found.name);
-    let labels = found.link_labels.parse(|| ctx.engine(), &ctx.interrupt)?;
+    let mut labels = found.labels.clone();
+    ctx.engine()?
+        .remove_image_labels(&mut labels, &ctx.interrupt)?;
+    let labels = labels.parse();
     let lists = labels.lists.unwrap_or_else(|error| {
         let why = one_line(&error);
         ctx.warn(format!(

@@ -19,7 +19,8 @@ use super::tenant::pending;
 use super::{Cleanup, Driver, parse_ip};
 use crate::builtin::first_of;
 use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::connected::{Endpoints, Listed};
+use netpipe_containers::Container;
+use netpipe_containers::ListedContainer;
 use netpipe_containers::created;
 use netpipe_context::Context;
 use netpipe_host::unshared;
@@ -227,7 +228,7 @@ fn identify(
 /// replaces one of its name with a kept address. Podman, Kubernetes and other daemons use runc too.
 /// Docker answers this query even while it starts a container.
 fn likeliest(
-    known: Option<Vec<Listed>>,
+    known: Option<Vec<ListedContainer>>,
     ids: &[String],
     held: &[Held],
     asker: &Asker<'_>,
@@ -416,9 +417,9 @@ impl Driver {
             if holder::newcomer(ctx, &network, ip)?.is_some_and(|holder| holder.name.is_empty()) {
                 // Docker sends the connect event before its list has the address; an inspect call waits
                 // for it.
-                let found: &Endpoints = match &found {
+                let found: &Container = match &found {
                     Some(found) => found,
-                    None => found.insert(ctx.engine()?.endpoints(container, &ctx.interrupt)?),
+                    None => found.insert(ctx.engine()?.inspect(container, &ctx.interrupt)?),
                 };
                 if !found.addresses.contains(&ip) {
                     continue;

@@ -2,7 +2,6 @@
 //! Docker embeds its own in each container. netpipe therefore answers at that server's address, and forwards
 //! unknown names to it. Where the kernel does not allow that, netpipe lists itself first in resolv.conf.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
@@ -11,7 +10,8 @@ use ipnetwork::IpNetwork;
 
 use super::{Driver, records};
 use netpipe_base::{Context as _, Result};
-use netpipe_containers::connected::{Endpoint, Endpoints};
+use netpipe_containers::Container;
+use netpipe_containers::connected::Endpoint;
 use netpipe_containers::{Starting, created};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest};
@@ -21,36 +21,25 @@ use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_host::dns::server::{is_refused, needs_netpipe_dns, server_for, serves_dns};
 use netpipe_host::dns::{guard, server};
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_spec::{ComposeName, NetworkSpec, Target, labels};
+use netpipe_spec::{NetworkSpec, Target, labels};
 use netpipe_sys::netns::Netns;
 
 /// What the record of a running container's link says about its DNS.
-pub(super) fn settings(found: &Endpoints, link: &Endpoint) -> ContainerDns {
+pub(super) fn settings(found: &Container, link: &Endpoint) -> ContainerDns {
     let names = [found.id.get(..created::SHORT), found.hostname.as_deref()].into_iter();
     let mut names: Vec<_> = names.filter_map(|name| name?.parse().ok()).collect();
     names.dedup();
-    let service = found.labels.get("com.docker.compose.service");
+    let service = found.labels.get(labels::COMPOSE_SERVICE);
     let service = service.filter(|name| link.aliases.contains(name));
     ContainerDns {
         names,
         service: service.and_then(|name| name.parse().ok()),
-        compose: compose(&found.labels),
+        compose: labels::compose_names(&found.labels),
         servers: found.dns.clone(),
         refused: is_refused(&found.labels),
         priority: link.priority,
         process: None,
     }
-}
-
-/// The Compose project and service that a container's labels name.
-pub(super) fn compose(labels: &BTreeMap<String, String>) -> Option<(ComposeName, ComposeName)> {
-    let label = |name| {
-        labels
-            .get(&format!("com.docker.compose.{name}"))?
-            .parse()
-            .ok()
-    };
-    label("project").zip(label("service"))
 }
 
 /// Whether a server is in a subnet of an attachment.
@@ -94,14 +83,16 @@ pub fn has_joined(
     let starting = Starting::in_namespace(&netns);
     if let Some(found) = &starting {
         unmap_own_addresses(ctx, record, &found.dockers_hosts_file());
-        if labels::asks_for_discovery(&found.labels) {
+        if labels::asks_for_discovery(&found.container.labels) {
             driver.serve_asker.wait()(&found.container, sandbox);
         }
     }
+    let starting = starting.map(|found| found.container);
     let starting =
         starting.filter(|found| !is_refused(&found.labels) || needs_netpipe_dns(ctx, record));
     let dns = starting.as_ref().map(|found| ContainerDns {
         servers: found.dns.clone(),
+        compose: labels::compose_names(&found.labels),
         ..ContainerDns::default()
     });
     let endpoint = records::endpoint_id(record);
@@ -119,7 +110,8 @@ pub fn has_joined(
     if server::served(ctx, record).is_none() {
         return Ok(());
     }
-    let Some(file) = starting.and_then(|found| found.resolv_conf) else {
+    let Some(file) = starting.and_then(|found| found.resolv_conf.filter(|_| found.dns.is_empty()))
+    else {
         return Ok(());
     };
     edit(&file, |conf| {
@@ -166,7 +158,7 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
     if !serves_dns(ctx) {
         return Ok(());
     }
-    let found = ctx.engine()?.resolver(container, &ctx.interrupt)?;
+    let found = ctx.engine()?.inspect(container, &ctx.interrupt)?;
     if is_refused(&found.labels) {
         return Ok(());
     }
@@ -184,7 +176,7 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
         )
     };
     let is_inside = records.iter().any(is_inside);
-    let Some(file) = found.file.filter(|_| found.servers.is_empty()) else {
+    let Some(file) = found.resolv_conf.filter(|_| found.dns.is_empty()) else {
         return Ok(());
     };
     let is_reached = |now: &Listed| records.iter().any(|record| is_near(record, now.server));

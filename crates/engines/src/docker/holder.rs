@@ -6,7 +6,8 @@ use std::path::Path;
 
 use super::pool::{self, Pool};
 use netpipe_base::{Error, Result};
-use netpipe_containers::connected::{Endpoints, Listed};
+use netpipe_containers::Container;
+use netpipe_containers::ListedContainer;
 use netpipe_containers::networks::DRIVER;
 use netpipe_containers::{awake, created};
 use netpipe_context::Context;
@@ -46,8 +47,8 @@ impl Held {
     }
 
     /// Whether a container in Docker's list has the address now.
-    fn is_used(&self, containers: &[Listed]) -> bool {
-        let has_address = |container: &Listed| container.addresses.contains(&self.ip);
+    fn is_used(&self, containers: &[ListedContainer]) -> bool {
+        let has_address = |container: &ListedContainer| container.addresses.contains(&self.ip);
         containers.iter().any(has_address)
     }
 
@@ -112,7 +113,7 @@ pub(super) fn identify(
     ctx: &Context,
     space: &NetworkName,
     ip: IpAddr,
-    found: &Endpoints,
+    found: &Container,
 ) -> Result<()> {
     ctx.registry()?.change_notes(space, ip, |note| {
         let holder = Holder {
@@ -147,7 +148,7 @@ pub(super) fn containers(
     ctx: &Context,
     filter: Option<(&str, &[String])>,
     is_running: impl Fn() -> bool,
-) -> Result<Vec<Listed>> {
+) -> Result<Vec<ListedContainer>> {
     let mut engine = ctx.engine()?;
     let mut attempts = (0..4).take_while(|_| is_running() && ctx.interrupt.check().is_ok());
     let found = attempts.find_map(|_| match filter {
@@ -249,7 +250,7 @@ pub fn gc(ctx: &Context, done: &mut Vec<String>) -> Result<()> {
         return Ok(());
     }
     // No container waits for this answer, so a slow Docker gets the full timeout.
-    let listed = engine.shown(&ctx.interrupt)?;
+    let listed = engine.list(&[], &ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
         for held in forget(ctx, of_container(ctx, &id)?)? {

@@ -47,7 +47,7 @@ fn serve_names(driver: &Driver, call: &Request, record: &AttachmentRecord) -> Op
         let path = reachable(driver, &call.sandbox_key);
         Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
     })?;
-    Starting::in_namespace(&netns).filter(|it| !is_refused(&it.labels))?;
+    Starting::in_namespace(&netns).filter(|it| !is_refused(&it.container.labels))?;
     let (fallbacks, cookie) = (Fallbacks::of(&ctx.state_dir), netns.cookie().ok()?);
     fallbacks.hold_queries(cookie, sandbox.as_ref());
     driver.sandboxes.join(&call.endpoint, &sandbox);

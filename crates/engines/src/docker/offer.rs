@@ -12,7 +12,7 @@ use netpipe_attach::services::backend;
 use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{amend, multihomed, publish};
 use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::connected::Endpoints;
+use netpipe_containers::Container;
 use netpipe_containers::{Starting, created};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
@@ -68,7 +68,8 @@ pub(super) fn awaits_backend(
     if !record.awaits_engine() || record.dns.is_none() || network.why_unrouted().is_none() {
         return Ok(false);
     }
-    let Some(found) = Starting::in_namespace(netns).filter(|it| is_backend(&it.labels)) else {
+    let Some(found) = Starting::in_namespace(netns).filter(|it| is_backend(&it.container.labels))
+    else {
         return Ok(false);
     };
     let links = other_links(ctx, record, &found.container.id, netns.cookie()?)?;
@@ -317,11 +318,14 @@ pub(super) fn take_over(ctx: &Context, record: &AttachmentRecord, cookie: u64) -
 
 /// Applies the labels of a running container: one that `Join` has not identified, or one that has left the network
 /// in which it was a backend. It is too late to fail the start, so a refusal is a warning.
-pub(super) fn follow(ctx: &Context, found: &Endpoints) -> Result<()> {
-    if !found.link_labels.has_offer() {
+pub(super) fn follow(ctx: &Context, found: &Container) -> Result<()> {
+    if !found.labels.has_offer() {
         return Ok(());
     }
-    let labels = found.link_labels.parse(|| ctx.engine(), &ctx.interrupt)?;
+    let mut labels = found.labels.clone();
+    ctx.engine()?
+        .remove_image_labels(&mut labels, &ctx.interrupt)?;
+    let labels = labels.parse();
     // The agent reports a mistake with the other labels that have no effect.
     let offer = labels.offer.unwrap_or_default();
     let target = Target::Container(found.name.clone());

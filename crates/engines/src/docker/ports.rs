@@ -14,8 +14,8 @@ use super::endpoint::{Request, past_ended};
 use super::{Driver, offer, read, records};
 use netpipe_attach::multihomed::INTERNAL;
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::Container;
 use netpipe_containers::Starting;
-use netpipe_containers::connected::Endpoints;
 use netpipe_containers::ports::Binding;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
@@ -114,7 +114,7 @@ pub fn revoke(ctx: &Context, endpoint: &str) -> Result<()> {
 
 /// Publishes a running container's ports on an endpoint that has got a default route without a call. After a
 /// restart with `live-restore`, Docker 29 has forgotten which endpoints it has joined, and makes none.
-pub(super) fn follow(ctx: &Context, container: &Endpoints, sandbox: &Target) -> Result<()> {
+pub(super) fn follow(ctx: &Context, container: &Container, sandbox: &Target) -> Result<()> {
     let Some(netns) = sandbox.path().and_then(|path| Netns::open(&path).ok()) else {
         return Ok(());
     };

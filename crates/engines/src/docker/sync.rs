@@ -11,7 +11,9 @@ use netpipe_attach::change::{remove, repair};
 use netpipe_attach::engine_network::{self, another_has, marked, rename_running};
 use netpipe_attach::inspect;
 use netpipe_base::Result;
-use netpipe_containers::connected::{Endpoint, Endpoints, Listed};
+use netpipe_containers::Container;
+use netpipe_containers::ListedContainer;
+use netpipe_containers::connected::Endpoint;
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
@@ -56,11 +58,11 @@ fn is_complete(record: &AttachmentRecord) -> bool {
     !record.awaits_engine() && record.dns.is_some()
 }
 
-fn differences(records: &[AttachmentRecord], listed: &[Listed]) -> Differences {
+fn differences(records: &[AttachmentRecord], listed: &[ListedContainer]) -> Differences {
     let (mut by_endpoint, mut by_name) = (HashMap::new(), HashMap::new());
     for container in listed {
         by_name.insert(container.name.as_str(), container);
-        by_endpoint.extend(container.endpoints.iter().map(|id| (&**id, container)));
+        by_endpoint.extend(container.endpoints.iter().map(|it| (&*it.id, container)));
     }
     let mut found = Differences::default();
     for record in records {
@@ -130,11 +132,11 @@ impl Driver {
         if !ctx.registry()?.has_any(Having::DockerNetwork)? {
             return Ok(Vec::new());
         }
-        let found = ctx.engine()?.endpoints(container, &ctx.interrupt)?;
-        if found.pid == 0 {
+        let found = ctx.engine()?.inspect(container, &ctx.interrupt)?;
+        let Some(pid) = found.pid else {
             return Ok(Vec::new());
-        }
-        let sandbox = sandbox_of(found.pid)?;
+        };
+        let sandbox: Target = format!("/proc/{pid}/ns/net").parse()?;
         let ids = found.endpoints.iter().map(|it| Having::EngineId(&it.id));
         let any = Vec::from_iter(ids.chain([Having::Sandbox(&sandbox)]));
         let mut records = ctx.registry()?.select(&any)?;
@@ -145,7 +147,9 @@ impl Driver {
         let synced = records.into_iter().filter_map(|record| {
             let is_recorded = |endpoint: &&Endpoint| endpoint.id == endpoint_id(&record);
             match found.endpoints.iter().find(is_recorded) {
-                Some(endpoint) => sync_endpoint(ctx, &record, &found, endpoint).transpose(),
+                Some(endpoint) => {
+                    sync_endpoint(ctx, &record, &found, endpoint, &sandbox).transpose()
+                }
                 None if record.sandbox.as_ref() == Some(&sandbox) => {
                     self.delete_missed(ctx, endpoint_id(&record)).err().map(Err)
                 }
@@ -159,15 +163,12 @@ impl Driver {
     }
 }
 
-fn sandbox_of(pid: u32) -> Result<Target> {
-    format!("/proc/{pid}/ns/net").parse()
-}
-
 fn sync_endpoint(
     ctx: &Context,
     record: &AttachmentRecord,
-    found: &Endpoints,
+    found: &Container,
     endpoint: &Endpoint,
+    sandbox: &Target,
 ) -> Result<Option<AttachmentRecord>> {
     let target = &Target::Container(found.name.clone());
     if is_complete(record) && record.owner.target == *target {
@@ -179,24 +180,32 @@ fn sync_endpoint(
         // The container that takes its former name may have set it aside.
         drop(locks);
         let now = records::attachment(ctx, &endpoint.id)?.filter(|now| now != record);
-        return now.map_or(Ok(None), |now| sync_endpoint(ctx, &now, found, endpoint));
+        return now.map_or(Ok(None), |now| {
+            sync_endpoint(ctx, &now, found, endpoint, sandbox)
+        });
     }
     let record = &access::follow(ctx, record, found)?;
     let dns = Some(Box::new(dns::settings(found, endpoint)));
+    let compose = record.compose.clone().or_else(|| found.compose_role());
     if !record.awaits_engine() && record.owner.target == *target {
         let after = AttachmentRecord {
             dns,
+            compose,
             ..record.clone()
         };
         registry.update(record, &after)?;
         return converge(ctx, Scope::Renamed(record, &after)).map(|_| None);
     }
-    let place = Place::in_sandbox(target, &sandbox_of(found.pid)?, &Wait::default())?;
+    let place = Place::in_sandbox(target, sandbox, &Wait::default())?;
     let mut site = Site::open(ctx, &place, |_| inspect::settings(record))?;
     let Some(after) = moved(ctx, record, &site, endpoint)? else {
         return Ok(None);
     };
-    let after = AttachmentRecord { dns, ..after };
+    let after = AttachmentRecord {
+        dns,
+        compose,
+        ..after
+    };
     drop_former(ctx, &after.owner)?;
     registry.rename(record, &after)?;
     converge(ctx, Scope::Renamed(record, &after))?;
@@ -290,11 +299,14 @@ mod tests {
             });
             serde_json::from_value(record).unwrap()
         };
-        let listed = [Listed {
+        let listed = [ListedContainer {
             id: "4f".into(),
             name: "web".into(),
-            addresses: Vec::new(),
-            endpoints: vec!["e1".into()],
+            endpoints: vec![Endpoint {
+                id: "e1".into(),
+                ..Endpoint::default()
+            }],
+            ..ListedContainer::default()
         }];
         for (case, recorded, is_stale, is_unclaimed) in [
             ("current", ("web", "e1", true), false, false),

@@ -41,10 +41,10 @@ const DEFAULTS_OF_IPV6: &str = "nameserver 2001:4860:4860::8888\nnameserver 2001
 pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord]) {
     let needy = records.iter().find(|record| needs_netpipe_dns(ctx, record));
     let is_alone = needy.is_some();
-    if is_refused(&starting.labels) && !is_alone {
+    if is_refused(&starting.container.labels) && !is_alone {
         return;
     }
-    let own = &starting.dns;
+    let own = &starting.container.dns;
     let is_noted = match is_alone {
         true => starting.gets_dockers_server || !own.is_empty(),
         false => starting.gets_dockers_server && !own.is_empty(),
@@ -56,12 +56,13 @@ pub fn prefer(ctx: &Context, starting: &Starting, records: &[&AttachmentRecord])
         // The first query may go to 127.0.0.11, where Docker's server is closed.
         agent::await_dns(&ctx.state_dir, record.netns_cookie);
     }
-    let with_own_servers = || {
-        let all = needy?.described_in.as_ref();
-        let all = all.filter(|_| !own.is_empty() && !starting.gets_dockers_server)?;
-        netpipe_containers::starting::resolv_conf(all, &starting.container.id)
-    };
-    let Some(file) = starting.resolv_conf.clone().or_else(with_own_servers) else {
+    let may_change = own.is_empty() || is_alone && !starting.gets_dockers_server;
+    let Some(file) = starting
+        .container
+        .resolv_conf
+        .clone()
+        .filter(|_| may_change)
+    else {
         return;
     };
     // A tenant's names are told nowhere else. An internal network has the highest metric.

@@ -9,15 +9,12 @@ use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{attach, engine_host, multihomed};
 use netpipe_base::{Error, Result};
 use netpipe_containers::Starting;
-use netpipe_containers::starting::is_own_label;
 use netpipe_context::Context;
-use netpipe_spec::labels::{
-    ADDRESS, ATTACH, DISCOVERY, DNS, OPTIONAL, PUBLISH, in_label, switch, unknown,
-};
+use netpipe_spec::labels::{ADDRESS, ATTACH, PUBLISH, check_label, in_label, is_netpipes};
 use netpipe_spec::options::mistake;
 use netpipe_spec::{
     AddressSpec, AttachArgs, Attachment, ContainerLabels, LinkArg, LinkConfig, Lists, NetworkName,
-    Publish, ServicesAndPorts, StaticAddress, Target, shown,
+    Publish, ServicesAndPorts, StaticAddress, Target,
 };
 use netpipe_tenants::ipam::network;
 
@@ -29,7 +26,7 @@ const LONGEST_LABEL: usize = 64 << 10;
 pub(super) struct Labels<'l> {
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
-    offer: ServicesAndPorts,
+    pub offer: ServicesAndPorts,
     pub lists: Lists,
 }
 
@@ -37,8 +34,8 @@ impl<'l> Labels<'l> {
     pub fn of(all: &'l BTreeMap<String, String>) -> Result<Self> {
         let ContainerLabels { lists, offer, .. } = ContainerLabels::parse(all);
         let lists = lists?;
-        for (name, value) in all.iter().filter(|(name, _)| is_own_label(name)) {
-            unknown(name).map_or(Ok(()), Err)?;
+        for (name, value) in all.iter().filter(|(name, _)| is_netpipes(name)) {
+            check_label(name, value)?;
             if value.len() > LONGEST_LABEL {
                 return Err(Error::usage(format!(
                     "label {name}: it is longer than 64 KiB"
@@ -46,12 +43,6 @@ impl<'l> Labels<'l> {
             }
         }
         let text = |name: &str| all.get(name).map_or("", |value| value.trim());
-        for name in [OPTIONAL, DNS, DISCOVERY] {
-            if !text(name).is_empty() && switch(text(name)).is_none() {
-                let why = format!("label {name}: `{}` is not true or false", shown(text(name)));
-                return Err(Error::usage(why));
-            }
-        }
         let attach = all.get(ATTACH).map_or("", String::as_str);
         let lines = (1..).zip(attach.lines().map(str::trim));
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -88,62 +79,6 @@ impl<'l> Labels<'l> {
             Ok(request)
         });
         requests.collect()
-    }
-
-    /// Gives the requests for served networks the container's services and ports.
-    pub fn serve(
-        &self,
-        ctx: &Context,
-        starting: &Starting,
-        requests: &mut [Attachment],
-    ) -> Result<()> {
-        if self.offer.ports.is_empty() && (self.offer.services.is_empty() || requests.is_empty()) {
-            return Ok(());
-        }
-        let has_several = requests.len() > 1 || starting.container.networks > 0;
-        let target: Target = starting.container.name.parse()?;
-        let place = ctx.place(&target, None)?;
-        let mut others = Other::of_records(ctx, &offer::connected(ctx, place.netns.cookie()?)?)?;
-        let mut links = Vec::with_capacity(requests.len());
-        // The last request gets the default route, so it is preferred for the ports.
-        for request in requests.iter_mut().rev() {
-            let (_, network) = engine_host::network_of(ctx, request)?;
-            links.push((request, network));
-        }
-        // A line with --service takes the place of the label in its tenant.
-        links.sort_by_key(|(request, network)| {
-            (request.services.is_empty(), !network.has_way_out())
-        });
-        for (request, network) in &mut links {
-            let own = offer::share(&self.offer, network, &others);
-            if request.services.is_empty() && !others.iter().any(|it| it.is_backend_in(network)) {
-                request.services = own.services;
-            }
-            if !own.ports.is_empty() {
-                request.publish.extend(own.ports);
-                Publish::check_all(&request.publish).map_err(|error| in_label(PUBLISH, error))?;
-                if has_several && request.services.is_empty() {
-                    multihomed::answer_by_own_link(request, network);
-                }
-            }
-            others.push(Other::of_request(request, network));
-        }
-        // Docker connects its networks after the hook, and netpipe's driver then takes what is left.
-        if starting.gets_dockers_server && !ctx.registry()?.docker_networks()?.is_empty() {
-            return Ok(());
-        }
-        let left = offer::left(&self.offer, &others);
-        if let Some((request, _)) = links.first_mut().filter(|_| !left.services.is_empty()) {
-            // No link can be a backend. The attach then fails with an error that names the reason.
-            request.services = left.services;
-        } else if !left.ports.is_empty() {
-            let error = Error::usage("none of the container's links can publish ports").hint(
-                "pass `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with \
-                 --nat, or with --tenant and without --internal",
-            );
-            return Err(in_label(PUBLISH, error));
-        }
-        Ok(())
     }
 
     /// An address in each network that the container has a device of.
@@ -193,6 +128,60 @@ impl<'l> Labels<'l> {
             )),
         }
     }
+}
+
+/// Gives the requests for served networks the container's services and ports.
+pub(super) fn add_offer(
+    ctx: &Context,
+    offer: &ServicesAndPorts,
+    starting: &Starting,
+    requests: &mut [Attachment],
+) -> Result<()> {
+    if offer.ports.is_empty() && (offer.services.is_empty() || requests.is_empty()) {
+        return Ok(());
+    }
+    let has_several = requests.len() > 1 || starting.container.networks > 0;
+    let target: Target = starting.container.name.parse()?;
+    let place = ctx.place(&target, None)?;
+    let mut others = Other::of_records(ctx, &offer::connected(ctx, place.netns.cookie()?)?)?;
+    let mut links = Vec::with_capacity(requests.len());
+    // The last request gets the default route, so it is preferred for the ports.
+    for request in requests.iter_mut().rev() {
+        let (_, network) = engine_host::network_of(ctx, request)?;
+        links.push((request, network));
+    }
+    // A line with --service takes the place of the label in its tenant.
+    links.sort_by_key(|(request, network)| (request.services.is_empty(), !network.has_way_out()));
+    for (request, network) in &mut links {
+        let own = offer::share(offer, network, &others);
+        if request.services.is_empty() && !others.iter().any(|it| it.is_backend_in(network)) {
+            request.services = own.services;
+        }
+        if !own.ports.is_empty() {
+            request.publish.extend(own.ports);
+            Publish::check_all(&request.publish).map_err(|error| in_label(PUBLISH, error))?;
+            if has_several && request.services.is_empty() {
+                multihomed::answer_by_own_link(request, network);
+            }
+        }
+        others.push(Other::of_request(request, network));
+    }
+    // Docker connects its networks after the hook, and netpipe's driver then takes what is left.
+    if starting.gets_dockers_server && !ctx.registry()?.docker_networks()?.is_empty() {
+        return Ok(());
+    }
+    let left = offer::left(offer, &others);
+    if let Some((request, _)) = links.first_mut().filter(|_| !left.services.is_empty()) {
+        // No link can be a backend. The attach then fails with an error that names the reason.
+        request.services = left.services;
+    } else if !left.ports.is_empty() {
+        let error = Error::usage("none of the container's links can publish ports").hint(
+            "pass `--network NETWORK` or `--device netpipe/net=NETWORK`, for a network with \
+                 --nat, or with --tenant and without --internal",
+        );
+        return Err(in_label(PUBLISH, error));
+    }
+    Ok(())
 }
 
 /// Parses a line, which has the words of `netpipe attach` after the target. Global options, such as

@@ -11,13 +11,14 @@ use crate::hook::dns::Listing;
 use labels::Labels;
 use netpipe_attach::at_start;
 use netpipe_attach::attach::Outcome;
+use netpipe_attach::services::offer::connect_with_optional_ports;
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_containers::Starting;
 use netpipe_containers::starting::{CALLED_BY_ENGINES, LONGEST};
 use netpipe_context::{Context, HostOptions, Origin, Purpose, Warn};
 use netpipe_host::setup::runtime::{HOOK_TIMEOUT, UNASKED};
-use netpipe_spec::labels::{OPTIONAL, asks_for_discovery, switch};
-use netpipe_spec::{NetworkName, Target, shown};
+use netpipe_spec::labels::{OPTIONAL, PUBLISH, asks_for_discovery, switch};
+use netpipe_spec::{NetworkName, ServicesAndPorts, Target, shown};
 use netpipe_sys::netns::PinnedProcess;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::syslog;
@@ -43,8 +44,8 @@ pub fn run(
         warn(text);
         syslog::warn(&format!("container {}: {text}", starting.container.name));
     };
-    let labels = Labels::of(&starting.labels);
-    let has_lists = starting.container.link_labels.has_lists();
+    let labels = Labels::of(&starting.container.labels);
+    let has_lists = starting.container.labels.has_lists();
     // netpipe's failures must not stop a container that asks for no link. A mistake in its labels does.
     let asks = network.is_some()
         || has_lists
@@ -71,7 +72,7 @@ pub fn run(
     if has_lists && error.kind() == Kind::Usage {
         return Err(error);
     }
-    let optional = starting.labels.get(OPTIONAL);
+    let optional = starting.container.labels.get(OPTIONAL);
     if !asks || optional.is_some_and(|text| switch(text) == Some(true)) {
         warn(&error.to_string());
         return Ok(Vec::new());
@@ -133,17 +134,26 @@ fn connect(
     let target: Target = starting.container.name.parse()?;
     let mut requests = labels.attachments(ctx, &target)?;
     requests.extend(labels.in_networks(ctx, &target, &networks)?);
-    labels.serve(ctx, starting, &mut requests)?;
-    let asks = !requests.is_empty() || !labels.lists.is_empty();
-    if !asks && starting.is_new && !ctx.registry()?.knows(&target)? {
-        return Ok(Vec::new());
-    }
-    let outcomes = at_start::attach_all(ctx, &target, requests)?;
+    let attach = |offer: &ServicesAndPorts| {
+        let mut requests = requests.clone();
+        labels::add_offer(ctx, offer, starting, &mut requests)?;
+        let asks = !requests.is_empty() || !labels.lists.is_empty();
+        if !asks && starting.is_new && !ctx.registry()?.knows(&target)? {
+            return Ok(Vec::new());
+        }
+        at_start::attach_all(ctx, &target, requests)
+    };
+    let all = &starting.container.labels;
+    let needs_ports = all.has_offer() && (starting.is_dockers() || all.is_annotation(PUBLISH));
+    let outcomes = match needs_ports {
+        true => attach(&labels.offer)?,
+        false => connect_with_optional_ports(ctx, &target, &labels.offer, attach)?,
+    };
     let records: Vec<_> = outcomes.iter().map(|outcome| &outcome.record).collect();
     crate::hook::dns::prefer(ctx, starting, &records);
     for record in records
         .iter()
-        .filter(|_| asks_for_discovery(&starting.labels))
+        .filter(|_| asks_for_discovery(&starting.container.labels))
     {
         crate::asker::announce(ctx, &starting.container.id, record);
     }

@@ -17,14 +17,16 @@ use serde_json::{Value, json};
 use crate::builtin::{Map, take};
 use crate::options::{add_aliases, set_once};
 use crate::{Reply, bridge, one_line};
+use netpipe_attach::access::set_compose_role;
 use netpipe_attach::change::resolver::note_servers;
 use netpipe_attach::services::{health, offer};
 use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_containers::podman_database::PodmanContainer;
+use netpipe_containers::Container;
+use netpipe_containers::podman_database::find_callers_container;
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
 use netpipe_registry::record::{AttachmentRecord, EngineNetwork, EngineNetworkName};
-use netpipe_spec::labels::{IN, OUT, meant};
+use netpipe_spec::labels::{asks_for_discovery, meant};
 use netpipe_spec::{
     Attachment, ContainerLabels, IfName, LinkConfig, Lists, NetworkSpec, ServicesAndPorts, Target,
     shown,
@@ -152,39 +154,6 @@ fn take_lists(options: &mut Map) -> Result<Lists> {
     ContainerLabels::parse(&labels).lists
 }
 
-/// The valid labels and annotations of a container.
-#[derive(Default)]
-struct Labelled {
-    lists: Lists,
-    offer: ServicesAndPorts,
-    /// The number of links that the container is known to get.
-    links: usize,
-    asks: bool,
-}
-
-fn labelled(ctx: &Context, call: &Request, found: Option<&PodmanContainer>) -> Result<Labelled> {
-    let Some(found) = found else {
-        return Ok(Labelled::default());
-    };
-    if !found.is_read {
-        let warning = format!(
-            "cannot find Podman's database, so the labels {IN} and {OUT} of `{}` have no effect; \
-             pass the lists as options instead: --network NETWORK:in=LIST,out=LIST",
-            shown(&call.container_name)
-        );
-        syslog::warn(&warning);
-        ctx.warn(warning);
-    }
-    let all = found.link_labels()?;
-    let labels = ContainerLabels::parse(&all);
-    Ok(Labelled {
-        lists: labels.lists?,
-        offer: labels.offer?,
-        links: found.links(),
-        asks: netpipe_spec::labels::asks_for_discovery(&all),
-    })
-}
-
 impl Request {
     fn call(&self, netns: &str) -> Result<DriverCall> {
         Ok(DriverCall {
@@ -211,23 +180,28 @@ fn setup(mut request: Request, netns: &str, warn: Warn<'_>) -> Result<Value> {
             request.network.learn_subnets(ctx)?;
         }
         let network = &request.network;
-        let found = PodmanContainer::of_caller(&request.container_id);
-        let labelled = labelled(ctx, &request, found.as_ref())?;
-        let asks = labelled.asks;
-        let record = connect(ctx, &request, target.clone(), labelled, warn);
-        let record = record.inspect_err(|_| remove_bridge(ctx, network))?;
-        if asks {
+        let found =
+            find_callers_container(&request.container_id, &|text| ctx.warn_once(text.into()));
+        let found = found.transpose()?.unwrap_or_default();
+        let record = offer::connect_with_optional_ports(
+            ctx,
+            &target,
+            &found.labels.parse().offer?,
+            |offer| connect(ctx, &request, target.clone(), &found, offer, warn),
+        );
+        let mut record = record.inspect_err(|_| remove_bridge(ctx, network))?;
+        set_compose_role(ctx, &mut record, found.compose_role());
+        if asks_for_discovery(&found.labels) {
             crate::asker::announce(ctx, &request.container_id, &record);
         }
-        let has_check = found.as_ref().is_some_and(|found| found.check().is_some());
-        if has_check && record.backend.is_some() && !health::is_followed(ctx, None) {
+        if found.check.is_some() && record.backend.is_some() && !health::is_followed(ctx, None) {
             // Podman shows a plugin's output only if it fails.
             let warning = health::unfollowed(&record.owner.target);
             syslog::warn(&warning);
             ctx.warn(warning);
         }
         let given = network.noted(SERVERS).filter(|all| !all.is_empty());
-        let own = found.map_or_else(Vec::new, |found| found.dns_servers().to_vec());
+        let own = found.dns;
         // The agent learns a name's addresses only if it is the container's server.
         let (given, own) = match given {
             Some(given) if netpipe_dns::needs_netpipe_dns(ctx, &record) => {
@@ -253,13 +227,14 @@ fn connect(
     ctx: &Context,
     call: &Request,
     target: Target,
-    labelled: Labelled,
+    container: &Container,
+    offer: &ServicesAndPorts,
     warn: Warn<'_>,
 ) -> Result<AttachmentRecord> {
     let (network, own) = (&call.network, &call.network_options);
     let ips = own.static_ips.as_deref().unwrap_or_default();
     let (_, mut args) = network.args(ips, &own.interface_name)?;
-    own.apply(&mut args.options, labelled.lists, warn)?;
+    own.apply(&mut args.options, container.labels.parse().lists?, warn)?;
     if let Some((name, addresses)) = network.own_bridge() {
         bridge::make(ctx, &name, &args.options, &addresses)?;
     }
@@ -290,8 +265,8 @@ fn connect(
             .filter(|it| it.up && it.name != "lo")
             .count())
     };
-    let is_last = labelled.offer.is_empty() || connected()? + 1 >= labelled.links;
-    let others = offer::add(ctx, &labelled.offer, &mut request, &spec, is_last)?;
+    let is_last = offer.is_empty() || connected()? + 1 >= container.networks as usize;
+    let others = offer::add(ctx, offer, &mut request, &spec, is_last)?;
     let record = engine_network::connect(ctx, &request.validated()?)?.record;
     offer::retire(ctx, &record, &others);
     Ok(record)

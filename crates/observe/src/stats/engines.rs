@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::ImageUse;
 use crate::saved;
 use netpipe_base::Result;
-use netpipe_containers::running::{Image, Shown};
+use netpipe_containers::listed::{Image, ListedContainer};
 use netpipe_containers::{Engine, awake, endpoint};
 use netpipe_context::Context;
 use netpipe_sys::signal::Interrupt;
@@ -26,7 +26,7 @@ const FRESH: Duration = Duration::from_mins(1);
 #[derive(Serialize, Deserialize)]
 pub(super) struct EngineReport {
     pub engine: String,
-    pub containers: Vec<Shown>,
+    pub containers: Vec<ListedContainer>,
     images: Vec<Image>,
 }
 
@@ -44,7 +44,7 @@ impl EngineReport {
             let _ = std::fs::remove_file(&path);
         }
         let asked = SystemTime::now();
-        let containers = api.shown(stop)?;
+        let containers = api.list(&[], stop)?;
         let images = with_images.then(|| api.images(stop)).transpose();
         let is_kept = images.is_ok() && containers.len() >= MANY;
         // The containers are still reported if listing images fails.

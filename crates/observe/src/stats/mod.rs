@@ -21,7 +21,7 @@ use serde::Serialize;
 use crate::list::link_of;
 use engines::EngineReport;
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_containers::running::Shown;
+use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::lease::now;
 use netpipe_spec::Target;
@@ -490,8 +490,11 @@ impl Measured<'_> {
 }
 
 impl Container {
-    fn of(engine: &str, shown: Shown, used: &Measured<'_>, wiring: &Wiring) -> Self {
-        let mut other_networks = shown.networks.clone();
+    fn of(engine: &str, shown: ListedContainer, used: &Measured<'_>, wiring: &Wiring) -> Self {
+        let mut labels = BTreeMap::clone(&shown.labels);
+        labels.retain(|name, _| !shown.labels.is_annotation(name));
+        let engine_networks = Vec::from_iter(shown.endpoints.into_iter().map(|it| it.network));
+        let mut other_networks = engine_networks.clone();
         other_networks.retain(|network| !wiring.serves(&shown.name, network));
         Self {
             other_networks,
@@ -504,8 +507,8 @@ impl Container {
             image: shown.image,
             command: shown.command,
             created: shown.created,
-            engine_networks: shown.networks,
-            labels: shown.labels,
+            engine_networks,
+            labels,
             usage: used.load(),
             used: used.now.and_then(|now| now.usage),
             group: None,

@@ -334,9 +334,14 @@ fn dropped(at: &str, rule: &Stopping, walk: &Walk<'_>) -> Stop {
 /// A network of the engine's that the destination is on.
 fn network_of(walk: &Walk<'_>) -> Option<String> {
     let name = &walk.to?.name;
-    let all = walk.ctx.engine().ok()?.shown(&walk.ctx.interrupt).ok()?;
+    let all = walk
+        .ctx
+        .engine()
+        .ok()?
+        .list(&[], &walk.ctx.interrupt)
+        .ok()?;
     let found = all.into_iter().find(|one| one.name == *name)?;
-    found.networks.into_iter().next()
+    Some(found.endpoints.into_iter().next()?.network)
 }
 
 /// Detects that another machine answers for the address, as well or instead: another VLAN may use

@@ -353,6 +353,9 @@ fn renewed(ctx: &Context, site: &Site<'_>, record: &AttachmentRecord) -> Result<
     pending.container.clone_from(&site.place.container);
     pending.engine.clone_from(&site.place.engine);
     pending.service.clone_from(&site.place.service);
+    if site.place.container.is_some() {
+        pending.compose.clone_from(&site.place.compose);
+    }
     pending.netns_cookie = cookie;
     if let (Some(peer), Some(far)) = (&mut pending.peer, &site.far) {
         peer.netns_cookie = far.inside.cookie;

@@ -1,19 +1,30 @@
 //! An engine's lists of containers and images.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Mutex;
 
 use bollard::models::{ImageSummary, PortSummary};
 use serde::{Deserialize, Serialize};
 
 use crate::api::ContainerRow;
-use crate::connected::has_link;
-use crate::docker::{Engine, own_name};
+use crate::connected::{Endpoint, links};
+use crate::container::bare;
+use crate::docker::Engine;
+use crate::labels::EngineLabels;
 use netpipe_base::{Kind, Result};
+use netpipe_spec::labels::depends_on_image;
+use netpipe_sys::lock::locked;
 use netpipe_sys::signal::Interrupt;
 
-/// A container in an engine's list, with what people want to see of it.
+/// The labels of up to [`IMAGES`] images, by their ids. An image never changes.
+static IMAGE_LABELS: Mutex<BTreeMap<String, BTreeMap<String, String>>> =
+    Mutex::new(BTreeMap::new());
+const IMAGES: usize = 256;
+
+/// A container in an engine's list.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Shown {
+pub struct ListedContainer {
     pub id: String,
     pub name: String,
     pub image: String,
@@ -25,9 +36,12 @@ pub struct Shown {
     pub state: String,
     /// Such as `0.0.0.0:8080->80/tcp`.
     pub ports: Vec<String>,
-    pub labels: BTreeMap<String, String>,
-    /// The engine's own networks.
-    pub networks: Vec<String>,
+    pub labels: EngineLabels,
+    /// Such as `host` or `container:ID`.
+    pub network_mode: String,
+    /// Its links in the engine's networks, and their addresses.
+    pub endpoints: Vec<Endpoint>,
+    pub addresses: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,24 +63,26 @@ fn port_text(port: PortSummary) -> String {
     }
 }
 
-impl Shown {
-    fn of(row: ContainerRow) -> Option<Self> {
+impl ListedContainer {
+    pub(super) fn of(row: ContainerRow) -> Option<Self> {
         let found = row.summary;
-        let networks = found.network_settings.and_then(|all| all.networks);
-        let mut networks: Vec<_> = networks.unwrap_or_default().into_keys().collect();
-        networks.retain(|name| has_link(name));
-        networks.sort();
+        let options = found.host_config.unwrap_or_default();
+        let (endpoints, addresses) = links(found.network_settings.and_then(|all| all.networks));
+        // Docker adds `/app/db` for each `--link` to a container.
+        let names = found.names?.into_iter().map(|name| bare(&name));
         Some(Self {
             id: found.id?,
-            name: own_name(&found.names?)?,
+            name: names.min_by_key(|name| name.contains('/'))?,
             image: found.image.unwrap_or_default(),
-            image_id: found.image_id.unwrap_or_default(),
+            image_id: found.image_id.clone().unwrap_or_default(),
             command: found.command.unwrap_or_default(),
             created: found.created.unwrap_or_default(),
             state: row.state,
             ports: found.ports.into_iter().flatten().map(port_text).collect(),
-            labels: found.labels.into_iter().flatten().collect(),
-            networks,
+            labels: EngineLabels::of_api(found.labels, options.annotations, found.image_id),
+            network_mode: options.network_mode.unwrap_or_default(),
+            endpoints,
+            addresses,
         })
     }
 }
@@ -83,15 +99,14 @@ impl Image {
 }
 
 impl Engine {
-    /// All containers with what people want to see of them.
-    pub fn shown(&mut self, interrupt: &Interrupt) -> Result<Vec<Shown>> {
-        self.shown_with(&[], interrupt)
-    }
-
-    /// Those that pass these filters.
-    pub fn shown_with(&mut self, only: &[(&str, &[&str])], stop: &Interrupt) -> Result<Vec<Shown>> {
+    /// The containers that pass these filters, running or not. This is answered also while the engine starts one.
+    pub fn list(
+        &mut self,
+        only: &[(&str, &[&str])],
+        stop: &Interrupt,
+    ) -> Result<Vec<ListedContainer>> {
         let all = self.ask("", stop, async |api| api.containers(only).await)?;
-        Ok(all.into_iter().filter_map(Shown::of).collect())
+        Ok(all.into_iter().filter_map(ListedContainer::of).collect())
     }
 
     pub fn images(&mut self, interrupt: &Interrupt) -> Result<Vec<Image>> {
@@ -99,8 +114,21 @@ impl Engine {
         Ok(all.into_iter().map(Image::of).collect())
     }
 
-    /// The labels that an image brings; none if it is gone.
-    pub fn image_labels(
+    /// Leaves the labels that take effect. An image's lists only narrow, and its other labels are removed.
+    pub fn remove_image_labels(
+        &mut self,
+        labels: &mut EngineLabels,
+        stop: &Interrupt,
+    ) -> Result<()> {
+        if let Some(id) = labels.unchecked_image() {
+            let of_image = self.image_labels(id, stop)?;
+            labels.set_aside(&of_image.unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// The labels of an image that matter to netpipe; none if the image is gone.
+    pub(super) fn image_labels(
         &mut self,
         id: &str,
         interrupt: &Interrupt,
@@ -109,6 +137,9 @@ impl Engine {
         if !id.chars().all(is_plain) {
             return Ok(None);
         }
+        if let Some(known) = locked(&IMAGE_LABELS).get(id) {
+            return Ok(Some(known.clone()));
+        }
         let image = self.ask("", interrupt, async |api| {
             api.get(async |client| client.inspect_image(id).await).await
         });
@@ -116,13 +147,23 @@ impl Engine {
             Err(error) if error.kind() == Kind::NotFound => return Ok(None),
             image => image?.config.and_then(|config| config.labels),
         };
-        Ok(Some(labels.into_iter().flatten().collect()))
+        let labels = labels
+            .into_iter()
+            .flatten()
+            .filter(|(name, _)| depends_on_image(name));
+        let mut known = locked(&IMAGE_LABELS);
+        if known.len() >= IMAGES {
+            known.pop_first();
+        }
+        Ok(Some(
+            known.entry(id.into()).or_insert(labels.collect()).clone(),
+        ))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Shown;
+    use super::ListedContainer;
 
     #[test]
     fn a_container_is_read_with_its_ports() {
@@ -131,7 +172,7 @@ mod tests {
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
             {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"}]}"#;
         let (summary, state) = (serde_json::from_str(text).unwrap(), "running".into());
-        let shown = Shown::of(super::ContainerRow { summary, state }).unwrap();
+        let shown = ListedContainer::of(super::ContainerRow { summary, state }).unwrap();
         assert_eq!(shown.name, "web");
         let ports = ["443/tcp", "0.0.0.0:8080->80/tcp", "[::]:8080->80/tcp"];
         assert_eq!(shown.ports, ports);

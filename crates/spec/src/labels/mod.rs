@@ -1,4 +1,7 @@
-//! A container's labels. Every engine supports `netpipe.in`, `netpipe.out`, `netpipe.service` and `netpipe.publish`.
+//! Parses a container's labels.
+
+mod compose;
+mod table;
 
 use std::collections::BTreeMap;
 
@@ -8,31 +11,11 @@ use crate::access::{Entry, LONGEST_HINT, List};
 use crate::{Lists, Publish, ServiceLabel, ServiceName, listed, near_miss, shown};
 use netpipe_base::{Error, Result};
 
-pub const IN: &str = "netpipe.in";
-pub const OUT: &str = "netpipe.out";
-pub const PUBLISH: &str = "netpipe.publish";
-pub const ATTACH: &str = "netpipe.attach";
-pub const ADDRESS: &str = "netpipe.address";
-pub const OPTIONAL: &str = "netpipe.optional";
-pub const DNS: &str = "netpipe.dns";
-pub const DISCOVERY: &str = "netpipe.discovery";
-const KNOWN: [&str; 9] = [
-    ATTACH,
-    ADDRESS,
-    PUBLISH,
-    OPTIONAL,
-    DNS,
-    DISCOVERY,
-    ServiceLabel::NAME,
-    IN,
-    OUT,
-];
+pub use compose::{ComposeRole, compose_alias, compose_names, is_one_off};
+pub use table::*;
 
 /// The start of the names under which [`set_aside`] keeps an image's lists.
 const OF_IMAGE: &str = "image:";
-
-/// `docker compose run` sets this label to `True`, beside all labels of the Compose service.
-pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// A container's parsed labels. The two parts fail separately, because a mistake in the access lists must never leave
 /// the container open, while some mistakes in its services and ports are only warnings.
@@ -95,15 +78,64 @@ pub fn meant(name: &str) -> Option<&'static str> {
 }
 
 /// The error for a label that starts like netpipe's own, and is none of them.
-pub fn unknown(name: &str) -> Option<Error> {
+fn unknown(name: &str) -> Option<Error> {
     let start = name.get(.."netpipe.".len())?;
-    (start.eq_ignore_ascii_case("netpipe.") && !KNOWN.contains(&name)).then(|| {
+    let known = LabelRule::all()
+        .map(|it| it.name)
+        .filter(|name| is_netpipes(name));
+    (start.eq_ignore_ascii_case("netpipe.") && LabelRule::find(name).is_none()).then(|| {
         let error = Error::usage(format!("unknown netpipe label `{}`", shown(name)));
-        error.hint(match near_miss(name, KNOWN) {
+        error.hint(match near_miss(name, known.clone()) {
             Some(near) => format!("did you mean `{near}`?"),
-            None => format!("the labels are {}", listed(KNOWN)),
+            None => format!("the labels are {}", listed(known)),
         })
     })
+}
+
+/// Whether a label is for netpipe, even if it is mistyped.
+pub fn is_netpipes(name: &str) -> bool {
+    name.starts_with("netpipe.") || is_list(name)
+}
+
+/// Whether the effect of a label depends on whether the container's image has it too.
+pub fn depends_on_image(name: &str) -> bool {
+    LabelRule::find(name).map_or_else(
+        || is_netpipes(name),
+        |it| it.from_image != FromImage::Counts,
+    )
+}
+
+/// Refuses an unknown label, and a switch that is neither true nor false. Other values fail when they are parsed.
+pub fn check_label(name: &str, value: &str) -> Result<()> {
+    let is_switch = LabelRule::find(name).is_some_and(|it| it.grammar == Grammar::Switch);
+    if is_switch && !value.trim().is_empty() && switch(value).is_none() {
+        let why = format!(
+            "label {name}: `{}` is not true or false",
+            shown(value.trim())
+        );
+        return Err(Error::usage(why));
+    }
+    unknown(name).map_or(Ok(()), Err)
+}
+
+/// Keeps the labels that count at a plugin's entry point, and warns of netpipe's others. Only a mistake in an access
+/// list or in a backend's labels stays, and so fails the start.
+pub fn keep_supported(all: &mut BTreeMap<String, String>, entry: EntryPoint, warn: &dyn Fn(&str)) {
+    let (is_backend, is_job) = (is_backend(all), is_one_off(all));
+    all.retain(|name, value| {
+        let rule = LabelRule::find(name);
+        let mistake = match rule.map(|it| it.grammar) {
+            _ if is_list(name) => return true,
+            Some(Grammar::Services) => return is_backend,
+            Some(Grammar::Ports) if is_job => return false,
+            Some(Grammar::Ports) if !is_backend => parse_ports(value).err(),
+            _ => check_label(name, value).err(),
+        };
+        let why = mistake
+            .map(|it| it.to_string())
+            .or_else(|| rule?.explain_ignored(&[entry]));
+        why.inspect(|why| warn(why)).is_none() && rule.is_some()
+    });
 }
 
 /// The value of a label that is true or false; none for other text.
@@ -118,16 +150,23 @@ pub fn asks_for_discovery(all: &BTreeMap<String, String>) -> bool {
 
 /// Whether discovery shows a label. The others tell of networks, ports and clients that an asker may not know.
 pub fn is_shown(name: &str) -> bool {
-    ![ATTACH, ADDRESS, PUBLISH].contains(&name) && !is_list(name)
+    let grammar = LabelRule::find(name).map(|it| it.grammar);
+    !matches!(
+        grammar,
+        Some(Grammar::Links | Grammar::Addresses | Grammar::Ports)
+    ) && !is_list(name)
 }
 
 /// Removes the labels that the container's image has too, because the builder of an image decides nothing on this
 /// host. The user may have set the same list, so a valid one stays as a list that only narrows.
 pub fn set_aside(all: &mut BTreeMap<String, String>, is_images: impl Fn(&str, &str) -> bool) {
-    for (name, value) in Vec::from_iter(all.extract_if(.., |name, value| is_images(name, value))) {
-        let is_valid =
-            || lists(&[(name.clone(), value.clone())].into()).is_ok_and(|it| !it.is_empty());
-        if !is_set_aside(&name) && is_valid() {
+    let of_image = all.extract_if(.., |name, value| {
+        is_images(name, value) && depends_on_image(name)
+    });
+    for (name, value) in Vec::from_iter(of_image) {
+        let narrows = LabelRule::find(&name).is_some_and(|it| it.from_image == FromImage::Narrows);
+        if narrows && lists(&[(name.clone(), value.clone())].into()).is_ok_and(|it| !it.is_empty())
+        {
             all.insert(format!("{OF_IMAGE}{name}"), value);
         }
     }
@@ -142,20 +181,11 @@ pub fn is_list(name: &str) -> bool {
     meant(name).is_some()
 }
 
-/// Whether a label gives services or published ports.
-pub fn is_offer(name: &str) -> bool {
-    name == ServiceLabel::NAME || name == PUBLISH
-}
-
-/// Whether a label is meant to make its container a backend. The form `NAME:PORT` is not.
-pub fn names_service(name: &str, value: &str) -> bool {
-    let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
-    name == ServiceLabel::NAME && value.split([',', '\n']).any(is_name)
-}
-
-/// Whether one of these labels is meant to make its container a backend.
+/// Whether these labels are meant to make their container a backend. The form `NAME:PORT` is not.
 pub fn is_backend(all: &BTreeMap<String, String>) -> bool {
-    all.iter().any(|(name, value)| names_service(name, value))
+    let is_name = |entry: &str| !entry.contains(':') && !entry.trim().is_empty();
+    all.get(SERVICE)
+        .is_some_and(|value| value.split([',', '\n']).any(is_name))
 }
 
 /// Adds a label's ports to those that the engine publishes, which take precedence. A port on every host is
@@ -202,21 +232,21 @@ fn list<E: Entry>(all: &BTreeMap<String, String>, label: &str) -> Result<Option<
 
 /// A container of `docker compose run` is no backend, and does not get the ports of its service.
 fn offer(all: &BTreeMap<String, String>) -> Result<ServicesAndPorts> {
-    let label = all
-        .get(ServiceLabel::NAME)
-        .map(|text| text.parse())
-        .transpose();
-    let label = label.map_err(|error| in_label(ServiceLabel::NAME, error))?;
+    let label = all.get(SERVICE).map(|text| text.parse()).transpose();
+    let label = label.map_err(|error| in_label(SERVICE, error))?;
     let ServiceLabel { services, .. } = label.unwrap_or_default();
-    if !services.is_empty() && all.get(ONE_OFF).is_some_and(|it| it == "True") {
+    if !services.is_empty() && is_one_off(all) {
         return Ok(ServicesAndPorts::default());
     }
-    let text = all.get(PUBLISH).map_or("", String::as_str);
+    let ports = parse_ports(all.get(PUBLISH).map_or("", String::as_str))?;
+    Ok(ServicesAndPorts { services, ports })
+}
+
+fn parse_ports(text: &str) -> Result<Vec<Publish>> {
     let words = text.split(',').flat_map(str::split_whitespace);
     let ports: Result<Vec<Publish>> = words.map(str::parse).collect();
     let ports = ports.and_then(|all| Publish::check_all(&all).map(|()| all));
-    let ports = ports.map_err(|error| in_label(PUBLISH, error))?;
-    Ok(ServicesAndPorts { services, ports })
+    ports.map_err(|error| in_label(PUBLISH, error))
 }
 
 fn mistyped(name: &str, value: &str, label: &str) -> Error {
@@ -294,6 +324,48 @@ mod tests {
         assert_eq!((offer.services.len(), offer.ports.len()), (1, 2));
         let one_off = ContainerLabels::parse(&labels(&format!("{text}True"))).offer;
         assert!(one_off.unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_job_has_the_names_of_its_service_unless_an_image_claims_that() {
+        let text = "@project=shop|@service=app|@oneoff=True|netpipe.service=api";
+        let mut all = labels(&text.replace('@', "com.docker.compose."));
+        set_aside(&mut all, |name, _| {
+            [COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&name)
+        });
+        assert_eq!(
+            listed(ComposeRole::parse(&all, false).unwrap().job_of),
+            "app, api"
+        );
+        assert_eq!(compose_alias(&all), None);
+        set_aside(&mut all, |_, _| true);
+        assert!(ComposeRole::parse(&all, false).unwrap().job_of.is_empty());
+    }
+
+    #[test]
+    fn a_plugin_keeps_the_mistakes_that_must_fail_the_start() {
+        for (text, kept, warnings) in [
+            ("netpipe.inn=none|traefik.enable=true", "netpipe.inn", 0),
+            (
+                "netpipe.publish=80|netpipe.service=api",
+                "netpipe.publish, netpipe.service",
+                0,
+            ),
+            (
+                "netpipe.publish=80|netpipe.dsn=false|netpipe.attach=br0",
+                "",
+                3,
+            ),
+            (
+                "netpipe.publish=80:80|netpipe.service=api:80",
+                "netpipe.publish",
+                0,
+            ),
+        ] {
+            let (mut all, count) = (labels(text), std::cell::Cell::new(0));
+            keep_supported(&mut all, EntryPoint::Cni, &|_| count.set(count.get() + 1));
+            assert_eq!((listed(all.keys()).as_str(), count.get()), (kept, warnings));
+        }
     }
 
     #[test]

@@ -1,0 +1,125 @@
+//! A container as its engine describes it, whether by its API or in its files.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use bollard::models::ContainerInspectResponse;
+
+use crate::connected::{self, Endpoint, dns_servers};
+use crate::health::check_of;
+use crate::labels::EngineLabels;
+use crate::ports::{self, Binding};
+use netpipe_spec::labels::is_one_off;
+use netpipe_spec::{ComposeRole, Health};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Container {
+    pub id: String,
+    pub name: String,
+    /// Its first process, if it runs.
+    pub pid: Option<u32>,
+    pub hostname: Option<String>,
+    pub labels: EngineLabels,
+    /// The result of its health check; none if it has no check.
+    pub check: Option<Health>,
+    /// How many networks the engine itself connects it to, as `eth0`, `eth1` and so on.
+    pub networks: u32,
+    /// The DNS servers that it was given (`--dns`).
+    pub dns: Vec<IpAddr>,
+    /// The resolv.conf that the engine has made for it; none if it has a user's file or another container's.
+    pub resolv_conf: Option<PathBuf>,
+    /// Its links in the engine's networks. Only the API tells these, their addresses and the ports.
+    pub endpoints: Vec<Endpoint>,
+    pub addresses: Vec<IpAddr>,
+    pub ports: Vec<Binding>,
+    pub(super) has_volume: bool,
+}
+
+/// A container's name without the slash that Docker puts before it.
+pub(super) fn bare(name: &str) -> String {
+    name.trim_start_matches('/').to_owned()
+}
+
+/// Whether a writable mount at this path is likely to hold data, and not settings or a socket.
+pub(super) fn holds_data(path: &Path) -> bool {
+    let others = [
+        "/etc", "/run", "/var/run", "/var/log", "/tmp", "/dev", "/proc", "/sys",
+    ];
+    path.extension().is_none() && !others.iter().any(|it| path.starts_with(it))
+}
+
+impl Container {
+    /// From an engine's fields, where a process id of 0 means none.
+    pub(super) fn new(id: String, name: &str, pid: i64) -> Self {
+        let pid = u32::try_from(pid).ok().filter(|pid| *pid > 0);
+        Self {
+            id,
+            name: bare(name),
+            pid,
+            ..Self::default()
+        }
+    }
+
+    /// A one-off job gets rights by its role, so it has none while the labels may be its image's.
+    pub fn compose_role(&self) -> Option<Box<ComposeRole>> {
+        let is_doubtful = is_one_off(&self.labels) && self.labels.unchecked_image().is_some();
+        ComposeRole::parse(&self.labels, self.has_volume)
+            .filter(|_| !is_doubtful)
+            .map(Box::new)
+    }
+}
+
+impl From<ContainerInspectResponse> for Container {
+    fn from(found: ContainerInspectResponse) -> Self {
+        let (ports, check) = (ports::of(&found), check_of(&found));
+        let (id, state) = (
+            found.id.unwrap_or_default(),
+            found.state.unwrap_or_default(),
+        );
+        let runs = state.running == Some(true) && state.restarting != Some(true);
+        let pid = state.pid.filter(|_| runs).unwrap_or_default();
+        let config = found.config.unwrap_or_default();
+        let options = found.host_config.unwrap_or_default();
+        let (endpoints, addresses) =
+            connected::links(found.network_settings.and_then(|all| all.networks));
+        // Docker's, and Podman's.
+        let own = ["", "/userdata"].map(|below| format!("{id}{below}/resolv.conf"));
+        let file = found.resolv_conf_path.map(PathBuf::from);
+        // A tmpfs has no source.
+        let mounts = found.mounts.into_iter().flatten();
+        let mut mounts = mounts.filter(|it| {
+            it.rw == Some(true) && it.source.as_ref().is_some_and(|it| !it.is_empty())
+        });
+        Self {
+            hostname: config.hostname,
+            labels: EngineLabels::of_api(config.labels, options.annotations, found.image),
+            check,
+            networks: endpoints.len().try_into().unwrap_or(u32::MAX),
+            dns: dns_servers(options.dns),
+            resolv_conf: file.filter(|path| own.iter().any(|own| path.ends_with(own))),
+            endpoints,
+            addresses: if runs { addresses } else { Vec::new() },
+            ports,
+            has_volume: mounts
+                .any(|it| it.destination.is_some_and(|path| holds_data(path.as_ref()))),
+            ..Self::new(id, &found.name.unwrap_or_default(), pid)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn settings_and_sockets_are_no_data() {
+        for path in ["/var/lib/postgresql/data", "/data", "/runtime"] {
+            assert!(super::holds_data(path.as_ref()), "{path}");
+        }
+        for path in [
+            "/etc/caddy/Caddyfile",
+            "/var/run/docker.sock",
+            "/app/config.yaml",
+        ] {
+            assert!(!super::holds_data(path.as_ref()), "{path}");
+        }
+    }
+}
