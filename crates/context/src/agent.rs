@@ -16,7 +16,7 @@ use crate::records::journal;
 use netpipe_base::{Context, Error, Result};
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
-use netpipe_spec::{OutList, TenantName};
+use netpipe_spec::{ComposeName, OutList, TenantName};
 use netpipe_sys::lock::{self, OwnLock};
 
 /// An agent of an earlier release sends fewer fields.
@@ -186,6 +186,8 @@ pub enum DnsRequest {
     Follow(u64),
     /// The same for the container of one of Docker's endpoints, whose note has changed.
     Endpoint(String),
+    /// To note that this Compose project has this service, whose container may not have started yet.
+    Claim(ComposeName, ComposeName),
     /// To look at all containers, whose engine has restarted.
     FollowAll,
     /// For what the server was started with.

@@ -21,6 +21,8 @@ use netpipe_sys::lock::locked;
 pub struct Link {
     pub(super) tenant: Option<TenantName>,
     pub(super) network: Option<NetworkName>,
+    /// The Compose project of its container.
+    pub(super) project: Option<String>,
     /// The engine's name for the network.
     pub(super) engines_name: Option<String>,
     pub(super) bridge: IfName,
@@ -77,6 +79,7 @@ impl Link {
         Self {
             tenant: record.tenant.clone(),
             network: record.network.clone(),
+            project: record.compose().map(|(project, _)| project.to_owned()),
             engines_name: name.map(|(_, name)| name.to_owned()),
             bridge: record.link.clone(),
             seat: Seat::of(record),
@@ -103,7 +106,9 @@ impl Link {
         sandbox: Sandbox,
         dns: Option<&ContainerDns>,
     ) -> Self {
+        let compose = dns.and_then(|dns| dns.compose.as_ref());
         Self {
+            project: compose.map(|(project, _)| project.to_string()),
             forward: Some(Forward::To(sandbox)),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: dns.is_some_and(|dns| !dns.refused),

@@ -64,6 +64,8 @@ impl Named {
 pub(super) struct Interface {
     /// The hash of its host and target.
     pub container: u64,
+    /// The hash of its [owner](crate::owners).
+    pub owner: u64,
     /// The hash of its name.
     pub name: u64,
     /// That of its default routes; none if it has none.

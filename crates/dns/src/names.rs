@@ -11,6 +11,7 @@ use crate::container::Link;
 use crate::index::{Edit, Index};
 use crate::joined::JoinedLinks;
 use crate::named::{Interface, Named};
+use crate::owners::owner_of;
 use crate::seat::Seat;
 use crate::services::Services;
 use netpipe_registry::record::AttachmentRecord;
@@ -20,7 +21,7 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 const HOST: &str = "host.docker.internal";
 const PODMANS_HOST: &str = "host.containers.internal";
 
-fn hash(value: impl Hash) -> u64 {
+pub(super) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
@@ -121,7 +122,7 @@ impl Names {
     pub(super) fn edit(&mut self, edit: Edit, record: &AttachmentRecord, host: &str) {
         if let Some(mut far) = record.far() {
             far.aliases.clear();
-            (far.service, far.dns) = (None, None);
+            (far.service, far.dns, far.compose) = (None, None, None);
             self.edit_end(edit, &far, host);
         }
         self.edit_end(edit, record, host);
@@ -161,6 +162,7 @@ impl Names {
         let has_default = end.default_route || !end.gateways.is_empty();
         let interface = Interface {
             container: hash((&end.owner.host, &end.owner.target)),
+            owner: hash(owner_of(end)),
             name: hash(&end.owner.ifname),
             metric: has_default.then(|| end.metric.unwrap_or_default()),
         };

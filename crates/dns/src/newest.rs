@@ -40,6 +40,11 @@ impl<K: Ord + Clone, V> Newest<K, V> {
         Some(value)
     }
 
+    /// The keys in their order, beginning with this one.
+    pub fn keys_from(&self, first: K) -> impl Iterator<Item = &K> {
+        self.entries.range(first..).map(|(key, _)| key)
+    }
+
     /// The entries, the newest first.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let keys = self.by_age.values().rev();

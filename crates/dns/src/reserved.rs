@@ -1,23 +1,16 @@
 //! The names that no public server may answer, although netpipe has no address for them now. `tasks.app` and
 //! `db.shop` are in public domains, and their clients keep asking after a container has stopped.
 
-use std::fs;
-use std::io::Write as _;
 use std::path::PathBuf;
 
+use crate::saved_lines::SavedLines;
 use crate::wire::below_domain;
-use crate::{Names, Newest, View};
-use netpipe_base::private_file;
+use crate::{Names, View};
 use netpipe_exec::dns::resolver::DOMAIN;
-
-/// The most names that are remembered. docs/dns.md states this number.
-const MOST: usize = 10_000;
 
 /// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
 pub struct ReservedNames {
-    answered: Newest<String, ()>,
-    file: PathBuf,
-    lines: usize,
+    answered: SavedLines,
 }
 
 fn line(names: &Names, name: &str) -> String {
@@ -26,18 +19,8 @@ fn line(names: &Names, name: &str) -> String {
 
 impl ReservedNames {
     pub fn read(file: PathBuf) -> Self {
-        let (text, mut answered) = (
-            fs::read_to_string(&file).unwrap_or_default(),
-            Newest::default(),
-        );
-        for line in text.split_inclusive('\n') {
-            answered.insert(line.into(), (), MOST);
-        }
-        let lines = text.lines().count();
         Self {
-            answered,
-            file,
-            lines,
+            answered: SavedLines::read(file),
         }
     }
 
@@ -47,7 +30,8 @@ impl ReservedNames {
         let name = below_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         for names in view.names() {
-            let is_new = self.answered.get(&line(names, name)).is_none() && !view.is_domain(name);
+            let is_new =
+                self.answered.all.get(&line(names, name)).is_none() && !view.is_domain(name);
             for one in is_new
                 .then(|| names.find(name, None))
                 .flatten()
@@ -55,25 +39,10 @@ impl ReservedNames {
             {
                 let full = one.network.as_ref().map(|it| format!("{}.{it}", one.name));
                 for form in [name].into_iter().chain(full.as_deref()) {
-                    let _ = self.add(line(names, form));
+                    self.answered.add(line(names, form));
                 }
             }
         }
-    }
-
-    fn add(&mut self, mut text: String) -> std::io::Result<()> {
-        if self.answered.get(&text).is_some() {
-            return Ok(());
-        }
-        self.answered.insert(text.clone(), (), MOST);
-        let mut file = private_file().create(true).append(true).open(&self.file)?;
-        self.lines += 1;
-        if self.lines > 2 * MOST {
-            let newest = Vec::from_iter(self.answered.iter().map(|(line, ())| line.as_str()));
-            (text, self.lines) = (newest.into_iter().rev().collect(), MOST);
-            file.set_len(0)?;
-        }
-        file.write_all(text.as_bytes())
     }
 
     /// Whether a name is reserved for a client. After an empty answer, the client tries its `search` domains.
@@ -100,6 +69,7 @@ impl ReservedNames {
                 .any(|it| it.as_str().eq_ignore_ascii_case(network)),
         };
         self.answered
+            .all
             .get(&line(names, service.unwrap_or(name)))
             .is_some()
             || service.is_some_and(may_be_service)
@@ -108,6 +78,11 @@ impl ReservedNames {
     /// The same for a server that cannot read the records, and so does not know the client's tenant.
     pub fn may_have(&self, name: &str) -> bool {
         let end = format!("/{name}\n");
-        name.starts_with("tasks.") || self.answered.iter().any(|(line, ())| line.ends_with(&end))
+        name.starts_with("tasks.")
+            || self
+                .answered
+                .all
+                .iter()
+                .any(|(line, ())| line.ends_with(&end))
     }
 }

@@ -7,6 +7,8 @@ use std::time::Instant;
 use ipnetwork::IpNetwork;
 
 use crate::container::{Container, Link};
+use crate::names::hash;
+use crate::owners::NameOwners;
 use crate::{Directory, Liveness, Named, Names, Withheld};
 
 pub struct View<'v> {
@@ -15,6 +17,7 @@ pub struct View<'v> {
     container: Option<&'v Container>,
     liveness: Option<&'v Liveness>,
     withheld: Option<&'v Withheld>,
+    owners: Option<&'v NameOwners>,
 }
 
 /// The names that a client has through one of its networks.
@@ -86,6 +89,7 @@ impl<'v> View<'v> {
             container: None,
             liveness: None,
             withheld: None,
+            owners: None,
         }
     }
 
@@ -109,6 +113,7 @@ impl<'v> View<'v> {
             container: Some(container),
             liveness: None,
             withheld: None,
+            owners: None,
         }
     }
 
@@ -117,6 +122,41 @@ impl<'v> View<'v> {
     pub fn with_hosts(mut self, liveness: &'v Liveness, withheld: &'v Withheld) -> Self {
         (self.liveness, self.withheld) = (Some(liveness), Some(withheld));
         self
+    }
+
+    /// Keeps the names of the client's networks and project from leading to other owners.
+    #[must_use]
+    pub fn with_owners(mut self, owners: &'v NameOwners) -> Self {
+        self.owners = Some(owners);
+        self
+    }
+
+    /// The hashes of the owners that a name has had in the client's networks or project.
+    fn owners_of(&self, name: &str) -> Vec<u64> {
+        let each = self.scopes.iter().filter_map(|scope| {
+            let link = scope.link.or_else(|| scope.names.link_at(scope.near.ip()));
+            let mut all = scope.names.networks.iter();
+            let around =
+                all.find(|(_, it)| it.subnets.iter().any(|it| it.contains(scope.near.ip())));
+            let network = link
+                .and_then(|it| it.network.as_ref())
+                .or(around.map(|it| it.0))?;
+            let project = link.and_then(|it| it.project.as_deref());
+            Some(
+                self.owners?
+                    .find(name, scope.names.tenant(), network.as_str(), project),
+            )
+        });
+        let mut all = Vec::from_iter(each.flatten());
+        // A name of the client's project does not follow a former neighbour.
+        let mut projects = self
+            .scopes
+            .iter()
+            .filter_map(|it| it.link?.project.as_ref());
+        if let Some(own) = projects.find(|it| all.contains(it)) {
+            all.retain(|it| it == own);
+        }
+        all.into_iter().map(hash).collect()
     }
 
     /// The first of the client's tenants that has the service answers.
@@ -186,7 +226,10 @@ impl<'v> View<'v> {
             })
         });
         let others = self.scopes.iter().filter_map(|scope| {
-            let all = scope.visible(scope.names.find(&name, Some(scope.near))?)?;
+            let mut all = scope.names.find(&name, Some(scope.near))?;
+            let owners = self.owners_of(&name);
+            all.retain(|one| owners.is_empty() || owners.contains(&one.interface.owner));
+            let all = scope.visible(all)?;
             // The networks of a tenant reach each other, so only a network of Docker's own can be nearer.
             let is_far = scope.names.has(&name)
                 && (scope.names.tenant().is_none()
@@ -262,6 +305,7 @@ mod tests {
             container: None,
             liveness: Some(&liveness),
             withheld: None,
+            owners: None,
         };
         assert_eq!(view.find("db").unwrap().all[0].host, "h2");
     }

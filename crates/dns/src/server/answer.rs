@@ -89,7 +89,9 @@ impl Server {
             Some(container) => View::of_container(&known, container),
             None => View::of_address(names, address, asker.server),
         };
-        let view = view.with_hosts(&known.liveness, &known.withheld);
+        let view = view
+            .with_hosts(&known.liveness, &known.withheld)
+            .with_owners(&known.owners);
         // The host may name netpipe as its server, which gives a tenant no names but its own.
         let reply = match account == Account::Host && self.others.is_tenants(question) {
             true => Reply::Forward,

@@ -84,6 +84,11 @@ async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
                 None => false,
             })
         }
+        DnsRequest::Claim(project, service) => {
+            let owners = &server.names.read().owners;
+            owners.note_compose_service(project.as_str(), service.as_str());
+            serde_json::to_vec(&())
+        }
         DnsRequest::FollowAll => {
             server
                 .fallbacks

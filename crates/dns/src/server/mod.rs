@@ -24,6 +24,7 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, mpsc, watch};
 
+use crate::owners::NameOwners;
 use crate::quota::Quota;
 use crate::reserved::ReservedNames;
 use crate::sandbox::Sandbox;
@@ -100,7 +101,8 @@ pub fn run(mut settings: Settings, identity: Vec<u8>, interrupt: &Interrupt) -> 
     let ctx = settings.context(Purpose::Claim, Interrupt::default())?;
     let notices = joined.subscribe();
     let (boot, withheld) = (ctx.boot_id()?.to_owned(), crate::Withheld::new(&ctx));
-    let known = Known::new(ctx.host, boot, joined, withheld);
+    let mut known = Known::new(ctx.host, boot, joined, withheld);
+    known.owners = NameOwners::read(state_dir.join("dns-owners"));
     let cache = settings.start_cache()?;
     let names = CurrentNames::follow(cache, settings.clone(), known, changed.clone());
     std::thread::spawn(move || {

@@ -11,6 +11,7 @@ use ipnetwork::IpNetwork;
 use tokio::sync::{Mutex, Notify, mpsc};
 
 use crate::joined::ENDED;
+use crate::owners::NameOwners;
 use crate::sandbox::Sandbox;
 use crate::{
     Account, Container, Containers, Directory, Edit, JoinedLinks, Liveness, Names, Newest, Policy,
@@ -56,6 +57,7 @@ pub struct Known {
     pub liveness: Liveness,
     pub containers: Containers,
     pub joined: JoinedLinks,
+    pub owners: NameOwners,
     /// The last holders of this host's addresses in tenants. A job has often ended before `denied` is run.
     pub ended: Newest<(TenantName, IpAddr), AttachmentRecord>,
     /// The number of this host's links whose container Docker has yet to name.
@@ -154,6 +156,7 @@ impl Known {
     fn set_attachment(&mut self, record: &Versions<'_, AttachmentRecord>) {
         for (edit, record) in edits(record) {
             self.names.edit(edit, record, &self.host);
+            self.owners.note_attachment(edit, record);
             let is_here = record.owner.host == self.host && record.boot_id == self.boot;
             for key in record.in_tenant().map(|(tenant, ip)| (tenant.clone(), ip)) {
                 match edit {
@@ -206,6 +209,7 @@ impl Known {
             let (host, boot) = (known.host.clone(), known.boot.clone());
             Self::new(host, boot, JoinedLinks::default(), known.withheld.clone())
         };
+        listed.owners = read(shared).owners.clone();
         listed.names.withheld.drained.clear();
         listed.has_networks = true;
         for prefix in [

@@ -109,6 +109,7 @@ fn examine(ctx: &Context, places: &Places, records: Records) -> Vec<Check> {
         Some(error) => all.push(Check::of_error("store", Status::Bad, &error)),
         None => {
             all.extend(services::examine(ctx));
+            all.extend(super::projects::examine(ctx));
             all.extend(of_fabric::guards(ctx));
         }
     }

@@ -1,0 +1,161 @@
+//! Finds names that lead to several Compose projects, or to several copies of a database. Each can be intended, as in a
+//! blue-green deployment, so these findings are warnings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Check;
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{listed, shown};
+
+const NAME: &str = "projects";
+const SEPARATE: &str =
+    "unless that is intended, give each project a network in a tenant of its own";
+
+pub fn examine(ctx: &Context) -> Vec<Check> {
+    match ctx.registry().and_then(|it| it.everything()) {
+        Ok(all) => judge_projects(&all.attachments.records),
+        Err(error) => vec![
+            Check::warn(
+                NAME,
+                format!("cannot compare the Compose projects: {error}"),
+            )
+            .risk(),
+        ],
+    }
+}
+
+/// Sets of names, by a tenant or a network, and a name in it.
+type Groups<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
+
+fn add_to<'r>(groups: &mut Groups<'r>, key: (&'r str, &'r str), name: &'r str) {
+    groups.entry(key).or_default().insert(name);
+}
+
+fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
+    let [mut backers, mut in_tenant, mut in_network] = [const { Groups::new() }; 3];
+    let [mut members, mut hosts] = [const { Groups::new() }; 2];
+    // A container is a backend on only one of its links in a tenant.
+    let backends = records.iter().filter(|it| it.backend.is_some());
+    let backends = BTreeSet::from_iter(backends.filter_map(AttachmentRecord::compose));
+    for record in records {
+        let (Some((project, service)), Some(network)) = (record.compose(), &record.network) else {
+            continue;
+        };
+        let network = network.as_str();
+        let tenant = record.tenant.as_ref().map_or("", |it| it.as_str());
+        for backed in record.services() {
+            add_to(&mut backers, (tenant, backed.name.as_str()), project);
+        }
+        add_to(&mut members, (network, project), service);
+        if !backends.contains(&(project, service))
+            && record.dns_names().contains(&service.to_ascii_lowercase())
+        {
+            add_to(&mut in_tenant, (tenant, service), project);
+            add_to(&mut in_network, (network, service), project);
+            if record.compose.as_ref().is_some_and(|it| it.has_volume) {
+                add_to(&mut hosts, (network, service), &record.owner.host);
+            }
+        }
+    }
+    let quoted = |all: &BTreeSet<&str>| listed(all.iter().map(|it| format!("`{}`", shown(it))));
+    let mut found = BTreeMap::new();
+    for (key @ (tenant, name), mut projects) in backers {
+        // A service hides the containers that have its name.
+        projects.extend(in_tenant.remove(&key).unwrap_or_default());
+        if projects.len() > 1 {
+            let detail = format!(
+                "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
+                quoted(&projects)
+            );
+            found.insert(detail, SEPARATE.to_owned());
+        }
+    }
+    for (key @ (network, name), projects) in in_network {
+        // On a proxy's network, many projects have a `web`, and none of them asks for that name.
+        let has_client = projects
+            .iter()
+            .any(|project| members[&(network, *project)].len() > 1);
+        let (hosts, owners) = (hosts.remove(&key).unwrap_or_default(), quoted(&projects));
+        if projects.len() > 1 && has_client {
+            let detail = format!(
+                "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
+            );
+            found.insert(detail, SEPARATE.to_owned());
+        } else if projects.len() == 1 && hosts.len() > 1 {
+            let detail = format!(
+                "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name resolves to all",
+                quoted(&hosts)
+            );
+            let fix = format!(
+                "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps to \
+                               `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount with :ro"
+            );
+            found.insert(detail, fix);
+        }
+    }
+    found
+        .into_iter()
+        .map(|(detail, fix)| Check::warn(NAME, detail).fix(fix).risk())
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{AttachmentRecord, judge_projects};
+
+    /// From `HOST NETWORK PROJECT SERVICE [volume] [backend] [job]`.
+    fn record(text: &str) -> AttachmentRecord {
+        let words = Vec::from_iter(text.split(' '));
+        let mut record: AttachmentRecord = serde_json::from_value(json!({
+            "version": 1, "host": words[0], "target": "c", "ifname": "eth0", "state": "active", "boot_id": "b",
+            "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
+            "tenant": "acme", "network": words[1], "service": (!words.contains(&"job")).then_some(words[3]),
+            "compose": {"project": words[2], "service": words[3], "has_volume": words.contains(&"volume")},
+        }))
+        .unwrap();
+        if words.contains(&"backend") {
+            record.set_services(&[words[3].parse().unwrap()]);
+        }
+        record
+    }
+
+    #[test]
+    fn only_names_that_mislead_a_client_are_reported() {
+        for (records, wanted) in [
+            (
+                "h1 a live api backend|h1 b test api backend",
+                Some("share the service `api`"),
+            ),
+            (
+                "h1 a live api backend|h1 b test api",
+                Some("share the service `api`"),
+            ),
+            (
+                "h1 a live db|h1 a test db|h1 a test app",
+                Some("`db` in network `a`"),
+            ),
+            (
+                "h1 a live db volume|h2 a live db volume",
+                Some("runs on `h1`, `h2`"),
+            ),
+            ("h1 a live db volume|h2 b test db volume", None),
+            ("h1 a live web volume|h2 a test web volume", None),
+            ("h1 a live web|h2 a live web", None),
+            ("h1 a live db volume|h2 a live db volume job", None),
+            (
+                "h1 a live web volume backend|h2 a live web volume backend",
+                None,
+            ),
+        ] {
+            let found = judge_projects(&Vec::from_iter(records.split('|').map(record)));
+            assert_eq!(found.len(), usize::from(wanted.is_some()), "{records}");
+            assert!(
+                wanted.is_none_or(|it| found[0].detail.contains(it)),
+                "{found:?}"
+            );
+        }
+    }
+}
