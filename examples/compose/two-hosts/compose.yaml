@@ -1,8 +1,8 @@
 # One stack on two hosts of a fabric (docs/fabric.md). Each host has this file, and starts its part.
 #
 #   h1# netpipe network add stack
-#   h1# docker compose up -d db
-#   h2# docker compose up -d web
+#   h1# docker compose up -d --no-deps db
+#   h2# docker compose up -d --no-deps web
 #   h2# docker compose exec web wget -qO- db
 name: stack
 

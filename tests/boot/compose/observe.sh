@@ -100,6 +100,7 @@ get_chosen() { get_on "$h1" "$1:$(chosen "$2")"; }
 is_listed() { compose_says "$h1" port "$1" 80 | grep -E ':[1-9]'; }
 is_seen_as_link_local() { get_on "$h1" 127.0.0.1:8080/peer | grep -F :169.254.; }
 can_bind() { on "$h1" timeout 1 busybox nc -l -p "$1" || (($? == 124)); }
+logs_early() { on "$h1" docker run --rm --network none --log-driver fluentd --log-opt "fluentd-async=$1" apps true; }
 
 ports() {
   same 'HOST:CONTAINER from outside' 80 get "$address:8080"
@@ -137,10 +138,19 @@ ports() {
   same 'a port that is taken is refused' no works on "$h1" docker run --rm --network admin -p 8080:80 apps true
   differs 'IPv6 ports' 'HOST:CONTAINER at ::1' 80 closed get_on "$h1" '[::1]:8080'
   differs 'IPv6 ports' 'an IPv6 client reaches a network without IPv6' ok closed get "[$address6_of_h2]:8200"
-  differs 'Port conflicts' 'a server of the host can bind a published port' no yes works can_bind 8081
-  workaround 'Port conflicts' "a server of the host cannot bind a port by a network of Docker's" no works can_bind 8300
+  same 'a server of the host cannot bind a published port' no works can_bind 8081
+  differs 'Log collectors' 'a container starts before its collector listens' yes no works logs_early false
+  workaround 'Log collectors' 'it starts with fluentd-async' yes works logs_early true
   differs 'Port listing' 'docker compose port' yes no works is_listed proxy
   differs 'Access from the host' "the host reaches a container's address" ok closed get_on "$h3" 10.10.1.200
+}
+
+connected_host() {
+  [[ $driver == bridge ]] || eventually "$h1" netpipe attach host net:app_front --in '9000 from client'
+  inside client workaround 'Programs on the host' 'host-gateway at an opened port' host get host.docker.internal:9000
+  inside client same 'host-gateway at a published port' 80 get host.docker.internal:8080
+  wait
+  [[ $driver == bridge ]] || eventually "$h1" netpipe detach host
 }
 
 # later SITUATION ANSWER CMD…: a probe in the client.
@@ -207,6 +217,42 @@ dependencies() {
   wait
 }
 
+# asks PROJECT SERVICE HOST: the hostname of the container that answers.
+asks() { on "$h1" docker exec "$1-$2-1" curl -fs --connect-timeout 2 "$3/name" || echo closed; }
+job_asks() { compose_says "$h2" -p test run --rm -T --no-deps app curl -fs --connect-timeout 5 db/name; }
+address_of_db() { on "$h1" docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$1-db-1"; }
+
+habits() {
+  local host files=habits.yaml
+  [[ $driver == bridge ]] || files+=:apart.yaml
+  compose "$h1" -p live up -d
+  compose "$h1" -p test up -d
+  same 'the first project of a file has its own database' db-of-live asks live app db
+  same 'the second project has its own database' db-of-test asks test app db
+  same 'two projects keep their replicas apart' 1 distinct 8 asks live proxy app
+  same 'a one-off job reaches its database' db-of-test job_asks
+  wait
+  workaround 'Separate networks' "a project's other network is unknown" closed asks live proxy db
+  workaround 'Separate networks' "another project's database is unreachable" closed asks test app "$(address_of_db live)"
+  compose "$h1" -p test stop db
+  same "a stopped dependency is not another project's" closed asks test app db
+  wait
+  compose "$h1" -p test up -d --force-recreate
+  same 'a recreated project has its own database' db-of-test asks test app db
+  wait
+  compose "$h1" -p test down
+  on "$h1" docker system prune -f >&2
+  compose "$h1" -p test up -d
+  same 'a project starts right after a prune' app-of-test asks test proxy app
+  wait
+  if [[ $h1 != "$h2" ]]; then
+    compose "$h2" -p test up -d app
+    eventually "$h1" sh -c 'netpipe status | grep "^warning: .db. of Compose project .test."'
+  fi
+  for host in "${hosts[@]}"; do compose "$host" -p test down; done
+  compose "$h1" -p live down
+}
+
 stop() {
   local host
   for host in "${hosts[@]}"; do compose "$host" down -t 0; done
@@ -229,6 +275,8 @@ compose_says "$h1" run --rm --no-deps -T "${variables[@]}" client bash /project/
 proxies
 ports
 wait
+connected_host
 restarts
 dependencies
+habits
 stop
