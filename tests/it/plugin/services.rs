@@ -61,6 +61,9 @@ listed() {
 export -f listed
 export netpipe
 soon "listed | grep -x '/a /asker:90 /b'"
+podman root run -d --name side --network container:b local/busybox sleep 999
+soon "listed | grep -x '/a /asker:90 /b /side'"
+podman root rm -f -t 0 side
 
 # The server ignores SIGTERM, and Podman sends no event until it has ended.
 podman root stop -t 100 a &
