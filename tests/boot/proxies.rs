@@ -61,7 +61,7 @@ fn save_examples(host: &Machine) {
     install_compose(host);
     host.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
     host.sh("docker import /apps.tar apps:1; docker tag apps:1 apps:2; rm /apps.tar");
-    host.until("docker network inspect shop blog");
+    host.until("docker network inspect shop blog edge");
 }
 
 fn start_application(host: &Machine) {
@@ -76,6 +76,7 @@ fn start_proxies(host: &Machine) {
     let prometheus = format!("{}/prometheus", provided("NETPIPE_TEST_MONITORING"));
     host.copy(prometheus, "/usr/local/bin/prometheus");
     host.sh("mkdir /certs; cp /caddy/compose.yaml /nginx; cp /caddy/compose.yaml /haproxy
+        echo COMPOSE_FILE=compose.yaml:shared.yaml:compose.override.yaml >/traefik/.env
         touch /nginx/Caddyfile /haproxy/Caddyfile
         docker run --rm apps:1 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=shop.example.com \
           -keyout - >/certs/shop.pem");
@@ -267,6 +268,7 @@ fn behind_each_proxy_only_a_power_cut_loses_requests() {
     let (router, hosts) = three_hosts(checkout::program());
     follow_the_page(&hosts, Joining::Token);
     hosts[0].until("netpipe network add blog --tenant globex");
+    hosts[0].until("netpipe network add edge --ipv6");
     hosts[0].until("netpipe fabric status | grep -c ' voter ' | grep -x 3");
     hosts[2].until("netpipe fabric backup /early.backup");
     thread::scope(|scope| {
