@@ -45,6 +45,21 @@ fn the_next_agent_finishes_a_call_that_was_cut_off() {
 }
 
 #[test]
+fn the_next_agent_gets_the_sockets_of_published_ports() {
+    let machine = manager();
+    machine.sh("docker run -d --name web --network shop -p 8080:80 -p 8080:80/udp busybox");
+    // The new agent starts only if both ports are still taken.
+    machine.write(
+        "/run/systemd/system/netpipe-agent.service.d/taken.conf",
+        "[Service]\nExecStartPre=sh -c '! busybox httpd -p 8080 && grep :1F90 /proc/net/udp'\n",
+    );
+    machine.sh("systemctl daemon-reload; systemctl restart netpipe-agent");
+    machine.until(&format!("test {KEPT} = 0"));
+    machine.run("busybox httpd -p 8080").status(1);
+    machine.sh("docker stop -t 0 web; docker run --rm -p 8080:80 -p 8080:80/udp busybox true");
+}
+
+#[test]
 fn a_start_waits_for_a_store_that_has_just_gone() {
     let machine = manager();
     let docker = "docker run --rm --network shop busybox ping -c 1 -w 9 10.9.0.1";

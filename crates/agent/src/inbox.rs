@@ -65,7 +65,7 @@ pub enum Key {
     UnusedNetworks,
     /// Whether a tenant's router has nothing left to do on this host of a fabric.
     Idle(TenantName),
-    /// Whether the ports on every host are saved, and whether one has lost its local holder.
+    /// Whether the published ports are bound, and those on every host are saved or have lost their local holder.
     Ports,
     /// Whether such a port has lost its last backend, on any host.
     UnusedPorts,
@@ -134,6 +134,12 @@ impl Inbox {
 
     pub fn add_in_background(&self, key: Key) {
         let message = Message::Add(key, Duration::ZERO, Priority::Background);
+        let _ = self.queue.send(message);
+    }
+
+    /// Runs a key at once, however often it has run lately.
+    pub fn add_urgent(&self, key: Key) {
+        let message = Message::Add(key, Duration::ZERO, Priority::Engine);
         let _ = self.queue.send(message);
     }
 

@@ -1,6 +1,8 @@
 //! Who may publish a port of the host. The records of this host's attachments say who has which, and are
 //! written under the lock of NAT. The backends of a service share their ports.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use ipnetwork::IpNetwork;
 
 use crate::amend;
@@ -319,6 +321,7 @@ pub fn service_of(
 pub struct FreePorts {
     published: Vec<AttachmentRecord>,
     everywhere: Claims,
+    sockets: BTreeMap<Protocol, BTreeSet<u16>>,
     /// The position in [`CHOSEN`] of the next port to try.
     next: usize,
 }
@@ -330,6 +333,7 @@ impl FreePorts {
         Ok(Self {
             published: ctx.registry()?.published()?,
             everywhere: port_claims::read(ctx)?,
+            sockets: BTreeMap::new(),
             next: random as usize % CHOSEN.len(),
         })
     }
@@ -337,13 +341,15 @@ impl FreePorts {
     /// Gives `wanted` a port of the host, other than those of `own`.
     pub fn choose(&mut self, wanted: Publish, own: &[Publish]) -> Result<Publish> {
         let transport = netpipe_tenants::ports::wanted::transport(wanted.protocol);
+        let sockets = self.sockets.entry(wanted.protocol);
+        let sockets = sockets.or_insert_with(|| listeners::get_ports(transport));
         for host in CHOSEN.cycle().skip(self.next).take(CHOSEN.len()) {
             self.next = (self.next + 1) % CHOSEN.len();
             let mapping = Publish { host, ..wanted };
             if own.iter().all(|other| other.clash(&mapping).is_none())
                 && holder(&[mapping], &self.published).is_none()
                 && !self.everywhere.meets(&mapping)
-                && listeners::holder(transport, wanted.address, host..=host).is_none()
+                && !sockets.contains(&host)
             {
                 return Ok(mapping);
             }

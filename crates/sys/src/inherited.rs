@@ -23,6 +23,9 @@ const MARK: &str = "+";
 /// The numbers of the descriptors after [`begin_again`], which has no way to make them consecutive.
 const NUMBERS: &str = "NETPIPE_FDS";
 
+/// The start of the names of sockets that are only bound. If systemd polled them, it would close them as hung up.
+pub const PORT: &str = "port.";
+
 struct Descriptor {
     fd: OwnedFd,
     is_claimed: bool,
@@ -65,7 +68,8 @@ impl Drop for Kept {
 
 fn tell_systemd(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
     let to = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
-    let text = format!("{action}=1\nFDNAME={MARK}{name}");
+    let polls = u8::from(!name.starts_with(PORT));
+    let text = format!("{action}=1\nFDPOLL={polls}\nFDNAME={MARK}{name}");
     let (text, fds) = (
         [IoSlice::new(text.as_bytes())],
         [ControlMessage::ScmRights(fds)],

@@ -14,13 +14,13 @@ use std::slice::from_ref;
 use crate::change::{Change, Focus, Plan};
 use crate::mesh::model::MeshChange;
 use crate::nat::uplinks;
-use crate::ports::every_host;
 use crate::ports::wanted::has_elements;
+use crate::ports::{bound, every_host};
 use crate::reused;
 use crate::router::compare::Leeway;
 use crate::router::leg;
 use crate::served::{Named, Networks};
-use crate::{access, host_member, hub, lookup, nat, router, services};
+use crate::{access, host_member, hub, lookup, nat, router, services, tables};
 use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::overlay;
@@ -63,6 +63,8 @@ pub enum Scope<'a> {
     ForRecord(&'a AttachmentRecord),
     /// The host's own addresses, routes, tunnels or forwarding have changed.
     HostRouting,
+    /// An engine's published ports, or its address for the host, may have changed.
+    HostGateway,
     /// The records of networks have changed from the first list to the second. Each is of one tenant, or of none.
     Networks(&'a [Named], &'a [Named]),
     /// The records of these attachments have been written, and their links are about to be created.
@@ -141,6 +143,7 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
         Scope::HostRouting => {
             Ok(ctx.overlay().is_some() && converge(ctx, Scope::Part(&Part::Hub))?)
         }
+        Scope::HostGateway => host_gateway(ctx, &[]),
         Scope::Networks(before, after) => networks(ctx, before, after),
         Scope::NewAttachments(all) => {
             let changed = missing_routers(ctx, all)? | members(ctx, all)?;
@@ -198,7 +201,13 @@ fn host(ctx: &Context) -> Result<bool> {
 
 /// Converges the host as a member, if one of these attachments is its own.
 fn members(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    Ok(records.iter().any(|record| record.is_host()) && host_member::compare::run(ctx)?)
+    let is_meant = records.iter().any(|record| record.is_host());
+    Ok(is_meant && (host_member::compare::run(ctx)? | host_gateway(ctx, records)?))
+}
+
+fn host_gateway(ctx: &Context, left: &[&AttachmentRecord]) -> Result<bool> {
+    let _lock = ctx.lock_routes()?;
+    host_member::compare::gateways(ctx, left)?.run(ctx, None)
 }
 
 fn routers(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
@@ -354,6 +363,10 @@ fn elements(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
         changes.extend(router::compare::existing_table(
             ctx, &served, tenant, &forwards,
         )?);
+    }
+    bound::follow(ctx, &published)?;
+    if tables::read(host_member::wanted::TABLE, false)?.is_some() {
+        changes.extend(host_member::compare::gateways(ctx, &[])?.changes);
     }
     // A router's new rules may depend on those of the host.
     let changed = if changes.iter().any(Change::writes_table) {

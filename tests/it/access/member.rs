@@ -107,6 +107,54 @@ fn the_host_reaches_its_tenant_and_opens_only_what_its_list_names() {
 }
 
 #[test]
+fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
+    if !needs("nftables") || !needs("iptables") {
+        return;
+    }
+    let site = site();
+    let host = &site.host;
+    // An engine has published two ports, with either kind of rule.
+    host.sh("set -e; ip link add docker0 up type bridge; ip address add 172.30.0.1/24 dev docker0
+        ip address add fd00:172:30::1/64 dev docker0 nodad
+        for by in tcp udp; do iptables-nft -t nat -A PREROUTING -p $by --dport 90 -j DNAT --to 192.168.7.9:80; done
+        nft 'table ip engine { chain ports { type nat hook prerouting priority -100; tcp dport 91 dnat to 192.168.7.9:80; }; }'");
+    host.netpipe(ATTACH).status(0);
+    opens(host, "host", "81 81/udp from web");
+    site.holds(
+        "web 172.30.0.1:81 host 10.1.0.5
+         web 10.1.0.1:81 host 10.1.0.5
+         web 172.30.0.1:82 -
+         job 172.30.0.1:81 -
+         job 10.1.0.1:81 -
+         twin 172.30.0.1:81 -",
+    );
+    host.netpipe("trace netns:web 172.30.0.1 81").status(0);
+    opens(host, "host", "web");
+    host.netpipe(format!(
+        "attach netns:guest net:wiki --replace{}",
+        published("8082:80")
+    ))
+    .status(0);
+    site.holds(
+        "web 172.30.0.1:82 host
+         job 172.30.0.1:8081 twin
+         job 172.30.0.1:8082 guest
+         job 4 172.30.0.1:90 far
+         job 4 172.30.0.1:91/tcp far",
+    );
+    host.netpipe("check --repair").status(0);
+    let nft = format!("ip netns exec {} nft", site.router("acme"));
+    host.sh(&format!(
+        "{nft} list ruleset; {nft} delete table inet netpipe-host-gateway"
+    ));
+    host.netpipe("check").status(1);
+    host.netpipe("check --repair").status(0);
+    site.holds("web 172.30.0.1:82 host");
+    host.netpipe("detach host").status(0);
+    assert!(!host.sh(&format!("{nft} list tables")).contains("gateway"));
+}
+
+#[test]
 fn the_host_is_refused_where_it_does_not_fit() {
     if !needs("nftables") {
         return;

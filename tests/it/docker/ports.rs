@@ -1,6 +1,7 @@
 //! The forms of `docker run -p` on a tenant's network.
 
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use super::network::Site;
@@ -73,6 +74,36 @@ fn every_form_works_or_is_refused_with_its_cause() {
             .sh("nft list table inet netpipe-nat")
             .contains("udp . 20000")
     );
+}
+
+#[test]
+fn a_tenant_and_dockers_bridge_share_the_hosts_ports() {
+    let site = site();
+    add(&site, "shop");
+    let web = start(&site, "web", "--network shop -p 8080:80");
+    let on_bridge = || first(&site, "--network bridge -p 8080:80", "true");
+    on_bridge().status(125).stderr_has("address already in use");
+    web.client("restart -t 0");
+    let listen = |port| {
+        site.host
+            .place()
+            .run(|| TcpListener::bind(("0.0.0.0", port)))
+    };
+    listen(8080).unwrap_err();
+    web.client("stop -t 0");
+    site.host.netpipe("attach host net:shop --in any").status(0);
+    let other = start(&site, "other", "--network bridge -p 8080:80");
+
+    // `host-gateway` leads to a server of the host, and still to Docker's port.
+    let _own = listen(9000).unwrap();
+    let _dockers = other
+        .place()
+        .run(|| TcpListener::bind("0.0.0.0:80"))
+        .unwrap();
+    let script =
+        "for to in 'gw 9000' 'gw 8080' 'host.docker.internal 9000'; do nc -w 3 $to -e true; done";
+    let options = "--network shop --add-host gw:host-gateway";
+    until(script, || first(&site, options, script).succeeded());
 }
 
 /// From now on the agent gets no calls about ports, as from Docker 29 after a restart with `live-restore`.

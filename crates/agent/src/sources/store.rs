@@ -224,6 +224,13 @@ impl Source {
         let event = self.attachments.event(key, record);
         event.iter().for_each(|it| self.reporter.report(it));
         let [before, now] = record.both();
+        let [had, has] = [before, now].map(|it| {
+            it.filter(|it| !it.detaching)
+                .map_or(&[][..], |it| &it.publish)
+        });
+        if had != has || now.is_some_and(AttachmentRecord::is_host) {
+            self.inbox.add_urgent(Key::Ports);
+        }
         if let Some(before) = before.filter(|_| !record.now.exists()) {
             // Neither a detach nor a rename has deleted the record. Only then are all namespaces searched for its link.
             if !before.is_unfinished() && event.is_some() {

@@ -74,6 +74,16 @@ pub(super) fn listing(family: Family) -> Result<Option<String>> {
     listing.map(Some)
 }
 
+const NAT: &str = "--table=nat";
+
+/// IPv4's table `nat` as text; none if it is not in use, or cannot be read.
+pub(super) fn nat() -> Option<String> {
+    let names = procfile::read("/proc/thread-self/net/ip_tables_names").ok()?;
+    names.lines().find(|name| *name == "nat")?;
+    let save = format!("{}-save", find_program(Family::V4)?.display());
+    execute(save.as_ref(), None, &[NAT.into()]).ok()
+}
+
 /// netpipe's own rules. A missing program means none, for netpipe adds with it.
 pub(super) fn owned(family: Family) -> Result<Vec<Rule>> {
     if !in_use(family)? || find_program(family).is_none() {
@@ -242,7 +252,11 @@ fn execute(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Result<Str
     }
     let output = command
         .args(args)
-        .args(["-t", Table::Filter.as_str()])
+        .args(
+            ["-t", Table::Filter.as_str()]
+                .iter()
+                .filter(|_| args != [NAT]),
+        )
         .env("LC_ALL", "C")
         // A Ctrl-C is netpipe's to hear: it would end the program in the midst of an undo too.
         .process_group(0)

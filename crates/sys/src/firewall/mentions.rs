@@ -1,5 +1,6 @@
-//! The addresses that the rules of others name.
+//! The addresses and ports that the rules of others name.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -76,4 +77,48 @@ fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
             };
             Some((end, value.parse::<IpNetwork>().ok()?.ip()))
         })
+}
+
+/// The ports that engines publish: the IP protocol, and the first and last port, of each rule with DNAT.
+pub fn get_translated_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
+    let mut all = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
+        nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| translated(rule))
+    })?;
+    all.extend(
+        legacy::nat()
+            .unwrap_or_default()
+            .lines()
+            .filter_map(|line| {
+                let (before, _) = line.split_once(" -j DNAT")?;
+                let ports = before.split_once(" --dport ")?.1.split(' ').next()?;
+                let (first, last) = ports.split_once(':').unwrap_or((ports, ports));
+                let protocol = if line.contains(" -p udp ") { 17 } else { 6 };
+                Some((protocol, first.parse().ok()?, last.parse().ok()?))
+            }),
+    );
+    Ok(all.into_iter().collect())
+}
+
+/// In the engines' rules, the last value of one byte is the protocol, and those of two bytes behind it are ports.
+fn translated(rule: Attributes<'_>) -> Option<(u8, u16, u16)> {
+    let (mut protocol, mut ports, mut is_dnat) = (0, Vec::new(), false);
+    for (_, element) in rule.inside(NFTA_RULE_EXPRESSIONS)? {
+        let data = Attributes(element).inside(NFTA_EXPR_DATA)?;
+        match Attributes(element).string(NFTA_EXPR_NAME)? {
+            "cmp" => match *data.inside(NFTA_CMP_DATA)?.find(NFTA_DATA_VALUE)? {
+                [number] => (protocol, ports) = (number, Vec::new()),
+                [high, low] => ports.push(u16::from_be_bytes([high, low])),
+                _ => {}
+            },
+            // `dpts` in linux/netfilter/xt_tcpudp.h
+            "match" if matches!(data.string(NFTA_MATCH_NAME)?, "tcp" | "udp") => {
+                let both = data.find(NFTA_MATCH_INFO)?.get(4..8)?.chunks(2);
+                ports.extend(both.map(|it| u16::from_ne_bytes([it[0], it[1]])));
+            }
+            "target" => is_dnat = data.string(NFTA_TARGET_NAME)? == "DNAT",
+            "nat" => is_dnat = data.be32(NFTA_NAT_TYPE)? == NFT_NAT_DNAT,
+            _ => {}
+        }
+    }
+    is_dnat.then_some((protocol, *ports.first()?, *ports.last()?))
 }

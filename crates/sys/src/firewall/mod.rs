@@ -57,7 +57,7 @@ pub use bridge::Bridge;
 pub use counted::{Stopping, grown, stopping};
 pub use helper::Helper;
 pub use legacy_watch::LegacyWatch;
-pub use mentions::addresses;
+pub use mentions::{addresses, get_translated_ports};
 pub use nat::NatFlow;
 pub use part::Part;
 pub use probe::{Cause, DOCKERS_TABLE, Flow, Hook, Obstacle, Probe, Scope, Service};

@@ -1,9 +1,11 @@
 //! Compares the host's table and routes as a member of tenants' networks with the wanted ones.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::gateway;
 use super::wanted::{TABLE, guard};
 use crate::change::{Change, Plan};
 use crate::rules::table_owner;
@@ -102,6 +104,18 @@ pub(crate) fn plan(ctx: &Context) -> Result<Vec<Change>> {
         changes.extend(routes(ctx, &served, member, &mut planned)?);
     }
     Ok(changes)
+}
+
+/// The changes of `host-gateway` in the existing routers of the host's tenants, and of those that it may have `left`.
+pub fn gateways(ctx: &Context, left: &[&AttachmentRecord]) -> Result<Plan> {
+    let (members, served, mut changes) = (records(ctx)?, lookup::networks(ctx)?, Vec::new());
+    let all = members.iter().chain(left.iter().copied());
+    for tenant in BTreeSet::from_iter(all.flat_map(|it| &it.tenant)) {
+        if lookup::open_router(ctx, tenant)?.is_some() {
+            changes.extend(gateway::plan(ctx, served.tenant(tenant), &members, false)?);
+        }
+    }
+    Ok(changes.into())
 }
 
 /// The changes of a member's routes to its tenant's other subnets. A subnet that the host reaches in another way is

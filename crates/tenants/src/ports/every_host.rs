@@ -84,7 +84,8 @@ impl Share {
         }
         let mut sockets = BTreeSet::new();
         for protocol in Protocol::ALL {
-            let ports = listeners::get_ports(transport(protocol));
+            let is_claimed = |port| claims.0.contains_key(&(protocol, port));
+            let ports = listeners::get_ports_among(transport(protocol), &is_claimed);
             sockets.extend(ports.into_iter().map(|port| (protocol, port)));
         }
         let is_there = |it: &Forward| nat.is_some_and(|nat| nat.elements.contains(&it.element()));

@@ -12,7 +12,7 @@ use crate::ports::wanted::Forwards;
 use crate::rules::ROUTER_TABLE;
 use crate::served::{Named, Networks};
 use crate::site::{self, RouterSite};
-use crate::{access, lookup, mesh, services, tables};
+use crate::{access, host_member, lookup, mesh, services, tables};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, agent, links};
 use netpipe_plan::router::{Forward, Item, names, port_items, uplinks};
@@ -271,6 +271,8 @@ fn furnish(ctx: &Context, site: &RouterSite<'_>, mut router: Router) -> Result<V
         let table = every_host::table(ctx, own, netns, hosts.as_ref(), is_current)?;
         changes.extend(table);
     }
+    let gateway = host_member::gateway::plan(ctx, served.tenant(tenant), routed, true)?;
+    changes.extend(gateway);
     changes.extend(table(ctx, tenant, router, netns, &forwards)?);
     Ok(changes)
 }

@@ -50,6 +50,7 @@ services:
       - "84"
       - 127.0.0.1::85
       - 8080:7/udp
+      - 24224:24224 # Fluentd's port, where nothing listens
       - { target: 80, published: "8087", host_ip: "${ADDRESS}", protocol: tcp, mode: host, app_protocol: http }
 
   sidecar:

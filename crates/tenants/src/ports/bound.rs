@@ -1,0 +1,103 @@
+//! The agent's sockets at the published ports. They carry no traffic, and only keep other programs from binding.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::{Mutex, OnceLock};
+
+use super::wanted::transport;
+use crate::mesh::port_claims;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::Protocol;
+use netpipe_sys::firewall::Transport;
+use netpipe_sys::{inherited, listeners, lock::locked, procfile};
+
+/// More sockets would delay a container's start, use up the ports of the host's clients, and fill systemd's store.
+const MOST: u64 = 2048;
+
+/// None stands for a port that another socket had at the last attempt.
+type PortSockets = BTreeMap<(Transport, SocketAddr), Option<OwnedFd>>;
+
+/// Only the agent sets it.
+static HELD: OnceLock<Mutex<PortSockets>> = OnceLock::new();
+
+/// Lets this process bind ports. When the value is dropped, the next agent gets the sockets. systemd does not have
+/// them all the time, because it would close a freed one too late for Docker, which may bind the port at once.
+pub struct PortBinder(&'static Mutex<PortSockets>);
+
+impl PortBinder {
+    pub fn start() -> Self {
+        Self(HELD.get_or_init(Mutex::default))
+    }
+}
+
+impl Drop for PortBinder {
+    fn drop(&mut self) {
+        for (&(by, at), socket) in locked(self.0).iter() {
+            let keep = |it: &OwnedFd| inherited::keep(&name(by, at), it.as_fd());
+            std::mem::forget(socket.as_ref().map(keep));
+        }
+    }
+}
+
+fn name(by: Transport, at: SocketAddr) -> String {
+    format!("{}{by:?}{at}", inherited::PORT).replace(':', "_")
+}
+
+/// Small ranges come first. Podman and the runtimes of CNI bind their ports themselves, some after netpipe's call.
+fn wanted(ctx: &Context, published: &[AttachmentRecord]) -> Result<PortSockets> {
+    let mut claims = port_claims::read(ctx)?.0;
+    // A server that has a port of the fabric must be able to bind the other family too.
+    for by in Protocol::ALL {
+        if claims.keys().any(|it| it.0 == by) {
+            let taken =
+                listeners::get_ports_among(transport(by), &|port| claims.contains_key(&(by, port)));
+            claims.retain(|it, _| it.0 != by || !taken.contains(&it.1));
+        }
+    }
+    let claims = claims.into_keys();
+    let mut all = Vec::from_iter(claims.map(|(by, port)| (by, None, port..=port)));
+    for record in published.iter().filter(|it| !it.detaching) {
+        let is_own = record.engine_network.is_none() || record.is_dockers();
+        let own = record.publish.iter().filter(|it| is_own || it.fabric);
+        all.extend(own.map(|it| (it.protocol, it.address, it.host_ports())));
+    }
+    all.sort_by_key(|(.., ports)| ports.len());
+    let each = all.into_iter().flat_map(|(by, address, ports)| {
+        let both = [IpAddr::from([0; 4]), [0; 8].into()].map(|any| address.unwrap_or(any));
+        ports.flat_map(move |port| both.map(|ip| ((transport(by), (ip, port).into()), None)))
+    });
+    let most = MOST.min(procfile::raise_limit() / 4);
+    Ok(each.take(most as usize).collect())
+}
+
+/// Whether the agent has a socket for each of these ports, and no other.
+pub fn agrees(ctx: &Context, published: &[AttachmentRecord]) -> Result<bool> {
+    let (wanted, held) = (wanted(ctx, published)?, HELD.get().map(locked));
+    let open = held.iter().flat_map(|all| all.iter());
+    let open = open.filter_map(|(key, socket)| socket.as_ref().and(Some(key)));
+    Ok(open.eq(wanted.keys()) && inherited::unclaimed(inherited::PORT).is_empty())
+}
+
+/// Binds and frees ports, if this process is the agent. The caller holds the lock of the routes.
+pub fn follow(ctx: &Context, published: &[AttachmentRecord]) -> Result<()> {
+    let Some(held) = HELD.get() else {
+        return Ok(());
+    };
+    let (mut wanted, mut held) = (wanted(ctx, published)?, locked(held));
+    let names = inherited::unclaimed(inherited::PORT).into_iter();
+    let take = |name: String| inherited::take(&name).map(|(socket, _)| (name, socket));
+    let mut left = BTreeMap::from_iter(names.filter_map(take));
+    // A socket for all addresses would be in the way of its successor for one.
+    held.retain(|key, _| wanted.contains_key(key));
+    left.retain(|its, _| wanted.keys().any(|&(by, at)| name(by, at) == *its));
+    for (&(by, at), socket) in &mut wanted {
+        let known = held.remove(&(by, at)).flatten();
+        let known = known.or_else(|| left.remove(&name(by, at)));
+        *socket = known.or_else(|| listeners::reserve(by, at));
+    }
+    *held = wanted;
+    Ok(())
+}
