@@ -402,11 +402,17 @@ fn sidecars_are_listed_and_unhealthy_containers_on_request() {
     let mode = does(&site, "inspect -f {{.HostConfig.NetworkMode}} app");
     assert_eq!(app["HostConfig"]["NetworkMode"], mode);
     let links = "/NetworkSettings/Networks/shop";
-    assert_eq!(app.pointer(links).unwrap(), vpn.pointer(links).unwrap());
+    assert_eq!(app.pointer(links).unwrap()["IPAddress"], "");
+    assert_eq!(
+        list("all=1&filters=%7B%22status%22:[%22running%22]%7D"),
+        "proxy vpn"
+    );
 
     does(&site, "exec app touch /ok");
     does(&site, &format!("{sidecar} --name late local/busybox"));
     until("all are ready", || list("") == "app late proxy vpn");
+    let app = get(&asker, "/containers/app/json");
+    assert_eq!(app.pointer(links).unwrap(), vpn.pointer(links).unwrap());
     assert_eq!(only("publish", "8000-8080"), "vpn");
     assert_eq!(only("publish", "8080/udp"), "");
 

@@ -86,8 +86,13 @@ pub struct View {
 
 impl View {
     /// Shows a container, or hides it.
-    pub fn set(&mut self, id: &ContainerId, now: Option<Container>) {
+    pub fn set(&mut self, id: &ContainerId, mut now: Option<Container>) {
         use Health::{Healthy, Unhealthy};
+        // Some proxies ask for all containers and ignore their health. They skip one without an address, as if stopped.
+        let unready = now.iter_mut().filter(|it| it.health != Healthy);
+        for link in unready.flat_map(|it| it.links.values_mut()) {
+            Arc::make_mut(link).addresses.clear();
+        }
         let before = self.listed.remove(id).or_else(|| self.unready.remove(id));
         let now = now.map(Arc::new);
         let [was, is] = [&before, &now].map(|it| it.as_ref().map(|it| it.health));

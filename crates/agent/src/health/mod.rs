@@ -285,10 +285,11 @@ impl Follower {
     }
 
     fn find_sidecars(&self, socket: &Path, id: &str) -> Result<Outcome> {
-        if !awake::answers(socket) {
+        let ctx = self.work.reader(Some(socket))?;
+        let has_links = !id.is_empty() && !self.links.find_records(&ctx, short(id))?.is_empty();
+        if has_links || !awake::answers(socket) {
             return Ok(Outcome::Done);
         }
-        let ctx = self.work.reader(Some(socket))?;
         for (id, main) in ctx.engine()?.sidecars(id, &ctx.interrupt)? {
             self.add_sidecar(short(&id), short(&main));
         }

@@ -71,8 +71,10 @@ impl Filters {
         Ok(filters)
     }
 
-    pub fn has_health(&self) -> bool {
-        !self.any("health", |_| false)
+    /// docker-gen always asks for `all`, and for the status `running` in place of the usual list.
+    pub fn wants_unready(&self, all: bool) -> bool {
+        let has = |name| !self.any(name, |_| false);
+        has("health") || all && !has("status")
     }
 
     fn any(&self, name: &str, is_met: impl Fn(&str) -> bool) -> bool {

@@ -123,7 +123,7 @@ impl Asker {
             Request::Version => whole(&answers::version()),
             Request::Info => whole(&answers::info(self.read(|it| it.listed.len()).await?)),
             Request::Containers(filters, limit, all) => {
-                let mut all = self.read(|it| it.list(all || filters.has_health())).await?;
+                let mut all = self.read(|it| it.list(filters.wants_unready(all))).await?;
                 all.retain(|container| filters.pass_container(container));
                 let now = since_1970().as_secs().cast_signed();
                 let each = (0..limit).zip(all).map(move |(nth, container)| {
@@ -217,7 +217,11 @@ fn since_1970() -> Duration {
 
 /// As in Docker, a name comes before the start of an id. Hosts may have containers of the same name.
 fn find(view: &View, text: &str) -> Result<Arc<Container>, Refusal> {
-    let all = view.all().chain(&view.own);
+    let all = view
+        .listed
+        .values()
+        .chain(&view.own)
+        .chain(view.unready.values());
     let mut found = Vec::from_iter(all.clone().filter(|it| it.about.name == text));
     if found.is_empty() {
         found.extend(all.filter(|it| it.about.id.starts_with(text)));
