@@ -173,7 +173,7 @@ fn a_tenant_beside_firewalld() {
 
 #[test]
 fn a_tenant_beside_nftables() {
-    let start = "sed -i '/established,related/a ip daddr 10.4.0.2 drop; reject' /etc/nftables.conf
+    let start = "sed -i '/established,related/a ip daddr 10.4.0.2 drop' /etc/nftables.conf
         systemctl start nftables; systemctl restart docker";
     a_tenant_beside(start, "systemctl reload nftables");
 }

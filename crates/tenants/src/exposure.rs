@@ -35,8 +35,7 @@ pub(crate) fn missed_rule(
         has_any_source: true,
         ..flow.clone()
     };
-    // A rule that matches, such as a final REJECT, is not missed because an earlier one lets the port pass.
-    let met = probe.hazards(&flow, true)?;
+    let (met, matched) = (probe.hazards(&flow, false)?, probe.hazards(&flow, true)?);
     let own = next.to.ip();
     for destination in [own].into_iter().chain(own.is_ipv4().then_some(DOCKERS)) {
         let direct = Flow {
@@ -44,10 +43,13 @@ pub(crate) fn missed_rule(
             service: service(next),
             ..flow.clone()
         };
-        if let Some(chain) = surplus(probe.hazards(&direct, false)?, &met) {
+        // A rule that matches both, such as a final REJECT, is not missed because an earlier one lets the port pass.
+        if surplus(probe.hazards(&direct, false)?, &met).is_some()
+            && let Some(chain) = surplus(probe.hazards(&direct, true)?, &matched)
+        {
             let output = UNNAMED.to_owned();
             let of_any_link = probe.hazards(&Flow { output, ..flow }, true)?;
-            return Ok(surplus(met, &of_any_link).is_none().then_some(chain));
+            return Ok(surplus(matched, &of_any_link).is_none().then_some(chain));
         }
     }
     Ok(None)

@@ -89,3 +89,19 @@ fn the_policy_or_a_final_reject_of_nftables() {
     is_followed("end=counter", NFTABLES);
     is_followed("end=reject", NFTABLES);
 }
+
+#[test]
+fn a_final_reject_does_not_hide_a_guard_that_misses_a_port() {
+    if !needs("nftables") {
+        return;
+    }
+    let mut site = Site::new();
+    site.host.sh("nft 'table inet mine { chain crossing { type filter hook forward priority 0
+        ct state established accept; iifname \"npr*\" accept; tcp dport 5432 drop; ct status dnat accept; reject; }; }'");
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.container("db");
+    site.host
+        .netpipe("attach netns:db net:shop -p 15432:5432")
+        .stderr_has("crossing")
+        .stderr_has("15432");
+}

@@ -2,8 +2,8 @@
 //!
 //! Addresses are written in IPv4. Each has a twin in IPv6 ([`sockets::twins`]), and each claim is made for both.
 
-mod bound;
 mod advice;
+mod bound;
 mod changes;
 mod engines;
 mod exit;

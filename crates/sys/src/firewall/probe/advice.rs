@@ -92,7 +92,7 @@ impl Obstacle {
             let (legacy, fix) = match backend {
                 Backend::Legacy => ("the legacy ", iptables(flow, "-legacy", at)),
                 Backend::Nft if base.is_iptables() => ("", iptables(flow, "", at)),
-                Backend::Nft => ("", nft(flow, &table, at, file_of(&table, at.0))),
+                Backend::Nft => ("", nft(flow, &table, at, cause, file_of(&table, at.0))),
             };
             let (chain, table) = (shown(chain), shown(&table));
             (format!("chain `{chain}` of {legacy}`table {table}`"), fix)
@@ -270,7 +270,13 @@ fn defines(script: &str, table: &str, chain: &str) -> bool {
 }
 
 /// The rule is added to the kernel too, for a reload would flush the rules of the engines.
-fn nft(flow: &Flow, table: &str, (chain, behind): (&str, usize), file: Option<&str>) -> String {
+fn nft(
+    flow: &Flow,
+    table: &str,
+    (chain, behind): (&str, usize),
+    cause: Cause,
+    file: Option<&str>,
+) -> String {
     let ip = if flow.source.is_ipv4() { "ip" } else { "ip6" };
     let (source, destination) = (format!("{ip} saddr"), format!("{ip} daddr"));
     let keywords = ["iifname", "oifname", &source, &destination];
@@ -285,15 +291,15 @@ fn nft(flow: &Flow, table: &str, (chain, behind): (&str, usize), file: Option<&s
         Service::Dns => " meta l4proto { tcp, udp } th dport 53".to_owned(),
     };
     let rule = match behind.checked_sub(1) {
+        Some(_) if cause == Cause::Policy => {
+            format!("add rule {table} {chain}{scope}{service} accept")
+        }
         Some(index) => format!("add rule {table} {chain} index {index}{scope}{service} accept"),
         None => format!("insert rule {table} {chain}{scope}{service} accept"),
     };
     let (now, edit) = (format!("nft {}", word(&rule)), word(&format!("$a {rule}")));
-    match file {
-        // A file with fewer rules than the kernel would no longer load.
-        Some(file) if behind > 0 => {
-            format!("{now} && sed {edit} {file} | nft -c -f - && sed -i {edit} {file}")
-        }
+    // With an index, a later edit could keep the whole file from loading.
+    match file.filter(|_| behind == 0 || cause == Cause::Policy) {
         Some(file) => format!("{now} && sed -i {edit} {file}"),
         None => format!("{now} # and add it to the file that defines the chain"),
     }
@@ -405,7 +411,7 @@ mod tests {
         let rule = "insert rule inet f in iifname \"br$0\" ip daddr 10.0.0.1 \
                     meta l4proto { tcp, udp } th dport 53 accept";
         assert_eq!(
-            nft(&flow, "inet f", ("in", 0), Some("/f")),
+            nft(&flow, "inet f", ("in", 0), Cause::Policy, Some("/f")),
             format!("nft '{rule}' && sed -i '$a {rule}' /f")
         );
     }
