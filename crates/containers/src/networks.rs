@@ -294,7 +294,7 @@ impl Engine {
                         .await,
                 )
             });
-            // Docker 25 to 28 ignore the MAC of a stopped container.
+            // Docker 25 to 29.2 ignore the MAC of a stopped container.
             let kept = (fixed_mac(&file, name) == mac).then_some(());
             outcome = outcome
                 .and(moved.flatten())

@@ -103,7 +103,7 @@ fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>)
 
 /// Creates, replaces or removes Docker's network of that name. Returns a warning if the name is another's.
 pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<String>> {
-    // Docker calls the drivers meanwhile, so this is no lock that they take.
+    // Docker calls the drivers meanwhile, so they must not wait for this lock.
     let _running = lock::share(&ctx.state_dir, SUSPENSION, "all", &ctx.interrupt)?;
     let _lock = lock::take(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
     let mut engine = engine_at(socket)?;
@@ -175,8 +175,11 @@ pub(super) fn outlast_prune(ctx: &Context, deleted: &DockerNetwork) -> Result<()
             .is_some()
         && engine.is_pruning(&ctx.interrupt)?
     {
-        keep(ctx, &socket, &name)?;
         carry_over(ctx, &mut engine, &name, &deleted.id);
+        // The holder of the lock may be the one that removes the network.
+        if lock::try_take(&ctx.state_dir, "kept", name.as_str())?.is_some() {
+            keep(ctx, &socket, &name)?;
+        }
     }
     Ok(())
 }
