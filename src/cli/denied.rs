@@ -28,7 +28,7 @@ use netpipe_tenants::access::wanted::NOTED_FOR;
 #[command(after_long_help = "\
 JSON:
   traffic      tenant, from, to, protocol, port, packets, state, list, of, entry,
-               hosts, from_addresses, to_addresses, age, only_trace
+               hosts, from_addresses, to_addresses, age, only_trace, masqueraded
   suggestions  with --suggest: tenant, service, project, compose_service, in, out,
                command, notes
   gaps         host, why

@@ -22,7 +22,7 @@ fn a_list_keeps_the_states_that_only_podman_has() {
     });
     let (url, _told) = engine(&host, version, web);
     let mut engine = Engine::connect(Some(&url)).unwrap();
-    let all = engine.shown(&Interrupt::default()).unwrap();
+    let all = engine.list(&[], &Interrupt::default()).unwrap();
     let [web] = all.as_slice() else {
         panic!("{all:?}")
     };

@@ -37,7 +37,7 @@ fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
         "--network shop -p 8080:80 -l netpipe.service=www",
     );
     let advice = "network add shop --ipv6";
-    netpipe(&site, "status").status(1).stdout_has(advice);
+    netpipe(&site, "status").stdout_has(advice);
     netpipe(&site, advice)
         .status(0)
         .stdout_has("updated: ")

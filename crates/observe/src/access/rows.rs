@@ -39,7 +39,7 @@ pub struct Row {
     /// Whether the probes of `netpipe trace` explain all its packets.
     pub only_trace: bool,
     /// Whether the host has hidden the client's address, so that the entry would admit the whole internet.
-    #[serde(skip)]
+    #[serde(rename = "masqueraded", skip_serializing_if = "std::ops::Not::not")]
     pub is_masqueraded: bool,
 }
 

@@ -17,13 +17,13 @@ pub fn closed_ports(ctx: &Context) -> Option<Check> {
     let mut all = ctx.registry().ok()?.attachments().ok()?.records;
     all.retain(|it| it.publish.iter().any(|port| port.serves(true)));
     all.retain(|it| it.addresses.iter().all(|own| own.is_ipv4()));
-    let name = all.first()?.network.as_ref()?;
     let names = BTreeSet::from_iter(all.iter().flat_map(|it| &it.network));
+    let name = *names.first()?;
     let names = listed(names.iter().map(|it| format!("`{it}`")));
     let detail = format!("IPv6 clients cannot reach the published ports in {names}");
     let fix = format!(
-        "stop the network's containers, run `netpipe network add {name} --ipv6`, and start them; a network that \
-         Compose creates also needs `enable_ipv6: true`. For IPv4 alone, publish at 0.0.0.0"
+        "stop the network's containers, run `netpipe network add {name} --ipv6`, and start them; if Compose \
+         creates the network, run `down`, set `enable_ipv6: true`, and run `up` instead. For IPv4 alone, publish at 0.0.0.0"
     );
-    Some(Check::warn("IPv6", detail).fix(fix).risk_if(has_ipv4))
+    Some(Check::warn("IPv6", detail).fix(fix).risk())
 }

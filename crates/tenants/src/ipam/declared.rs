@@ -74,7 +74,7 @@ fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkReques
         return Ok(());
     };
     Err(Error::conflict(format!("network `{name}` exists and {why}")).hint(format!(
-        "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts"
+        "create Docker's network as `netpipe network show {name}` describes it, or with another name; to change it, first run `docker compose down` on all hosts, and detach all else that `netpipe list` shows in it, such as the host"
     )))
 }
 
