@@ -232,6 +232,7 @@ habits() {
   same 'two projects keep their replicas apart' 1 distinct 8 asks live proxy app
   same 'a one-off job reaches its database' db-of-test job_asks
   wait
+  [[ $driver == bridge ]] || eventually "$h1" sh -c '! netpipe status | grep -e live-app -e test-app'
   workaround 'Separate networks' "a project's other network is unknown" closed asks live proxy db
   workaround 'Separate networks' "another project's database is unreachable" closed asks test app "$(address_of_db live)"
   compose "$h1" -p test stop db

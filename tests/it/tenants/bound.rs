@@ -40,6 +40,12 @@ fn no_server_gets_a_port_while_it_is_published() {
     site.container("two");
     site.container("phone");
     let host = &site.host;
+    let rival = host
+        .place()
+        .run(|| TcpListener::bind("0.0.0.0:8080"))
+        .unwrap();
+    host.netpipe("status").stdout_has("has bound port 8080/tcp");
+    drop(rival);
     let agent = Agent::start(host);
     awaits_udp_sockets(host, 8080, 2);
     host.netpipe(format!("attach netns:two net:shop {shared}"))
@@ -67,6 +73,7 @@ fn no_server_gets_a_port_while_it_is_published() {
     }
     site.holds("far 192.168.7.2:8080 two");
     host.netpipe("check").status(0);
+    host.netpipe("status").stdout_lacks("has bound");
 
     // Only a refusal makes a client of `localhost` try 127.0.0.1 at once.
     let client = host.place().run(|| UdpSocket::bind("[::1]:0")).unwrap();

@@ -1,7 +1,7 @@
 //! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
 
 use crate::access::{self, Doubt};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::{Engine, ListedContainer};
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
@@ -59,7 +59,6 @@ pub(crate) fn hand_over(
 pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
     let (mut engine, mut warnings) = (ctx.engine()?, Vec::new());
     let by_id = id.is_some().then_some(("id", id.as_slice()));
-    let explain = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
     for container in &engine.list(by_id.as_slice(), &ctx.interrupt)? {
         let given = container.labels.iter();
         let given =
@@ -86,7 +85,7 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
                 &mut others
             };
             if let Some(error) = check_label(name, value).err().filter(|_| !is_list(name)) {
-                found.push(explain(error));
+                found.push(explain(&error));
             } else if !own
                 .keys()
                 .any(|it| it == name || is_set_aside(it) && it.ends_with(name))
@@ -101,19 +100,15 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
                 found.extend(rule.and_then(|it| it.explain_ignored(&used)));
             }
         }
-        let ContainerLabels { lists, offer, .. } = own.parse();
-        match lists {
-            Ok(lists) if lists.is_empty() => {}
-            Ok(lists) => {
-                mistakes.extend(gaps(container, &lists, &links));
-                mistakes.extend(narrowed(ctx, &lists, &links)?);
-                mistakes.extend(lists.doubts());
-            }
-            Err(error) => mistakes.push(explain(error)),
-        }
-        match offer {
-            Ok(offer) => mistakes.extend(unoffered(ctx, container, &offer, &links)?),
-            Err(error) => mistakes.push(explain(error)),
+        mistakes.extend(unapplied(ctx, container, own.parse(), &links)?);
+        // Docker lists a container as running while it removes its links, and answers this only afterwards.
+        let mut runs = || {
+            engine
+                .container(&container.id, &ctx.interrupt)
+                .map_or_else(|it| it.kind() != Kind::NotFound, |it| it.pid.is_some())
+        };
+        if mistakes.is_empty() && others.is_empty() || !runs() {
+            continue;
         }
         let name = shown(&container.name);
         for (all, is_mistake) in [(mistakes, true), (others, false)] {
@@ -122,6 +117,34 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
         }
     }
     Ok(warnings)
+}
+
+fn explain(error: &Error) -> String {
+    [&[error.to_string()], error.hints()].concat().join("; ")
+}
+
+/// The ways in which a container's links lack its lists, services or ports.
+fn unapplied(
+    ctx: &Context,
+    container: &ListedContainer,
+    labels: ContainerLabels,
+    links: &[AttachmentRecord],
+) -> Result<Vec<String>> {
+    let mut mistakes = Vec::new();
+    match labels.lists {
+        Ok(lists) if lists.is_empty() => {}
+        Ok(lists) => {
+            mistakes.extend(gaps(container, &lists, links));
+            mistakes.extend(narrowed(ctx, &lists, links)?);
+            mistakes.extend(lists.doubts());
+        }
+        Err(error) => mistakes.push(explain(&error)),
+    }
+    match labels.offer {
+        Ok(offer) => mistakes.extend(unoffered(ctx, container, &offer, links)?),
+        Err(error) => mistakes.push(explain(&error)),
+    }
+    Ok(mistakes)
 }
 
 /// Podman is the only engine with an API that calls CNI plugins.
@@ -171,7 +194,7 @@ fn gaps(container: &ListedContainer, lists: &Lists, links: &[AttachmentRecord]) 
         found.extend((!is_netpipes).then(|| {
             format!(
                 "its access lists have no effect on network `{}`, which is not netpipe's; connect \
-                 it only to networks created with `netpipe network add`",
+                 it only to tenants' networks",
                 shown(network)
             )
         }));

@@ -106,7 +106,11 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
         let subject = format!("`{}`", record.owner.target);
         Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
     });
-    let lists: BTreeSet<_> = defaults.chain(own).collect();
+    // A label's list applies in all tenants of its container, and a client needs to be in only one.
+    let mut lists = BTreeMap::<_, BTreeSet<_>>::new();
+    for (subject, tenant, list) in defaults.chain(own) {
+        lists.entry((subject, list)).or_default().insert(tenant);
+    }
     if lists.is_empty() {
         return Ok(Vec::new());
     }
@@ -118,10 +122,10 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
             of_tenant.extend(record.names());
         }
     }
-    let (mut warnings, none) = (Vec::new(), BTreeSet::new());
-    for (subject, tenant, list) in lists {
-        let names = names.get(tenant).unwrap_or(&none);
-        let found = unknown(list, tenant, names, &networks).into_iter();
+    let mut warnings = Vec::new();
+    for ((subject, list), tenants) in lists {
+        let names = Vec::from_iter(tenants.iter().filter_map(|it| names.get(*it)));
+        let found = unknown(list, &tenants, &names, &networks).into_iter();
         warnings.extend(found.map(|it| Doubt {
             text: format!("the list `in` of {subject} names {}", it.text),
             ..it
@@ -137,22 +141,24 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
 
 fn unknown(
     list: &InList,
-    tenant: &TenantName,
-    names: &BTreeSet<String>,
+    tenants: &BTreeSet<&TenantName>,
+    names: &[&BTreeSet<String>],
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Vec<Doubt> {
     let networks = networks.iter();
-    let networks = networks.filter(|(_, spec)| spec.tenant.as_ref() == Some(tenant));
+    let networks = networks.filter(|(_, spec)| spec.tenant.iter().any(|it| tenants.contains(it)));
+    let tenant = Vec::from_iter(tenants.iter().map(|it| it.as_str())).join("` or `");
     let networks: BTreeSet<_> = networks.map(|(name, _)| format!("net:{name}")).collect();
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
     let describe = |client: &Who| {
         let (known, kind) = match client {
             Who::Name(_) => (names, "attached container"),
-            Who::Network(_) => (&networks, "network"),
+            Who::Network(_) => (&[&networks][..], "network"),
             _ => return None,
         };
-        let word = Some(client.to_string()).filter(|word| !known.contains(word))?;
-        let near = near_miss(&word, known.iter().map(String::as_str));
+        let word =
+            Some(client.to_string()).filter(|word| !known.iter().any(|it| it.contains(word)))?;
+        let near = near_miss(&word, known.iter().copied().flatten().map(String::as_str));
         // `web1, web2` is no mistake while `web2` is stopped.
         let near = near.filter(|near| clients.iter().all(|it| it.to_string() != **near));
         let near = near.map(|near| format!("; did you mean `{near}`?"));

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::{
-    Check, Status, connections, exits, firewall, host, ipv6, managers, services, setup, store,
+    Check, Status, connections, exits, firewall, host, managers, ports, services, setup, store,
     tunnels, uplinks,
 };
 use netpipe_attach::access::{Doubt, labels::unguarded, unknown_clients};
@@ -49,7 +49,8 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, records: Records
         all.extend(differences(ctx, scope, &unrepaired));
         all.extend(tunnels::examine(ctx));
         all.extend(exits::examine(ctx));
-        all.extend(ipv6::closed_ports(ctx));
+        all.extend(ports::closed_to_ipv6(ctx));
+        all.extend(ports::bound_by_others(ctx).unwrap_or_default());
         let unknown = is_online.then(|| unknown_clients(ctx, None).unwrap_or_default());
         let fix = "correct the list (for a label, recreate the container), or start the container that it names";
         let check = |it: Doubt| {

@@ -12,7 +12,7 @@ services:
     hostname: app-of-${COMPOSE_PROJECT_NAME}
     depends_on: [db]
     networks: [default, back]
-    labels: { netpipe.service: app }
+    labels: { netpipe.service: app, netpipe.in: 80 from proxy }
   db:
     <<: *service
     hostname: db-of-${COMPOSE_PROJECT_NAME}
