@@ -194,10 +194,16 @@ fn a_service_of_compose() {
 
 #[test]
 fn a_listing() {
-    pin::<crate::listing::Listing>(
-        r#"{"container":{"id":"4f","name":"vpn","image":"vpn:1","created":1,"started":2,
+    pin::<AttachmentRecord>(
+        r#"{"version":1,"host":"h1","target":"vpn","ifname":"eth1","state":"active","boot_id":"b",
+        "netns_cookie":2,"host_cookie":0,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:06",
+        "mtu":1500,"listing":
+        {"container":{"id":"4f","name":"vpn","image":"vpn:1","created":1,"started":2,
         "has_check":false,"labels":{},"ports":[]},"health":"healthy","asks":true,
         "sidecars":[[{"id":"5e","name":"app","image":"app:1","image_id":"sha256:6d","created":3,
-        "started":4,"has_check":true,"labels":{"a":"b"},"ports":[[80,"tcp"]]},"unhealthy"]]}"#,
+        "started":4,"has_check":true,"labels":{"a":"b"},"ports":[[80,"tcp"]]},"unhealthy"]]},
+        "addresses":[],"auto":false,"gateways":[],"default_route":false,"routes":[],"sysctls":[],
+        "firewall":false,"rules":[],"announce":false,"restoring":false,
+        "saved":{"routes":[],"sysctls":[]}}"#,
     );
 }

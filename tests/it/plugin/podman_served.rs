@@ -78,7 +78,8 @@ $netpipe detach netns:ns --all
 
 $netpipe netns add box
 $netpipe attach netns:box net:shop -p 9090:80
-refused '9090.*box' podman root run --rm --network shop -p 9090:80 local/busybox true
+# Podman itself fails once the agent has bound the port.
+refused '9090.*\(box\|already in use\)' podman root run --rm --network shop -p 9090:80 local/busybox true
 $netpipe detach netns:box --all
 
 podman root rm -f -t 0 blog

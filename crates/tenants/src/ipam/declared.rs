@@ -173,7 +173,7 @@ mod tests {
                 false,
                 "belongs to tenant `acme`",
             ),
-            (json!({ "tenant": "acme" }), true, "has no IPv6"),
+            (json!({ "tenant": "acme" }), true, "--ipv6` adds"),
             (
                 json!({ "tenant": "acme", "internal": true }),
                 false,
