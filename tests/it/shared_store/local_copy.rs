@@ -160,6 +160,18 @@ fn stop_before_refresh(site: &mut Site, command: impl FnOnce(&Site) -> Run) {
 }
 
 #[test]
+fn without_a_journal_a_removal_that_the_copy_cannot_do_fails() {
+    let mut site = Site::new();
+    let web = site.host.container("web");
+    stop_before_refresh(&mut site, |site| site.cni(&link(), "ADD", "web", &web));
+    site.host.sh("rm -r /run/netpipe/journal");
+    let refused = site.cni(&link(), "DEL", "web", &web);
+    refused.status(1).stdout_has("does not answer");
+    site.etcd.start_again();
+    site.cni(&link(), "DEL", "web", &web).status(0);
+}
+
+#[test]
 fn the_copy_has_the_last_changes_before_an_outage() {
     let mut site = Site::new();
     let [web, db] = ["web", "db"].map(|name| site.host.container(name));
