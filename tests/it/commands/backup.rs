@@ -117,7 +117,10 @@ fn the_agent_needs_no_command() {
     until_within(RECONNECT, "it runs", || {
         host.netpipe("agent status").code() == Some(0)
     });
-    let is_whole = || before.difference(&host.snapshot()).is_empty();
+    let is_whole = || {
+        let lines = before.difference(&host.snapshot());
+        lines.is_empty().then_some(()).ok_or(lines)
+    };
     for damage in [
         "cp backup/kv.redb new && mv new state/kv.redb",
         "cp backup/kv.redb state/",
@@ -125,8 +128,11 @@ fn the_agent_needs_no_command() {
         beside_state(&host, damage);
         until_within(RECONNECT, damage, is_whole);
     }
-    take(&host, &["netns:web", "10.0.0.1"]);
-    until_within(RECONNECT, "the link is adopted", is_whole);
+    // The first time, the full pass that follows a new store may adopt the link.
+    for _ in 0..3 {
+        take(&host, &["netns:web", "10.0.0.1"]);
+        until_within(RECONNECT, "the link is adopted", is_whole);
+    }
 }
 
 #[test]

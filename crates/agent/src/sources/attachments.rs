@@ -11,8 +11,9 @@ use netpipe_spec::Mac;
 pub struct Attachments {
     /// The boot and the namespace that each record was connected in, while a command changes it.
     connected: HashMap<Vec<u8>, (String, u64)>,
-    /// The MAC in the last change, if that created an active record. A rename does so before it deletes the old record.
-    renamed: Option<Mac>,
+    /// The key and the MAC in the last change, if that created an active record. A rename does so before it deletes the
+    /// old record. So does the recovery of a lost record, whose later removal has the same key.
+    created: Option<(Vec<u8>, Mac)>,
 }
 
 impl Attachments {
@@ -24,7 +25,8 @@ impl Attachments {
         let active = before.filter(|it| !it.is_unfinished());
         let connected = self.connected.remove(key).or(active.map(place));
         let whole = now.filter(|it| before.is_none() && !it.is_unfinished());
-        let renamed = std::mem::replace(&mut self.renamed, whole.map(|it| it.mac));
+        let created = std::mem::replace(&mut self.created, whole.map(|it| (key.to_vec(), it.mac)));
+        let renamed = created.and_then(|(other, mac)| (other != key).then_some(mac));
         let (what, record) = match (before?, now) {
             (_, Some(now)) if now.is_unfinished() => {
                 self.connected
@@ -51,21 +53,24 @@ mod tests {
 
     use super::{Attachments, Versions};
 
-    /// The events for a record that goes through these states, each with the cookie of its namespace.
     fn events(states: &[(&str, u64)]) -> String {
+        events_of(&mut Attachments::default(), "web", states)
+    }
+
+    /// The events for a record that goes through these states, each with the cookie of its namespace.
+    fn events_of(all: &mut Attachments, target: &str, states: &[(&str, u64)]) -> String {
         let value = |(state, cookie): &(&str, u64)| {
             let record = json!({
-                "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": "bridge",
+                "version": 1, "host": "h", "target": target, "ifname": "eth1", "boot_id": "b", "kind": "bridge",
                 "state": if *state == "active" { "active" } else { "pending" }, "detaching": *state == "detaching",
                 "netns_cookie": cookie, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
             });
             (*state != "none").then(|| record.to_string())
         };
-        let (values, mut all): (Vec<_>, _) =
-            (states.iter().map(value).collect(), Attachments::default());
+        let values = Vec::from_iter(states.iter().map(value));
+        let key = &format!("/netpipe/v1/attachments/h/{target}/eth1").into_bytes();
         let events = values.windows(2).filter_map(|pair| {
             let [before, now] = [0, 1].map(|nth| pair[nth].as_ref().map(String::as_bytes));
-            let key = b"/netpipe/v1/attachments/h/web/eth1";
             all.event(key, &Versions::of_attachment(key, before, now))
         });
         events.map(|it| it.event).collect::<Vec<_>>().join(" ")
@@ -80,8 +85,18 @@ mod tests {
         let restart = [active, ("pending", 2), ("active", 2)];
         assert_eq!(events(&restart), "attached");
         let (failed, repaired) = ([none, pending, none], [active, pending, active]);
-        for quiet in [failed, repaired, [none, active, none]] {
+        for quiet in [failed, repaired] {
             assert_eq!(events(&quiet), "");
         }
+    }
+
+    #[test]
+    fn the_removal_of_a_recovered_record_is_no_rename() {
+        let (none, active) = (("none", 0), ("active", 1));
+        assert_eq!(events(&[none, active, none]), "detached");
+        let all = &mut Attachments::default();
+        assert_eq!(events_of(all, "new", &[none, active]), "");
+        assert_eq!(events_of(all, "old", &[active, none]), "");
+        assert_eq!(events_of(all, "new", &[active, none]), "detached");
     }
 }
