@@ -34,6 +34,7 @@ pub struct Survey<'a> {
     addresses: Vec<Address>,
     /// The links of the default routes of IPv4 and IPv6, once they are known.
     pub exits: [Option<String>; 2],
+    /// In the order in which their fixes can be run.
     pub found: Vec<Obstacle>,
 }
 
@@ -145,7 +146,9 @@ impl<'a> Survey<'a> {
     pub fn keep(&mut self, obstacles: Vec<Obstacle>) {
         for obstacle in obstacles {
             if !self.found.iter().any(|known| known.fix == obstacle.fix) {
-                self.found.push(obstacle);
+                let earlier = self.found.iter();
+                let earlier = earlier.take_while(|it| !it.shifts_position_of(&obstacle));
+                self.found.insert(earlier.count(), obstacle);
             }
         }
     }

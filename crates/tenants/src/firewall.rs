@@ -17,12 +17,15 @@ use netpipe_sys::firewall::{Family, Flow, Hook, Obstacle, Scope};
 
 /// Warns of what stops a network's bridge or its outbound access.
 pub fn warn_of_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) {
-    if let Some(bridge) = &spec.bridge {
-        warn(ctx, |survey| survey.bridge(bridge.as_str(), &spec.subnets));
-    }
-    if spec.has_way_out() {
+    if spec.bridge.is_some() || spec.has_way_out() {
         warn(ctx, |survey| {
-            outbound_access(survey, &served(ctx, name)?, name)
+            if let Some(bridge) = &spec.bridge {
+                survey.bridge(bridge.as_str(), &spec.subnets)?;
+            }
+            if spec.has_way_out() {
+                outbound_access(survey, &served(ctx, name)?, name)?;
+            }
+            Ok(())
         });
     }
     if spec.nat {

@@ -80,6 +80,14 @@ fn a_final_jump_that_other_rules_share_in_the_legacy_tables() {
 }
 
 #[test]
+fn a_rule_for_the_head_of_a_chain_does_not_shift_those_for_its_end() {
+    let rules = format!(
+        "{IPTABLES}; iptables-nft -I FORWARD 2 -i npr+ -j DROP; ip6tables-nft -I FORWARD 2 -i npr+ -j DROP"
+    );
+    is_followed("backend=nft end='-A FORWARD -j REJECT'", &rules);
+}
+
+#[test]
 fn the_policy_of_iptables() {
     is_followed("backend=nft end='-P FORWARD DROP'", IPTABLES);
 }

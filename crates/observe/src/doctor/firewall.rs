@@ -29,7 +29,7 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
         let _ = recorded(ctx, &mut survey, &mut bridges);
     }
     // Without a bridge, the further findings concern only a bridge that may be added later.
-    let real = bridges.is_empty().then_some(survey.found.len());
+    let real = bridges.is_empty().then(|| survey.found.clone());
     if bridges.is_empty() {
         bridges.insert("BRIDGE".to_owned(), Vec::new());
     }
@@ -38,10 +38,10 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
             .bridge(&name, &subnets)
             .and_then(|()| survey.dhcp(&name));
     }
-    let found = survey.found.into_iter().enumerate();
-    let checks = found.map(|(nth, one)| {
+    let checks = survey.found.into_iter().map(|one| {
+        let is_used = real.as_ref().is_none_or(|real| real.contains(&one));
         let check = Check::warn("firewall", one.detail).fix(one.fix);
-        check.if_used(real.is_none_or(|real| nth < real))
+        check.if_used(is_used)
     });
     let conflicts = answers.then(|| every_host::conflicts(ctx).unwrap_or_default());
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {

@@ -26,6 +26,8 @@ pub struct Obstacle {
     pub fix: String,
     /// If not, no command is narrow enough, and `fix` says in words what to do.
     pub is_command: bool,
+    /// The chain, and the number of the rule behind which the new rule belongs.
+    position: Option<(String, usize)>,
 }
 
 impl fmt::Display for Obstacle {
@@ -108,7 +110,14 @@ impl Obstacle {
             detail,
             fix,
             is_command,
+            position: Some(halt.remedy.clone()),
         }
+    }
+
+    /// Whether this fix, if it is run first, renumbers the rules before the position of the other.
+    pub fn shifts_position_of(&self, other: &Self) -> bool {
+        let both = self.position.as_ref().zip(other.position.as_ref());
+        both.is_some_and(|(own, other)| own.0 == other.0 && own.1 < other.1)
     }
 
     /// A rule in `chain` does not match `flow`, which leads to the `port` of a tenant.
@@ -126,6 +135,7 @@ impl Obstacle {
                  --ctorigdstport {port}` in place of the address and the port"
             ),
             is_command: false,
+            position: None,
         }
     }
 
@@ -140,6 +150,7 @@ impl Obstacle {
             fix: "connect both to one network with `docker network connect`, or publish the port"
                 .to_owned(),
             is_command: false,
+            position: None,
         }
     }
 }
