@@ -52,8 +52,17 @@ fn the_advice_of_status_opens_a_port_to_ipv6_clients() {
 
     docker(&site, "network create -d netpipe -o tenant=blog blog").status(0);
     let old = start(&site, "old", "--network blog");
-    add(&site, "blog --ipv6");
+    // A list makes the network permanent, but Docker's network stays as it was created.
+    for _ in 0..2 {
+        netpipe(&site, "network add blog --ipv6")
+            .status(3)
+            .stderr_has("enable_ipv6: true");
+        add(&site, "blog --in any");
+    }
     old.client("restart -t 0");
+    drop(old);
+    docker(&site, "network rm blog").status(0);
+    add(&site, "blog --ipv6");
 }
 
 /// The recipe of docs/proxy.md. Without the priority, Docker would choose `blog` by its name.

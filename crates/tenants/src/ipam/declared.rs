@@ -61,7 +61,9 @@ fn refuse_other(name: &NetworkName, known: &NetworkSpec, request: &NetworkReques
         let not = if known.internal { "" } else { "not " };
         format!("is {not}internal")
     } else if request.ipv6 && !has_ipv6 {
-        format!("has no IPv6, which `netpipe network add {name} --ipv6` adds")
+        format!(
+            "has no IPv6, which `netpipe network add {name} --ipv6` adds once the project is down"
+        )
     } else if let Some(other) = wanted.subnets.iter().find(|it| !known.subnets.contains(it)) {
         format!("has the subnet {}, not {other}", listed(&known.subnets))
     } else if let Some(other) = wanted

@@ -1,11 +1,13 @@
 //! Changes the default access lists of a registered network and the exit of its tenant, or adds IPv6, while its containers run.
 
 use super::{network, register, served};
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
+use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::keys;
 use netpipe_registry::record::NetworkRecord;
-use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest};
+use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, shown};
 
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
 /// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
@@ -25,6 +27,9 @@ pub fn set(
             spec: served::complete(ctx, name, request, &ctx.registry()?.networks_now()?.1)?,
             ..before.clone()
         };
+        if after.spec.subnets != before.spec.subnets {
+            refuse_declared(ctx, name)?;
+        }
         // Unchanged lists are written too, which completes a change that was killed.
         network::change(ctx, name, before, &after)?;
         // A network that was removed with its last Docker network would come back without them.
@@ -32,4 +37,19 @@ pub fn set(
         netpipe_host::setup::refresh(ctx);
         Ok(after != *before)
     })
+}
+
+/// A Docker network that asked for this one would stay without IPv6, and release 0.4.0 could start no container in it.
+fn refuse_declared(ctx: &Context, name: &NetworkName) -> Result<()> {
+    let all = ctx.registry()?.singles(&keys::all_docker_networks())?;
+    let is_its = |it: &DockerNetwork| it.declared_name().as_ref() == Some(name);
+    let Some(docker) = all.into_iter().flatten().find(is_its) else {
+        return Ok(());
+    };
+    let host = shown(&docker.host);
+    let hint = "run `docker compose down` on all hosts, set `enable_ipv6: true`, and run `docker compose up`";
+    Err(Error::conflict(format!(
+        "Docker has created it without IPv6 on host `{host}`"
+    ))
+    .hint(hint))
 }
