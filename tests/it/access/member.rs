@@ -128,7 +128,14 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
          job 10.1.0.1:81 -
          twin 172.30.0.1:81 -",
     );
-    host.netpipe("trace netns:web 172.30.0.1 81").status(0);
+    for gateway in ["172.30.0.1", "10.1.0.1"] {
+        host.netpipe(format!("trace netns:web {gateway} 81"))
+            .status(0)
+            .stdout_has("to this host's address 10.1.0.250");
+        host.netpipe(format!("trace netns:job {gateway} 81"))
+            .status(1)
+            .stdout_has("has no entry for port 81");
+    }
     opens(host, "host", "web");
     host.netpipe(format!(
         "attach netns:guest net:wiki --replace{}",
@@ -142,6 +149,9 @@ fn the_engines_addresses_for_the_host_lead_to_its_open_ports() {
          job 4 172.30.0.1:90 far
          job 4 172.30.0.1:91/tcp far",
     );
+    host.netpipe("trace netns:web 172.30.0.1 8081")
+        .status(0)
+        .stdout_has("port 8081 is published");
     host.netpipe("check --repair").status(0);
     let nft = format!("ip netns exec {} nft", site.router("acme"));
     host.sh(&format!(

@@ -81,7 +81,7 @@ pub struct Trace {
     /// The access list that has no entry for the connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access: Option<Unlisted>,
-    /// Facts about access lists that the probes do not show.
+    /// Facts about access lists and NAT that the probes do not show.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The service that the destination is.
@@ -308,6 +308,15 @@ impl Tracer<'_> {
                 found.address = wiring.host_at(from, found.address, port);
             }
             let outer = port.map(|port| SocketAddr::new(found.address, port));
+            if let Some(outer) = outer
+                && let Some(member) = wiring.find_host_behind(from, outer)?
+            {
+                let mut trace = self.follow(to, far::at_address(wiring, member, from)?)?;
+                let note = format!("the router leads {outer} to this host's address {member}");
+                trace.notes.push(note);
+                all.push(trace);
+                continue;
+            }
             let shared = outer.map(|outer| service::at_port(wiring, from, outer));
             match shared.transpose()?.filter(|traces| !traces.is_empty()) {
                 Some(traces) => all.extend(traces),

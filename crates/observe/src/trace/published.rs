@@ -11,6 +11,7 @@ use netpipe_base::Result;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Protocol, Publish};
 use netpipe_sys::reach::{self, Connection};
+use netpipe_tenants::host_member::gateway;
 
 /// A port of the host, and where it leads.
 pub(super) struct Published<'a> {
@@ -64,6 +65,17 @@ impl Wiring<'_> {
                 outer,
                 inner: behind(record, outer)?,
             })
+        })
+    }
+
+    /// The host's address in an end's tenant, if `outer` is one of its open ports at `host-gateway` or at a gateway.
+    pub fn find_host_behind(&self, from: &End, outer: SocketAddr) -> Result<Option<IpAddr>> {
+        let is_routed = !from.is_host && from.leave(outer.ip(), None, self).is_ok();
+        let tenant = self.tenant_towards(from, outer.ip()).filter(|_| is_routed);
+        let mut members = self.records.iter().filter(|it| it.is_host());
+        let member = members.find(|it| it.tenant.as_ref() == tenant);
+        member.map_or(Ok(None), |it| {
+            gateway::find_destination(self.ctx, it, outer)
         })
     }
 

@@ -2,7 +2,7 @@
 //! decides. Docker writes its `host-gateway` into /etc/hosts, and some programs use their default gateway.
 
 use std::fs;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use crate::change::Change;
 use crate::mesh::port_claims;
@@ -16,11 +16,11 @@ use netpipe_exec::dns::port::DNS;
 use netpipe_plan::router::names::{self, UPLINK};
 use netpipe_plan::{RouterStep, Within};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::Protocol;
+use netpipe_spec::{Protocol, TenantName};
 use netpipe_sys::firewall::End::{Destination, Source};
 use netpipe_sys::firewall::Term::{self, Accept, ToLocal};
 use netpipe_sys::firewall::{
-    self, At, Connection, Element, Family, Field, NftTable, Set, Type, Value,
+    self, At, Connection, Element, Family, Field, NftTable, SeenTable, Set, Type, Value,
 };
 
 const TABLE: &str = "netpipe-host-gateway";
@@ -37,9 +37,7 @@ pub(crate) fn plan(
     is_check: bool,
 ) -> Result<Option<Change>> {
     let within = Within::Router(names::netns(tenant.name, ctx.store_id()?));
-    let router = lookup::open_router(ctx, tenant.name)?;
-    let found = router.map(|netns| netns.run(|| tables::read(TABLE, true))?);
-    let found = found.transpose()?.flatten();
+    let found = read_table(ctx, tenant.name)?;
     let mut members = records.iter().filter(|it| it.is_host() && !it.detaching);
     let member = members.find(|it| it.tenant.as_ref() == Some(tenant.name));
     if let Some(member) = member.filter(|it| !opened(it).is_empty()) {
@@ -55,6 +53,33 @@ pub(crate) fn plan(
     }
     let line = format!("no open port of the host needs the nftables table `{TABLE}`");
     Ok(found.map(|_| Change::step(line, &within, RouterStep::DelTable(TABLE, [].into()))))
+}
+
+/// The address of the host's attachment, if its router now leads TCP connections for `to` there.
+pub fn find_destination(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    to: SocketAddr,
+) -> Result<Option<IpAddr>> {
+    let (tcp, port) = (transport(Protocol::Tcp) as u8, to.port());
+    let has_port = |&(by, first, last): &_| by == tcp && (first..=last).contains(&port);
+    let is_open = opened(member).iter().any(has_port);
+    let Some(tenant) = member.tenant.as_ref().filter(|_| is_open && port != DNS) else {
+        return Ok(None);
+    };
+    let elements = read_table(ctx, tenant)?
+        .map(|it| it.elements)
+        .unwrap_or_default();
+    let has = |key: &[Value]| elements.iter().any(|it| it.key == key);
+    let is_led =
+        has(&[Value::Address(to.ip())]) && !has(&[Value::Protocol(tcp), Value::Port(port)]);
+    let mut own = member.addresses.iter().map(|own| own.ip());
+    Ok(own.find(|ip| is_led && ip.is_ipv4() == to.is_ipv4()))
+}
+
+fn read_table(ctx: &Context, tenant: &TenantName) -> Result<Option<SeenTable>> {
+    let router = lookup::open_router(ctx, tenant)?;
+    router.map_or(Ok(None), |netns| netns.run(|| tables::read(TABLE, true))?)
 }
 
 /// The ranges that the host's list opens to any client, each as its IP protocol and its first and last port.

@@ -1,5 +1,5 @@
 //! The host as a member of a tenant's network.
 
 pub mod compare;
-pub(crate) mod gateway;
+pub mod gateway;
 pub mod wanted;
