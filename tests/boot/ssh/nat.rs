@@ -36,6 +36,7 @@ fn a_new_fabric_gets_the_public_address_and_rules_for_it() {
         let said = h1
             .run("netpipe fabric add h2")
             .stderr_has("no host was changed")
+            .stderr_has("SSH reports 198.51.100.1 as this host's address; if it belongs")
             .err;
         for (host, rules) in hosts.iter().zip(said.split("the firewall of").skip(1)) {
             for rule in rules.lines().filter(|it| it.contains("iptables")) {

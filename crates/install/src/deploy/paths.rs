@@ -44,9 +44,21 @@ fn pass_nat(needs: &mut Requirements, host: &mut Session) {
 }
 
 /// The hint for a host that reaches no manager. Another address would cut this host off from any others.
-fn other_way(needs: &Requirements, seen: Option<IpAddr>, has_others: bool) -> String {
+/// `is_guessed` tells that [`pass_nat`] has chosen the address.
+fn other_way(
+    needs: &Requirements,
+    seen: Option<IpAddr>,
+    has_others: bool,
+    is_guessed: bool,
+) -> String {
     if has_others {
         return "it needs a route to the addresses that the fabric uses, such as a VPN".into();
+    }
+    if let Some(seen) = seen.filter(|ip| is_guessed && needs.managers().contains(ip)) {
+        return format!(
+            "SSH reports {seen} as this host's address; if it belongs to a shared router or a jump host, \
+             run `netpipe fabric init --transport wireguard` on a host that all others reach, and join from here with its token"
+        );
     }
     let seen = seen.filter(|ip| !needs.managers().contains(ip));
     let address = seen.map_or("ADDRESS".into(), |ip| ip.to_string());
@@ -63,6 +75,7 @@ pub fn check(
     mut new: Vec<&mut Session>,
     advertise: Option<IpAddr>,
 ) -> Result<()> {
+    let planned = needs.managers().to_vec();
     let mut all = if ctx.membership.is_some() {
         let hosts = Hosts::read(ctx.records.kv()?)?.0;
         hosts.values().map(|(_, it)| it.address).collect()
@@ -70,7 +83,7 @@ pub fn check(
         new.iter_mut().for_each(|host| pass_nat(needs, host));
         needs.managers().to_vec()
     };
-    let known = all.len();
+    let (known, is_guessed) = (all.len(), needs.managers() != planned);
     for host in &mut new {
         let Reply::Address(address) = ask(host, &Request::Check(needs.clone()))? else {
             return Err(unexpected());
@@ -91,7 +104,7 @@ pub fn check(
         }
         failure = failure.or_else(|| {
             let error = ask(host, &Request::Connect(needs.clone())).err()?;
-            Some(error.hint(other_way(needs, host.client, known > 1)))
+            Some(error.hint(other_way(needs, host.client, known > 1, is_guessed)))
         });
     }
     closed.retain(|(_, it)| !it.rules.is_empty());
