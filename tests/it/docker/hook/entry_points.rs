@@ -52,11 +52,11 @@ others_warn() {
     stop
   done
 }
-warnings() { $netpipe status; }
 "#;
 
 const DOCKER: &str = r#"
 trap 'kill $(jobs -p)' EXIT
+warnings() { $netpipe status; }
 create() { docker run -d --name web "$@" local/busybox; }
 stop() { docker rm -f web; $netpipe gc --force; }
 eventually 'docker network inspect shop'
@@ -78,7 +78,9 @@ export NETPIPE_ENGINE=unix:///run/podman/podman.sock
 stop() { podman root rm -f -t 0 web; $netpipe gc --force; }
 starts_without_a_taken_port() { start netpipe.publish=8099:80; inside ip address | grep 10.1.0.; stop; }
 busybox httpd -f -p 8099 &
-start() { podman root run -d --name web --network shop "${@/#/--label=}" local/busybox; }
+# The plugins warn by themselves. `status` skips the labels if a busy Podman is slow to tell its version.
+warnings() { cat said; }
+start() { podman root run -d --name web --network shop "${@/#/--label=}" local/busybox 2>said || { cat said; false; }; }
 all_work 3; others_warn 3; starts_without_a_taken_port
 start() {
   podman root "--hooks-dir=$PWD/setup/usr/share/containers/oci/hooks.d" run -d --name web --network none \
@@ -94,7 +96,6 @@ cni() {
 start() { ip netns add web; cni ADD "$@" 2>said; }
 stop() { cni DEL; ip netns del web; }
 inside() { ip netns exec web busybox "$@"; }
-warnings() { cat said; }
 all_work 4; others_warn 4; starts_without_a_taken_port
 echo [] >list
 "#;
