@@ -175,7 +175,11 @@ mod tests {
                 false,
                 "belongs to tenant `acme`",
             ),
-            (json!({ "tenant": "acme" }), true, "--ipv6` adds"),
+            (
+                json!({ "tenant": "acme" }),
+                true,
+                "--ipv6` adds once the project is down",
+            ),
             (
                 json!({ "tenant": "acme", "internal": true }),
                 false,
