@@ -1,5 +1,8 @@
 //! A cluster's members: announced, promoted, changed, led and removed by netpipe.
 
+use std::io::{Write as _, read_to_string};
+use std::net::TcpStream;
+
 use super::server::Etcd;
 use super::{kv, run, stdout};
 use crate::poll::{RECONNECT, until_within};
@@ -14,6 +17,17 @@ fn until_done(endpoint: &str, args: &[&str]) -> String {
             .then(|| String::from_utf8(output.stdout.clone()).unwrap())
             .ok_or(output)
     })
+}
+
+/// etcd serves clients before it has decided on its cluster's version. A member that joins then exits as incompatible.
+fn await_cluster_version(endpoint: &str) {
+    until_within(RECONNECT, "the cluster has a version", || {
+        let mut stream = TcpStream::connect(endpoint).unwrap();
+        stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").unwrap();
+        let answer = read_to_string(stream).unwrap();
+        let is_decided = answer.contains(r#""etcdcluster":"3."#);
+        is_decided.then_some(()).ok_or(answer)
+    });
 }
 
 #[test]
@@ -32,6 +46,7 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
         ],
     );
     let endpoint = first.endpoint();
+    await_cluster_version(endpoint);
     let url = peer(peer_b);
     let added = until_done(
         endpoint,

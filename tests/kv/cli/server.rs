@@ -79,9 +79,11 @@ impl Etcd {
             .spawn()
             .unwrap();
         let mut log = BufReader::new(child.stderr.take().unwrap());
+        let mut said = String::new();
         let endpoint = loop {
-            let mut line = String::new();
-            assert_ne!(log.read_line(&mut line).unwrap(), 0, "etcd did not start");
+            let length = log.read_line(&mut said).unwrap();
+            assert_ne!(length, 0, "etcd did not start:\n{said}");
+            let line = &said[said.len() - length..];
             let serves = ["serving insecure client requests", "serving client traffic"];
             if serves.iter().any(|text| line.contains(text)) {
                 let address = &line[line.find("127.0.0.1:").unwrap()..];
