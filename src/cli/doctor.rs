@@ -7,7 +7,8 @@ use clap::Args;
 use netpipe_base::{Error, Result};
 use netpipe_console::Global;
 use netpipe_console::output::{Output, Tone, columns};
-use netpipe_observe::doctor::{self, Check, Status};
+use netpipe_observe::doctor;
+use netpipe_observe::finding::{Finding, Status};
 use netpipe_sys::signal::Interrupt;
 
 /// Check that this host can run netpipe, and suggest fixes
@@ -72,7 +73,7 @@ fn verdict(bad: usize, warnings: usize) -> (Tone, String) {
     }
 }
 
-fn cells(check: &Check, out: &Output) -> Vec<String> {
+fn cells(check: &Finding, out: &Output) -> Vec<String> {
     let status = match check.status {
         Status::Ok => out.toned(Tone::Good, "ok"),
         Status::Warn => out.toned(Tone::Warn, "warn"),

@@ -20,8 +20,8 @@ use netpipe_fabric::{
 use netpipe_host::firewall;
 use netpipe_host::setup::{Places, systemd};
 use netpipe_observe::drain::{self, Wait};
-use netpipe_observe::fabric::{self as observed, Fault};
-use netpipe_spec::{Transport, listed, shown};
+use netpipe_observe::{fabric as observed, finding::Finding};
+use netpipe_spec::{Transport, listed};
 use netpipe_sys::signal::Interrupt;
 
 const DAY: u64 = 24 * 60 * 60;
@@ -401,15 +401,13 @@ fn tell(out: &Output, entered: &Entered, verb: &str, token: Option<&Token>) -> R
     let own = ctx.membership.as_ref().ok_or_else(no_fabric)?;
     // It has joined, whatever the probes find.
     let probed = observed::status(ctx, own, Some(PROBED.0), PROBED.1);
-    let faults = probed.map(|it| it.faults).unwrap_or_default();
-    let faults: Vec<_> = faults
-        .into_iter()
-        .filter(|it| it.host != own.name)
-        .collect();
+    let mut faults = probed.map(|it| it.faults).unwrap_or_default();
+    faults.retain(|it| it.host.as_ref() != Some(&own.name));
     ctx.warnings().iter().for_each(|text| out.warn(text));
-    for Fault { host, what, hint } in &faults {
-        out.warn(&format!("host `{}`: {what}; {hint}", shown(host)));
+    for it in &faults {
+        out.warn(&format!("{}; {}", it.seen_from(&own.name), it.remedy()));
     }
+    let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
     let (transport, mtu) = (own.fabric.transport, own.overlay().inner_mtu());
     out.json(&json!({
         "host": own.name, "address": own.address, "transport": transport, "port": own.overlay().port, "mtu": mtu,

@@ -6,8 +6,8 @@ use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::Purpose;
 use netpipe_fabric::no_fabric;
 use netpipe_host::setup::Places;
-use netpipe_observe::doctor::Health;
-use netpipe_observe::fabric::{self as observed, Fault, Host, Status};
+use netpipe_observe::fabric::{self as observed, Host, Status};
+use netpipe_observe::health::Health;
 use netpipe_spec::shown;
 use netpipe_sys::signal::Interrupt;
 
@@ -15,14 +15,13 @@ pub fn run(global: &Global, out: &Output) -> Result<()> {
     let mut ctx = global.context(Purpose::Report, Interrupt::default())?;
     let own = &*ctx.membership.clone().ok_or_else(no_fabric)?;
     let found = Health::settled(global, &mut ctx, &Places::of_host()).and_then(|health| {
-        let mut others = health.problems();
+        let mut others = health.causes();
         let mut status = health.fabric.ok_or_else(no_fabric)??;
-        others.retain(|one| status.faults.iter().all(|it| it.what != one.detail));
-        status.warnings.extend(others.iter().map(|it| Fault {
-            host: it.host.clone().unwrap_or_else(|| own.name.clone()),
-            what: it.seen_from(&own.name),
-            hint: it.remedy().into(),
-        }));
+        others.retain(|one| one.is_problem() && !status.faults.contains(one));
+        for mut one in others {
+            one.detail = one.seen_from(&own.name);
+            status.warnings.push(one.of_host(&own.name));
+        }
         Ok(status)
     });
     let status =
@@ -52,11 +51,12 @@ pub fn run(global: &Global, out: &Output) -> Result<()> {
     ));
     let head = columns("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
     out.table(&head, hosts.iter().map(|host| row(out, host)));
-    for Fault { host, what, hint } in faults {
-        out.line(&format!("{}: {what}\n  hint: {hint}", shown(host)));
+    for it in faults {
+        let host = shown(it.host.as_ref().unwrap_or(&own.name));
+        out.line(&format!("{host}: {}\n  hint: {}", it.detail, it.remedy()));
     }
-    for Fault { what, hint, .. } in &status.warnings {
-        out.warn(&format!("{what}; {hint}"));
+    for it in &status.warnings {
+        out.warn(&format!("{}; {}", it.detail, it.remedy()));
     }
     match faults.len() {
         0 => Ok(()),

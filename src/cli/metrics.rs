@@ -11,6 +11,8 @@ use super::Run;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose, Settings};
+use netpipe_host::setup::Places;
+use netpipe_observe::health::{Extent, Health};
 use netpipe_observe::metrics;
 
 /// Print metrics for Prometheus
@@ -36,7 +38,9 @@ impl Run for Metrics {
     const PURPOSE: Purpose = Purpose::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let text = metrics::write(ctx, &Arc::default(), self.cadvisor)?;
+        let mut text = metrics::write(ctx, &Arc::default(), self.cadvisor)?;
+        let health = Health::judge(ctx, &Places::of_host(), Extent::OwnView);
+        text += &metrics::write_findings(&health.causes());
         let Some(path) = self.output else {
             out.raw(text.as_bytes());
             return Ok(());

@@ -1,6 +1,6 @@
 //! `netpipe status`
 
-use std::collections::BTreeSet;
+use std::io::IsTerminal as _;
 
 use clap::Args;
 
@@ -9,9 +9,10 @@ use netpipe_console::Global;
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::Purpose;
 use netpipe_host::setup::Places;
-use netpipe_observe::doctor::Health;
 use netpipe_observe::fabric;
-use netpipe_observe::summary::{Host, Network, Problem, Summary};
+use netpipe_observe::finding::Finding;
+use netpipe_observe::health::{Extent, Health};
+use netpipe_observe::summary::{Host, Network, Summary};
 use netpipe_registry::lease::now;
 use netpipe_spec::{commas, listed, shown};
 use netpipe_sys::capability;
@@ -25,8 +26,9 @@ const MOST: usize = 8;
 /// Shows the hosts, the store, the backup, the networks and the services. Each host's agent examines its own host and
 /// its tunnels to the others, so you can run the command on any host. The command changes nothing.
 ///
-/// The exit status is 1 if there is a problem. A warning, such as a missing backup, is a risk that affects no traffic
-/// yet, and does not change the exit status.
+/// The exit status is 1 if there is a problem. A problem that a deployment can cause for a moment counts only after it
+/// has lasted, so the command may watch it for up to 30 seconds. A warning, such as a missing backup or a container
+/// that you have stopped, does not change the exit status.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 JSON:
@@ -36,7 +38,7 @@ JSON:
   backup              saved_at, daily_at (seconds since 1970)
   networks            name, tenant, containers
   services            name, tenant, healthy, backends
-  problems, warnings  host, check, what, hint
+  problems, warnings  code, subject, host, check, what, hint
 
 Examples:
   netpipe status
@@ -50,6 +52,11 @@ impl Status {
         fabric::limit_wait_for_store(&mut settings);
         let mut ctx = settings.context(Purpose::Report, Interrupt::default())?;
         let health = Health::settled(global, &mut ctx, &Places::of_host())?;
+        // Cron would mail this line.
+        if std::io::stderr().is_terminal() && health.findings.iter().any(Finding::is_problem) {
+            Output::notice("checking whether the problems last");
+        }
+        let health = health.confirm(&mut ctx, Extent::Full)?;
         let summary = Summary::read(&ctx, &health);
         out.json(&summary);
         let rows = summary.hosts.iter().map(|host| row(host, &summary, out));
@@ -143,17 +150,11 @@ fn ago(at: Option<u64>) -> String {
     }
 }
 
-/// Several hosts with the same finding share one entry.
-fn print(all: &[Problem], word: &str, out: &Output) {
-    for (nth, one) in all.iter().enumerate() {
-        if all[..nth].iter().all(|it| it.what != one.what) {
-            let same = all.iter().filter(|it| it.what == one.what);
-            let hosts = listed(same.clone().filter_map(|it| it.host.as_deref().map(shown)));
-            let colon = if hosts.is_empty() { "" } else { ": " };
-            out.line(&format!("{word}: {hosts}{colon}{}", one.what));
-            for hint in BTreeSet::from_iter(same.map(|it| &it.hint)) {
-                out.line(&format!("  fix: {}", hint.replace('\n', "\n       ")));
-            }
-        }
+fn print(all: &[Finding], word: &str, out: &Output) {
+    for one in all {
+        let host = String::from_iter(one.host.iter().map(|it| shown(it) + ": "));
+        out.line(&format!("{word}: {host}{}", one.detail));
+        let fix = one.remedy().replace('\n', "\n       ");
+        out.line(&format!("  fix: {fix}"));
     }
 }

@@ -47,7 +47,7 @@ pub(super) fn description(found: &ContainerInspectResponse) -> Description {
     description.bounded()
 }
 
-/// Whether a container asks, or the warning that its label is ignored.
+/// Whether a container asks, or its name if its image is gone, and may have set the label.
 type Asks = std::result::Result<bool, String>;
 
 impl Engine {
@@ -74,27 +74,15 @@ impl Engine {
     pub fn askers(&mut self, interrupt: &Interrupt) -> Result<BTreeMap<String, Asks>> {
         let mut all = BTreeMap::new();
         for found in self.list(&[("label", &[DISCOVERY])], interrupt)? {
-            let Some(value) = found.labels.get(DISCOVERY) else {
-                continue;
+            let value = found.labels.get(DISCOVERY);
+            let image = found.labels.unchecked_image();
+            let of_image = image.map(|id| self.image_labels(id, interrupt));
+            let asks = match of_image.unwrap_or(Ok(Some(BTreeMap::new())))? {
+                _ if value.and_then(|it| switch(it)) != Some(true) => Ok(false),
+                None => Err(shown(&found.name)),
+                Some(all) => Ok(all.get(DISCOVERY) != value),
             };
-            let of_image = found
-                .labels
-                .unchecked_image()
-                .map(|id| self.image_labels(id, interrupt));
-            let name = shown(&found.name);
-            let asks = match (
-                switch(value),
-                of_image.unwrap_or(Ok(Some(BTreeMap::new())))?,
-            ) {
-                (None, _) => Err("its value is not true or false"),
-                (Some(true), None) => Err("its image is gone, and may have set it"),
-                (Some(true), Some(all)) if all.get(DISCOVERY) == Some(value) => {
-                    Err("the image has the same label, and an image cannot turn discovery on")
-                }
-                (Some(asks), _) => Ok(asks),
-            };
-            let ignored = |why| format!("container `{name}`: {DISCOVERY} is ignored: {why}");
-            all.insert(found.id, asks.map_err(ignored));
+            all.insert(found.id, asks);
         }
         Ok(all)
     }

@@ -34,6 +34,9 @@ pub struct ListedContainer {
     pub created: i64,
     /// Such as `running`.
     pub state: String,
+    /// Such as `Up 3 seconds (unhealthy)`.
+    #[serde(skip)]
+    pub status: String,
     /// Such as `0.0.0.0:8080->80/tcp`.
     pub ports: Vec<String>,
     pub labels: EngineLabels,
@@ -78,6 +81,7 @@ impl ListedContainer {
             command: found.command.unwrap_or_default(),
             created: found.created.unwrap_or_default(),
             state: row.state,
+            status: found.status.unwrap_or_default(),
             ports: found.ports.into_iter().flatten().map(port_text).collect(),
             labels: EngineLabels::of_api(found.labels, options.annotations, found.image_id),
             network_mode: options.network_mode.unwrap_or_default(),

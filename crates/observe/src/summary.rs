@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::doctor::{Check, Health};
 use crate::fabric::{self, Role};
+use crate::finding::{Finding, write_briefly};
+use crate::health::Health;
 use crate::host_list;
-use crate::service::Services;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, ServiceName, TenantName};
@@ -24,8 +24,10 @@ pub struct Summary {
     pub backup: Option<fabric::Backups>,
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
-    pub problems: Vec<Problem>,
-    pub warnings: Vec<Problem>,
+    #[serde(serialize_with = "write_briefly")]
+    pub problems: Vec<Finding>,
+    #[serde(serialize_with = "write_briefly")]
+    pub warnings: Vec<Finding>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,33 +66,11 @@ pub struct Service {
     pub backends: usize,
 }
 
-#[derive(Debug, Serialize)]
-pub struct Problem {
-    /// None for a problem of a service, which all hosts share.
-    pub host: Option<String>,
-    /// As in `doctor`.
-    pub check: String,
-    pub what: String,
-    pub hint: String,
-}
-
-impl Problem {
-    fn of(check: &Check) -> Self {
-        Self {
-            host: check.host.clone(),
-            check: check.check.clone(),
-            what: check.detail.clone(),
-            hint: check.remedy().into(),
-        }
-    }
-}
-
 impl Summary {
     /// Leaves out whatever cannot be read, because a problem already says why.
     pub fn read(ctx: &Context, health: &Health) -> Self {
-        let all = health.all();
-        let problems = Vec::from_iter(health.problems().iter().map(Problem::of));
-        let warnings = all.iter().filter(|it| it.is_wrong() && it.is_risk);
+        let all = health.causes().into_iter().filter(Finding::is_wrong);
+        let (problems, warnings): (Vec<_>, _) = all.partition(Finding::is_problem);
         let registry = ctx.registry().ok();
         let current = registry.as_ref().filter(|_| !ctx.records.is_offline());
         let attachments = registry.as_ref().and_then(|it| it.everything().ok());
@@ -106,9 +86,7 @@ impl Summary {
             names.extend(host_list::list(ctx).unwrap_or_default().into_keys());
         }
         names.insert(ctx.host.clone());
-        let services = current
-            .and_then(|_| Services::read(ctx).ok())
-            .unwrap_or_default();
+        let services = &health.services;
         let host = |name: String| {
             let found = of_fabric().find(|it| it.name == name);
             Host {
@@ -154,7 +132,7 @@ impl Summary {
             networks: networks.into_iter().map(network).collect(),
             services: services.all.iter().map(service).collect(),
             problems,
-            warnings: warnings.map(Problem::of).collect(),
+            warnings,
         }
     }
 }

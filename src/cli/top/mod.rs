@@ -17,12 +17,10 @@ use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::{Context, Purpose};
-use netpipe_host::setup::Places;
-use netpipe_observe::doctor::{Health, Records};
+use netpipe_observe::health::{Extent, Health};
 use netpipe_observe::service::Services;
 use netpipe_observe::stats::Sampler;
 use netpipe_observe::trace::{self, Spot, Trace};
-use netpipe_sys::signal::Interrupt;
 use screen::{Act, Screen};
 
 /// Each judgement has all hosts examine themselves.
@@ -90,12 +88,14 @@ fn end_with_terminal() {
 /// Judges the health of all hosts again and again, on a thread of its own because a dead host makes that slow.
 fn judge(ctx: &Context) -> mpsc::Receiver<String> {
     let (settings, (tell, verdicts)) = (ctx.settings.clone(), mpsc::channel());
+    let host = ctx.host.clone();
     std::thread::spawn(move || {
-        while let Ok(ctx) = settings.context(Purpose::Report, Interrupt::default()) {
-            let problems = Health::judge(&ctx, &Places::of_host(), Records::Compare).problems();
+        loop {
+            let mut problems = Health::find_lasting(&settings, Extent::Full);
+            problems.retain(|it| it.is_problem());
             let count = counted(problems.len(), "problem");
             let _ = tell.send(match problems.first() {
-                Some(first) => format!("status: {count}: {}", first.seen_from(&ctx.host)),
+                Some(first) => format!("status: {count}: {}", first.seen_from(&host)),
                 None => "status: no problems".into(),
             });
             std::thread::sleep(JUDGED_EVERY);

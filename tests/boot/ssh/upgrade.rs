@@ -134,6 +134,14 @@ fn it_stops_at_an_unhealthy_host_then_finishes_without_losing_a_packet() {
         .stdout("")
         .stderr_has("is not healthy")
         .stderr_has("not upgraded: h2, h3, h1");
+    // The fabric works, but the host has a new problem. Its old one stops no upgrade.
+    h2.sh("docker run -d --name old -p 8099:80 --network shop busybox false");
+    h2.until("docker ps -qf name=old -f status=exited | grep .");
+    let closed = "nft 'table ip test { chain closed { type filter hook forward priority 0; policy drop; }; }'";
+    stops_at(&hosts, 1, closed, "--timeout 15")
+        .stdout("")
+        .stderr_has("is not healthy")
+        .stderr_has("closed");
     start_pings(&hosts);
     // The new agent does not start.
     stops_at(&hosts, 2, "false", "")

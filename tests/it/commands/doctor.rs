@@ -45,7 +45,7 @@ fn every_check_has_the_same_fields() {
         assert_eq!(
             names,
             [
-                "check", "detail", "fix", "host", "matters", "risk", "status"
+                "check", "code", "detail", "fix", "host", "matters", "risk", "status", "subject"
             ]
         );
         let status = check["status"].as_str().unwrap();

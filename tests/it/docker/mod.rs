@@ -33,5 +33,6 @@ pub mod proxy;
 mod rename;
 mod service_records;
 mod services;
+mod status;
 mod tenants;
 mod wait;

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::checkout::provided;
 use crate::dhcp::server::{Lan, Talker};
 use crate::docker::engine::{Engine, Private};
+use crate::support::poll::until_within;
 use crate::support::{Call, Host};
 
 #[test]
@@ -31,6 +32,7 @@ fn of_netpipe_itself() {
         "netpipe_network_addresses{network=\"lab\",family=\"ipv4\"} 6",
         "netpipe_network_addresses_free{network=\"lab\",family=\"ipv4\"} 4",
         "netpipe_agent_up 0",
+        "netpipe_problems 0",
         "netpipe_store_up 1",
     ] {
         assert!(
@@ -118,6 +120,55 @@ scrape_configs:
     ] {
         comes_to_agree(&host, query, some);
     }
+}
+
+/// Prometheus loads the example's rules, without their delays, and alerts until the cause is gone.
+#[test]
+fn the_alert_rules_fire() {
+    let prometheus = format!("{}/prometheus", provided("NETPIPE_TEST_MONITORING"));
+    let host = Host::new();
+    host.sh("ip link set lo up");
+    host.netpipe("network add shop").status(0);
+    let _containers = ["worker", "db"].map(|name| host.container(name));
+    host.netpipe("attach netns:worker net:shop").status(0);
+    let attach = |list| host.netpipe(["attach", "netns:db", "net:shop", "--replace", "--in", list]);
+    attach("5432 from wroker, 5432 from nightly").status(0);
+    let agent = Talker::start(host.call("agent --no-dns --metrics 127.0.0.1:9282"));
+    let rules = include_str!("../../../examples/alerts.yml");
+    let directory = host.directory();
+    fs::write(directory.join("alerts.yml"), rules).unwrap();
+    fs::write(
+        directory.join("now.yml"),
+        rules
+            .replace("for: ", "# ")
+            .replace("alert: Netpipe", "alert: "),
+    )
+    .unwrap();
+    let config = "global: {scrape_interval: 2s, evaluation_interval: 1s}
+rule_files: [alerts.yml, now.yml]
+scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']}]}]";
+    fs::write(directory.join("config.yml"), config).unwrap();
+    let options = format!(
+        "--config.file={0}/config.yml --storage.tsdb.path={0}/data --web.listen-address=127.0.0.1:9283",
+        directory.display()
+    );
+    let prometheus = Talker::start(host.call_as(prometheus, options));
+    prometheus.awaits("Server is ready");
+    let awaits = |line: &str, fires: bool| {
+        until_within(Duration::from_secs(90), line, || {
+            let all = host.sh(r#"curl -s 127.0.0.1:9283/api/v1/alerts |
+                jq -r '.data.alerts[] | "\(.state) \(.labels.alertname) \(.annotations.summary)"'"#);
+            (all.contains(line) == fires).then_some(()).ok_or(all)
+        });
+    };
+    awaits("firing Problem netpipe: list-mistake netns:db on ", true);
+    awaits("firing Warning netpipe: list-doubtful netns:db on ", true);
+    awaits("pending NetpipeWarning", true);
+    attach("5432 from worker").status(0);
+    awaits("Problem", false);
+    awaits("MetricsMissing", false);
+    drop(agent);
+    awaits("firing MetricsMissing netpipe on 127.0.0.1:9282", true);
 }
 
 /// Waits until netpipe has told each series of cAdvisor's alike, among which is `some`. The two look at

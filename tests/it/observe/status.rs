@@ -34,6 +34,16 @@ fn a_misspelt_client_is_a_problem_in_every_view_and_an_absent_one_a_warning() {
         json!([{ "name": "shop", "tenant": "shop", "containers": 2 }])
     );
 
+    attach("5433 from worker").status(0);
+    let denied = "the list `in` of `db` has just denied";
+    host.netpipe("trace netns:worker netns:db:5432").status(1);
+    host.netpipe("status").stdout_lacks(denied);
+    host.try_sh("ip netns exec worker busybox nc -w 1 $(ip -n db -j -4 address show eth1 | jq -r '.[0].addr_info[0].local') 5431");
+    host.netpipe("status")
+        .status(0)
+        .stdout_has(denied)
+        .stdout_has("add `5431 from worker`");
+
     attach("5432 from wroker").status(0);
     let words = "did you mean `worker`";
     host.netpipe("status").status(1).stdout_has(words);

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::baseline::Baseline;
 use super::destination::{self, Destination};
-use super::health::{Health, MARGIN, STEADY};
+use super::monitor::{FabricMonitor, MARGIN, STEADY};
 use super::programs::Method;
 use super::protocol::Request;
 use super::release::{Releases, VERSION};
@@ -17,7 +17,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, HostOptions, agent};
 use netpipe_fabric::{Admin, Requirements, Token};
 use netpipe_host::setup::systemd;
-use netpipe_observe::doctor;
+use netpipe_observe::health;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::lease::now;
 use netpipe_spec::{Transport, listed, shown};
@@ -72,9 +72,9 @@ fn warn(ctx: &Context) {
 }
 
 impl Add<'_> {
-    fn health(&self) -> Health<'_> {
+    fn monitor(&self) -> FabricMonitor<'_> {
         let (options, interrupt) = (self.options, self.interrupt);
-        Health { options, interrupt }
+        FabricMonitor { options, interrupt }
     }
 
     pub fn run(&self, report: &mut AddReport) -> Result<()> {
@@ -117,7 +117,7 @@ impl Add<'_> {
 
     /// Checks this host and all others. Nothing changes but their temporary directories.
     fn check(&self) -> Result<(Vec<Checked>, Requirements)> {
-        let ctx = self.health().context()?;
+        let ctx = self.monitor().context()?;
         let existing = match &ctx.membership {
             Some(own) => Some(Admin::for_command(&ctx, ACTION).map(|_| Requirements::of(own))?),
             None => None,
@@ -133,7 +133,7 @@ impl Add<'_> {
             return Err(Error::failed("no agent runs on this host, so no packets would reach a new host")
                 .hint("run `systemctl start netpipe-agent`; without systemd, keep `netpipe agent` running"));
         }
-        let (known, mut hosts) = (self.health().known()?, Vec::<Checked>::new());
+        let (known, mut hosts) = (self.monitor().known()?, Vec::<Checked>::new());
         for destination in self.destinations {
             let check = || {
                 let label = destination.to_string();
@@ -175,7 +175,7 @@ impl Add<'_> {
         requirements: &Requirements,
         baseline: &mut Option<Baseline>,
     ) -> Result<()> {
-        if self.health().context()?.membership.is_some() {
+        if self.monitor().context()?.membership.is_some() {
             return Ok(());
         }
         tell("creating a fabric on this host");
@@ -202,7 +202,7 @@ impl Add<'_> {
                 Action::Added,
             ),
             None => {
-                let address = self.health().wait(TIMEOUT, Duration::ZERO, |ctx| {
+                let address = self.monitor().wait(TIMEOUT, Duration::ZERO, |ctx| {
                     let found = Hosts::read(ctx.records.kv()?)?.0.remove(&name);
                     let gone = || Error::failed("it has just left the fabric");
                     found.map(|(_, vtep)| vtep.address).ok_or_else(gone)
@@ -226,10 +226,10 @@ impl Add<'_> {
 
     /// Returns the host's address in the fabric.
     fn join(&self, session: &mut Session, method: Method) -> Result<IpAddr> {
-        let (health, name) = (self.health(), session.facts.name.clone());
+        let (monitor, name) = (self.monitor(), session.facts.name.clone());
         // The previous host's join may still be changing the voters.
-        let _ = health.settled();
-        let token = health.wait(TIMEOUT, Duration::ZERO, |ctx| {
+        let _ = monitor.settled();
+        let token = monitor.wait(TIMEOUT, Duration::ZERO, |ctx| {
             Admin::for_command(ctx, ACTION)?.token(TOKEN_LIFETIME, Some(1))
         })?;
         let request = Request::Install {
@@ -240,7 +240,7 @@ impl Add<'_> {
         };
         let joined = session.ask(&request).and_then(|()| {
             tell(&format!("{}: checking that packets pass", session.label));
-            health.await_joined(&name, TIMEOUT)
+            monitor.await_joined(&name, TIMEOUT)
         });
         let error = match joined {
             Ok(address) => return session.commit().map(|()| address),
@@ -260,7 +260,7 @@ impl Add<'_> {
     /// Revokes a token, and removes the host that has used it, unless that host has left.
     fn withdraw(&self, token: &Token, name: &str) -> Result<()> {
         let (options, interrupt) = (self.options, &Interrupt::default());
-        Health { options, interrupt }.wait(TIMEOUT, Duration::ZERO, |ctx| {
+        FabricMonitor { options, interrupt }.wait(TIMEOUT, Duration::ZERO, |ctx| {
             let admin = Admin::for_command(ctx, ACTION)?;
             if admin.tokens()?.iter().any(|(id, _)| *id == token.id()) {
                 return admin.revoke_token(token.id());
@@ -275,7 +275,7 @@ impl Add<'_> {
     /// Removes the fabric that this command has created, unless it has another host by now.
     fn remove_fabric(&self, baseline: &Baseline, error: Error) -> Error {
         self.interrupt.clear();
-        if !self.health().known().is_ok_and(|it| it.hosts.len() <= 1) {
+        if !self.monitor().known().is_ok_and(|it| it.hosts.len() <= 1) {
             return error.hint("this host stays in the new fabric; see `netpipe fabric status`");
         }
         tell("removing the new fabric from this host");
@@ -287,9 +287,9 @@ impl Add<'_> {
 
     fn warn_of_faults(&self) {
         tell("waiting until the fabric is ready");
-        let health = self.health();
-        if let Ok(ctx) = health.calm(STEADY).and_then(|_| health.context()) {
-            for text in doctor::Health::warnings(&ctx) {
+        let monitor = self.monitor();
+        if let Ok(ctx) = monitor.calm(STEADY).and_then(|_| monitor.context()) {
+            for text in health::Health::warnings(&ctx) {
                 tell(&format!("warning: {text}"));
             }
         }

@@ -13,6 +13,8 @@ use super::release::member_of;
 use netpipe_base::Result;
 use netpipe_context::{Context, agent};
 use netpipe_host::setup::{Places, program_in, runtime, systemd, units};
+use netpipe_observe::finding::{Finding, FindingId};
+use netpipe_observe::health::{Extent, Health};
 use netpipe_spec::Hex32;
 
 /// The path of the program on a host that has none yet.
@@ -34,6 +36,8 @@ pub struct Facts {
     pub installed: Option<Installed>,
     /// Whether the directory of the program, or the one in which it would be installed, is read-only.
     pub is_read_only: bool,
+    /// Its problems in a fabric. The new release finds them, so that a new check does not blame the upgrade.
+    pub problems: Vec<FindingId>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -112,7 +116,10 @@ impl Facts {
             .as_ref()
             .map_or(USUAL.as_ref(), |it| it.path.as_path());
         let directory = path.ancestors().skip(1).find(|it| it.exists());
+        let judge = |_| Health::judge(ctx, &Places::of_host(), Extent::OwnView).findings;
+        let problems = ctx.membership.iter().flat_map(judge);
         Ok(Self {
+            problems: Vec::from_iter(problems.filter(Finding::is_problem).map(|it| it.id())),
             is_read_only: directory.is_some_and(|it| access(it, AccessFlags::W_OK).is_err()),
             name: ctx.host.clone(),
             machine: machine(ctx)?,

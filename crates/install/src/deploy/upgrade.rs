@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::destination::{self, Destination};
-use super::health::{Health, MARGIN, error_of};
+use super::monitor::{FabricMonitor, MARGIN, error_of};
 use super::programs::Method;
 use super::protocol::Request;
 use super::release::Releases;
@@ -66,14 +66,14 @@ fn choose(
 }
 
 impl Upgrade<'_> {
-    fn health(&self) -> Health<'_> {
+    fn monitor(&self) -> FabricMonitor<'_> {
         let (options, interrupt) = (self.options, self.interrupt);
-        Health { options, interrupt }
+        FabricMonitor { options, interrupt }
     }
 
     /// `report` gets the hosts that are done, also if a later one fails.
     pub fn run(&self, report: &mut Vec<Upgraded>) -> Result<()> {
-        if self.health().context()?.membership.is_none() {
+        if self.monitor().context()?.membership.is_none() {
             return Err(netpipe_fabric::no_fabric());
         }
         let hosts = self.check().map_err(|it| it.hint("no host was changed"))?;
@@ -98,7 +98,7 @@ impl Upgrade<'_> {
 
     /// The hosts of a healthy fabric in the order of the upgrade. This host has no destination.
     fn destinations(&self) -> Result<Vec<(String, Option<Destination>)>> {
-        let mut status = self.health().calm(Duration::ZERO)?;
+        let mut status = self.monitor().calm(Duration::ZERO)?;
         if let Some(fault) = status.faults.first() {
             let error = error_of(fault).while_doing("the fabric has a fault");
             return Err(
@@ -134,8 +134,8 @@ impl Upgrade<'_> {
     }
 
     fn check(&self) -> Result<Vec<Checked>> {
-        let (all, known) = (self.destinations()?, self.health().known()?);
-        let agents = host::agents(self.health().context()?.records.kv()?)?;
+        let (all, known) = (self.destinations()?, self.monitor().known()?);
+        let agents = host::agents(self.monitor().context()?.records.kv()?)?;
         for (name, agent) in &agents {
             checks::refuse_downgrade(&agent.release).map_err(cannot(name))?;
         }
@@ -189,7 +189,8 @@ impl Upgrade<'_> {
                 "{}: waiting until the host is healthy",
                 session.label
             ));
-            self.health().await_upgraded(name, self.timeout)
+            let known = &session.facts.problems;
+            self.monitor().await_upgraded(name, known, self.timeout)
         });
         let Err(error) = healthy else {
             return session.commit().map(|()| outcome(Action::Upgraded));

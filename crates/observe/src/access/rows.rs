@@ -7,7 +7,10 @@ use serde::Serialize;
 
 use super::Survey;
 use super::members::State;
+use super::notes::{Notes, Other};
 use super::seen::Seen;
+use netpipe_base::Result;
+use netpipe_context::Context;
 use netpipe_spec::access::Traffic;
 use netpipe_spec::{Target, TenantName};
 use netpipe_tenants::access::wanted::Direction;
@@ -91,11 +94,28 @@ impl Row {
 }
 
 impl Survey {
+    /// The rows that this host's lists have denied to their tenants' current containers within so many seconds.
+    pub(crate) fn denied_inside(ctx: &Context, seconds: u64) -> Result<Vec<Row>> {
+        let mut notes = Notes::read(ctx)?;
+        notes.pairs.retain(|it| {
+            matches!(it.other, Other::Member(_)) && !it.is_watched && it.age < Some(seconds)
+        });
+        if notes.pairs.is_empty() {
+            return Ok(Vec::new());
+        }
+        let survey = Self::of_host(ctx, notes)?;
+        Ok(survey.add_up(|it| it.owner.and(it.client).is_some() && !it.is_only_trace()))
+    }
+
     /// The rows in the order of their lists; with a target, those in which it is the client or the destination.
     pub fn rows(&self, target: Option<&Target>) -> Vec<Row> {
+        self.add_up(|seen| target.is_none_or(|target| seen.involves(target)))
+    }
+
+    fn add_up(&self, counts: impl Fn(&Seen<'_>) -> bool) -> Vec<Row> {
         let mut rows = BTreeMap::new();
         for seen in self.seen() {
-            if target.is_none_or(|target| seen.involves(target)) {
+            if counts(&seen) {
                 let row = Row::of(&seen);
                 let list = (row.tenant.clone(), row.of.clone(), row.list);
                 let key = (list, seen.peer_name.clone(), row.traffic, row.state);

@@ -2,7 +2,7 @@
 //! need. Each probe runs in a temporary network namespace.
 
 use super::used::Used;
-use super::{Check, Status};
+use crate::finding::{Code, Finding};
 use netpipe_sys::firewall::Part;
 use netpipe_sys::netlink::KernelError;
 use netpipe_sys::netns::{self, Netns};
@@ -10,7 +10,7 @@ use netpipe_sys::probe::{Discipline, Feature, Scratch};
 use netpipe_sys::{module, module_block};
 
 /// Returns one check for each kind, probed in a temporary network namespace.
-pub fn examine(used: &Used) -> Vec<Check> {
+pub fn examine(used: &Used) -> Vec<Finding> {
     match netns::create().and_then(Scratch::open) {
         Ok(mut scratch) => {
             let links = Feature::ALL.map(|one| check(one, &mut scratch).if_used(used.link(one)));
@@ -19,11 +19,11 @@ pub fn examine(used: &Used) -> Vec<Check> {
             links.into_iter().chain(shaping).collect()
         }
         Err(error) => {
-            let failed = Check::of_error("scratch namespace", Status::Bad, &error);
+            let failed = Code::HostUnusable.of_error("scratch namespace", &error);
             let links = Feature::ALL.map(label).into_iter();
             let untried = links
                 .chain(Discipline::ALL.map(shaping))
-                .map(|label| Check::info(label, "not tried"));
+                .map(|label| Finding::info(label, "not tried"));
             std::iter::once(failed).chain(untried).collect()
         }
     }
@@ -37,22 +37,22 @@ fn shaping(discipline: Discipline) -> String {
     format!("shape {}", discipline.kind())
 }
 
-fn check_shaping(discipline: Discipline, scratch: &mut Scratch) -> Check {
+fn check_shaping(discipline: Discipline, scratch: &mut Scratch) -> Finding {
     let (module, _) = discipline.module();
     if module::loadable_by_name(module) {
-        return not_tried(shaping(discipline), module, false);
+        return not_tried(Code::HostSetup, shaping(discipline), module, false);
     }
     match scratch.attempt_discipline(discipline) {
-        Ok(()) => Check::ok(shaping(discipline), "the kernel has it"),
+        Ok(()) => Finding::ok(shaping(discipline), "the kernel has it"),
         Err(error) => no_shaping(discipline, &error),
     }
 }
 
-fn no_shaping(discipline: Discipline, error: &KernelError) -> Check {
+fn no_shaping(discipline: Discipline, error: &KernelError) -> Finding {
     let label = shaping(discipline);
     if error.errno != libc::ENOENT {
         let detail = format!("the kernel refuses to use one: {error}");
-        return Check::warn(label, detail);
+        return Code::HostSetup.about(label, detail);
     }
     let (module, option) = discipline.module();
     let without = match discipline {
@@ -63,55 +63,51 @@ fn no_shaping(discipline: Discipline, error: &KernelError) -> Check {
         "kernel has no {} support: `netpipe shape` without {without}",
         discipline.kind()
     );
-    Check::warn(label, detail).fix(format!(
+    Code::HostSetup.about(label, detail).fix(format!(
         "modprobe {module}, or use a kernel built with {option}"
     ))
 }
 
-fn check(feature: Feature, scratch: &mut Scratch) -> Check {
+fn check(feature: Feature, scratch: &mut Scratch) -> Finding {
     // A probe would load the module, and some modules then create links on the host (ip_gre: gre0,
     // gretap0, erspan0).
     if let Some(module) = module::loadable(feature.kind()) {
-        let mut check = not_tried(label(feature), &module, true);
-        if check.status == Status::Warn {
-            check.status = without(feature);
-        }
-        return check;
+        return not_tried(without(feature), label(feature), &module, true);
     }
     match scratch.attempt(feature) {
-        Ok(()) => Check::ok(label(feature), "the kernel has it"),
+        Ok(()) => Finding::ok(label(feature), "the kernel has it"),
         Err(error) => refused(feature, &error),
     }
 }
 
 /// The check of a module that the kernel has, and has not loaded.
-fn not_tried(label: String, module: &str, by_alias: bool) -> Check {
-    blocked(&label, module, by_alias).unwrap_or_else(|| {
+fn not_tried(code: Code, label: String, module: &str, by_alias: bool) -> Finding {
+    blocked(code, &label, module, by_alias).unwrap_or_else(|| {
         let detail = format!("not tried: the kernel loads module {module} when it is needed");
-        Check::info(label, detail)
+        Finding::info(label, detail)
     })
 }
 
-fn blocked(label: &str, module: &str, by_alias: bool) -> Option<Check> {
+fn blocked(code: Code, label: &str, module: &str, by_alias: bool) -> Option<Finding> {
     let cause = module_block::cause(module, by_alias)?;
     let detail = format!("module {module} is blocked by {cause}");
     let fix = format!("lift that block, or load module {module} at boot before it applies");
-    Some(Check::warn(label, detail).fix(fix))
+    Some(code.about(label, detail).fix(fix))
 }
 
 /// How bad it is to lack a kind.
-fn without(feature: Feature) -> Status {
+fn without(feature: Feature) -> Code {
     match feature {
-        Feature::Veth | Feature::Bridge => Status::Bad,
-        _ => Status::Warn,
+        Feature::Veth | Feature::Bridge => Code::HostUnusable,
+        _ => Code::HostSetup,
     }
 }
 
-fn refused(feature: Feature, error: &KernelError) -> Check {
-    let status = without(feature);
+fn refused(feature: Feature, error: &KernelError) -> Finding {
+    let code = without(feature);
     if error.errno != libc::EOPNOTSUPP {
         let detail = format!("the kernel refuses to create one: {error}");
-        return Check::new(label(feature), status, detail);
+        return code.about(label(feature), detail);
     }
     let (module, option) = feature.module();
     let detail = format!("kernel has no {} support", feature.name());
@@ -120,19 +116,19 @@ fn refused(feature: Feature, error: &KernelError) -> Check {
         Feature::VlanFiltering => format!("use a kernel built with {option}"),
         _ => format!("modprobe {module}, or use a kernel built with {option}"),
     };
-    Check::new(label(feature), status, detail).fix(fix)
+    code.about(label(feature), detail).fix(fix)
 }
 
 const TENANTS: &str = "tenants";
 
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
-pub fn tenants() -> Check {
+pub fn tenants() -> Finding {
     // A probe would load them.
     let is_loadable = |part: &Part| module::loadable_by_name(part.module().0);
     let (later, now): (Vec<_>, Vec<_>) = Part::ALL.into_iter().partition(is_loadable);
     if let Some(check) = later
         .iter()
-        .find_map(|part| blocked(TENANTS, part.module().0, true))
+        .find_map(|part| blocked(Code::HostSetup, TENANTS, part.module().0, true))
     {
         return check;
     }
@@ -143,9 +139,9 @@ pub fn tenants() -> Check {
     let scratch = netns::create().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     match scratch.and_then(|scratch| scratch.run(first_refused)) {
         // The check of the scratch namespace says why.
-        Err(_) => Check::info(TENANTS, "not tried"),
+        Err(_) => Finding::info(TENANTS, "not tried"),
         Ok(Some((part, error))) => refused_part(part, &error),
-        Ok(None) if later.is_empty() => Check::ok(
+        Ok(None) if later.is_empty() => Finding::ok(
             TENANTS,
             "the kernel has nftables with connection tracking and NAT",
         ),
@@ -155,14 +151,14 @@ pub fn tenants() -> Check {
                 "the kernel loads these modules when they are needed: {}",
                 modules.join(", ")
             );
-            Check::info(TENANTS, detail)
+            Finding::info(TENANTS, detail)
         }
     }
 }
 
 /// The parts of nftables that the kernel refuses, and without which tenants are guarded less well.
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
-pub fn guards() -> Vec<Check> {
+pub fn guards() -> Vec<Finding> {
     // A probe would load it.
     let is_loadable = |part: Part| module::loadable_by_name(part.module().0);
     let refused = |(part, loss): (Part, &str)| {
@@ -172,7 +168,7 @@ pub fn guards() -> Vec<Check> {
             libc::EPERM => "run netpipe outside a user namespace".to_owned(),
             _ => format!("use a kernel built with {}", part.module().1),
         };
-        Some(Check::warn("guards", detail).fix(fix))
+        Some(Code::HostSetup.about("guards", detail).fix(fix))
     };
     let all = || {
         let has_tables = !is_loadable(Part::Tables) && Part::Tables.attempt().is_ok();
@@ -183,11 +179,11 @@ pub fn guards() -> Vec<Check> {
     scratch.and_then(|it| it.run(all)).unwrap_or_default()
 }
 
-fn refused_part(part: Part, error: &KernelError) -> Check {
+fn refused_part(part: Part, error: &KernelError) -> Finding {
     let (module, option) = part.module();
     let detail =
         format!("no networks with --tenant or --nat: the kernel refuses {module}: {error}");
-    let check = Check::warn(TENANTS, detail);
+    let check = Code::HostSetup.about(TENANTS, detail);
     match error.errno {
         libc::EPERM => check,
         _ => check.fix(format!(
@@ -199,7 +195,7 @@ fn refused_part(part: Part, error: &KernelError) -> Check {
 #[cfg(test)]
 mod tests {
     use super::{no_shaping, refused};
-    use crate::doctor::Status;
+    use crate::finding::Status;
     use netpipe_sys::netlink::KernelError;
     use netpipe_sys::probe::{Discipline, Feature};
 

@@ -3,7 +3,7 @@
 use clap::{Args as _, Command};
 use serde_json::Value;
 
-use super::Check;
+use crate::finding::{Code, Finding};
 use netpipe_context::settings_file::SettingsFile;
 use netpipe_context::{Context, EMBEDDED, HostOptions};
 use netpipe_host::setup::{Places, exposure, runtime};
@@ -13,15 +13,15 @@ pub fn examine(
     given: &HostOptions,
     file: &SettingsFile,
     places: &Places,
-) -> Vec<Check> {
+) -> Vec<Finding> {
     let (name, path) = ("settings", file.path.display());
     let mut all = vec![match (&file.text, file.path.exists()) {
-        (Some(_), _) => Check::ok(name, path.to_string()),
+        (Some(_), _) => Finding::ok(name, path.to_string()),
         (None, true) => {
             let detail = format!("{path} is for another state directory");
-            Check::info(name, detail)
+            Finding::info(name, detail)
         }
-        (None, false) => Check::info(name, format!("there is no {path}"))
+        (None, false) => Finding::info(name, format!("there is no {path}"))
             .fix("netpipe setup")
             .essential(),
     }];
@@ -36,11 +36,11 @@ pub fn examine(
             continue;
         };
         let detail = format!("{value} ({source})");
-        all.push(Check::info(format!("setting {key}"), detail));
+        all.push(Finding::info(format!("setting {key}"), detail));
     }
     let program = runtime::program().unwrap_or_default();
     let exposed = exposure::of_host(file, places, &program).into_iter();
-    all.extend(exposed.map(|it| Check::warn("permissions", it.what).fix(it.fix)));
+    all.extend(exposed.map(|it| Code::HostSetup.about("permissions", it.what).fix(it.fix)));
     all
 }
 

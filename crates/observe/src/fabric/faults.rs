@@ -1,11 +1,12 @@
 //! The faults and risks of a fabric, each with what helps.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::{net::IpAddr, path::Path, time::Duration};
 
 use serde::Serialize;
 
-use super::{Fault, Host, Probe, Role};
+use super::{Host, Probe, Role};
+use crate::finding::{Code, Finding};
 use netpipe_base::Result;
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_context::records::removed::{self, REJOIN, REMOVED};
@@ -16,20 +17,26 @@ use netpipe_registry::keys;
 use netpipe_registry::lease::now;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::listed;
+use netpipe_sys::reach::{self, Connection};
 use netpipe_tenants::Part;
 
+pub(super) fn blame_host(code: Code, host: &str, what: &str, hint: &str) -> Finding {
+    let found = code.about("", what).in_check("fabric");
+    found.of_host(host).fix(hint)
+}
+
 /// The hosts that the store has although this host knows of their removal: after a restore, or an interrupted removal.
-pub(super) fn resurrected(ctx: &Context) -> Result<Vec<Fault>> {
+pub(super) fn resurrected(ctx: &Context) -> Result<Vec<Finding>> {
     let removed = removed::read(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
         return Ok(Vec::new());
     }
     let mut hosts = Hosts::read(ctx.records.kv()?)?.0;
     hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
-    let fault = |host: String| Fault {
-        what: "it was removed, but the store still has it".into(),
-        hint: format!("on a manager: netpipe host del {host} --force"),
-        host,
+    let fault = |host: String| {
+        let what = "it was removed, but the store still has it";
+        let hint = format!("on a manager: netpipe host del {host} --force");
+        blame_host(Code::HostRemoved, &host, what, &hint)
     };
     Ok(hosts.into_keys().map(fault).collect())
 }
@@ -58,7 +65,7 @@ impl Backups {
 }
 
 /// Warns if the loss of one disk would end the fabric, and if this manager's daily backups have stopped.
-pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
+pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Finding>> {
     const DAY: u64 = 24 * 60 * 60;
     let mut all = Vec::new();
     if ctx.records.is_offline() {
@@ -77,12 +84,14 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Fault>> {
                 "on {manager}, run `netpipe fabric backup FILE` and keep the file on another machine"
             );
             let what = "the store has one copy, and no usable backup of the last 7 days other than those on its own disk";
-            all.push(Fault::new(manager, what, &hint));
+            let found = Code::BackupMissing.about("", what);
+            all.push(found.of_host(manager).fix(hint));
         }
     }
     if daily_at.is_some_and(|at| at + 2 * DAY < now()) {
         let what = "its last daily backup is older than two days";
-        all.push(Fault::new(&own.name, what, SEE_WHY));
+        let found = Code::BackupMissing.about("daily", what);
+        all.push(found.of_host(&own.name).fix(SEE_WHY));
     }
     Ok(all)
 }
@@ -94,86 +103,109 @@ pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
     format!("{condition}: netpipe fabric restore {file}")
 }
 
-/// What helps while the store does not answer. Each way leads only to those after it.
-fn ways_back(state_dir: &Path, own: &Membership) -> String {
-    if own.etcd.is_some() {
-        let restore = restore_hint(state_dir, "if the etcd has lost its data");
-        return format!("see `netpipe kv status`; {restore}");
+/// Why this host's member cannot run. It is restarted again and again, so an older error is over.
+fn read_member_error(state_dir: &Path) -> Option<String> {
+    if !File::Member.path(state_dir).join("member.json").exists() {
+        return Some("its data is missing".into());
     }
-    format!(
-        "check that this host can ping the managers ({}), run `netpipe status` there, start their agents, \
-         and open TCP ports {} and {} on them; only if most are permanently lost or have new addresses, \
-         run this on one that is left: netpipe fabric init --recover; {}",
-        listed(&own.fabric.managers),
-        own.fabric.client_port(),
-        own.fabric.peer_port(),
-        restore_hint(state_dir, "if no manager has its data")
-    )
+    let written = File::MemberError.path(state_dir).metadata().ok()?.mtime();
+    let text = File::MemberError.read(state_dir).ok()?;
+    (now().abs_diff(written.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
 }
 
-pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Fault>> {
-    let mut faults = Vec::new();
-    let mut add = |what: &str, hint: &str| faults.push(Fault::new(&own.name, what, hint));
+/// The error of a read from one manager, or from the etcd. The usual short wait for the store hides it.
+fn try_read(state_dir: &Path, mut own: Membership, from: IpAddr) -> Option<String> {
+    (own.votes, own.fabric.managers) = (false, vec![from]);
+    let mut remote = own.remote(state_dir, File::Certificate).ok()?;
+    [remote.access.dial_timeout, remote.access.request_timeout] = [Duration::from_secs(1); 2];
+    let kv = remote.open(&own.name, None);
+    Some(kv.and_then(|kv| fabric::record(&*kv)).err()?.to_string())
+}
+
+/// Why the store does not answer, and the mildest remedy.
+fn explain_outage(state_dir: &Path, own: &Membership, hosts: &[Host]) -> (Code, String, String) {
+    let (port, peer_port) = (own.fabric.client_port(), own.fabric.peer_port());
+    let try_manager = |ip: IpAddr| {
+        let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
+        let is_up = host.and_then(|it| it.probe).map(|it| it.small);
+        let tcp = (is_up != Some(false)).then(|| reach::connect((ip, port).into()));
+        (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
+    };
+    let all = Vec::from_iter(own.managers().into_iter().map(try_manager));
+    let is_open = |tcp| own.etcd.is_some() || tcp == Some(Connection::Accepted);
+    // The last is another host if possible: a manager always agrees with its own clock.
+    let asked = all.iter().rfind(|it| is_open(it.3));
+    let read = || try_read(state_dir, own.clone(), asked?.0);
+    let crash = read_member_error(state_dir).filter(|_| own.votes);
+    let error = crash.clone().or_else(read).unwrap_or_default();
+    // Only the text of an error passes gRPC and the member's exit.
+    let has = |texts: &str| texts.split('|').any(|it| error.to_lowercase().contains(it));
+    let (names, is_alone) = (listed(all.iter().map(|it| it.1)), all.len() == 1);
+    let restore = restore_hint(state_dir, "only if no intact copy is left");
+    let recover = if is_alone { "" } else { RECOVER };
+    #[rustfmt::skip]
+    let (code, cause, fix) = match all.iter().find(|it| !is_open(it.3)) {
+        _ if crash.is_some() && has("damaged|is missing|not a member's state") => (Code::StoreDamaged, format!("this host's copy is unusable: {error}"),
+            if is_alone { restore_hint(state_dir, "use a backup") } else { format!("start the other managers, which replace it; {recover}{restore}") }),
+        _ if crash.is_some() => (Code::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
+        // A member that refuses this host's certificate may close the connection before its reason is read.
+        _ if has("expired|not valid yet|broken pipe|connection closed") => (Code::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
+            format!("compare `date` here and on {names}, and set the wrong clock: timedatectl set-ntp true")),
+        _ if own.etcd.is_some() => (Code::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS}; {restore}")),
+        Some((_, name, _, Some(Connection::Refused))) => (Code::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
+            format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there shows the cause")),
+        Some((_, name, Some(true), _)) => (Code::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
+            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} checks its own firewall", own.fabric.control_port)),
+        Some((_, name, ..)) => (Code::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
+        None => (Code::StoreHangs, format!("it hangs{} on {names}", if is_alone { "" } else { " or has no leader" }),
+            format!("a hung process is replaced within a minute; if this lasts, run `systemctl restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
+    };
+    let what = format!("the store does not answer, because {cause}");
+    (code, what, fix)
+}
+
+pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Result<Vec<Finding>> {
+    let mut all = Vec::new();
+    let mut add = |code, what: &str, hint: &str| all.push(blame_host(code, &own.name, what, hint));
     let held = links::addresses(&mut ctx.host_netlink()?)?;
     if held.iter().all(|held| held.ip.ip() != own.local) {
-        add(
-            &format!("this host waits for its address {}", own.local),
-            "restore that address, or specify another: netpipe fabric init --advertise \
-             ADDRESS",
-        );
+        let what = format!("this host waits for its address {}", own.local);
+        let fix =
+            "restore that address, or specify another: netpipe fabric init --advertise ADDRESS";
+        add(Code::AddressMissing, &what, fix);
     }
-    if ctx.records.is_removed() {
-        add(REMOVED, REJOIN);
-    } else if ctx.records.suspects_clock() {
-        add(
-            "the store's certificate is not valid by this host's clock",
-            "compare `date` here and on the managers, and set the wrong clock: timedatectl set-ntp true",
-        );
-    } else if ctx.records.is_offline() {
-        add(
-            "the store does not answer; that alone stops no traffic, but no new addresses can be \
-             assigned",
-            &ways_back(&ctx.state_dir, own),
-        );
-    } else if !hosts.iter().any(|host| host.this_host) {
-        add(REMOVED, REJOIN);
+    if ctx.records.is_offline() && !ctx.records.is_removed() {
+        let (code, what, fix) = explain_outage(&ctx.state_dir, own, hosts);
+        add(code, &what, &fix);
+        // The outage must count as lasting even if its cause changes from look to look.
+        let effect = "without the store, traffic continues, but no new addresses can be assigned";
+        add(Code::StoreDown, effect, "remove the cause of the outage");
+    } else if ctx.records.is_removed() || !hosts.iter().any(|host| host.this_host) {
+        add(Code::HostRemoved, REMOVED, REJOIN);
     } else if hosts.iter().all(|host| host.role == Role::Host) {
-        add(
-            "the fabric has no manager",
-            "start the agents of its last managers",
-        );
+        let fix = "start the agents of its last managers";
+        add(Code::ManagersFail, "the fabric has no manager", fix);
     } else if CaRecord::read(ctx.records.kv()?, &own.fabric)?.due {
-        let older = Hosts::read(ctx.records.kv()?)?.of_earlier_release();
-        add(
-            "the fabric's CA is to be replaced, and is still in use",
-            &match older.is_empty() {
-                true => {
-                    "start the managers' agents, or remove the managers that are lost".to_owned()
-                }
-                false => format!(
-                    "upgrade netpipe and restart its agent on: {}",
-                    listed(&older)
-                ),
-            },
-        );
+        let fix = match &*listed(Hosts::read(ctx.records.kv()?)?.of_earlier_release()) {
+            "" => "start the managers' agents, or remove the managers that are lost".into(),
+            older => format!("upgrade netpipe and restart its agent on: {older}"),
+        };
+        let what = "the fabric's CA is to be replaced, and is still in use";
+        add(Code::ManagersFail, what, &fix);
     }
     if agent::process(&ctx.state_dir).is_none() {
-        add(NO_AGENT, START);
+        add(Code::AgentDown, NO_AGENT, START);
+        if let Some(line) = netpipe_tenants::plan(ctx, &Part::Hub)?.lines().first() {
+            let what = format!("the hub is not as it should be: {line}");
+            add(Code::LinkDiffers, &what, "netpipe check --repair");
+        }
     }
-    if let Some(line) = netpipe_tenants::plan(ctx, &Part::Hub)?
-        .lines()
-        .first()
-        .filter(|_| agent::process(&ctx.state_dir).is_none())
-    {
-        add(
-            &format!("the hub is not as it should be: {line}"),
-            "netpipe check --repair",
-        );
-    }
-    Ok(faults)
+    Ok(all)
 }
 
+const RECOVER: &str = "only if most managers are lost, damaged or have new addresses, run `netpipe fabric init --recover` on an intact one; ";
 pub const NO_AGENT: &str = "no agent runs here, so changes are not applied";
+pub const START_MEMBERS: &str = "`netpipe kv status` shows which members are down; on their hosts: systemctl restart netpipe-member (or etcd)";
 const SEE_WHY: &str = "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
@@ -181,15 +213,15 @@ const START: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agen
 const LOSSY: u16 = 15;
 
 /// A tunnel that works, but loses many packets.
-pub fn loss(host: &Host) -> Option<Fault> {
+pub fn loss(host: &Host) -> Option<Finding> {
     let lost = host.probe?.lost_percent.filter(|lost| *lost >= LOSSY)?;
     let what = format!("{lost} % of the packets through the tunnel are lost");
     let hint = format!("test the network between the hosts: ping {}", host.address);
-    Some(Fault::new(&host.name, &what, &hint))
+    Some(blame_host(Code::PacketsLost, &host.name, &what, &hint))
 }
 
 /// What is wrong with another host, and what helps.
-pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
+pub fn fault(own: &Overlay, host: &Host) -> Option<Finding> {
     let (name, address) = (&host.name, host.address);
     let packets = match own.port.zip(host.port) {
         None => "IP protocol 47 (GRE)".into(),
@@ -207,7 +239,7 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
         ),
         _ if host.this_host => return None,
         None if host.agent == Some(false) => (
-            "its agent does not run or cannot reach the store, so its containers may have no DNS, and it applies no changes".into(),
+            "its agent does not run or cannot reach the store, so it applies no changes".into(),
             format!("on {name}, `netpipe status` tells which; if the agent does not run, {START}"),
         ),
         None => return None,
@@ -241,9 +273,9 @@ pub fn fault(own: &Overlay, host: &Host) -> Option<Fault> {
             "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool -K INTERFACE tx-checksum-ip-generic off".into(),
         ),
     };
-    Some(Fault {
-        host: name.clone(),
-        what,
-        hint,
-    })
+    let code = match host.probe.filter(|it| !it.is_whole()) {
+        Some(probe) => Code::HostUnreachable.or_if(probe.small, Code::PacketsLost),
+        None => Code::StoreLags.or_if(host.agent == Some(false), Code::AgentDown),
+    };
+    Some(blame_host(code, name, &what, &hint))
 }

@@ -3,14 +3,15 @@
 mod faults;
 mod settle;
 
-pub use faults::{Backups, NO_AGENT, fault, loss, restore_hint};
+pub use faults::{Backups, NO_AGENT, START_MEMBERS, fault, loss, restore_hint};
 pub use settle::{PROMOTION, is_settling, limit_wait_for_store, settled_status};
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
+use crate::finding::{Code, Finding, write_briefly};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::{File, Membership};
@@ -44,9 +45,11 @@ pub struct Status {
     pub store: String,
     pub store_answers: bool,
     pub hosts: Vec<Host>,
-    pub faults: Vec<Fault>,
+    #[serde(serialize_with = "write_briefly")]
+    pub faults: Vec<Finding>,
     /// Risks that are no fault yet.
-    pub warnings: Vec<Fault>,
+    #[serde(serialize_with = "write_briefly")]
+    pub warnings: Vec<Finding>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -110,23 +113,6 @@ pub struct Probe {
 impl Probe {
     pub fn is_whole(&self) -> bool {
         self.small && self.full && self.tcp
-    }
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
-    pub host: String,
-    pub what: String,
-    pub hint: String,
-}
-
-impl Fault {
-    fn new(host: &str, what: &str, hint: &str) -> Self {
-        Self {
-            host: host.to_owned(),
-            what: what.to_owned(),
-            hint: hint.to_owned(),
-        }
     }
 }
 
@@ -251,15 +237,13 @@ pub fn status(
         .iter()
         .filter(|it| it.role == Role::Manager && own.etcd.is_none() && most.is_none())
         .filter(|it| it.probe.is_none_or(|it| it.small));
-    faults.extend(waiting.map(|host| Fault {
-        host: host.name.clone(),
-        what: "it is a new manager, and its copy of the store is not ready yet".into(),
-        hint: format!(
-            "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
-            own.fabric.control_port,
-            own.fabric.peer_port()
-        ),
-    }));
+    let what = "it is a new manager, and its copy of the store is not ready yet";
+    let hint = format!(
+        "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` there says how",
+        own.fabric.control_port,
+        own.fabric.peer_port()
+    );
+    faults.extend(waiting.map(|it| faults::blame_host(Code::StoreLags, &it.name, what, &hint)));
     Ok(Status {
         transport: own.fabric.transport,
         port: own.fabric.port,
@@ -276,7 +260,7 @@ pub fn status(
 }
 
 /// The faults of the tunnels to the other hosts whose agents run. Empty without a fabric.
-pub fn faults_of_tunnels(ctx: &Context) -> Result<Vec<Fault>> {
+pub fn faults_of_tunnels(ctx: &Context) -> Result<Vec<Finding>> {
     let all = probed(ctx, true, |host| host.agent == Some(true))?;
     let of_tunnel = |host: &Host| match host.probe?.is_whole() {
         true => loss(host),

@@ -10,6 +10,7 @@ use netpipe_base::Result;
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::{Context, Settings};
+use netpipe_registry::{fabric, lease::now};
 
 /// The time that new managers get to become voters.
 pub const PROMOTION: Duration = Duration::from_secs(15);
@@ -17,18 +18,25 @@ pub const PROMOTION: Duration = Duration::from_secs(15);
 /// The time that agents get to restart with a new list of voters.
 const RESTART: Duration = Duration::from_secs(5);
 
-/// Whether the faults may end by themselves: all tunnels work, and the voters are changing or have just changed.
+/// Whether problems may end by themselves: the hosts are moving to a restored or recovered store, or all tunnels work
+/// and the voters are changing or have just changed.
 pub fn is_settling(ctx: &Context, found: &Status) -> bool {
     let hosts = || found.hosts.iter();
     let age = || {
         let file = File::Membership.path(&ctx.state_dir).metadata().ok()?;
         file.modified().ok()?.elapsed().ok()
     };
-    found.store == MEMBERS
-        && !found.faults.is_empty()
-        && hosts().all(|host| host.probe.is_none_or(|probe| probe.is_whole()))
-        && (hosts().any(|host| host.role == Role::Manager)
-            || hosts().count() > 1 && age().is_some_and(|age| age < RESTART))
+    // An epoch is the time of its store's creation, and this host may not have heard of it yet.
+    let stored = ctx.records.kv().and_then(fabric::record).ok().flatten();
+    let known = stored.or_else(|| Some(ctx.membership.as_ref()?.fabric.clone()));
+    let is_whole = |host: &super::Host| host.probe.is_none_or(|probe| probe.is_whole());
+    known.is_some_and(|it| now().abs_diff(it.epoch()) < 60)
+        && hosts().all(|host| is_whole(host) || host.agent == Some(true))
+        || found.store == MEMBERS
+            && !found.faults.is_empty()
+            && hosts().all(is_whole)
+            && (hosts().any(|host| host.role == Role::Manager)
+                || hosts().count() > 1 && age().is_some_and(|age| age < RESTART))
 }
 
 /// The state of all hosts. The third host's join gives the store two more voters, and the agents then restart. This
@@ -40,7 +48,7 @@ pub fn settled_status(
 ) -> Result<Status> {
     let end = Instant::now() + PROMOTION;
     let mut found = status(ctx, own, None, Duration::ZERO)?;
-    while is_settling(ctx, &found) && Instant::now() < end {
+    while !found.faults.is_empty() && is_settling(ctx, &found) && Instant::now() < end {
         ctx.interrupt.check()?;
         std::thread::sleep(Duration::from_millis(500));
         let ctx = reopen()?;

@@ -3,9 +3,12 @@
 mod access;
 mod cadvisor;
 mod fabric;
+mod findings;
 mod own;
 mod services;
 mod tenants;
+
+pub use findings::write_findings;
 
 use std::sync::Arc;
 

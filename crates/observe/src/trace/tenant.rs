@@ -143,7 +143,8 @@ impl<'a> Walk<'a> {
             .into_iter()
             .find(is_its)
             .and_then(|host| hosts::fault(&overlay, &host));
-        Ok(fault.map(|it| Stop::new(format!("fabric to {}", it.host), it.what, it.hint).apart()))
+        let place = format!("fabric to {}", far.owner.host);
+        Ok(fault.map(|it| Stop::new(place, &it.detail, it.remedy()).apart()))
     }
 
     /// Explains the silence of another host's container, once the tunnel to that host has proved to work.

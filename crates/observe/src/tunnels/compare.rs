@@ -7,8 +7,12 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{Encap, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
+    /// The tunnel, bridge or port.
+    pub subject: String,
+    /// The other end's host, if that answers no packet at all.
+    pub lost_host: Option<String>,
     pub what: String,
     pub hint: String,
     /// Whether it may be meant, or breaks nothing yet.
@@ -26,6 +30,11 @@ impl TunnelFault {
             hint: hint.into(),
             ..Self::default()
         }
+    }
+
+    pub fn about(mut self, subject: &str) -> Self {
+        subject.clone_into(&mut self.subject);
+        self
     }
 
     pub fn risk_if(self, is_risk: bool) -> Self {

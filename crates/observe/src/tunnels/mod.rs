@@ -96,7 +96,7 @@ impl SeenTunnels {
 pub fn check_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
     let what = format!("there is a loop: {}", bridge.find_loop(true, interrupt)?);
     let hint = format!("remove one tunnel or port of the loop; then {REMEDY}");
-    Some(TunnelFault::new(what, hint))
+    Some(TunnelFault::new(what, hint).about(&bridge.link.name))
 }
 
 /// Detects a port that the spanning tree blocks, although no other one carries the VLAN: the tree knows no VLANs.

@@ -100,7 +100,7 @@ impl Crossing<'_> {
         let tries = if answers.is_some() { 6 } else { 2 };
         let rejection = (!is_userspace).then(|| reach::probe_tunnel(&record.encap, remote, tries));
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
-        let mut is_risk = false;
+        let (mut is_risk, mut lost_host) = (false, None);
         let what = match rejection.flatten() {
             Some(Rejection::Prohibited) => {
                 format!("a firewall rejects {carrier} of tunnel `{name}` to {remote}")
@@ -114,6 +114,7 @@ impl Crossing<'_> {
             None if self.host().is_none() && bridge.is_some_and(|it| it.stp) => return None,
             None if reach::whole_echo(remote, SMALL).is_none() => {
                 is_risk = self.host().is_none();
+                lost_host = self.theirs.map(|it| it.record.host.clone());
                 hint = format!("see whether it runs, and lets {carrier} in: ping {remote}");
                 format!("the other end of tunnel `{name}`, {remote}, does not answer")
             }
@@ -125,7 +126,8 @@ impl Crossing<'_> {
                 )
             }
         };
-        Some(TunnelFault::new(what, hint).risk_if(is_risk))
+        let fault = TunnelFault::new(what, hint).risk_if(is_risk);
+        Some(TunnelFault { lost_host, ..fault })
     }
 
     /// Detects a path that is too narrow for the tunnel's largest packets.

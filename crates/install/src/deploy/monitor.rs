@@ -9,10 +9,12 @@ use super::release::VERSION;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::{Context, HostOptions, Purpose};
 use netpipe_fabric::no_fabric;
-use netpipe_observe::fabric::{Fault, Role, Status, settled_status, status};
+use netpipe_host::setup::Places;
+use netpipe_observe::fabric::{Role, Status, settled_status, status};
+use netpipe_observe::finding::{Finding, FindingId};
+use netpipe_observe::health::{Extent, Health};
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::host;
-use netpipe_spec::shown;
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;
 
@@ -28,16 +30,16 @@ const INTERVAL: Duration = Duration::from_millis(300);
 pub const MARGIN: Duration = Duration::from_secs(120);
 
 /// Opens a new context for each look, because the store's addresses change with its voters.
-pub struct Health<'a> {
+pub struct FabricMonitor<'a> {
     pub options: &'a HostOptions,
     pub interrupt: &'a Interrupt,
 }
 
-pub fn error_of(Fault { host, what, hint }: &Fault) -> Error {
-    Error::failed(format!("host `{}`: {what}", shown(host))).hint(hint)
+pub fn error_of(problem: &Finding) -> Error {
+    Error::failed(problem.seen_from("")).hint(problem.remedy())
 }
 
-impl Health<'_> {
+impl FabricMonitor<'_> {
     pub fn context(&self) -> Result<Context> {
         capability::require_root()?;
         self.options
@@ -114,7 +116,8 @@ impl Health<'_> {
             let host =
                 host.filter(|it| it.agent == Some(true) && it.probe.is_some_and(|it| it.small));
             host.map(|host| host.address).ok_or_else(|| {
-                let fault = found.faults.iter().find(|fault| fault.host == name);
+                let is_its = |it: &&Finding| it.host.as_deref() == Some(name);
+                let fault = found.faults.iter().find(is_its);
                 let unknown = || Error::failed("it does not appear in `netpipe fabric status`");
                 fault
                     .or(found.faults.first())
@@ -123,11 +126,17 @@ impl Health<'_> {
         })
     }
 
-    /// Waits until a host's agent has this version, and the whole fabric has no fault.
-    pub fn await_upgraded(&self, name: &str, timeout: Duration) -> Result<()> {
+    /// Waits until a host's agent has this version, the fabric has no fault, and neither that host nor a service has
+    /// a problem other than the `known` ones.
+    pub fn await_upgraded(&self, name: &str, known: &[FindingId], timeout: Duration) -> Result<()> {
         let healthy = self.wait(timeout, STEADY, |ctx| {
-            if let Some(fault) = look(ctx)?.faults.first() {
-                return Err(error_of(fault));
+            let health = Health::judge(ctx, &Places::of_host(), Extent::Full);
+            let mut new = health.causes();
+            new.retain(|it| it.is_problem() && !known.contains(&it.id()));
+            new.retain(|it| it.host.as_ref().is_none_or(|host| host == name));
+            let faults = health.fabric.ok_or_else(no_fabric)??.faults;
+            if let Some(problem) = faults.first().or(new.first()) {
+                return Err(error_of(problem));
             }
             match host::agents(ctx.records.kv()?)?.get(name) {
                 Some(agent) if agent.release == VERSION => Ok(()),

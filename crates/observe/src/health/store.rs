@@ -5,7 +5,7 @@ use std::path::Path;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 
-use super::{Check, Status};
+use crate::finding::{Code, Finding, Status};
 use netpipe_context::Context;
 use netpipe_spec::listed;
 use netpipe_store::local::{FILE_NAME, FORMAT, LocalKv};
@@ -17,21 +17,21 @@ const LITTLE: u64 = 64 << 20;
 const NONE: u64 = 1 << 20;
 
 /// Checks that the store opens. Creates nothing.
-pub fn contents(ctx: &Context) -> Check {
+pub fn contents(ctx: &Context) -> Finding {
     match ctx.records.refuse_second_registry() {
         Ok(()) => shared(ctx).unwrap_or_else(|| embedded(&ctx.state_dir)),
-        Err(error) => Check::of_error("store", Status::Bad, &error),
+        Err(error) => Code::StoreFailed.of_error("", &error),
     }
 }
 
 /// Checks that the state directory is writable and has space. It has the store, or the copy of this host's records.
-pub fn disk(state_dir: &Path) -> Vec<Check> {
+pub fn disk(state_dir: &Path) -> Vec<Finding> {
     let existing = nearest(state_dir);
     vec![writable(state_dir, existing), room(existing)]
 }
 
 /// Checks the shared store, if one is configured.
-fn shared(ctx: &Context) -> Option<Check> {
+fn shared(ctx: &Context) -> Option<Finding> {
     let remote = ctx.records.remote()?;
     let urls = listed(&remote.access.endpoints);
     // A host of a fabric may read only netpipe's keys.
@@ -48,11 +48,11 @@ fn shared(ctx: &Context) -> Option<Check> {
         .connect(remote)
         .and_then(|kv| kv.range(&all).map_err(Into::into));
     Some(match answer {
-        Ok(found) => Check::ok(
+        Ok(found) => Finding::ok(
             "store",
             format!("{urls}, revision {}, {} keys", found.revision, found.count),
         ),
-        Err(error) => Check::of_error("store", Status::Bad, &error),
+        Err(error) => Code::StoreFailed.of_error("", &error),
     })
 }
 
@@ -62,27 +62,27 @@ fn nearest(state_dir: &Path) -> &Path {
     above.find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
-fn embedded(state_dir: &Path) -> Check {
+fn embedded(state_dir: &Path) -> Finding {
     let path = state_dir.join(FILE_NAME);
     let shown = path.display();
     if !path.exists() {
         let detail = format!("{shown} is created by the first command that needs it");
-        return Check::info("store", detail);
+        return Finding::info("store", detail);
     }
     let all = RangeRequest::prefix("/").limit(1);
     match LocalKv::open_read_only(state_dir).range(&all) {
-        Ok(found) => Check::ok(
+        Ok(found) => Finding::ok(
             "store",
             format!(
                 "{shown}, format {FORMAT}, revision {}, {} records",
                 found.revision, found.count
             ),
         ),
-        Err(error) => Check::of_error("store", Status::Bad, &error.into()),
+        Err(error) => Code::StoreFailed.of_error("", &error.into()),
     }
 }
 
-fn writable(state_dir: &Path, existing: &Path) -> Check {
+fn writable(state_dir: &Path, existing: &Path) -> Finding {
     let name = "store writable";
     let file = state_dir.join(FILE_NAME);
     let directory = access(existing, AccessFlags::W_OK | AccessFlags::X_OK);
@@ -91,41 +91,39 @@ fn writable(state_dir: &Path, existing: &Path) -> Check {
         false => Ok(()),
     };
     match directory.and(file) {
-        Ok(()) => Check::ok(name, format!("{}", state_dir.display())),
-        Err(errno) => Check::new(
-            name,
-            Status::Bad,
-            format!("cannot write {}: {}", existing.display(), errno.desc()),
-        )
-        .fix("run as root, or name another directory with --state-dir"),
+        Ok(()) => Finding::ok(name, format!("{}", state_dir.display())),
+        Err(errno) => Code::HostUnusable
+            .about(
+                name,
+                format!("cannot write {}: {}", existing.display(), errno.desc()),
+            )
+            .fix("run as root, or name another directory with --state-dir"),
     }
 }
 
-fn room(existing: &Path) -> Check {
+fn room(existing: &Path) -> Finding {
     let name = "store room";
     let place = existing.display();
     let free = match statvfs(existing) {
         #[allow(clippy::useless_conversion, reason = "32 bits wide on some machines")]
         Ok(fs) => u64::from(fs.blocks_available()).saturating_mul(u64::from(fs.fragment_size())),
-        Err(errno) => return Check::warn(name, format!("{place}: {}", errno.desc())),
+        Err(errno) => return Code::CheckFailed.about(name, format!("{place}: {}", errno.desc())),
     };
-    let status = match free {
-        ..NONE => Status::Bad,
-        NONE..LITTLE => Status::Warn,
-        _ => Status::Ok,
-    };
-    let free = format!("{} MiB free at {place}", free >> 20);
-    match status {
-        Status::Ok => Check::ok(name, free),
-        _ => Check::new(name, status, format!("the disk is almost full: {free}"))
-            .fix("make room in that file system"),
+    let left = format!("{} MiB free at {place}", free >> 20);
+    if free >= LITTLE {
+        return Finding::ok(name, left);
     }
+    let mut full = Code::DiskFull.about("", format!("the disk is almost full: {left}"));
+    if free < NONE {
+        full.status = Status::Bad;
+    }
+    full.fix("make room in that file system")
 }
 
 #[cfg(test)]
 mod tests {
     use super::{disk, embedded, nearest};
-    use crate::doctor::Status;
+    use crate::finding::Status;
     use std::path::Path;
 
     #[test]

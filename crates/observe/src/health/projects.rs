@@ -3,26 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Check;
+use crate::finding::{Code, Finding};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{listed, shown};
 
-const NAME: &str = "projects";
 const SEPARATE: &str =
     "unless that is intended, give each project a network in a tenant of its own";
 
-pub fn examine(ctx: &Context) -> Vec<Check> {
-    match ctx.registry().and_then(|it| it.everything()) {
-        Ok(all) => judge_projects(&all.attachments.records),
-        Err(error) => vec![
-            Check::warn(
-                NAME,
-                format!("cannot compare the Compose projects: {error}"),
-            )
-            .risk(),
-        ],
-    }
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let all = ctx.registry()?.everything()?;
+    Ok(judge_projects(&all.attachments.records))
 }
 
 /// Sets of names, by a tenant or a network, and a name in it.
@@ -32,7 +24,7 @@ fn add_to<'r>(groups: &mut Groups<'r>, key: (&'r str, &'r str), name: &'r str) {
     groups.entry(key).or_default().insert(name);
 }
 
-fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
+fn judge_projects(records: &[AttachmentRecord]) -> Vec<Finding> {
     let [mut backers, mut in_tenant, mut in_network] = [const { Groups::new() }; 3];
     let [mut members, mut hosts] = [const { Groups::new() }; 2];
     // A container is a backend on only one of its links in a tenant.
@@ -59,7 +51,7 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
         }
     }
     let quoted = |all: &BTreeSet<&str>| listed(all.iter().map(|it| format!("`{}`", shown(it))));
-    let mut found = BTreeMap::new();
+    let mut found = Vec::new();
     for (key @ (tenant, name), mut projects) in backers {
         // A service hides the containers that have its name.
         projects.extend(in_tenant.remove(&key).unwrap_or_default());
@@ -68,7 +60,7 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
                 quoted(&projects)
             );
-            found.insert(detail, SEPARATE.to_owned());
+            found.push(Code::NameShared.about(name, detail).fix(SEPARATE));
         }
     }
     for (key @ (network, name), projects) in in_network {
@@ -81,7 +73,7 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
             let detail = format!(
                 "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
             );
-            found.insert(detail, SEPARATE.to_owned());
+            found.push(Code::NameShared.about(name, detail).fix(SEPARATE));
         } else if projects.len() == 1 && hosts.len() > 1 {
             let detail = format!(
                 "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name resolves to all",
@@ -91,13 +83,10 @@ fn judge_projects(records: &[AttachmentRecord]) -> Vec<Check> {
                 "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps to \
                                `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount with :ro"
             );
-            found.insert(detail, fix);
+            found.push(Code::NameShared.about(name, detail).fix(fix));
         }
     }
     found
-        .into_iter()
-        .map(|(detail, fix)| Check::warn(NAME, detail).fix(fix).risk())
-        .collect()
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::thread;
 
-use super::Check;
+use crate::finding::{Code, Finding};
 use crate::tunnels::compare::TunnelFault;
-use crate::tunnels::probe::Crossing;
 use crate::tunnels::site::{DEFAULT, HostVlan};
 use crate::tunnels::{SeenTunnels, check_loop, check_stp};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::loops;
 use netpipe_host::{tunnel, vlan};
@@ -18,25 +18,30 @@ use netpipe_spec::listed;
 /// How many remotes are probed at a time. Each takes two threads and three sockets.
 const AT_ONCE: usize = 64;
 
-pub fn examine(ctx: &Context) -> Vec<Check> {
-    let has_any = tunnel::records(ctx).is_ok_and(|all| !all.is_empty());
-    let seen = has_any.then(|| SeenTunnels::read(ctx).ok()).flatten();
-    let mut all = seen.map(|seen| find_faults(ctx, &seen)).unwrap_or_default();
-    for (bridge, port, lost) in vlan::unrecorded(ctx).unwrap_or_default() {
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut all = Vec::new();
+    if !tunnel::records(ctx)?.is_empty() {
+        all = find_faults(ctx, &SeenTunnels::read(ctx)?);
+    }
+    // The remotes of a tunnel, and the tunnels of a bridge, may share a fault.
+    all.dedup();
+    let convert = |it: TunnelFault| {
+        let found = match (it.is_risk, it.lost_host) {
+            (true, _) => Code::TunnelAtRisk.about(it.subject, it.what),
+            (_, None) => Code::TunnelBroken.about(it.subject, it.what),
+            (_, Some(host)) => Code::HostUnreachable.about("", it.what).of_host(&host),
+        };
+        found.in_check("tunnels").fix(it.hint)
+    };
+    let mut all = Vec::from_iter(all.into_iter().map(convert));
+    for (bridge, port, lost) in vlan::unrecorded(ctx)? {
         for (ids, option) in [(lost.tagged, ""), (lost.untagged, " --untagged")] {
             let what = format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
             let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
-            all.extend((!ids.is_empty()).then(|| TunnelFault::new(what, hint).risk_if(true)));
+            all.extend((!ids.is_empty()).then(|| Code::TunnelAtRisk.about(&port, what).fix(hint)));
         }
     }
-    let mut told = BTreeSet::new();
-    all.retain(|it| told.insert(it.what.clone()));
-    let check = |it: TunnelFault| {
-        Check::warn("tunnels", it.what)
-            .fix(it.hint)
-            .risk_if(it.is_risk)
-    };
-    all.into_iter().map(check).collect()
+    Ok(all)
 }
 
 fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
@@ -49,7 +54,9 @@ fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     let (bridges, interrupt) = (Vec::from_iter(seen.bridges.values()), &ctx.interrupt);
     let (mut all, loops) = thread::scope(|scope| {
         let loops = scope.spawn(|| probe_all(&bridges, |it| check_loop(it, interrupt)));
-        let faults = probe_all(&crossings, Crossing::find_fault);
+        let faults = probe_all(&crossings, |it| {
+            Some(it.find_fault()?.about(it.ours.record.name.as_str()))
+        });
         (faults, loops.join().unwrap_or_default())
     });
     // In a storm, the other probes are lost.
@@ -60,10 +67,11 @@ fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {
     for (ours, (bridge, _)) in crossings.iter().filter_map(|it| Some((it.ours, it.port?))) {
         let mut vlans = seen.site.used_vlans(ours);
         vlans.insert(ours.vlan_ids().last().unwrap_or(DEFAULT));
-        all.extend(vlans.into_iter().find_map(|vlan| match bridge.link.stp {
+        let fault = vlans.into_iter().find_map(|vlan| match bridge.link.stp {
             true => check_stp(bridge, vlan),
             false => find_recorded_loop(ctx, seen, ours.at(vlan)),
-        }));
+        });
+        all.extend(fault.map(|it| it.about(&bridge.link.name)));
     }
     all
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ipnetwork::IpNetwork;
 
-use super::Check;
+use crate::finding::{Code, Finding};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::firewall::Survey;
@@ -14,19 +14,15 @@ use netpipe_tenants::ports::every_host::{self, Share};
 use netpipe_tenants::{firewall, lookup, mesh};
 
 /// The records are read only if the store `answers`.
-pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
-    // The checks of the policies and of the store say why something cannot be read.
-    let Ok(mut survey) = Survey::new(ctx) else {
-        return Vec::new();
-    };
-    let mut bridges = BTreeMap::new();
-    let own = bridge::list(ctx).into_iter().flatten();
+pub fn examine(ctx: &Context, answers: bool) -> Result<Vec<Finding>> {
+    let (mut survey, mut bridges) = (Survey::new(ctx)?, BTreeMap::new());
+    let own = bridge::list(ctx)?.into_iter();
     bridges.extend(
         own.filter(bridge::LinuxBridge::is_ours)
             .map(|one| (one.link.name, Vec::new())),
     );
     if answers {
-        let _ = recorded(ctx, &mut survey, &mut bridges);
+        recorded(ctx, &mut survey, &mut bridges)?;
     }
     // Without a bridge, the further findings concern only a bridge that may be added later.
     let real = bridges.is_empty().then(|| survey.found.clone());
@@ -34,21 +30,20 @@ pub fn examine(ctx: &Context, answers: bool) -> Vec<Check> {
         bridges.insert("BRIDGE".to_owned(), Vec::new());
     }
     for (name, subnets) in bridges {
-        let _ = survey
-            .bridge(&name, &subnets)
-            .and_then(|()| survey.dhcp(&name));
+        survey.bridge(&name, &subnets)?;
+        survey.dhcp(&name)?;
     }
     let checks = survey.found.into_iter().map(|one| {
         let is_used = real.as_ref().is_none_or(|real| real.contains(&one));
-        let check = Check::warn("firewall", one.detail).fix(one.fix);
+        let check = Code::FirewallBlocks.about("", one.detail).fix(one.fix);
         check.if_used(is_used)
     });
-    let conflicts = answers.then(|| every_host::conflicts(ctx).unwrap_or_default());
+    let conflicts = answers.then(|| every_host::conflicts(ctx)).transpose()?;
     let conflicts = conflicts.into_iter().flatten().map(|conflict| {
-        Check::warn("ports", conflict.to_string())
-            .fix("move the holder of the port, or publish the service at another one")
+        let found = Code::PortTaken.about(conflict.port, conflict.to_string());
+        found.fix("move the holder of the port, or publish the service at another one")
     });
-    checks.chain(conflicts).collect()
+    Ok(checks.chain(conflicts).collect())
 }
 
 /// Checks the recorded ways out, ports, tunnels and routes, and adds the bridges that are in use, with their subnets.

@@ -3,88 +3,90 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{Check, Status};
+use crate::finding::{Code, Finding};
 use netpipe_spec::NETNS_DIR;
 use netpipe_sys::capability::{self, Capability};
 use netpipe_sys::firewall::{FamilyState, Filter, ForwardState};
 use netpipe_sys::mounts::{self, Mount};
 use netpipe_sys::{netns, sysctl};
 
-fn need(capability: Capability) -> (Status, &'static str) {
+fn need(capability: Capability) -> (Code, &'static str) {
     match capability {
-        Capability::NetAdmin => (Status::Bad, "no link can be made"),
-        Capability::SysAdmin => (Status::Bad, "no namespace can be entered"),
-        Capability::SysPtrace => (Status::Warn, "other users' processes cannot be targets"),
-        Capability::NetRaw => (Status::Warn, "addresses cannot be announced"),
+        Capability::NetAdmin => (Code::HostUnusable, "no link can be made"),
+        Capability::SysAdmin => (Code::HostUnusable, "no namespace can be entered"),
+        Capability::SysPtrace => (Code::HostSetup, "other users' processes cannot be targets"),
+        Capability::NetRaw => (Code::HostSetup, "addresses cannot be announced"),
     }
 }
 
-pub fn capabilities() -> Vec<Check> {
+pub fn capabilities() -> Vec<Finding> {
     let held = match capability::effective() {
         Ok(held) => held,
-        Err(error) => return vec![Check::of_error("capabilities", Status::Bad, &error)],
+        Err(error) => return vec![Code::HostUnusable.of_error("capabilities", &error)],
     };
     let check = |capability: Capability| {
         let name = capability.name();
         if held.contains(&capability) {
-            return Check::ok(name, "in effect");
+            return Finding::ok(name, "in effect");
         }
-        let (status, lack) = need(capability);
-        Check::new(name, status, format!("missing: {lack}")).fix("run as root")
+        let (code, lack) = need(capability);
+        code.about(name, format!("missing: {lack}"))
+            .fix("run as root")
     };
     Capability::ALL.into_iter().map(check).collect()
 }
 
 /// Checks that namespaces have cookies, and that named ones are visible in other mount namespaces.
-pub fn namespaces() -> Vec<Check> {
+pub fn namespaces() -> Vec<Finding> {
     let cookie = match netns::cookie_here() {
-        0 => Check::new(
-            "namespace identity",
-            Status::Bad,
-            "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
-        )
-        .fix("use Linux 5.14 or later"),
-        _ => Check::ok("namespace identity", "SO_NETNS_COOKIE works"),
+        0 => Code::HostUnusable
+            .about(
+                "namespace identity",
+                "kernel has no SO_NETNS_COOKIE: `setup`, `attach` and `agent` refuse to run",
+            )
+            .fix("use Linux 5.14 or later"),
+        _ => Finding::ok("namespace identity", "SO_NETNS_COOKIE works"),
     };
     vec![cookie, named()]
 }
 
-fn named() -> Check {
+fn named() -> Finding {
     let name = "named namespaces";
     let point = Path::new(NETNS_DIR);
     let to_come = || {
         let detail = format!("{NETNS_DIR} is made a shared mount by the first `netpipe netns add`");
-        Check::info(name, detail)
+        Finding::info(name, detail)
     };
     let found = mounts::list().and_then(|all| Ok(mounts::at(&all, point)?.cloned()));
     match found {
-        Ok(Some(Mount { shared: true, .. })) => Check::ok(name, format!("{NETNS_DIR} is shared")),
-        Ok(Some(_)) => Check::warn(
-            name,
-            format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
-        )
-        .fix(format!("mount --make-shared {NETNS_DIR}")),
+        Ok(Some(Mount { shared: true, .. })) => Finding::ok(name, format!("{NETNS_DIR} is shared")),
+        Ok(Some(_)) => Code::HostSetup
+            .about(
+                name,
+                format!("{NETNS_DIR} is private: names made elsewhere are not seen here"),
+            )
+            .fix(format!("mount --make-shared {NETNS_DIR}")),
         Ok(None) => to_come(),
         Err(error) if error.kind() == ErrorKind::NotFound => to_come(),
-        Err(error) => Check::warn(name, format!("{NETNS_DIR}: {error}")),
+        Err(error) => Code::HostSetup.about(name, format!("{NETNS_DIR}: {error}")),
     }
 }
 
 /// The policies of FORWARD, and whether frames between two ports of a bridge meet them.
-pub fn firewall() -> Vec<Check> {
+pub fn firewall() -> Vec<Finding> {
     let state = match ForwardState::read() {
         Ok(state) => state,
-        Err(error) => return vec![Check::of_error("firewall", Status::Warn, &error)],
+        Err(error) => return vec![Code::HostSetup.of_error("firewall", &error)],
     };
     let warnings = state.families.iter().filter_map(|one| one.unread.clone());
-    let warnings = warnings.map(|warning| Check {
+    let warnings = warnings.map(|warning| Finding {
         fix: warning.fix,
-        ..Check::warn("firewall", warning.detail)
+        ..Code::HostSetup.about("firewall", warning.detail)
     });
     state.families.iter().map(family).chain(warnings).collect()
 }
 
-fn family(state: &FamilyState) -> Check {
+fn family(state: &FamilyState) -> Finding {
     let name = format!("firewall {}", state.family);
     let policies: Vec<_> = state.filters.iter().filter_map(policy).collect();
     let policies = match policies.is_empty() {
@@ -92,21 +94,17 @@ fn family(state: &FamilyState) -> Check {
         false => policies.join(", "),
     };
     let own = state.bridges.join(", ");
-    let (status, bridged) = match state.bridge_netfilter {
-        false if own.is_empty() => (
-            Status::Ok,
-            "br_netfilter is off: bridged frames pass".to_owned(),
-        ),
-        false => (
-            Status::Info,
-            format!("br_netfilter is on for these bridges only, by their own setting: {own}"),
-        ),
-        true => (
-            Status::Info,
-            "br_netfilter is on: netpipe adds a rule where a bridge needs one".to_owned(),
-        ),
+    let bridged = match state.bridge_netfilter {
+        false if own.is_empty() => {
+            return Finding::ok(
+                name,
+                format!("br_netfilter is off: bridged frames pass; {policies}"),
+            );
+        }
+        false => format!("br_netfilter is on for these bridges only, by their own setting: {own}"),
+        true => "br_netfilter is on: netpipe adds a rule where a bridge needs one".to_owned(),
     };
-    Check::new(name, status, format!("{bridged}; {policies}"))
+    Finding::info(name, format!("{bridged}; {policies}"))
 }
 
 fn policy(filter: &Filter) -> Option<String> {
@@ -115,20 +113,21 @@ fn policy(filter: &Filter) -> Option<String> {
 }
 
 /// Checks the sysctls that affect traffic.
-pub fn settings() -> Vec<Check> {
+pub fn settings() -> Vec<Finding> {
     let strict = sysctl::get("net/ipv4/conf/all/rp_filter").as_deref() == Some("1");
     let rp_filter = if strict {
-        Check::warn(
-            "rp_filter",
-            "strict on all links: packets that come in by another link than they would leave \
+        Code::HostSetup
+            .about(
+                "rp_filter",
+                "strict on all links: packets that come in by another link than they would leave \
              by are dropped",
-        )
-        .fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
+            )
+            .fix("sysctl -w net.ipv4.conf.all.rp_filter=2")
     } else {
-        Check::ok("rp_filter", "not strict on all links")
+        Finding::ok("rp_filter", "not strict on all links")
     };
     let value = |key: &str| sysctl::get(key).unwrap_or_else(|| "none".into());
-    let forward = Check::info(
+    let forward = Finding::info(
         "ip_forward",
         format!(
             "IPv4 {}, IPv6 {} for all interfaces: needed only to route between networks; `direct-route`, tenants and NAT turn on what they need",
@@ -141,7 +140,7 @@ pub fn settings() -> Vec<Check> {
 
 /// Checks the kernel's tables of ARP and neighbour discovery. All namespaces share each, so containers
 /// that talk to many others fill them, and then packets are dropped.
-pub fn neighbours() -> Vec<Check> {
+pub fn neighbours() -> Vec<Finding> {
     let of = |(family, file)| {
         let text = std::fs::read_to_string(format!("/proc/net/stat/{file}"));
         neighbour_table(family, &text.ok()?)
@@ -151,14 +150,14 @@ pub fn neighbours() -> Vec<Check> {
 }
 
 /// The statistics have a line of names, and one of hexadecimal numbers for each processor.
-fn neighbour_table(family: &str, statistics: &str) -> Option<Check> {
+fn neighbour_table(family: &str, statistics: &str) -> Option<Finding> {
     let mut lines = statistics.lines().map(str::split_whitespace);
     let column = lines.next()?.position(|name| name == "table_fulls")?;
     let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(column)?, 16).ok());
     let full = Some(counts.sum::<u64>()).filter(|full| *full > 0)?;
     let detail = format!("the table of {family} has been full {full} times since the boot");
     let fix = format!("sysctl -w net.{family}.neigh.default.gc_thresh3=16384, or more");
-    Some(Check::warn("neighbours", detail).fix(fix))
+    Some(Code::HostSetup.about("neighbours", detail).fix(fix))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{Check, Status};
+use crate::finding::{Code, Finding};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links, uplink_range};
 use netpipe_plan::router::names;
@@ -20,16 +20,11 @@ const NAME: &str = "uplinks";
 /// A route to a wider range than this is unlikely to have a machine at a tenant's address.
 const LEAST_PREFIX: u8 = 16;
 
-pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
-    // The checks of the store say why the networks cannot be read.
-    let served = has_store.then(|| lookup::networks(ctx).ok()).flatten();
-    let Some(served) = served.filter(|served| served.nat().has_uplinks()) else {
-        return Vec::new();
-    };
-    checks(ctx, &served).unwrap_or_else(|error| vec![Check::of_error(NAME, Status::Warn, &error)])
-}
-
-fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let served = &lookup::networks(ctx)?;
+    if !served.nat().has_uplinks() {
+        return Ok(Vec::new());
+    }
     let (range, mut host) = (served.uplinks, ctx.host_netlink()?);
     let rules =
         policy::selectors(&mut host).or_failed(|| "cannot read the routing rules".into())?;
@@ -58,14 +53,14 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
                 "choose another range, which closes the tenants' connections to external networks: \
                  {again}"
             );
-            Check::warn(NAME, detail).fix(fix)
+            Code::RouteWrong.about(tenant, detail).fix(fix)
         }
-        None if range.is_private() => Check::ok(NAME, seen),
+        None if range.is_private() => Finding::ok(NAME, seen),
         None => {
             let detail = format!("{seen}, which rules for private ranges miss");
             let fix =
                 format!("match only the links `npr*` in your rules for tenants, then: {again}");
-            Check::info(NAME, detail).fix(fix)
+            Finding::info(NAME, detail).fix(fix)
         }
     });
     Ok(all)
@@ -73,7 +68,7 @@ fn checks(ctx: &Context, served: &Networks) -> Result<Vec<Check>> {
 
 /// The routing rules that name a tenant's subnet as the source, which the host never sees. A rule that covers one of
 /// the host's `own` addresses is meant for the host.
-fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec<Check> {
+fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec<Finding> {
     let mut all = Vec::new();
     for (name, spec) in served.networks.iter().filter(|(_, it)| it.has_way_out()) {
         let Some(&number) = spec.tenant.as_ref().and_then(|it| served.tenants.get(it)) else {
@@ -103,7 +98,7 @@ fn missed_rules(served: &Networks, rules: &[RoutingRule], own: &[IpAddr]) -> Vec
                     .table
                     .map_or("prohibit".into(), |it| format!("table {it}"));
                 let fix = format!("{ip} rule add iif {uplink} {action}");
-                all.push(Check::warn(NAME, detail).fix(fix));
+                all.push(Code::RouteWrong.about(name, detail).fix(fix));
             }
         }
     }

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::this_host::{self, Records};
-use super::{Check, Status};
-use crate::fabric::{self, Fault};
+use super::this_host::{self, Extent};
+use crate::fabric;
+use crate::finding::{Code, Finding, Status, write_briefly};
 use crate::host_list;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::records::question::Subject;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::setup::Places;
@@ -29,9 +29,15 @@ const MOST: usize = 64;
 #[serde(default)]
 struct Answer {
     version: u32,
-    checks: Vec<Check>,
+    checks: Vec<Finding>,
     /// The faults of the host's own tunnels to the others.
-    tunnels: Vec<Fault>,
+    #[serde(serialize_with = "write_briefly")]
+    tunnels: Vec<Finding>,
+}
+
+pub(super) fn await_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    let crashed = |_| Err(Error::failed("the examination has crashed"));
+    thread.join().unwrap_or_else(crashed)
 }
 
 /// Writes this host's findings to the store, for the hosts that have asked.
@@ -41,13 +47,17 @@ pub fn answer(ctx: &Context) -> Result<()> {
         || fabric::faults_of_tunnels(&settings.context(Purpose::Report, interrupt.clone())?);
     let mut answer = thread::scope(|scope| {
         let probing = scope.spawn(probe);
+        let mut checks = this_host::examine(ctx, &Places::of_host(), true, Extent::Full);
+        let probed = Finding::of_check("fabric", await_thread(probing)).into_iter();
+        let (tunnels, failed): (_, Vec<_>) = probed.partition(|it| it.host.is_some());
+        checks.extend(failed);
         Answer {
             version: VERSION,
-            checks: this_host::examine(ctx, &Places::of_host(), true, Records::Compare),
-            tunnels: probing.join().ok().and_then(Result::ok).unwrap_or_default(),
+            checks,
+            tunnels,
         }
     });
-    answer.checks.retain(Check::is_wrong);
+    answer.checks.retain(Finding::is_wrong);
     answer.checks.sort_by_key(|it| it.is_risk);
     answer.checks.truncate(MOST);
     ctx.records.answer(Subject::Health, encode(&answer)?)
@@ -89,45 +99,97 @@ pub fn ask(ctx: &Context, silent: &OnceLock<BTreeSet<String>>) -> Result<Answers
 }
 
 impl Answers {
-    /// The findings of the other hosts, without those that repeat the `faults` that this host has found itself.
-    pub fn checks(self, own: &str, faults: &[&Fault]) -> Vec<Check> {
-        let is_known = |host: &str| faults.iter().any(|it| it.host == host);
+    /// The findings of each other host, without those that repeat the `faults` that this host has found itself.
+    pub fn findings(self, own: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
+        let is_known = |host: &str| faults.iter().any(|it| it.host.as_deref() == Some(host));
         let mut all = Vec::new();
         for (host, (agent, answer)) in self.0 {
             let mut found = Vec::new();
             match answer {
                 Some(answer) => {
                     found = answer.checks;
-                    let is_new =
-                        |it: &Fault| it.host != own && !is_known(&it.host) && !is_known(&host);
-                    found.extend(answer.tunnels.into_iter().filter(is_new).map(|it| {
-                        let detail = format!("to host `{}`, {}", shown(&it.host), it.what);
-                        Check::warn("fabric", detail).fix(it.hint)
-                    }));
+                    // All hosts judge the lists of networks alike.
+                    found.retain(|it| !it.subject.starts_with("net:"));
+                    for mut it in answer.tunnels {
+                        it.subject = it.host.take().unwrap_or_default();
+                        it.detail = format!("to host `{}`, {}", shown(&it.subject), it.detail);
+                        if it.subject != own && !is_known(&it.subject) && !is_known(&host) {
+                            found.push(it);
+                        }
+                    }
                 }
                 None if agent.as_ref().is_some_and(cannot_answer) => {
                     let detail =
                         "it runs an earlier release of netpipe, which does not report its problems";
                     let fix = "upgrade netpipe, or run `netpipe doctor`";
-                    found.push(Check::warn("agent", detail).fix(fix));
+                    found.push(Code::AgentOutdated.about("", detail).fix(fix));
                 }
                 None if is_known(&host) => {}
                 None => {
                     let detail = "its agent does not answer: the host or the agent is down or hangs, or cannot reach the store";
-                    found.push(Check::warn("agent", detail).fix("netpipe status"));
+                    let code = Code::AgentDown.or_if(agent.is_some(), Code::AgentHangs);
+                    found.push(code.about("", detail).fix("netpipe status"));
                 }
             }
-            all.extend(found.into_iter().map(|check| Check {
-                fix: Some(match check.remedy() {
+            all.push(Vec::from_iter(found.into_iter().map(|it| Finding {
+                fix: Some(match it.remedy() {
                     // A tunnel's remedy names the end that has to change.
                     own if own.starts_with("on `") => own.to_string(),
                     remedy => format!("on {}: {remedy}", shown(&host)),
                 }),
                 // This host still works.
                 status: Status::Warn,
-                ..check.of_host(&host)
-            }));
+                ..it.of_host(&host)
+            })));
         }
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_answers_of_other_releases_keep_their_severity() {
+        let old = json!({"check": "engine", "status": "warn", "detail": "d", "fix": null, "matters": true, "host": "h2", "risk": true});
+        let mut later = old.clone();
+        (later["code"], later["risk"]) = ("not-known-yet".into(), false.into());
+        let tunnel = json!({"host": "h3", "what": "lost", "hint": "ping"});
+        let answer = from_value(json!({"checks": [old, later], "tunnels": [tunnel]})).unwrap();
+        let all = Answers([("h2".into(), (None, Some(answer)))].into())
+            .findings("h1", &[])
+            .concat();
+        assert!(all.iter().all(|it| it.code == Some(Code::Other)));
+        let seen = Vec::from_iter(all.iter().map(|it| (&*it.check, it.is_problem())));
+        assert_eq!(
+            seen,
+            [("engine", false), ("engine", true), ("fabric", true)]
+        );
+        assert_eq!(
+            (&*all[2].detail, all[2].remedy()),
+            ("to host `h3`, lost", "on h2: ping")
+        );
+    }
+
+    #[test]
+    fn an_answer_has_the_fields_that_release_0_4_0_needs() {
+        let all = || vec![Code::PacketsLost.about("", "lost").of_host("h3")];
+        let sent = json!(Answer {
+            version: VERSION,
+            checks: all(),
+            tunnels: all()
+        });
+        for (list, names) in [
+            ("checks", "check status detail matters risk"),
+            ("tunnels", "host what hint"),
+        ] {
+            assert!(
+                names.split(' ').all(|it| !sent[list][0][it].is_null()),
+                "{sent}"
+            );
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The findings about a fabric. Its faults are warnings of `doctor`, because this host still works.
 
-use super::{Check, Status};
-use crate::fabric::{self, Fault};
+use crate::fabric;
+use crate::finding::{Code, Finding};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_spec::shown;
@@ -10,37 +10,33 @@ use netpipe_tenants::{access, reused};
 const NAME: &str = "fabric";
 
 /// The hosts that do not enforce access lists, or keep addresses from being used again.
-pub fn guards(ctx: &Context) -> Vec<Check> {
+pub fn guards(ctx: &Context) -> Result<Vec<Finding>> {
     let mut checks = Vec::new();
     if ctx.membership.is_none() {
-        return checks;
+        return Ok(checks);
     }
-    for host in access::admit::older_hosts(ctx).unwrap_or_default() {
+    for host in access::admit::older_hosts(ctx)? {
         let detail = format!(
             "host `{}` runs an earlier release of netpipe, which ignores access lists",
             shown(&host)
         );
-        checks.push(Check::warn(NAME, detail).fix("upgrade netpipe on that host"));
+        let found = Code::AgentOutdated.about(host, detail).in_check(NAME);
+        checks.push(found.fix("upgrade netpipe on that host"));
     }
-    let blocks = reused::list(ctx).unwrap_or_default().into_iter();
-    checks.extend(blocks.map(|it| {
-        Check::warn(NAME, it)
-            .fix("on that host: netpipe doctor")
-            .risk()
-    }));
-    checks
+    for block in reused::list(ctx)? {
+        let found = Code::FabricAtRisk.about("addresses", block);
+        checks.push(found.fix("on that host: netpipe doctor"));
+    }
+    Ok(checks)
 }
 
-pub fn checks(status: &Result<fabric::Status>) -> Vec<Check> {
+pub fn checks(status: &Result<fabric::Status>) -> Vec<Finding> {
     let status = match status {
         Ok(status) => status,
-        Err(error) => return vec![Check::of_error(NAME, Status::Warn, error)],
+        Err(error) => return vec![Code::CheckFailed.of_error(NAME, error)],
     };
-    let check =
-        |name, Fault { host, what, hint }: &Fault| Check::warn(name, what).fix(hint).of_host(host);
-    let mut all = Vec::from_iter(status.faults.iter().map(|it| check(NAME, it)));
-    let losses = status.hosts.iter().filter_map(fabric::loss);
-    all.extend(losses.map(|it| check(NAME, &it)));
+    let mut all = status.faults.clone();
+    all.extend(status.hosts.iter().filter_map(fabric::loss));
     if all.is_empty() {
         let detail = match status.hosts.len() {
             1 => format!("only this host, over {}", status.transport),
@@ -49,15 +45,15 @@ pub fn checks(status: &Result<fabric::Status>) -> Vec<Check> {
                 status.transport
             ),
         };
-        all.push(Check::ok(NAME, detail).essential());
+        all.push(Finding::ok(NAME, detail).essential());
     }
-    all.extend(status.warnings.iter().map(|it| check("backup", it).risk()));
+    all.extend_from_slice(&status.warnings);
     let addresses = Vec::from_iter(status.hosts.iter().map(|it| it.address));
     let exposed = status
         .transport
         .exposure(&addresses)
         .filter(|_| addresses.len() > 1);
     let fix = "use private addresses, or let all hosts leave, and run: netpipe fabric add --transport wireguard HOST";
-    all.extend(exposed.map(|it| Check::warn(NAME, it).fix(fix).risk()));
+    all.extend(exposed.map(|it| Code::FabricAtRisk.about("encryption", it).fix(fix)));
     all
 }

@@ -1,7 +1,8 @@
 //! Checks the table of tracked connections, and the tenants' limits.
 
-use super::Check;
 use crate::connections::{Counts, enlarge, full, raise_limit};
+use crate::finding::{Code, Finding};
+use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_sys::conntrack::{self, Usage};
@@ -12,18 +13,21 @@ use netpipe_tenants::served::Networks;
 const NAME: &str = "connections";
 
 /// A host without tenants gets a line only if its table is full.
-pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
-    let served = has_store.then(|| lookup::networks(ctx).ok()).flatten();
-    let served = served.unwrap_or_default();
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let served = lookup::networks(ctx)?;
     let mut all = Vec::from_iter(conntrack::usage().and_then(|usage| host(usage, &served)));
-    let on_host = rate::refused().unwrap_or_default();
+    if served.tenants.is_empty() {
+        return Ok(all);
+    }
+    let on_host = rate::refused().or_failed(|| "cannot read the counters".into())?;
     for (tenant, number) in &served.tenants {
-        let router = lookup::open_router(ctx, tenant).ok().flatten();
+        let router = lookup::open_router(ctx, tenant)?;
         let counts = router.as_ref().and_then(Counts::of);
         let usage = counts.as_ref().and_then(|it| it.usage);
         if let Some(usage) = usage.filter(|usage| usage.is_full()) {
             let detail = format!("in the router of tenant `{tenant}`, {}", full(usage));
-            all.push(Check::warn(NAME, detail).fix(enlarge(usage)));
+            let found = Code::ConnectionsDropped.about(tenant, detail);
+            all.push(found.fix(enlarge(usage)));
         }
         let limit = format!(
             "has reached its limit of {} connections",
@@ -39,17 +43,18 @@ pub fn examine(ctx: &Context, has_store: bool) -> Vec<Check> {
         let is_full = usage.is_some_and(|it| it.entries >= served.max_connections(tenant));
         let is_now = is_full || on_host.get(names::uplink(*number).as_str()) > Some(&0);
         for what in open.into_iter().chain(lately) {
-            let check = Check::warn(NAME, format!("tenant `{tenant}` {what}"));
-            let check = check.fix(raise_limit(tenant.as_str()));
-            all.push(check.risk_if(!is_now));
+            let code = Code::ConnectionsAtRisk.or_if(is_now, Code::ConnectionsDropped);
+            let found = code.about(tenant, format!("tenant `{tenant}` {what}"));
+            all.push(found.fix(raise_limit(tenant.as_str())));
         }
     }
-    all
+    Ok(all)
 }
 
-fn host(usage: Usage, served: &Networks) -> Option<Check> {
+fn host(usage: Usage, served: &Networks) -> Option<Finding> {
     if usage.is_full() {
-        return Some(Check::warn(NAME, full(usage)).fix(enlarge(usage)));
+        let found = Code::ConnectionsDropped.about("", full(usage));
+        return Some(found.fix(enlarge(usage)));
     }
     let limits = served.tenants.keys();
     let (most, tenant) = limits.map(|it| (served.max_connections(it), it)).max()?;
@@ -57,9 +62,11 @@ fn host(usage: Usage, served: &Networks) -> Option<Check> {
     let table = format!("the conntrack table has {entries} of {size} entries");
     Some(if size > 0 && most > size / 2 {
         let detail = format!("{table}, and tenant `{tenant}` alone may take {most}");
-        Check::warn(NAME, detail).fix(enlarge(usage)).risk()
+        Code::ConnectionsAtRisk
+            .about(tenant, detail)
+            .fix(enlarge(usage))
     } else {
-        Check::ok(
+        Finding::ok(
             NAME,
             format!("{table}; no tenant may take more than {most}"),
         )
@@ -69,7 +76,7 @@ fn host(usage: Usage, served: &Networks) -> Option<Check> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Status;
+    use crate::finding::Status;
 
     #[test]
     fn a_full_table_and_a_limit_that_could_fill_it_are_warnings() {

@@ -1,6 +1,6 @@
 //! Checks that the host's network managers leave netpipe's links alone.
 
-use super::Check;
+use crate::finding::{Code, Finding};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::port;
@@ -10,14 +10,12 @@ use netpipe_registry::keys;
 
 const NAME: &str = "network manager";
 
-/// A store that cannot be read has a check of its own.
-pub fn examine(ctx: &Context) -> Vec<Check> {
-    let check = |advice: Advice| Check {
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let check = |advice: Advice| Finding {
         fix: (!advice.commands.is_empty()).then(|| advice.commands.join("\n")),
-        ..Check::warn(NAME, advice.problem)
+        ..Code::HostSetup.about(NAME, advice.problem)
     };
-    let all = advice(ctx).unwrap_or_default();
-    all.into_iter().map(check).collect()
+    Ok(advice(ctx)?.into_iter().map(check).collect())
 }
 
 fn advice(ctx: &Context) -> Result<Vec<Advice>> {

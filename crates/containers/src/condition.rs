@@ -1,0 +1,123 @@
+//! Whether a container does what its engine was told, and who has stopped it.
+
+use std::path::Path;
+
+use bollard::models::{ContainerInspectResponse, RestartPolicyNameEnum as Policy};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+use crate::{Container, Engine};
+use netpipe_base::Result;
+use netpipe_spec::{Health, labels::is_one_off};
+use netpipe_sys::signal::Interrupt;
+
+/// The seconds after which Docker counts a start as successful (restartmanager.go in moby).
+const STEADY: i64 = 10;
+
+/// The seconds that a server without a health check gets to open its ports.
+const STARTING: i64 = 20;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// It is a job, or has not finished its start.
+    Passing,
+    /// With its first process.
+    Running(u32),
+    Unhealthy,
+    Paused,
+    /// Its restart policy has started it so many times, and the last start has not succeeded.
+    Crashing(i64),
+    CannotStart(String),
+    /// It has ended by itself, with this exit code.
+    Ended(i64),
+    /// A person has stopped it, or it may be a job that has failed.
+    Stopped,
+}
+
+impl Engine {
+    pub fn condition(&mut self, id: &str, interrupt: &Interrupt) -> Result<Condition> {
+        let found = self.ask(id, interrupt, async |api| api.inspect(id).await)?;
+        // Only Docker's file tells whether a person has stopped a container.
+        let is_stopped = || {
+            let all = Path::new(found.hostname_path.as_ref()?)
+                .parent()?
+                .parent()?;
+            let file = std::fs::read(all.join(id).join("config.v2.json")).ok()?;
+            let file: serde_json::Value = serde_json::from_slice(&file).ok()?;
+            file["HasBeenManuallyStopped"].as_bool()
+        };
+        Ok(judge_state(&found, is_stopped(), OffsetDateTime::now_utc()))
+    }
+}
+
+fn judge_state(
+    found: &ContainerInspectResponse,
+    is_stopped: Option<bool>,
+    now: OffsetDateTime,
+) -> Condition {
+    let (own, state) = (Container::from(found.clone()), found.state.clone());
+    let (state, options) = (state.unwrap_or_default(), found.host_config.as_ref());
+    let policy = options.and_then(|it| it.restart_policy.as_ref()?.name);
+    let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
+    let started = started.ok().filter(|it| it.year() > 1);
+    let age = started.map_or(0, |it| (now - it).whole_seconds().abs());
+    let [restarts, code] = [found.restart_count, state.exit_code].map(Option::unwrap_or_default);
+    let is_signalled = [0, 137, 143].contains(&code) && state.oom_killed != Some(true);
+    // Anything else may be a job, whose failure the person who has started it sees.
+    let is_server = !own.ports.is_empty()
+        || own.labels.has_offer()
+        || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
+    let has_failed = is_server || code != 0 && (own.check.is_some() || restarts > 0);
+    match (own.pid, state.error.filter(|it| !it.is_empty())) {
+        _ if is_one_off(&own.labels) => Condition::Passing,
+        _ if state.restarting == Some(true) => Condition::Crashing(restarts),
+        _ if state.paused == Some(true) => Condition::Paused,
+        (Some(_), _) if restarts > 0 && age < STEADY => Condition::Crashing(restarts),
+        (Some(_), _) if own.check == Some(Health::Unhealthy) => Condition::Unhealthy,
+        (Some(_), _) if own.check == Some(Health::Starting) || age < STARTING => Condition::Passing,
+        (Some(pid), _) => Condition::Running(pid),
+        (None, Some(why)) if has_failed => Condition::CannotStart(why),
+        (None, _) if started.is_none() => Condition::Passing,
+        (None, _) if is_stopped.unwrap_or(is_signalled) => Condition::Stopped,
+        (None, _) if has_failed => Condition::Ended(code),
+        (None, _) if code == 0 => Condition::Passing,
+        (None, _) => Condition::Stopped,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::Condition::*;
+    use super::*;
+
+    #[test]
+    fn only_what_should_run_and_does_not_has_failed() {
+        let runs = || json!({"Running": true, "Pid": 7});
+        let ended = |code: u8| json!({"ExitCode": code});
+        let refused = || json!({"ExitCode": 128, "Error": "port"});
+        #[rustfmt::skip]
+        let table = [
+            ("always", 0, 60, runs(), None, Running(7)),
+            ("always", 0, 2, runs(), None, Passing),
+            ("always", 3, 2, runs(), None, Crashing(3)),
+            ("always", 3, 60, runs(), None, Running(7)),
+            ("always", 3, 60, json!({"Restarting": true}), None, Crashing(3)),
+            ("always", 3, 60, ended(1), Some(true), Stopped),
+            ("always", 0, 60, refused(), Some(true), CannotStart("port".into())),
+            ("always", 0, 60, ended(143), None, Stopped),
+            ("always", 0, 60, json!({"ExitCode": 137, "OOMKilled": true}), None, Ended(137)),
+            ("on-failure", 3, 60, ended(1), Some(false), Ended(1)),
+            ("on-failure", 3, 60, ended(0), Some(false), Passing),
+            ("no", 0, 60, ended(1), Some(false), Stopped),
+            ("no", 0, 60, refused(), Some(false), Stopped),
+        ];
+        for (policy, restarts, age, mut state, is_stopped, wanted) in table {
+            state["StartedAt"] = "1970-01-01T00:00:00Z".into();
+            let found = json!({"State": state, "RestartCount": restarts, "HostConfig": {"RestartPolicy": {"Name": policy}}});
+            let now = OffsetDateTime::from_unix_timestamp(age).unwrap();
+            let parsed = serde_json::from_value(found.clone()).unwrap();
+            assert_eq!(judge_state(&parsed, is_stopped, now), wanted, "{found}");
+        }
+    }
+}

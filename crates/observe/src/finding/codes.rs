@@ -1,0 +1,106 @@
+//! The one table of findings. docs/status.md says what each code means.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Severity {
+    /// A risk, or something that a person has probably intended.
+    Warning,
+    /// Something is broken, and `status` fails.
+    Problem,
+    /// A problem with which netpipe cannot work on this host, so `doctor` fails too.
+    Fatal,
+}
+
+pub struct CodeRule {
+    /// The released name of its check. If this is empty, the finding's subject is that name.
+    pub check: &'static str,
+    pub severity: Severity,
+    /// How long it must last to count, because ordinary work causes it for a shorter time.
+    pub lasts: Duration,
+    /// The codes that hide it: on the same host, and with the same subject or none.
+    pub explained_by: &'static [Code],
+}
+
+macro_rules! codes {
+    ($($(#[$serde:meta])? $code:ident $check:literal $severity:ident $lasts:literal $($cause:ident)*,)*) => {
+        /// The kind of a finding. The names are stable.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum Code { $($(#[$serde])? $code),* }
+
+        pub(super) static RULES: &[(Code, CodeRule)] = &[$((Code::$code, CodeRule {
+            check: $check,
+            severity: Severity::$severity,
+            lasts: Duration::from_secs($lasts),
+            explained_by: &[$(Code::$cause),*],
+        })),*];
+    };
+}
+
+codes! {
+    // Code               check             severity, seconds, explained by
+    CheckFailed           ""                Problem  5 StoreFailed StoreDown EngineDown,
+    HostUnusable          ""                Fatal    0,
+    HostSetup             ""                Warning  0,
+    DiskFull              "store room"      Problem  0,
+    StoreFailed           "store"           Fatal    5,
+    StoreDown             "fabric"          Problem  5 AddressMissing StoreStopped StoreHangs StoreBlocked StoreDamaged ClockWrong,
+    StoreStopped          "fabric"          Problem  5 AddressMissing,
+    StoreHangs            "fabric"          Problem  5,
+    StoreBlocked          "fabric"          Problem  5,
+    StoreDamaged          "fabric"          Problem  5,
+    StoreLags             "fabric"          Problem  5 AgentDown DiskFull,
+    ClockWrong            "fabric"          Problem  5,
+    BackupMissing         "backup"          Warning  0,
+    AgentDown             "agent"           Problem  0 HostUnreachable,
+    AgentHangs            "agent"           Problem  8 HostUnreachable,
+    AgentOtherStore       "agent"           Problem  0,
+    AgentOutdated         "agent"           Problem  0,
+    AgentPaused           "agent"           Warning  0,
+    AgentWarning          "agent"           Warning  0,
+    RepairFailed          "agent"           Problem 10 EngineDown,
+    DnsDown               "dns"             Problem  5,
+    EngineDown            "engine"          Problem  8,
+    EngineAbsent          "engine"          Warning  0,
+    SwitchDown            "Open vSwitch"    Problem  0,
+    ContainerCrashing     "containers"      Problem 20,
+    ContainerFailed       "containers"      Problem  5,
+    ContainerUnhealthy    "containers"      Problem  5 ContainerCrashing,
+    ContainerPaused       "containers"      Problem 15,
+    ContainerDisconnected "containers"      Problem  5,
+    ContainerStopped      "containers"      Warning  0,
+    LinkDiffers           "records"         Problem  8,
+    LinkUnused            "records"         Warning  0,
+    LabelMistake          "access labels"   Problem  8 ContainerCrashing ContainerDisconnected,
+    LabelIgnored          "access labels"   Warning  0,
+    ListMistake           "access lists"    Problem  5,
+    ListDoubtful          "access lists"    Warning  0,
+    TrafficDenied         "access lists"    Warning  0,
+    ServiceDown           "services"        Problem  5,
+    ServiceIdle           "services"        Warning  0,
+    DiscoveryIncomplete   "discovery"       Problem 10 AgentDown EngineDown,
+    NameShared            "projects"        Warning  0,
+    PortClosed            "ports"           Problem 10,
+    PortTaken             "ports"           Problem  0,
+    PortAtRisk            "ports"           Warning  0,
+    PortWithoutIpv6       "IPv6"            Warning  0,
+    FirewallBlocks        "firewall"        Problem  0,
+    RouteWrong            "uplinks"         Problem  0,
+    ExitDown              "exit"            Problem  0,
+    ConnectionsDropped    "connections"     Problem  0,
+    ConnectionsAtRisk     "connections"     Warning  0,
+    TunnelBroken          "tunnels"         Problem  0,
+    TunnelAtRisk          "tunnels"         Warning  0,
+    HostUnreachable       "fabric"          Problem  0,
+    HostDrained           "services"        Warning  0,
+    HostRemoved           "fabric"          Problem  0,
+    AddressMissing        "fabric"          Problem  0,
+    PacketsLost           "fabric"          Problem  3,
+    ManagersFail          "fabric"          Problem  0,
+    FabricAtRisk          "fabric"          Warning  0,
+    // A finding of another release, which has its own check and severity.
+    #[serde(other)] Other "fabric"          Problem  8,
+}

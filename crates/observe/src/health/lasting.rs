@@ -1,0 +1,69 @@
+//! Decides whether problems have lasted long enough to count. Nothing is stored, so each run watches for itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::finding::{Finding, FindingId};
+
+/// After this time no new problem is waited for, because on a busy host one passing problem may follow another.
+const ADMITS: Duration = Duration::from_secs(10);
+
+/// The time of the first look since which all looks have had a problem.
+#[derive(Default)]
+pub struct Ages(BTreeMap<FindingId, Duration>);
+
+impl Ages {
+    /// Returns the pause before the next look, if one is needed. If the last look has only problems that are too new to
+    /// count, they become warnings.
+    pub fn note_look(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
+        let earlier = std::mem::take(&mut self.0);
+        for one in all.iter().filter(|it| it.is_problem()) {
+            let since = earlier.get(&one.id()).copied().unwrap_or(now);
+            if one.has_lasted || since + one.code?.rule().lasts <= now {
+                return None;
+            }
+            self.0.insert(one.id(), since);
+        }
+        if self.0.values().any(|since| *since <= ADMITS) {
+            return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
+        }
+        all.iter_mut().for_each(|it| it.is_risk |= it.is_problem());
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Code;
+
+    /// Each word is a look, a second after the last, with a letter for each subject. Returns the number of looks that
+    /// were needed, and whether a problem has counted.
+    fn watch(code: Code, looks: &str) -> (u64, bool) {
+        let mut ages = Ages::default();
+        for (second, look) in (0..).zip(looks.split(' ')) {
+            let subjects = look.chars().filter(|it| *it != '-');
+            let mut all = Vec::from_iter(subjects.map(|it| code.about(it, format!("at {second}"))));
+            if ages
+                .note_look(&mut all, Duration::from_secs(second))
+                .is_none()
+            {
+                return (second + 1, all.iter().any(Finding::is_problem));
+            }
+        }
+        unreachable!("undecided after {looks}")
+    }
+
+    #[test]
+    fn a_problem_counts_once_it_has_lasted() {
+        assert_eq!(watch(Code::DiskFull, "a"), (1, true));
+        assert_eq!(watch(Code::HostDrained, "a"), (1, false));
+        assert_eq!(watch(Code::PacketsLost, "a a a -"), (4, false));
+        assert_eq!(watch(Code::PacketsLost, "a ab ac a"), (4, true));
+        assert_eq!(watch(Code::PacketsLost, "a b a a a a"), (6, true));
+        assert_eq!(
+            watch(Code::PacketsLost, "a a b b c c a a b b c c d"),
+            (13, false)
+        );
+    }
+}

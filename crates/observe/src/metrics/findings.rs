@@ -1,0 +1,28 @@
+//! `netpipe_findings` and `netpipe_problems`: what `status` shows.
+
+use std::collections::BTreeMap;
+
+use crate::finding::Finding;
+use netpipe_store::prometheus::{Kind, Labels, Text};
+
+pub fn write_findings(all: &[Finding]) -> String {
+    let (mut text, mut counts) = (Text::default(), BTreeMap::<_, u32>::new());
+    let problems = all.iter().filter(|it| it.is_problem()).count();
+    let help = "The problems that this host sees.";
+    text.gauge("netpipe_problems", help, problems);
+    for one in all.iter().filter(|it| it.is_wrong()) {
+        *counts.entry((one.id(), one.is_risk)).or_default() += 1;
+    }
+    let (name, help) = ("netpipe_findings", "The findings of netpipe status.");
+    text.metric(Kind::Gauge, name, help);
+    for (((code, host, subject), is_risk), count) in counts {
+        let labels = Labels::of(&[
+            ("code", serde_json::json!(code).as_str().unwrap_or_default()),
+            ("severity", if is_risk { "warning" } else { "problem" }),
+            ("host", &host.unwrap_or_default()),
+            ("subject", &subject),
+        ]);
+        text.sample(name, &labels, count);
+    }
+    text.finish()
+}

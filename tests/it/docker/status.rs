@@ -1,0 +1,114 @@
+//! What `netpipe status` says of Docker's containers.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::access::{docker, netpipe};
+use super::network::Site;
+use super::tenants::{add, site};
+use crate::support::poll::{until, until_within};
+use crate::support::{Call, Run};
+
+/// Runs a container in the network `shop`.
+fn run(site: &Site, options: &str, command: &str) -> Run {
+    let line = format!("run --network shop --stop-signal KILL {options} local/busybox {command}");
+    docker(site, &line)
+}
+
+/// The sorted `problems` or `warnings`, each as `CODE SUBJECT`.
+fn findings(status: &Value, list: &str) -> Vec<String> {
+    let words = |it: &Value| format!("{} {}", it["code"], it["subject"]).replace('"', "");
+    let mut all = Vec::from_iter(status[list].as_array().unwrap().iter().map(words));
+    all.sort();
+    all
+}
+
+#[track_caller]
+fn await_problems(site: &Site, wanted: &[&str]) -> Value {
+    until_within(
+        Duration::from_secs(120),
+        "status has other problems",
+        || {
+            let run = netpipe(site, "status --json");
+            let status: Value = serde_json::from_str(&run.out).unwrap();
+            let code = i32::from(!wanted.is_empty());
+            let is_right = findings(&status, "problems") == wanted && run.code() == Some(code);
+            is_right.then_some(status).ok_or(run)
+        },
+    )
+}
+
+#[test]
+fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
+    let site = site();
+    add(&site, "shop");
+    for (options, command) in [
+        ("deaf -p 81:80", "httpd -f -p 127.0.0.1:80"),
+        ("fine -p 82:80 -p 83:443", "httpd -f"),
+        ("cut", "httpd -f"),
+        ("frozen", "httpd -f"),
+        (
+            "sick --health-cmd false --health-interval 3s --health-retries 1",
+            "httpd -f",
+        ),
+        ("proxy -p 80:80 --restart unless-stopped", "false"),
+        ("ended -p 84:80", "false"),
+        ("job", "false"),
+    ] {
+        run(&site, &format!("-d --name {options}"), command).status(0);
+    }
+    docker(&site, "network disconnect shop cut").status(0);
+    docker(&site, "pause frozen").status(0);
+    run(&site, "-d --name late -p 82:80", "httpd -f").status(125);
+    await_problems(
+        &site,
+        &[
+            "container-crashing proxy",
+            "container-disconnected cut",
+            "container-failed ended",
+            "container-failed late",
+            "container-paused frozen",
+            "container-unhealthy sick",
+            "port-closed deaf",
+        ],
+    );
+    for remedy in [
+        "network connect shop cut",
+        "unpause frozen",
+        "rm ended",
+        "stop deaf fine sick proxy",
+        "start late",
+    ] {
+        docker(&site, remedy).status(0);
+    }
+    let warnings = await_problems(&site, &[])["warnings"].to_string();
+    assert!(
+        warnings.contains("docker start deaf fine job proxy sick"),
+        "{warnings}"
+    );
+}
+
+#[test]
+fn jobs_and_a_removed_service_raise_no_alarm() {
+    let site = site();
+    add(&site, "shop");
+    run(&site, "-d -l netpipe.discovery=true", "httpd -f").status(0);
+    until("status fails", || netpipe(&site, "status").succeeded());
+    let script = "for round in 1 2 3; do for label in in=none service=app; do
+        docker -H $0 run --rm --network shop -l netpipe.$label local/busybox sleep 0.3; done; done";
+    let mut jobs =
+        Call::new(site.host.place(), "sh", ["-ec", script, &site.engine.url]).spawn_piped();
+    while jobs.try_wait().unwrap().is_none() {
+        netpipe(&site, "status").status(0);
+    }
+    assert!(jobs.wait().unwrap().success());
+    let warnings = findings(
+        &netpipe(&site, "status --json").status(0).json(),
+        "warnings",
+    );
+    assert!(
+        warnings.contains(&"service-idle app.shop".into()),
+        "{warnings:?}"
+    );
+}
