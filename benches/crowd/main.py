@@ -1,8 +1,9 @@
-"""What many Docker containers cost the agent and the DNS server. See scripts/bench."""
+"""What many Docker containers cost the agent, the DNS server and `status`. See scripts/bench."""
 
 import contextlib
 import json
 import socket
+import statistics
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ from report import Result, arguments, conclude, goal, ratio_of
 from run import Engine, enter, fail, in_turn, sh
 
 SLOWEST_NAME = 1000  # ms
+DEAREST_STATUS = 500  # ms of a processor
 LARGEST = 80  # MB
 DEAREST_START = 1.3  # times that among a tenth of the containers
 REPLICAS = 4
@@ -81,6 +83,19 @@ class Crowd:
         before = self.spent()
         self.start(f"crowd0-{nth}", f"t{nth // REPLICAS}")
         return self.settle() - before
+
+    def cost_of(self, command: str) -> float:
+        """The ms of user and system time in the command's own processes."""
+        timed = f"TIMEFORMAT='%U %S' bash -c 'time {command} &>/dev/null' 2>&1"
+        return sum(map(float, self.where.run(timed).split())) * 1000
+
+    def status(self, rounds: int) -> Result:
+        commands = ["netpipe status", "docker inspect $(docker ps -q)"]
+        samples = [[*map(self.cost_of, commands)] for _ in range(rounds)]
+        spent = statistics.median(own for own, _ in samples)
+        ratio = statistics.median(own / peer for own, peer in samples)
+        lines, goals = at_most("status, ms of a processor", spent, DEAREST_STATUS)
+        return [*lines, f"  {ratio:.2f} times Docker's client for `docker inspect` of all"], goals
 
     def wait_for_name(self, pid: str) -> float:
         """The ms until the container with this process has the right answer."""
@@ -149,7 +164,7 @@ def main() -> None:
         rows = {f"among {count}": many.cost_of_start, f"among {count // 10}": few.cost_of_start}
         samples = in_turn(args.rounds, rows)
         results = [ratio_of("a start, ms of a processor", samples, ("≤", DEAREST_START))]
-        results += [*map(many.restart, UNITS), many.remove_all()]
+        results += [many.status(args.rounds), *map(many.restart, UNITS), many.remove_all()]
         results.append(at_most("peak memory of both, MB", many.peak, LARGEST))
     conclude(results, args.out, f"{args.dir}/crowd.json")
 

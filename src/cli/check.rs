@@ -1,6 +1,7 @@
 //! `netpipe check`
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use netpipe_attach::access;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
-use netpipe_observe::doctor::Health;
+use netpipe_observe::health::Health;
 use netpipe_reconcile::{Finding, Kind, Remedy, Scope};
 use netpipe_spec::TargetArg;
 use netpipe_tenants::exit::faults;
@@ -65,10 +66,19 @@ impl Run for Check {
             None => Scope::All,
         };
         let bar = std::cell::OnceCell::new();
-        let found = netpipe_reconcile::check(ctx, scope, self.repair, |nth, total| {
+        let progress = |nth, total| {
             let bar = bar.get_or_init(|| out.progress(total, "checking"));
             bar.set_position(nth as u64);
-        });
+        };
+        let look = || netpipe_reconcile::check(ctx, scope, self.repair, progress);
+        // Containers get time to start or stop, unless another look would hide a repair.
+        let is_repaired = |one: &Finding| matches!(one.repair, Some(Ok(())));
+        let waits = |all: &[_]| all.iter().any(Finding::is_passing) && !all.iter().any(is_repaired);
+        let (mut found, end) = (look(), Instant::now() + Duration::from_secs(3));
+        while found.as_deref().is_ok_and(waits) && Instant::now() < end {
+            ctx.interrupt.pause(Duration::from_millis(200))?;
+            found = look();
+        }
         bar.get().inspect(|bar| bar.finish_and_clear());
         let mut found = found?;
         // What was not asked about is shown only if it differs.
@@ -186,14 +196,14 @@ impl Check {
             });
         }
         let stopped = remedies.iter().filter_map(|remedy| match remedy {
-            Remedy::Start(name) => Some(name.as_str()),
+            Remedy::Start(name) => name.as_deref(),
             _ => None,
         });
         let stopped = stopped.collect::<Vec<_>>().join(" ");
-        let start = (!stopped.is_empty()).then_some(Remedy::Start(stopped));
+        let start = (!stopped.is_empty()).then_some(Remedy::Start(Some(stopped)));
         let others = remedies
             .into_iter()
-            .filter(|it| !matches!(it, Remedy::Repair | Remedy::Start(_)));
+            .filter(|it| !matches!(it, Remedy::Repair | Remedy::Start(Some(_))));
         let hints = start.iter().chain(others).filter_map(Remedy::hint);
         Err(hints.fold(error, Error::hint))
     }

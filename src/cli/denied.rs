@@ -11,7 +11,7 @@ use netpipe_observe::access::rows::Row;
 use netpipe_observe::access::suggest::Suggestion;
 use netpipe_observe::access::{State, Survey};
 use netpipe_spec::options::grammar;
-use netpipe_spec::{Target, listed};
+use netpipe_spec::{Target, TargetArg, listed};
 use netpipe_tenants::access::wanted::NOTED_FOR;
 
 /// Show the connections that access lists have denied, on all hosts
@@ -40,8 +40,8 @@ Examples:
 pub struct Denied {
     /// Show only the rows whose client or destination is this container, Compose service or Compose
     /// project, on any host
-    #[arg(value_parser = grammar::<Target>)]
-    target: Option<Target>,
+    #[arg(value_parser = grammar::<TargetArg>)]
+    target: Option<TargetArg>,
     /// Print Compose labels that would allow all observed traffic, as one override file for each
     /// project; with TARGET, print only the labels of that target
     #[arg(long)]
@@ -55,7 +55,8 @@ impl Run for Denied {
     const PURPOSE: Purpose = Purpose::Report;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let (survey, target) = (Survey::take(ctx)?, self.target.as_ref());
+        let target = self.target.map(TargetArg::or_container);
+        let (survey, target) = (Survey::take(ctx)?, target.as_ref());
         let rows = survey.rows(target);
         // Without the store, the containers of other hosts are not known.
         if let Some(target) = target.filter(|_| rows.is_empty() && !ctx.records.is_offline()) {

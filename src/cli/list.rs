@@ -79,7 +79,8 @@ impl List {
         let is_chosen = |it: &AttachmentRecord| self.tenant.is_none() || it.tenant == self.tenant;
         let target = self.target.as_ref().map(|it| ctx.meant(it)).transpose()?;
         let target = target.as_ref();
-        let mut called = target.map_or(Ok(Vec::new()), |it| ctx.called(it))?;
+        let name = self.target.clone().filter(|it| *it != TargetArg::HostWord);
+        let mut called = name.map_or(Ok(Vec::new()), |it| ctx.called(&it.or_container()))?;
         if !called.is_empty() {
             called.retain(is_chosen);
             let (here, far): (_, Vec<_>) =

@@ -7,7 +7,7 @@ use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::Context;
 use netpipe_kv::{ServiceList, TenantServices};
 use netpipe_observe::service::{Backend, Service, Services};
-use netpipe_spec::{ServiceName, TenantName, commas, shown};
+use netpipe_spec::{TenantName, commas, shown};
 use netpipe_tenants::ipam::tenant;
 
 pub struct OfTenants;
@@ -24,8 +24,7 @@ impl TenantServices for OfTenants {
         }
         let mut services = Services::read(ctx)?;
         services.all.retain(|one| {
-            name.is_none_or(|it| it.eq_ignore_ascii_case(one.name.as_str()))
-                && tenant.is_none_or(|it| *it == one.tenant)
+            name.is_none_or(|it| one.is_called(it)) && tenant.is_none_or(|it| *it == one.tenant)
         });
         let all = completed(ctx, services)?;
         Ok(ServiceList {
@@ -37,7 +36,7 @@ impl TenantServices for OfTenants {
     fn show(
         &self,
         ctx: &Context,
-        name: &ServiceName,
+        name: &str,
         tenant: Option<&TenantName>,
         out: &Output,
     ) -> Result<()> {

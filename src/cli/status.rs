@@ -48,6 +48,7 @@ pub struct Status {}
 impl Status {
     pub fn run(self, global: &Global, out: &Output) -> Result<()> {
         capability::require_root()?;
+        netpipe_registry::found::cache_decoding();
         let mut settings = global.settings()?;
         fabric::limit_wait_for_store(&mut settings);
         let mut ctx = settings.context(Purpose::Report, Interrupt::default())?;

@@ -26,25 +26,10 @@ pub struct Checked {
 }
 
 /// The identity of an attachment's namespace. Attachments that share it are checked with one read.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Made {
-    target: Target,
-    container: Option<String>,
-    engine: Option<String>,
-    boot_id: String,
-    cookies: (u64, u64),
-}
-
-impl Made {
-    fn of(record: &AttachmentRecord) -> Self {
-        Self {
-            target: record.owner.target.clone(),
-            container: record.container.clone(),
-            engine: record.engine.clone(),
-            boot_id: record.boot_id.clone(),
-            cookies: (record.netns_cookie, record.host_cookie),
-        }
-    }
+fn namespace(record: &AttachmentRecord) -> impl PartialEq {
+    let target = (&record.owner.target, &record.container, &record.engine);
+    let cookies = (record.netns_cookie, record.host_cookie);
+    (target, &record.boot_id, cookies)
 }
 
 /// A target's snapshot and attachments, or the reason why it cannot be read.
@@ -63,10 +48,12 @@ fn look(place: &Place, records: Vec<AttachmentRecord>) -> Result<Looked> {
 pub struct Checker<'a> {
     pub ctx: &'a Context,
     pub depth: Depth,
+    /// All attachments of the host, if the caller has read them. It spares a read for each target.
+    pub records: Option<Vec<AttachmentRecord>>,
     /// Whether one dump of all links of the host pays.
     is_for_many: bool,
     host: Option<HostView<'a>>,
-    target: Option<(Made, Looked)>,
+    target: Option<(AttachmentRecord, Looked)>,
     /// The unreachable engines, each with its error.
     silent: Vec<(Option<String>, String)>,
 }
@@ -76,6 +63,7 @@ impl<'a> Checker<'a> {
         Self {
             ctx,
             depth: Depth::Whole,
+            records: None,
             is_for_many: true,
             host: None,
             target: None,
@@ -94,14 +82,14 @@ impl<'a> Checker<'a> {
 
     /// Drops the facts, because the host is about to change.
     pub fn forget(&mut self) {
-        (self.host, self.target) = (None, None);
+        (self.host, self.target, self.records) = (None, None, None);
     }
 
     /// Reads a target that the caller has found already, with its records, so that neither engine
     /// nor store is asked again.
     pub fn enter(&mut self, place: &Place, records: &[AttachmentRecord]) -> Result<()> {
         if let Some(record) = records.iter().find(|one| one.container == place.container) {
-            self.target = Some((Made::of(record), look(place, records.to_vec())?));
+            self.target = Some((record.clone(), look(place, records.to_vec())?));
         }
         Ok(())
     }
@@ -121,12 +109,11 @@ impl<'a> Checker<'a> {
     }
 
     fn differences(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-        let made = Made::of(record);
-        let looked = match self.target.take().filter(|(of, _)| *of == made) {
-            Some((_, looked)) => looked,
-            None => self.look_into(record)?,
+        let last = match self.target.take() {
+            Some(last) if namespace(&last.0) == namespace(record) => last,
+            _ => (record.clone(), self.look_into(record)?),
         };
-        let (_, looked) = self.target.insert((made, looked));
+        let (_, looked) = self.target.insert(last);
         let (inside, guard, others) = match looked {
             Ok(looked) => looked,
             Err(why) => return Ok(vec![why.clone()]),
@@ -161,13 +148,18 @@ impl<'a> Checker<'a> {
             }
         })?;
         if matches!(target_state, TargetState::Stopped) {
-            return Ok(Err(Drift::Stopped(target.to_string())));
+            let name = (!record.awaits_engine()).then(|| target.to_string());
+            return Ok(Err(Drift::Stopped(name)));
         }
         let place = match target_state.or_why(target) {
             Ok(place) => place,
             Err(why) => return Ok(Err(Drift::TargetGone(why))),
         };
-        look(&place, self.ctx.registry()?.all_of_target(target)?.records)
+        let is_own = |it: &&AttachmentRecord| it.owner.target == *target;
+        match &self.records {
+            Some(all) => look(&place, all.iter().filter(is_own).cloned().collect()),
+            None => look(&place, self.ctx.registry()?.all_of_target(target)?.records),
+        }
     }
 }
 
@@ -257,17 +249,8 @@ fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {
         return Err(Error::failed("it was detached meanwhile"));
     };
     let record = &locked.record;
-    let place = match &locked.target_state {
-        TargetState::Here(place) | TargetState::Renewed(place) | TargetState::Recreated(place) => {
-            place
-        }
-        TargetState::Stopped => {
-            return Err(Error::failed("its container is not running").hint("start it"));
-        }
-        TargetState::Gone(why) => {
-            return Err(Error::failed(why).hint("`netpipe gc` removes what was recorded"));
-        }
-    };
+    let place = locked.target_state.or_refuse(&record.owner.target);
+    let place = &*place.map_err(Error::as_failed)?;
     let record = if record.is_unfinished() {
         match recover::recover(ctx, Some(place), record)?.remaining() {
             Some(recovered) => recovered,

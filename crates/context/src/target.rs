@@ -53,7 +53,9 @@ impl Context {
                 self.warn_of_host_word();
             }
         }
-        Ok(arg.clone().or_container())
+        let target = arg.clone().or_container();
+        let is_own = target.stored().strip_prefix("host@") == Some(&self.host);
+        Ok(if is_own { Target::Host } else { target })
     }
 
     pub fn warn_of_host_word(&self) {

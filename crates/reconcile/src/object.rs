@@ -135,8 +135,8 @@ pub struct Diff {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Remedy {
     Repair,
-    /// Start the container of this name.
-    Start(String),
+    /// Start the container of this name. Without one, the agent has yet to learn it from Docker.
+    Start(Option<String>),
     Prune,
     /// An address has two holders, and only an administrator can say which one gives it up.
     Choose,
@@ -153,7 +153,8 @@ impl Remedy {
     pub fn hint(&self) -> Option<String> {
         Some(match self {
             Self::Repair => "`netpipe check --repair` restores it".into(),
-            Self::Start(names) => format!("start the stopped containers: docker start {names}"),
+            Self::Start(Some(all)) => format!("start the stopped containers: docker start {all}"),
+            Self::Start(None) => "if it lasts a minute: systemctl restart netpipe-agent".into(),
             Self::Prune => {
                 "`netpipe gc` removes the records of targets that no longer exist".into()
             }

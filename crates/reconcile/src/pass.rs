@@ -29,6 +29,15 @@ pub struct Finding {
     pub repair: Option<Result<()>>,
 }
 
+impl Finding {
+    /// Whether Docker is starting or stopping its container. A stopped one has no attachment.
+    pub fn is_passing(&self) -> bool {
+        let is_absent = matches!(self.diff.remedy, Some(Remedy::Start(_) | Remedy::Prune));
+        let of_docker = self.object.attachment().filter(|it| it.is_dockers());
+        of_docker.is_some_and(|it| is_absent || it.is_unfinished())
+    }
+}
+
 /// Passes a signal on, and leaves every other error to the caller.
 fn unless_interrupted<T>(result: Result<T>) -> Result<Result<T>> {
     match result {
@@ -133,14 +142,17 @@ pub fn check(
 ) -> Result<Vec<Finding>> {
     migration::run(ctx)?;
     let mut all = chosen(ctx, scope)?;
+    let mut checker = Checker::new(ctx);
     // A boot does not fail for a conflict that it cannot repair.
     if !matches!(scope, Scope::Host) {
         let records: Vec<_> = all.iter().filter_map(|(_, one)| one.attachment()).collect();
         let found = twice::of(ctx, &records, !matches!(scope, Scope::Target(_)))?;
+        if matches!(scope, Scope::All) {
+            checker.records = Some(records.into_iter().cloned().collect());
+        }
         all.extend(found.into_iter().map(|one| (Kind::Records, one)));
     }
     let total = all.len();
-    let mut checker = Checker::new(ctx);
     let mut findings = Vec::with_capacity(total);
     for (nth, (kind, object)) in all.into_iter().enumerate() {
         progress(nth, total);

@@ -1,6 +1,9 @@
 //! Reading many attachments, of which some may not be readable: one odd record must not
 //! hide the others.
 
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::sync::{Mutex, OnceLock};
+
 use crate::port::PortRecord;
 use crate::record::{AttachmentRecord, Owner, decode};
 use crate::tunnel::TunnelRecord;
@@ -8,6 +11,15 @@ use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
+use netpipe_sys::lock::locked;
+
+/// The attachments by their stored text, so no entry is ever stale.
+static DECODED: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();
+
+/// Has this process decode each attachment only once. Nothing is freed, so servers must not call it.
+pub fn cache_decoding() {
+    DECODED.get_or_init(Mutex::default);
+}
 
 /// The attachments in a range of keys.
 #[derive(Debug, Default)]
@@ -51,7 +63,13 @@ impl AttachmentList {
 
 /// The attachment that a key and its value stand for.
 pub fn read(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
-    let record: AttachmentRecord = decode(key, value)?;
+    let record = match DECODED.get().map(locked).as_mut() {
+        Some(all) => match all.entry(value.into()) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => new.insert(decode(key, value)?).clone(),
+        },
+        None => decode(key, value)?,
+    };
     match keys::attachment(&record.owner) == key {
         true => Ok(record),
         // Later changes of a record use its own key.

@@ -50,7 +50,7 @@ pub enum Having<'a> {
 }
 
 impl Having<'_> {
-    fn accepts(self, record: &AttachmentRecord) -> bool {
+    pub fn accepts(self, record: &AttachmentRecord) -> bool {
         let container = record.container.as_deref();
         let engine_id = record.engine_network.as_ref().map(|it| &*it.container);
         let mut ends = record.host_ifname.iter().chain(&record.router_port);

@@ -60,6 +60,10 @@ impl FromStr for TargetArg {
     fn from_str(text: &str) -> Result<Self> {
         match text {
             HOST_WORD => Ok(Self::HostWord),
+            // `denied` calls a member host so. No container can have this name.
+            _ if text.starts_with("host@") && is_name(&text[5..], 253, "._-", "._-") => {
+                Ok(Self::Exact(Target::Container(text.into())))
+            }
             _ => Target::from_stored(text).map(Self::Exact),
         }
     }

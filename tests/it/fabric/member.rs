@@ -63,6 +63,7 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
     };
     holds();
     assert_eq!(all[1].asks(all[0].ips[0]), None, "a container is no host");
+    accepts_printed_names(&scene);
     // Other hosts must not take the member's address for one of the host's LAN.
     let vteps = scene.does(1, "kv get --prefix /netpipe/v1/fabric/vteps/");
     vteps.stdout_has("192.0.2.2").stdout_lacks("10.1.0.");
@@ -91,6 +92,33 @@ fn member_hosts_reach_all_containers_and_each_is_found_by_its_own() {
     until_within(FAILOVER, "h2 has drift", || {
         scene.netpipe(2, "check").succeeded()
     });
+}
+
+/// `denied` calls a member `host@NAME`, and `trace` calls its own host `NAME`.
+fn accepts_printed_names(scene: &Scene) {
+    scene.does(1, "denied host@h2").stdout_has("in of host@h2");
+    for command in ["show", "list --all-hosts"] {
+        for (name, own, other) in [("h1", ".0.201", ".0.202"), ("h2", ".0.202", ".0.201")] {
+            let run = scene.does(1, &format!("{command} host@{name}"));
+            run.stdout_has(own).stdout_lacks(other);
+        }
+    }
+    scene.does(1, &format!("trace netns:acme-5 host@h2:{PORT}"));
+    for own in ["host@h2", "h2"] {
+        scene.does(2, &format!("trace {own} netns:acme-6 {PORT}"));
+        let denied = scene.netpipe(2, format!("trace netns:acme-6 {own}:{PORT}"));
+        denied.status(1).stdout_has("from acme-6");
+    }
+    scene
+        .does(1, "attach host@h1 net:acme")
+        .stdout_has("unchanged");
+    for line in ["check host@h2", "trace host@h2 netns:acme-5"] {
+        scene
+            .netpipe(1, line)
+            .status(4)
+            .stderr_has("run the command there");
+    }
+    scene.netpipe(1, "denied host@h3").status(4);
 }
 
 /// Makes a host a member of `acme`, and claims that it reaches these containers, whatever their hosts' releases.

@@ -163,3 +163,21 @@ fn containers_of_an_earlier_releases_network_keep_their_unknown_options() {
     call(&socket, "CreateEndpoint", &about);
     host.netpipe("list").stdout_has("docker-aaaa");
 }
+
+#[test]
+fn a_link_without_a_container_gets_no_advice_to_start_one() {
+    let (host, id) = (Host::new(), "a".repeat(64));
+    let (_agent, socket) = agent(&host);
+    let about = json!({ "NetworkID": id, "EndpointID": id });
+    call(&socket, "CreateNetwork", &about);
+    call(&socket, "CreateEndpoint", &about);
+    let began = Instant::now();
+    let run = host.netpipe("check docker-aaaaaaaaaaaa").status(1);
+    assert!(
+        began.elapsed() >= Duration::from_secs(3),
+        "Docker gets no time"
+    );
+    assert!(!run.err.contains("docker start"), "{}", run.err);
+    run.stdout_has("Docker has not reported")
+        .stderr_has("restart netpipe-agent");
+}

@@ -122,6 +122,28 @@ fn one_host_shows_its_services_without_an_agent() {
     host.netpipe("service show api --tenant other")
         .stdout_has("netns:c")
         .stdout_lacks("netns:a");
+    accepts_the_names_of_top(host);
+}
+
+fn accepts_the_names_of_top(host: &crate::support::Host) {
+    for command in [
+        "service show",
+        "service list",
+        "show",
+        "list",
+        "check",
+        "stats",
+    ] {
+        let run = host.netpipe(format!("{command} api.other")).status(0);
+        run.stdout_has("netns:c").stdout_lacks("netns:a");
+    }
+    host.netpipe("service show api.lab").stdout_has("netns:c");
+    host.netpipe("denied api.other").status(0);
+    host.netpipe("trace netns:a api.acme").stdout_has("reaches");
+    host.netpipe("service show api.nobody").status(4);
+    host.netpipe("service show api.other --tenant acme")
+        .status(4);
+    host.netpipe("service show 80").status(2);
 }
 
 #[test]

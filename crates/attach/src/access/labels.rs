@@ -1,5 +1,7 @@
 //! The access lists that a container's labels give to each of its links, and the cases where labels have no effect.
 
+use std::collections::BTreeMap;
+
 use crate::access::{self, Doubt};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::{Engine, ListedContainer};
@@ -11,7 +13,11 @@ use netpipe_spec::labels::{
     ATTACH, EntryPoint, Grammar, IN, LabelRule, OPTIONAL, OUT, PUBLISH, SERVICE, check_label,
     is_list, is_netpipes, is_set_aside,
 };
-use netpipe_spec::{ContainerLabels, Lists, Publish, ServiceName, ServicesAndPorts, shown};
+use netpipe_spec::{
+    ContainerLabels, Lists, NetworkName, NetworkSpec, Publish, ServiceName, ServicesAndPorts, shown,
+};
+
+type Networks = BTreeMap<NetworkName, NetworkSpec>;
 
 /// The lists in the labels of a target. Its engine is asked only if it has such labels.
 pub fn lists_of(ctx: &Context, place: &Place) -> Result<Lists> {
@@ -59,21 +65,28 @@ pub(crate) fn hand_over(
 pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
     let (mut engine, mut warnings) = (ctx.engine()?, Vec::new());
     let by_id = id.is_some().then_some(("id", id.as_slice()));
-    for container in &engine.list(by_id.as_slice(), &ctx.interrupt)? {
-        let given = container.labels.iter();
-        let given =
-            Vec::from_iter(given.filter(|(name, _)| is_netpipes(&name.to_ascii_lowercase())));
-        if container.state != "running" || given.is_empty() {
-            continue;
-        }
-        let (mut own, links) = (container.labels.clone(), links(ctx, container)?);
+    let mut containers = engine.list(by_id.as_slice(), &ctx.interrupt)?;
+    let is_ours = |name: &String| is_netpipes(&name.to_ascii_lowercase());
+    containers.retain(|it| it.state == "running" && it.labels.keys().any(is_ours));
+    let (mut records, mut networks) = (Vec::new(), Networks::new());
+    if !containers.is_empty() && ctx.records.exist() {
+        records = match &containers[..] {
+            [only] => ctx.registry()?.select(&ids(only))?,
+            _ => ctx.registry()?.attachments()?.records,
+        };
+        networks.extend(ctx.registry()?.readable_networks()?);
+    }
+    for container in &containers {
+        let (mut own, ids) = (container.labels.clone(), ids(container));
+        let is_its = |link: &&AttachmentRecord| ids.iter().any(|id| id.accepts(link));
+        let links = Vec::from_iter(records.iter().filter(is_its).cloned());
         engine.remove_image_labels(&mut own, &ctx.interrupt)?;
         let used = Vec::from_iter(links.iter().map(entry_point));
         let may_lack_links =
             own.contains_key(OPTIONAL) && (links.is_empty() || own.contains_key(ATTACH));
         // Mistakes leave a container open, or cut its clients off.
         let (mut mistakes, mut others) = (Vec::new(), Vec::new());
-        for (name, value) in given {
+        for (name, value) in container.labels.iter().filter(|(name, _)| is_ours(name)) {
             let rule = LabelRule::find(name);
             let is_offer =
                 rule.is_some_and(|it| matches!(it.grammar, Grammar::Services | Grammar::Ports));
@@ -100,7 +113,7 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
                 found.extend(rule.and_then(|it| it.explain_ignored(&used)));
             }
         }
-        mistakes.extend(unapplied(ctx, container, own.parse(), &links)?);
+        mistakes.extend(unapplied(&networks, container, own.parse(), &links));
         // Docker lists a container as running while it removes its links, and answers this only afterwards.
         let mut runs = || {
             engine
@@ -112,8 +125,11 @@ pub fn unguarded(ctx: &Context, id: Option<&str>) -> Result<Vec<Doubt>> {
         }
         let name = shown(&container.name);
         for (all, is_mistake) in [(mistakes, true), (others, false)] {
-            let texts = all.iter().map(|why| format!("container `{name}`: {why}"));
-            warnings.extend(texts.map(|text| Doubt { text, is_mistake }));
+            warnings.extend(all.iter().map(|why| Doubt {
+                subject: container.name.clone(),
+                text: format!("container `{name}`: {why}"),
+                is_mistake,
+            }));
         }
     }
     Ok(warnings)
@@ -125,26 +141,26 @@ fn explain(error: &Error) -> String {
 
 /// The ways in which a container's links lack its lists, services or ports.
 fn unapplied(
-    ctx: &Context,
+    networks: &Networks,
     container: &ListedContainer,
     labels: ContainerLabels,
     links: &[AttachmentRecord],
-) -> Result<Vec<String>> {
+) -> Vec<String> {
     let mut mistakes = Vec::new();
     match labels.lists {
         Ok(lists) if lists.is_empty() => {}
         Ok(lists) => {
             mistakes.extend(gaps(container, &lists, links));
-            mistakes.extend(narrowed(ctx, &lists, links)?);
+            mistakes.extend(narrowed(networks, &lists, links));
             mistakes.extend(lists.doubts());
         }
         Err(error) => mistakes.push(explain(&error)),
     }
     match labels.offer {
-        Ok(offer) => mistakes.extend(unoffered(ctx, container, &offer, links)?),
+        Ok(offer) => mistakes.extend(unoffered(networks, container, &offer, links)),
         Err(error) => mistakes.push(explain(&error)),
     }
-    Ok(mistakes)
+    mistakes
 }
 
 /// Podman is the only engine with an API that calls CNI plugins.
@@ -162,17 +178,13 @@ fn short(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }
 
-/// The attachments in a container's network namespace.
-fn links(ctx: &Context, container: &ListedContainer) -> Result<Vec<AttachmentRecord>> {
-    if !ctx.records.exist() {
-        return Ok(Vec::new());
-    }
+/// The ids by which the attachments in a container's network namespace are found.
+fn ids(container: &ListedContainer) -> Vec<Having<'_>> {
     let owner = container.network_mode.strip_prefix("container:");
     let endpoints = container.endpoints.iter().map(|it| it.id.as_str());
     let endpoints = endpoints.filter(|id| short(id).len() == 12);
     let ids = endpoints.chain([short(owner.unwrap_or(&container.id))]);
-    let any = Vec::from_iter(ids.map(Having::AnyId));
-    ctx.registry()?.select(&any)
+    ids.map(Having::AnyId).collect()
 }
 
 /// The reasons why the lists of a container's labels are not in force on all of its networks.
@@ -214,47 +226,40 @@ fn gaps(container: &ListedContainer, lists: &Lists, links: &[AttachmentRecord]) 
 }
 
 /// A warning if a list that the image has too allows less than it says, because of a network's default.
-fn narrowed(ctx: &Context, lists: &Lists, links: &[AttachmentRecord]) -> Result<Option<String>> {
-    for name in links.iter().filter_map(|link| link.network.as_ref()) {
-        let default = ctx.registry()?.network(name)?.unwrap_or_default().lists();
-        if let Some((key, now)) = lists.narrowed_by(default).pop() {
-            return Ok(Some(format!(
-                "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
-                     `{name}`, to `{now}`; to replace the default, write the label differently, such as with a comma at its end"
-            )));
-        }
-    }
-    Ok(None)
+fn narrowed(networks: &Networks, lists: &Lists, links: &[AttachmentRecord]) -> Option<String> {
+    links.iter().find_map(|link| {
+        let (name, network) = networks.get_key_value(link.network.as_ref()?)?;
+        let (key, now) = lists.narrowed_by(network.lists()).pop()?;
+        Some(format!(
+            "its image has the same label netpipe.{key}, which therefore only narrows the default of network \
+             `{name}`, to `{now}`; to replace the default, write the label differently, such as with a comma at its end"
+        ))
+    })
 }
 
 /// Why a container is no backend, or lacks the ports of its label.
 fn unoffered(
-    ctx: &Context,
+    networks: &Networks,
     container: &ListedContainer,
     offer: &ServicesAndPorts,
     links: &[AttachmentRecord],
-) -> Result<Option<String>> {
-    let is_served = |name: &ServiceName| {
-        links
-            .iter()
-            .flat_map(AttachmentRecord::services)
-            .any(|it| it.name == *name)
-    };
+) -> Option<String> {
+    let services = || links.iter().flat_map(AttachmentRecord::services);
+    let is_served = |name: &ServiceName| services().any(|it| it.name == *name);
     let is_published = |port: &&Publish| {
         let mut all = links.iter().flat_map(|link| &link.publish);
         all.any(|other| other.clash(port).is_some())
     };
     if offer.services.iter().all(is_served) {
-        let mut closed = offer.ports.iter().filter(|port| !is_published(port));
-        return Ok(closed
-            .next()
-            .map(|port| format!("port {port} of its label {PUBLISH} is not published")));
+        let closed = offer.ports.iter().find(|port| !is_published(port));
+        return closed.map(|port| format!("port {port} of its label {PUBLISH} is not published"));
     }
-    let mut can_serve = false;
-    for name in links.iter().filter_map(|link| link.network.as_ref()) {
-        let network = ctx.registry()?.network(name)?;
-        can_serve |= network.is_some_and(|it| it.why_unrouted().is_none());
-    }
+    let mut names = links.iter().filter_map(|link| link.network.as_ref());
+    let can_serve = names.any(|it| {
+        networks
+            .get(it)
+            .is_some_and(|it| it.why_unrouted().is_none())
+    });
     let why = if container.network_mode.starts_with("container:") {
         "it uses the network of another container or of a pod; give the label to that container or pod"
     } else if can_serve {
@@ -262,9 +267,7 @@ fn unoffered(
     } else {
         "none of its networks is a routed network of a tenant; connect it to one created with `netpipe network add`"
     };
-    Ok(Some(format!(
-        "its label {SERVICE} has no effect, because {why}"
-    )))
+    Some(format!("its label {SERVICE} has no effect, because {why}"))
 }
 
 /// Why the lists of a sidecar, or of a member of a pod, have no effect.

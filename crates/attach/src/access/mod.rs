@@ -8,6 +8,7 @@ use crate::amend;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::dns::guard;
+use netpipe_registry::note::Note;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::Who;
@@ -85,6 +86,8 @@ fn network_for(
 
 /// A warning about a label, or about an entry of a list.
 pub struct Doubt {
+    /// The target, or `net:NAME` for a network's list.
+    pub subject: String,
     pub text: String,
     /// Whether it probably does harm. Otherwise, for example, a listed client may just not be running.
     pub is_mistake: bool,
@@ -99,11 +102,11 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
     own.retain(|record| target.is_none_or(|target| record.owner.target == *target));
     let defaults = networks.iter().filter(|_| target.is_none());
     let defaults = defaults.filter_map(|(name, spec)| {
-        let subject = format!("network `{name}`");
+        let subject = format!("net:{name}");
         Some((subject, spec.tenant.as_ref()?, spec.inbound.as_ref()?))
     });
     let own = own.iter().filter_map(|record| {
-        let subject = format!("`{}`", record.owner.target);
+        let subject = record.owner.target.to_string();
         Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
     });
     // A label's list applies in all tenants of its container, and a client needs to be in only one.
@@ -122,17 +125,35 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
             of_tenant.extend(record.names());
         }
     }
+    // `app` is no misspelling of `api` while it is stopped. It then has no attachment, but keeps its address.
+    let is_stopped = |name: &str| {
+        let (all, service) = (
+            registry.taken(None).unwrap_or_default(),
+            format!("-{name}-"),
+        );
+        let mut notes = all
+            .iter()
+            .filter_map(|it| it.2.note.as_deref())
+            .map(Note::from);
+        notes.any(|note| matches!(note, Note::Docker(_, it) if !it.uses && (it.name == name || it.name.contains(&service))))
+    };
     let mut warnings = Vec::new();
     for ((subject, list), tenants) in lists {
         let names = Vec::from_iter(tenants.iter().filter_map(|it| names.get(*it)));
+        let owner = match subject.strip_prefix("net:") {
+            Some(name) => format!("network `{name}`"),
+            None => format!("`{subject}`"),
+        };
         let found = unknown(list, &tenants, &names, &networks).into_iter();
         warnings.extend(found.map(|it| Doubt {
-            text: format!("the list `in` of {subject} names {}", it.text),
-            ..it
+            is_mistake: it.is_mistake && !is_stopped(&it.subject),
+            subject: subject.clone(),
+            text: format!("the list `in` of {owner} names {}", it.text),
         }));
         let doubts = list.doubts().into_iter();
         warnings.extend(doubts.map(|doubt| Doubt {
-            text: format!("in the list `in` of {subject}, {doubt}"),
+            subject: subject.clone(),
+            text: format!("in the list `in` of {owner}, {doubt}"),
             is_mistake: false,
         }));
     }
@@ -163,6 +184,7 @@ fn unknown(
         let near = near.filter(|near| clients.iter().all(|it| it.to_string() != **near));
         let near = near.map(|near| format!("; did you mean `{near}`?"));
         Some(Doubt {
+            subject: word.clone(),
             is_mistake: near.is_some() || matches!(client, Who::Network(_)),
             text: format!(
                 "`{word}`, but tenant `{tenant}` has no such {kind}{}",

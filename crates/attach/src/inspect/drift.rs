@@ -16,8 +16,8 @@ pub enum Drift {
     TargetGone(String),
     /// The target's state is unknown, for this reason.
     Unseen(String),
-    /// The container exists but is not running.
-    Stopped(String),
+    /// The container exists but is not running. It has no name until Docker has reported its start.
+    Stopped(Option<String>),
     /// The target has another namespace than the recorded one.
     NewNamespace,
     NoHostLink(IfName),
@@ -93,12 +93,8 @@ impl fmt::Display for Drift {
             Self::TargetGone(why) | Self::Unseen(why) => {
                 write!(f, "the target is not there: {why}")
             }
-            Self::Stopped(name) => {
-                write!(
-                    f,
-                    "the target is not there: container `{name}` is not running"
-                )
-            }
+Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
+Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),

@@ -61,7 +61,7 @@ fn far_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Drift>> {
     };
     let state = target_state::of(ctx, &far)?;
     if matches!(state, target_state::TargetState::Stopped) {
-        return Ok(vec![Drift::Stopped(far.owner.target.to_string())]);
+        return Ok(vec![Drift::Stopped(Some(far.owner.target.to_string()))]);
     }
     Ok(match state.or_why(&far.owner.target) {
         Ok(place) => {

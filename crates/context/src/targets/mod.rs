@@ -1,7 +1,7 @@
 //! Containers and namespaces as the targets of links: their state, and access to them.
 
 pub mod enter;
-mod names;
+pub mod names;
 pub mod old_netns;
 pub mod renamed;
 pub mod site;

@@ -9,18 +9,14 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, listed, shown};
 
 /// Whether a name means an attachment. It may end with the network or tenant, and `PROJECT-SERVICE` means the
-/// containers of a Compose service.
-fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
+/// containers of a Compose service. `host@NAME` means a member host.
+pub fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
     let Target::Container(name) = target else {
         return record.owner.target == *target;
     };
-    let scopes = [
-        record.network.as_ref().map(|it| it.as_str()),
-        record.tenant.as_ref().map(|it| it.as_str()),
-    ];
-    let bare = name
-        .rsplit_once('.')
-        .filter(|(_, scope)| scopes.contains(&Some(scope)));
+    let network = record.network.iter().map(|it| it.as_str());
+    let scopes = network.chain(record.tenant.iter().map(|it| it.as_str()));
+    let mut bare = scopes.filter_map(|scope| name.strip_suffix(scope)?.strip_suffix('.'));
     // A job has its Compose service's names only in access lists.
     let names = if record.is_job() {
         record.dns_names()
@@ -30,7 +26,8 @@ fn is_called(record: &AttachmentRecord, target: &Target) -> bool {
     let compose = record.compose();
     record.owner.target == *target
         || names.contains(&name.to_ascii_lowercase())
-        || bare.is_some_and(|(bare, _)| names.contains(bare))
+        || bare.any(|bare| names.contains(bare))
+        || record.is_host() && name.strip_prefix("host@") == Some(&record.owner.host)
         || compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str())
 }
 

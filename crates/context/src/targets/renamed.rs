@@ -8,12 +8,9 @@ use netpipe_spec::{Target, shown};
 
 /// Warns about each record whose container has been renamed. A slow engine is skipped.
 pub fn tell<'r>(ctx: &Context, records: impl IntoIterator<Item = &'r AttachmentRecord>) {
-    let of_container = records.into_iter().filter_map(|record| {
-        let name = match &record.owner.target {
-            Target::Container(name) => name.as_str(),
-            _ => return None,
-        };
-        Some((record.container.as_deref()?, name))
+    let of_container = records.into_iter().filter_map(|it| match &it.owner.target {
+        Target::Container(name) => Some((it.container.as_deref()?, name.as_str())),
+        _ => None,
     });
     let mut recorded: Vec<_> = of_container.collect();
     recorded.sort_unstable();

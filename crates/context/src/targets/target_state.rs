@@ -428,10 +428,8 @@ fn namespace(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
 /// Whether the record's target refers to netpipe's own namespace.
 fn is_own(record: &AttachmentRecord) -> Result<bool> {
     let there = record.owner.target.path().map(|path| Netns::open(&path));
-    match there {
-        Some(Ok(there)) => there.is_here(),
-        _ => Ok(false),
-    }
+    let there = there.and_then(Result::ok);
+    there.map_or(Ok(false), |it| it.is_here())
 }
 
 /// Refuses to drop a record while its container still exists.

@@ -19,8 +19,7 @@ use netpipe_console::output::Output;
 use netpipe_console::{Global, finish};
 use netpipe_context::{Context, Purpose};
 use netpipe_registry::announced::{ADDRESSES, key, value};
-use netpipe_spec::options::grammar;
-use netpipe_spec::{ServiceName, TenantName};
+use netpipe_spec::TenantName;
 use netpipe_store::types::prefix_end;
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::signal::Interrupt;
@@ -72,9 +71,9 @@ Examples:
   netpipe service show api
   netpipe service show api --tenant shop --json")]
     Show {
-        /// The name of the service
-        #[arg(value_parser = grammar::<ServiceName>)]
-        name: ServiceName,
+        /// The name of the service, or NAME.TENANT
+        #[arg(value_parser = name)]
+        name: String,
         /// The tenant of the service, if several tenants have a service with that name
         #[arg(long, value_name = "NAME")]
         tenant: Option<TenantName>,
@@ -202,7 +201,7 @@ pub trait TenantServices {
     fn show(
         &self,
         ctx: &Context,
-        name: &ServiceName,
+        name: &str,
         tenant: Option<&TenantName>,
         out: &Output,
     ) -> Result<()>;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::served::Served;
 use netpipe_base::Result;
-use netpipe_context::Context;
+use netpipe_context::{Context, targets};
 use netpipe_plan::router::{names, uplinks};
 use netpipe_registry::note::Note;
 use netpipe_registry::record::AttachmentRecord;
@@ -131,11 +131,10 @@ impl AccessSubject {
             return self.record.owner.target == *target;
         };
         let id = self.record.container.as_deref().unwrap_or_default();
+        let project = self.record.compose().map(|(project, _)| project);
         self.label.eq_ignore_ascii_case(name)
-            || self
-                .record
-                .compose()
-                .is_some_and(|(project, _)| project == name.as_str())
+            || project == Some(name)
+            || targets::names::is_called(&self.record, target)
             || self.record.names().contains(&name.to_ascii_lowercase())
             || name.len() >= 12 && id.starts_with(name.as_str())
     }

@@ -44,13 +44,17 @@ pub struct Gap {
 }
 
 impl Survey {
+    fn of_host(ctx: &Context, notes: Notes) -> Result<Self> {
+        Ok(Self {
+            members: Members::read(ctx)?.with_stopped(ctx)?,
+            notes: [(ctx.host.clone(), notes)].into(),
+            gaps: Vec::new(),
+        })
+    }
+
     /// Asks all hosts, and warns of each gap.
     pub fn take(ctx: &Context) -> Result<Self> {
-        let mut survey = Self {
-            members: Members::read(ctx)?.with_stopped(ctx)?,
-            notes: [(ctx.host.clone(), Notes::read(ctx)?)].into(),
-            gaps: Vec::new(),
-        };
+        let mut survey = Self::of_host(ctx, Notes::read(ctx)?)?;
         if ctx.records.is_offline() {
             let mut others = mesh::hosts(ctx)?.0.into_keys().collect::<BTreeSet<_>>();
             others.remove(&ctx.host);

@@ -138,15 +138,16 @@ impl Services {
     }
 
     /// Keeps the one service of this name.
-    pub fn choose(&mut self, name: &ServiceName, tenant: Option<&TenantName>) -> Result<()> {
+    pub fn choose(&mut self, name: &str, tenant: Option<&TenantName>) -> Result<()> {
+        let bare: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
         let all = &mut self.all;
         all.retain(|one| tenant.is_none_or(|it| one.tenant == *it));
         let names = all.iter().map(|one| one.name.as_str());
-        let hint = near_miss(name.as_str(), names).map_or_else(
+        let hint = near_miss(bare.as_str(), names).map_or_else(
             || "see all services: netpipe service list".to_owned(),
             |name| format!("did you mean `{name}`?"),
         );
-        all.retain(|one| one.name == *name);
+        all.retain(|one| one.is_called(name));
         match (&all[..], tenant) {
             ([_], _) => Ok(()),
             ([], None) => {
@@ -160,7 +161,7 @@ impl Services {
                 let tenants = netpipe_spec::listed(all.iter().map(|one| &one.tenant));
                 let error = format!("several tenants have a service `{name}`: {tenants}");
                 let tenant = &first.tenant;
-                let hint = format!("choose one: netpipe service show {name} --tenant {tenant}");
+                let hint = format!("choose one: netpipe service show {bare} --tenant {tenant}");
                 Err(Error::usage(error).hint(hint))
             }
         }
@@ -168,8 +169,7 @@ impl Services {
 
     /// Counts the connections of this host's backends.
     pub fn count_own(&mut self, ctx: &Context) -> Result<()> {
-        let counted = report::connections(ctx)?;
-        self.set_connections(&counted);
+        self.set_connections(&report::connections(ctx)?);
         Ok(())
     }
 
@@ -261,6 +261,13 @@ impl Service {
         }
     }
 
+    /// Whether this is its name, alone or followed by its tenant or network.
+    pub fn is_called(&self, name: &str) -> bool {
+        let (name, scope) = name.split_once('.').unwrap_or((name, self.tenant.as_str()));
+        name.eq_ignore_ascii_case(self.name.as_str())
+            && (scope == self.tenant.as_str() || self.network.iter().any(|it| it.as_str() == scope))
+    }
+
     pub fn healthy(&self) -> impl Iterator<Item = &Backend> {
         self.backends.iter().filter(|one| one.is_healthy())
     }
@@ -275,10 +282,8 @@ impl Service {
 
     /// The command that shows it.
     pub fn show_command(&self) -> String {
-        format!(
-            "netpipe service show {} --tenant {}",
-            self.name, self.tenant
-        )
+        let (name, tenant) = (&self.name, &self.tenant);
+        format!("netpipe service show {name} --tenant {tenant}")
     }
 }
 

@@ -30,8 +30,12 @@ pub(super) fn source(wiring: &Wiring<'_>, spot: &Spot) -> Result<End> {
         Spot::Host => return End::host(ctx),
         Spot::Target(target) => {
             // The replicas of one service have the same lists, so the first stands for all.
-            return End::of_target(ctx, target)
-                .or_else(|_| End::of_target(ctx, &ctx.replica_here(target)?));
+            return End::of_target(ctx, target).or_else(|error| {
+                match ctx.replica_here(target)? {
+                    own if own.stored() == ctx.host && is_absent(ctx, &error) => End::host(ctx),
+                    replica => End::of_target(ctx, &replica),
+                }
+            });
         }
         Spot::Address(ip) => *ip,
     };
@@ -125,6 +129,7 @@ fn of_target(wiring: &Wiring<'_>, target: &Target, from: &End) -> Result<Vec<Des
     }
     match &named::outside(wiring, &name, from)[..] {
         [] if let Some(stopped) = named::stopped(wiring, target, from) => Err(stopped),
+        [] if name == ctx.host => destinations(wiring, &Spot::Host, from),
         [] if ctx.records.is_shared() => {
             Err(error.hint("no other host has it running either: see `netpipe ls --all-hosts`"))
         }
@@ -155,9 +160,7 @@ fn of_answers(ctx: &Context, answers: Vec<Answer>) -> Result<Vec<Destination>> {
 /// The attachments that have an address, on any host.
 fn holders(ctx: &Context, ip: IpAddr) -> Result<Vec<AttachmentRecord>> {
     let all = ctx.registry()?.everything()?.attachments.records;
-    let both = all
-        .into_iter()
-        .flat_map(|record| [record.far(), Some(record)]);
+    let both = all.into_iter().flat_map(|it| [it.far(), Some(it)]);
     Ok(both.flatten().filter(|one| has(one, ip)).collect())
 }
 

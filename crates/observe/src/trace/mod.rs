@@ -35,7 +35,7 @@ use netpipe_attach::inspect::drift::Drift;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::Target;
+use netpipe_spec::{Target, TargetArg};
 use netpipe_sys::firewall::{Flow, Service};
 use netpipe_sys::link::Link;
 use wiring::Wiring;
@@ -58,9 +58,9 @@ impl FromStr for Spot {
         if let Ok(ip) = text.parse::<IpAddr>() {
             return Ok(Self::Address(ip));
         }
-        match text {
-            "host" => Ok(Self::Host),
-            _ => text.parse().map(Self::Target),
+        match text.parse()? {
+            TargetArg::HostWord | TargetArg::Exact(Target::Host) => Ok(Self::Host),
+            TargetArg::Exact(target) => Ok(Self::Target(target)),
         }
     }
 }

@@ -113,6 +113,7 @@ pub(super) fn unresolved(wiring: &Wiring<'_>, target: &Target, from: &End) -> Re
     }
     let is_outside = || {
         name.contains('.')
+            && !name.contains('@')
             && wiring.ctx.place(target, None).is_err()
             && in_plain(wiring, name, from).is_ok_and(|it| it.is_empty())
     };
