@@ -22,6 +22,8 @@ fn are_replaced(words: &[&str]) {
     for pid in &frozen {
         kill(*pid, Signal::SIGSTOP).unwrap();
     }
+    // `status` looks several times, so the watchdog could be faster.
+    assert_eq!(scene.status(1)["faults"][0]["code"], "store-hangs");
     until_within(Duration::from_mins(1), "a frozen process stays", || {
         scene.processes(1).iter().all(|pid| !frozen.contains(pid))
     });

@@ -249,6 +249,7 @@ fn a_wrong_clock_is_named_and_its_backup_is_not_the_latest() {
         super::backups::daily(&scene, 1).pop().ok_or("none")
     });
     scene.kill(1);
+    fs::remove_dir_all(scene.file(1, "member")).unwrap();
     scene
         .host(1)
         .sh(&format!("touch -d '400 days' {}", future.display()));

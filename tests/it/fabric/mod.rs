@@ -18,6 +18,7 @@ mod reach;
 mod recovery;
 mod revocation;
 pub mod scene;
+mod store_faults;
 mod token;
 mod traffic;
 mod transports;

@@ -64,6 +64,8 @@ pub enum File {
     Unreachable,
     /// The data directory of its member of the store.
     Member,
+    /// The error with which that member has last exited, for `status`.
+    MemberError,
     /// The data that `fabric restore` has prepared, until the controller puts it in the member's place.
     RestoredMember,
     /// A request to the controller to make this host's member the only one.
@@ -130,6 +132,7 @@ impl File {
             Self::Ports => "ports.json",
             Self::Unreachable => "unreachable.json",
             Self::Member => "member",
+            Self::MemberError => "member/error",
             Self::RestoredMember => "member.restored",
             Self::Recover => "recover",
             Self::Destinations => "destinations.json",

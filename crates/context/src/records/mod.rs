@@ -128,8 +128,6 @@ pub struct Records {
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's members, if the store was found unreachable.
     unreachable: OnceCell<String>,
-    /// Why the store was found unreachable, if this process has tried it.
-    cause: OnceCell<String>,
     touched: store::Touched,
     findings: Arc<loss::Findings>,
     boot_id: OnceCell<String>,
@@ -146,7 +144,6 @@ impl Records {
             purpose,
             kv: OnceCell::new(),
             unreachable: OnceCell::new(),
-            cause: OnceCell::new(),
             touched: store::Touched::default(),
             findings: Arc::default(),
             boot_id: OnceCell::new(),
@@ -233,13 +230,6 @@ impl Records {
     /// Whether an earlier read has found the shared store unreachable.
     pub fn is_offline(&self) -> bool {
         self.unreachable.get().is_some()
-    }
-
-    /// Whether the shared store is unreachable because TLS has refused a certificate's dates. Only the text of that
-    /// error passes gRPC.
-    pub fn suspects_clock(&self) -> bool {
-        let has = |words| self.cause.get().is_some_and(|it| it.contains(words));
-        has("certificate expired") || has("certificate not valid yet")
     }
 
     /// The cache, if it answers without catching up with the store first.

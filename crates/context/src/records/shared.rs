@@ -274,7 +274,6 @@ impl Records {
         tracing::info!(%outage, "working on the local copy");
         let members = remote.members();
         let _ = self.unreachable.set(members.clone());
-        let _ = self.cause.set(outage.to_string());
         let store = OfflineStore {
             copy: kv,
             state_dir: self.config.state_dir.clone(),
@@ -308,7 +307,7 @@ impl Records {
                  targets that are gone"
                     .into(),
             ),
-            Err(error) => tracing::warn!(%error, "the shared store lacks changes of this host"),
+            Err(error) => tracing::warn!(%error, "cannot update the shared store"),
         }
     }
 

@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, telemetry};
-use netpipe_context::settings_file::MemberSettings;
+use netpipe_context::{records::membership::File, settings_file::MemberSettings};
 use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
 use netpipe_member::config::{Config, Given, Style};
 use netpipe_member::serve;
@@ -71,7 +71,11 @@ impl Serve {
         config.notes.iter().for_each(|note| out.warn(note));
         let runtime = netpipe_sys::watch::runtime()?;
         runtime.spawn(netpipe_sys::watchdog::start());
-        runtime.block_on(serve::run(config))
+        let is_of_fabric = |dir: &_| File::Member.path(Path::new(dir)) == config.data_dir;
+        let state_dir = config.state_dir.clone().filter(is_of_fabric);
+        runtime.block_on(serve::run(config)).inspect_err(|error| {
+            let _ = state_dir.map(|dir| File::MemberError.write(&dir, error.to_string()));
+        })
     }
 }
 
