@@ -203,12 +203,12 @@ fn status(global: &Global, out: &Output) -> Result<()> {
     for pause in &status.paused {
         out.field("paused", described(pause));
     }
-    for problem in &status.problems {
-        let since = ago(now().saturating_sub(problem.since));
-        out.field(
-            "problem",
-            format!("{}: {} ({since})", problem.name, problem.detail),
-        );
+    for (word, all) in [("problem", &status.problems), ("warning", &status.warnings)] {
+        for one in all {
+            let since = ago(now().saturating_sub(one.since));
+            out.field(word, format!("{}: {} ({since})", one.name, one.detail));
+            one.hint.iter().for_each(|hint| out.field("hint", hint));
+        }
     }
     Ok(())
 }
@@ -317,8 +317,11 @@ fn say(event: &Event, before: &str, out: &Output) {
         &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-    out.json_line(event);
-    out.line(&format!("{before}{}: {}", event.event, parts.join(" ")));
+    // A drained host is expected to go away.
+    let is_planned = event.state.as_deref() == Some("drained");
+    let level = if is_planned { "info" } else { &event.event };
+    let text = format!("{before}{}: {}", event.event, parts.join(" "));
+    out.event(level, event, &text);
 }
 
 /// Stream live events about containers, hosts, repairs and service backends

@@ -191,6 +191,8 @@ fn one_command_adds_hosts_and_containers_move_and_keep_their_lists() {
     for host in &hosts {
         host.until("netpipe fabric status && netpipe check && netpipe doctor");
         host.no_unit_has_failed();
+        // A busy machine may cause timeouts, but none of these.
+        host.sh("! journalctl -u 'netpipe*' -p warning | grep -E 'settings have changed|handshake failed: Connection reset'");
     }
     // This saves the boots of three more machines.
     lists::packets_agree_with_the_model(&hosts, router.pid());

@@ -34,6 +34,24 @@ fn doctor(machine: &Machine, check: &str) -> String {
     ))
 }
 
+fn only_real_warnings_have_their_priority(machine: &Machine) {
+    let log =
+        |priority| format!("journalctl --sync; journalctl -q -o cat -t netpipe -p {priority}");
+    // On a busy machine, Docker may time out.
+    assert_eq!(machine.sh(&log("warning | sed '/not answer/d'")), "");
+    machine.sh("docker network create taken; netpipe network add taken");
+    machine.until(&log("4..4 | grep '^warning: .*docker network rm taken'"));
+    machine.sh("netpipe network del taken; docker network rm taken");
+
+    machine.sh("! systemd-run -q --wait netpipe agent pause nothing");
+    machine.until(&log(
+        "3..3 | grep -A 1 '^error: .*nothing' | grep '^hint: '",
+    ));
+    // It inherits JOURNAL_STREAM, but writes to a file.
+    machine.sh("! systemd-run -q --wait sh -c 'netpipe agent pause nothing 2>/run/said'");
+    machine.sh("grep '^error: ' /run/said");
+}
+
 #[test]
 fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
     let machine = with_a_container();
@@ -52,6 +70,8 @@ fn setup_leaves_the_units_running_and_doctor_asks_systemd() {
         doctor(&machine, "netpipe-agent.service"),
         "ok: enabled, active"
     );
+
+    only_real_warnings_have_their_priority(&machine);
 
     // The agent follows an edit, and keeps Docker's socket.
     machine.sh("echo \"ovs-db = 'unix:/run/none.sock'\" >>/etc/netpipe/netpipe.toml");

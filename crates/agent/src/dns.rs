@@ -118,22 +118,14 @@ fn ensure_server(
     json_log: JsonLog,
     interrupt: Interrupt,
 ) {
-    let (own, state_dir) = (
-        DnsIdentity::new(options, settings),
-        settings.state_dir.clone(),
-    );
+    let own = DnsIdentity::new(options, settings);
+    let state_dir = settings.state_dir.clone();
     let running = agent::dns_process(&state_dir).and_then(|_| ask_identity(&state_dir));
     if let Some(its) = running.filter(|its| *its != own) {
         let is_alike =
             (&its.program, &its.options, its.is_unit) == (&own.program, &own.options, own.is_unit);
-        agent::ask_dns(
-            &state_dir,
-            &if is_alike {
-                DnsRequest::Restart
-            } else {
-                DnsRequest::Stop
-            },
-        );
+        let order = is_alike.then_some(DnsRequest::Restart);
+        agent::ask_dns(&state_dir, &order.unwrap_or(DnsRequest::Stop));
         let _ = is_alike.then(|| ask_identity(&state_dir));
     }
     // A unit that has just been told to stop may still count as active.

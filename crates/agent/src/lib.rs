@@ -22,15 +22,15 @@ mod work;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sd_notify::NotifyState;
 
 use discovery::Discovery;
 use inbox::{GRACE, Inbox, Key};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_containers::endpoint;
-use netpipe_context::agent::{self, Event, What};
+use netpipe_context::agent::{self, Event};
 use netpipe_context::records::BOOT_TIMEOUT;
 use netpipe_context::{HostOptions, Purpose, Settings};
 use netpipe_engines::docker::{Cleanup, server};
@@ -66,7 +66,7 @@ pub fn run(
             Cleanup::Addresses => retries.add(Key::Cleanup(cleanup), GRACE),
             _ => retries.add(Key::Cleanup(cleanup), Duration::ZERO),
         },
-        move |text| warnings.report(&Event::new(What::Warning, text)),
+        move |text| warnings.warn(text),
     )?;
     let docker = &plugin.driver;
     let _only = agent::claim(&settings.state_dir)?.ok_or_else(|| {
@@ -94,6 +94,7 @@ pub fn run(
     sources::store::start(&cache, ctx.host, engines.clone(), to_inbox, to_reporter);
     stop_at_signal(interrupt.clone(), inbox.clone());
     let work = Arc::new(Work {
+        started: Instant::now(),
         origin: work::Origin::new(options, &settings),
         settings,
         cache,
@@ -113,9 +114,7 @@ pub fn run(
     follow_engines(&work)?;
     inbox.add(Key::All, Duration::ZERO);
     inbox.add(Key::Connections, Duration::ZERO);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_time().build();
-    let runtime = runtime.or_failed(|| "cannot start the runtime".into())?;
+    let runtime = netpipe_sys::watch::runtime()?;
     runtime.spawn(pulse);
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
     let end = runtime.block_on(async {

@@ -35,10 +35,8 @@ pub fn start(shared: Option<Remote>, socket: &Path, logs_json: bool) -> Result<(
         loop {
             let mut proxy = Command::new(&program);
             proxy.args(&words).stdin(Stdio::null());
-            proxy.env(
-                "NETPIPE_LOG_FORMAT",
-                if logs_json { "json" } else { "text" },
-            );
+            let format = if logs_json { "json" } else { "text" };
+            proxy.env("NETPIPE_LOG_FORMAT", format);
             match proxy.spawn() {
                 // Somebody else here may have waited for it.
                 Ok(mut child) => drop(child.wait()),

@@ -1,7 +1,7 @@
 //! The agent's status and events, served on a socket in the state directory that only root can use.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufReader, ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::inbox::Key;
 use crate::queue::Notice;
 use netpipe_base::{Context as _, Result};
 use netpipe_containers::awake;
-use netpipe_context::agent::{self, Event, Problem, Status, What};
+use netpipe_context::agent::{self, DnsRequest, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
 use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_registry::lease::now;
@@ -23,18 +23,28 @@ use netpipe_sys::lock::locked;
 /// The pause after a connection could not be accepted, which is for lack of descriptors.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The remedies for a failure to change the records, and to write a file.
+pub const REPAIR: &str = "netpipe check --repair";
+pub const DISK: &str = "make sure that the file system is writable and not full";
+
 /// The thing that a piece of work was about.
 #[derive(Debug, Clone)]
 pub struct Subject {
     pub kind: &'static str,
     pub label: String,
     pub owner: Option<Owner>,
+    /// The remedies for its failure.
+    pub hint: String,
 }
 
 impl Subject {
     pub fn new(kind: &'static str, label: impl Into<String>) -> Self {
-        let (label, owner) = (label.into(), None);
-        Self { kind, label, owner }
+        Self {
+            kind,
+            label: label.into(),
+            owner: None,
+            hint: String::new(),
+        }
     }
 
     pub fn event(&self, what: What, detail: &str) -> Event {
@@ -77,13 +87,19 @@ impl Reporter {
         (self.log)(event);
     }
 
+    pub fn warn(&self, text: &str) {
+        self.report(&Event::new(What::Warning, text));
+    }
+
     /// Records a change of a key's health; a new problem is an event too.
     pub fn notice(&self, key: Key, subject: &Subject, notice: Notice) {
+        let problem = |detail| Problem::new(subject.kind, &subject.label, detail, &subject.hint);
         let (what, detail) = match notice {
             Notice::Healthy => return drop(locked(&self.state).problems.remove(&key)),
             Notice::Still(why) => {
-                let problem = |one: &mut Problem| one.detail = why;
-                locked(&self.state).problems.entry(key).and_modify(problem);
+                let new = problem(why);
+                let update = |one: &mut Problem| (one.detail, one.hint) = (new.detail, new.hint);
+                locked(&self.state).problems.entry(key).and_modify(update);
                 return;
             }
             Notice::Failed(why) => (What::Failed, why),
@@ -93,13 +109,7 @@ impl Reporter {
             ),
         };
         let event = subject.event(what, &detail);
-        let problem = Problem {
-            kind: subject.kind.into(),
-            name: subject.label.clone(),
-            detail,
-            since: now(),
-        };
-        locked(&self.state).problems.insert(key, problem);
+        locked(&self.state).problems.insert(key, problem(detail));
         self.report(&event);
     }
 
@@ -132,6 +142,12 @@ impl Reporter {
                 status.paused = pause::list(&state_dir).unwrap_or_default();
                 status.dns = Fallbacks::of(&state_dir).is_in_charge();
                 status.dns_pid = agent::dns_process(&state_dir);
+                let of_dns = agent::tell_dns(&state_dir, &DnsRequest::Warnings).and_then(|it| {
+                    // A DNS server that hangs must not make the agent seem to.
+                    it.set_read_timeout(Some(PAUSE / 4)).ok()?;
+                    serde_json::from_reader(BufReader::new(it)).ok()
+                });
+                status.warnings = [agent::warnings(), of_dns.unwrap_or_default()].concat();
                 match stream {
                     Ok(stream) => this.answer(stream, &mut status),
                     Err(_) => thread::sleep(PAUSE),

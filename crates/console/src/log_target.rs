@@ -9,6 +9,8 @@ use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
+use crate::output::with_priority;
+
 /// The start of a module's path, and that of its target. The first row that fits counts.
 const TARGETS: [(&str, &str); 13] = [
     ("netpipe_attach", "netpipe::ops::attachment"),
@@ -61,17 +63,15 @@ where
             Level::DEBUG => AnsiColor::Blue,
             Level::TRACE => AnsiColor::Magenta,
         };
-        let styles = [colour.on_default(), Style::new().dimmed()];
-        let [colour, dim] = styles.map(|it| {
-            if line.has_ansi_escapes() {
-                it
-            } else {
-                Style::new()
-            }
-        });
-        write!(line, "{colour}{level:>5}{colour:#} {dim}{target}:{dim:#} ")?;
+        let has_colours = line.has_ansi_escapes();
+        let styles = has_colours.then(|| [colour.on_default(), Style::new().dimmed()]);
+        let [colour, dim] = styles.unwrap_or_default();
+        let mut text = format!("{colour}{level:>5}{colour:#} {dim}{target}:{dim:#} ");
         let rest = format().without_time().with_level(false).with_target(false);
-        rest.format_event(ctx, line, event)
+        rest.with_ansi(has_colours)
+            .format_event(ctx, Writer::new(&mut text), event)?;
+        let level = level.as_str().to_ascii_lowercase();
+        line.write_str(&with_priority(std::io::stderr(), &level, text))
     }
 }
 

@@ -10,6 +10,7 @@ use std::os::fd::AsFd;
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::stat::fstat;
 use ratatui::crossterm::terminal::window_size;
 use serde::Serialize;
 use tabled::Table;
@@ -81,6 +82,24 @@ fn harmless(text: &str, colours: bool) -> Cow<'_, str> {
     }
     out.push_str(rest);
     Cow::Owned(out)
+}
+
+/// Gives each line the priority of a level or an event, if the stream is the journal's: see sd-daemon(3). A child
+/// process inherits the variable also when its output goes elsewhere.
+pub(crate) fn with_priority(stream: impl AsFd, level: &str, text: String) -> String {
+    let is_it = |id| fstat(stream).is_ok_and(|it| format!("{}:{}", it.st_dev, it.st_ino) == id);
+    if !std::env::var("JOURNAL_STREAM").is_ok_and(is_it) {
+        return text;
+    }
+    let prefix = |line: &str| match level {
+        "error" | "failed" => "<3>",
+        "warn" | "warning" | "contested" | "host-unreachable" => "<4>",
+        // Text from elsewhere must not choose its own priority.
+        _ if line.trim_start().starts_with('<') => "<6>",
+        _ => "",
+    };
+    let text = harmless(&text, false);
+    String::from_iter(text.split_inclusive('\n').flat_map(|it| [prefix(it), it]))
 }
 
 /// The length of the toned word that a text starts with.
@@ -176,8 +195,17 @@ impl Output {
 
     pub fn line(&self, text: &str) {
         if !self.json {
-            self.raw(format!("{}\n", harmless(text, self.colour)).as_bytes());
+            self.event("info", &(), text);
         }
+    }
+
+    /// One line in either format, which has the priority of `level` in the journal.
+    pub fn event<T: Serialize>(&self, level: &str, value: &T, text: &str) {
+        let line = match self.json {
+            true => serde_json::to_string(value).unwrap_or_default(),
+            false => harmless(text, self.colour).into_owned(),
+        };
+        self.raw(with_priority(io::stdout(), level, line + "\n").as_bytes());
     }
 
     pub fn json<T: Serialize>(&self, value: &T) {
@@ -192,17 +220,14 @@ impl Output {
 
     /// One of many values that come over time, an object a line.
     pub fn json_line<T: Serialize>(&self, value: &T) {
-        if self.json
-            && let Ok(text) = serde_json::to_string(value)
-        {
-            self.raw(format!("{text}\n").as_bytes());
+        if self.json {
+            self.event("info", value, "");
         }
     }
 
     /// A line of the log, for a collector that reads everything from here.
     pub fn log_line(line: &serde_json::Value) {
-        // With stdout gone there is nowhere left to say so.
-        let _ = writeln!(io::stdout().lock(), "{line}");
+        Self::new(true).event(line["event"].as_str().unwrap_or_default(), line, "");
     }
 
     /// A message to Compose, which reads a JSON object a line.
@@ -386,8 +411,13 @@ impl Output {
 
     /// Writes a line for people while a command is at work, such as the process that it waits for.
     pub fn notice(text: &str) {
+        Self::to_stderr("info", text);
+    }
+
+    fn to_stderr(level: &str, text: &str) {
+        let text = with_priority(io::stderr(), level, format!("{}\n", harmless(text, false)));
         // With stderr gone there is nowhere left to say so.
-        let _ = writeln!(io::stderr().lock(), "{}", harmless(text, false));
+        let _ = io::stderr().write_all(text.as_bytes());
     }
 
     /// Whether a person reads the output and can answer.
@@ -409,14 +439,12 @@ impl Output {
     }
 
     pub fn warn(&self, text: &str) {
-        Self::notice(&format!("warning: {text}"));
+        Self::to_stderr("warning", &format!("warning: {text}"));
     }
 
     pub fn error(&self, error: &Error) {
-        Self::notice(&format!("error: {error}"));
-        for hint in error.hints() {
-            Self::notice(&format!("hint: {hint}"));
-        }
+        let hints = String::from_iter(error.hints().iter().flat_map(|it| ["\nhint: ", it]));
+        Self::to_stderr("error", &format!("error: {error}{hints}"));
     }
 
     /// Has the program exit with that status although nothing failed.

@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Map, Value, json};
-use tracing::field::{Field, Visit};
+use tracing::field::Field;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
@@ -58,35 +58,19 @@ struct Collected(fn(&Value));
 
 impl<S: Subscriber> Layer<S> for Collected {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut parts = Parts::default();
-        event.record(&mut parts);
+        let mut fields = Map::new();
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            fields.insert(field.name().into(), format!("{value:?}").into());
+        });
+        let message = fields.remove("message").unwrap_or_else(|| "".into());
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let level = event.metadata().level().as_str().to_ascii_lowercase();
         let mut line = json!({
-            "time": now.unwrap_or_default().as_secs(), "event": level, "detail": parts.message,
+            "time": now.unwrap_or_default().as_secs(), "event": level, "detail": message,
         });
-        if !parts.others.is_empty() {
-            line["fields"] = parts.others.into();
+        if !fields.is_empty() {
+            line["fields"] = fields.into();
         }
         (self.0)(&line);
-    }
-}
-
-/// The message of an event, and its other values as text.
-#[derive(Default)]
-struct Parts {
-    message: String,
-    others: Map<String, Value>,
-}
-
-impl Visit for Parts {
-    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        let text = format!("{value:?}");
-        match field.name() {
-            "message" => self.message = text,
-            name => {
-                self.others.insert(name.to_owned(), text.into());
-            }
-        }
     }
 }

@@ -1,10 +1,12 @@
 //! The running agent as other processes see it: its status and its events. Field names are stable.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
@@ -17,7 +19,7 @@ use netpipe_base::{Context, Error, Result};
 use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
 use netpipe_spec::{ComposeName, OutList, TenantName};
-use netpipe_sys::lock::{self, OwnLock};
+use netpipe_sys::lock::{self, OwnLock, locked};
 
 /// An agent of an earlier release sends fewer fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -40,6 +42,8 @@ pub struct Status {
     /// Whether it answers Docker's calls to the drivers `netpipe`.
     pub docker_plugin: bool,
     pub problems: Vec<Problem>,
+    /// The conditions that it or its DNS server has warned of, and that still hold.
+    pub warnings: Vec<Problem>,
     pub paused: Vec<Pause>,
 }
 
@@ -50,6 +54,48 @@ pub struct Problem {
     pub name: String,
     pub detail: String,
     pub since: u64,
+    #[serde(default)]
+    pub hint: Option<String>,
+}
+
+impl Problem {
+    pub fn new(kind: &str, name: impl Display, detail: String, hint: &str) -> Self {
+        Self {
+            kind: kind.into(),
+            name: name.to_string(),
+            detail,
+            since: now(),
+            hint: (!hint.is_empty()).then(|| hint.into()),
+        }
+    }
+}
+
+/// The lasting warnings of this process, by the work that has found them.
+static WARNINGS: Mutex<BTreeMap<String, Vec<Problem>>> = Mutex::new(BTreeMap::new());
+
+/// Replaces the warnings that some work found at its last run. Returns the text to log, if any are new.
+pub fn set_warnings(work: &str, found: impl IntoIterator<Item = Problem>) -> Option<String> {
+    let (mut all, mut new) = (locked(&WARNINGS), Vec::new());
+    let before = all.remove(work).unwrap_or_default();
+    for mut one in found {
+        match before.iter().find(|it| it.name == one.name) {
+            Some(known) => one.since = known.since,
+            None => new.extend([one.detail.clone()].into_iter().chain(one.hint.clone())),
+        }
+        all.entry(work.into()).or_default().push(one);
+    }
+    (!new.is_empty()).then(|| new.join("; "))
+}
+
+/// The same for an operation of the agent itself, which `what` describes as failed.
+pub fn set_failure(what: &str, error: Option<impl Display>, hint: &str) -> Option<String> {
+    let problem = |error| Problem::new("agent", "agent", format!("{what}: {error}"), hint);
+    set_warnings(what, error.map(problem))
+}
+
+/// At most 100, because one cause may affect every container.
+pub fn warnings() -> Vec<Problem> {
+    Vec::from_iter(locked(&WARNINGS).values().flatten().take(100).cloned())
 }
 
 /// The events that this release sends.
@@ -69,6 +115,7 @@ pub enum What {
     Backend,
     HostUnreachable,
     HostReachable,
+    Restarting,
     Warning,
     Failed,
     Contested,
@@ -92,7 +139,7 @@ pub struct Event {
     pub tenant: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// That of a backend.
+    /// That of a backend, or `drained` for an unreachable host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -192,6 +239,7 @@ pub enum DnsRequest {
     FollowAll,
     /// For what the server was started with.
     Identity,
+    Warnings,
     /// To start again, with the current program and settings.
     Restart,
     /// To end, and leave the containers to another server of netpipe's.

@@ -13,12 +13,13 @@ use crate::index::{Edit, Index};
 use crate::sandbox::{Sandbox, Started};
 use crate::seat::Seat;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
-use netpipe_spec::{IfName, NetworkName, OutList, TenantName};
+use netpipe_spec::{IfName, NetworkName, OutList, Target, TenantName};
 use netpipe_sys::lock::locked;
 
 /// What DNS needs to know of an attachment of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
+    pub(super) target: Target,
     pub(super) tenant: Option<TenantName>,
     pub(super) network: Option<NetworkName>,
     /// The Compose project of its container.
@@ -77,6 +78,7 @@ impl Link {
         let listed = || Started::of(record).map(Forward::Listed);
         let forward = Sandbox::of(record).map(Forward::To).or_else(listed);
         Self {
+            target: record.owner.target.clone(),
             tenant: record.tenant.clone(),
             network: record.network.clone(),
             project: record.compose().map(|(project, _)| project.to_owned()),

@@ -122,7 +122,7 @@ impl Admin {
             };
             if self.swap_ca(revision, &record, Some(Op::delete_prefix(keys::tokens())))? {
                 files.install(&next, None)?;
-                tracing::warn!("the fabric's CA is replaced");
+                tracing::warn!("the fabric's CA has been replaced");
             }
             return Ok(true);
         }

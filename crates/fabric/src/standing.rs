@@ -32,7 +32,7 @@ pub(super) fn ask(state_dir: &Path, managers: &[SocketAddr]) {
         for to in managers {
             scope.spawn(move || match ask_one(state_dir, *to) {
                 Err(error) if error.kind() == Kind::Failed => {
-                    tracing::warn!("cannot follow the manager at {to}: {error}");
+                    tracing::warn!("cannot get the membership from manager {to}: {error}");
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a manager does not tell this host's standing");

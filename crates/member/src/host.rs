@@ -1,4 +1,4 @@
-//! What a member tells its host: how to reach the other members while this one is away.
+//! What a member tells its host: how to reach the other members while its own is stopped.
 
 use std::path::PathBuf;
 

@@ -248,7 +248,7 @@ async fn bind_url(url: &Url) -> std::io::Result<TcpListener> {
         (Err(error), Ok(address))
             if error.kind() == ErrorKind::AddrNotAvailable && notify::is_heard() =>
         {
-            tracing::warn!("{url} is served once this host has that address");
+            tracing::warn!("cannot serve {url} until this host has that address");
             let socket = match address {
                 SocketAddr::V4(_) => TcpSocket::new_v4()?,
                 SocketAddr::V6(_) => TcpSocket::new_v6()?,

@@ -196,6 +196,7 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     scene.drain();
     // Requests that enter at a host go down with it.
     scene.loses_nothing("a reboot", &[1, 3], |_| scene.hosts[1].reboot());
+    scene.hosts[1].sh("! journalctl -b -u netpipe-agent | grep 'setup --engine'");
     scene.power_cut();
 
     scene.is_whole(&Load::start(&scene.clients(&[1]), PATIENT));

@@ -152,7 +152,26 @@ fn without_its_table_the_agent_listens_at_port_53() {
     let host = host();
     let taken = r#"{"nftables": [{"table": {"family": "inet", "name": "netpipe-dns "}}]}"#;
     host.sh(&format!("echo '{taken}' | nft -j -f -"));
+    let squatter = host.place().run(|| UdpSocket::bind("10.0.0.1:53")).unwrap();
     let agent = agent(&host);
     agent.awaits("the DNS server needs port 53 for itself");
+    let first_warning_is = |name: Option<&str>| {
+        until_within(
+            RECONNECT,
+            "the agent lists the DNS server's warnings",
+            || {
+                let status = host.netpipe("agent status --json");
+                let said = status.out.clone();
+                let is_so = status.code() == Some(0)
+                    && status.json()["warnings"][0]["name"].as_str() == name;
+                is_so.then_some(()).ok_or(said)
+            },
+        );
+    };
+    first_warning_is(Some("10.0.0.1:53"));
+    drop(squatter);
+    // A change of addresses makes the server try again at once.
+    host.sh("ip address add 127.0.0.2/8 dev lo");
     is_told(host.known("db").place(), "db", DB);
+    first_warning_is(None);
 }

@@ -231,7 +231,8 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
         site,
         "run -d --name pretender --network secret --stop-timeout 0 local/asking sleep 999",
     );
-    site.agent.awaits("an image cannot turn discovery on");
+    site.agent
+        .awaits("`pretender`: its label `netpipe.discovery` has no effect");
     docker(site, &format!("exec pretender {LIST}"))
         .status(1)
         .stderr_has("refused");
@@ -240,7 +241,8 @@ fn gives_nothing_away(site: &Site, asker: &Namespaces, web: &Namespaces) {
     site.agent.awaits("does not list container `large`");
     netpipe(site, "doctor").stdout_has("discovery does not list `large`");
     start(site, "outside", ASKS);
-    site.agent.awaits("has no discovery: it is in no network");
+    site.agent
+        .awaits("`outside`: its label netpipe.discovery has no effect");
     does(site, "rm -f pretender large outside");
 }
 

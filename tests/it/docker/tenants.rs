@@ -247,6 +247,36 @@ networks:
     site.host.netpipe("tenant del mall").status(0);
 }
 
+/// Ansible's `docker_network: {name: shop}` does that, because it means the driver `bridge`.
+#[test]
+fn status_tells_that_a_bridge_has_replaced_a_tenants_network() {
+    let site = site();
+    let docker = |line: &str| site.engine.client(line).status(0);
+    site.host.netpipe("network add shop").status(0);
+    // The agent must not get between the two calls.
+    site.host.netpipe("agent pause").status(0);
+    docker("network rm shop");
+    docker("network create shop");
+    site.host.netpipe("agent resume").status(0);
+    site.agent.awaits("docker network rm shop");
+    let warnings = || site.host.netpipe("agent status --json").json()["warnings"].clone();
+    let all = warnings();
+    assert_eq!([&all[0]["kind"], &all[0]["name"]], ["network", "shop"]);
+    until("status has the remedy", || {
+        let said = site.host.netpipe("status").out;
+        said.contains("docker network rm shop")
+            .then_some(())
+            .ok_or(said)
+    });
+
+    docker("network rm shop");
+    until("the warning ends", || {
+        let all = warnings();
+        all[0].is_null().then_some(()).ok_or(all)
+    });
+    docker("network inspect -f {{.Driver}} shop").stdout("netpipe\n");
+}
+
 #[test]
 fn docker_has_a_network_for_each_served_one() {
     let mut site = site();

@@ -64,10 +64,11 @@ impl Saver {
         last.at = Some(Instant::now());
         if saved.mesh.hosts.0.contains_key(host) {
             let new = awaited.as_ref().filter(|_| awaited != last.awaited);
-            mesh::save(state_dir, &saved, &attachments, new).inspect_err(|error| {
-                self.shared.is_unsaved.store(true, SeqCst);
-                tracing::warn!(target: "netpipe::agent::mesh", %error, "a boot without the store would not find the other hosts");
-            })?;
+            let done = mesh::save(state_dir, &saved, &attachments, new);
+            let what = "cannot save the list of hosts for a boot without the store";
+            netpipe_context::agent::set_failure(what, done.as_ref().err(), crate::status::DISK)
+                .inspect(|text| tracing::warn!(target: "netpipe::agent::mesh", "{text}"));
+            done.inspect_err(|_| self.shared.is_unsaved.store(true, SeqCst))?;
             last.awaited = awaited;
         }
         Ok(())

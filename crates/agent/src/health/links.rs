@@ -49,6 +49,10 @@ impl LinksById {
         }
     }
 
+    pub(super) fn name(&self, id: &str) -> Option<String> {
+        Some(locked(&self.0).get(id)?.first()?.target.to_string())
+    }
+
     pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
         let owners = locked(&self.0).get(id).cloned().unwrap_or_default();

@@ -19,6 +19,7 @@ use crate::discovery::short;
 use crate::inbox::Key;
 use crate::queue::{GATHER, Notice, Outcome, Priority, Ranked};
 use crate::run::{self, Message, Runner};
+use crate::status::REPAIR;
 use crate::work::Work;
 use netpipe_attach::amend;
 use netpipe_base::{Kind, Result};
@@ -26,7 +27,7 @@ use netpipe_containers::created::SHORT;
 use netpipe_containers::events::{Event, Sign};
 use netpipe_containers::{awake, endpoint};
 use netpipe_context::Context;
-use netpipe_context::agent::{self, What};
+use netpipe_context::agent::{self, Problem};
 use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::lease::now;
 use netpipe_registry::listing::{Description, Listing};
@@ -148,17 +149,19 @@ impl Runner<Job> for Arc<Follower> {
     }
 
     fn notice(&self, job: Job, (): (), notice: Notice) {
-        let text = match (job, notice) {
-            (Job::Write(id) | Job::Ask(id), Notice::Failed(why)) => {
-                format!("cannot follow container {id}: {why}")
+        let found = match (&job, notice) {
+            (Job::Write(id) | Job::Ask(id), Notice::Failed(why) | Notice::Still(why)) => {
+                let name = self.links.name(id).unwrap_or_else(|| id.clone());
+                let detail = format!("cannot update the health of container `{name}`: {why}");
+                Some(Problem::new("agent", name, detail, REPAIR))
             }
-            (Job::Route, Notice::Failed(why)) => {
-                format!("cannot change the backends of a service: {why}")
+            (Job::Route, Notice::Failed(why) | Notice::Still(why)) => {
+                let detail = format!("cannot change the backends of a service: {why}");
+                Some(Problem::new("agent", "services", detail, REPAIR))
             }
-            _ => return,
+            _ => None,
         };
-        let event = agent::Event::new(What::Warning, &text);
-        self.work.reporter.report(&event);
+        agent::set_warnings(&format!("{job:?}"), found).inspect(|it| self.work.reporter.warn(it));
     }
 }
 

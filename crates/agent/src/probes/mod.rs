@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use crate::discovery::Discovery;
 use crate::follower::{Task, is_in_store};
-use crate::status::Reporter;
+use crate::status::{DISK, Reporter};
 use liveness::{Answer, Liveness};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_context::agent::{Event, What};
+use netpipe_context::agent::{Event, What, set_failure};
 use netpipe_plan::router::names;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::change::{CacheEvent, RecordChange};
@@ -137,17 +137,13 @@ fn saved(ctx: &Context, unreachable: &BTreeSet<String>) -> BTreeMap<String, Prob
 
 impl Prober {
     fn run(mut self, woken: &Receiver<()>, routers: &Sender<Task>) {
-        let mut has_warned = false;
         loop {
             let end = Instant::now() + ROUND;
             self.choose();
             self.probe();
             let saved = self.save(routers);
-            if let (Err(error), false) = (&saved, has_warned) {
-                let text = format!("the backends of unreachable hosts stay as they are: {error}");
-                self.reporter.report(&Event::new(What::Warning, &text));
-            }
-            has_warned = saved.is_err();
+            let what = "cannot take the backends of unreachable hosts out of use";
+            set_failure(what, saved.as_ref().err(), DISK).inspect(|it| self.reporter.warn(it));
             if !self.probed.is_empty() || saved.is_err() {
                 std::thread::sleep(end.saturating_duration_since(Instant::now()));
             } else if woken.recv().is_err() {
@@ -200,7 +196,8 @@ impl Prober {
                 None => Answer::None,
             };
             if probed.liveness.count(answer) {
-                self.reporter.report(&event(host, answer));
+                let is_drained = self.cache.read(|all| all.get(&keys::drain(host)).is_some());
+                self.reporter.report(&event(host, answer, is_drained));
             }
         }
     }
@@ -219,7 +216,7 @@ impl Prober {
 }
 
 /// The event for the answer that took a host out or brought it back.
-fn event(host: &str, answer: Answer) -> Event {
+fn event(host: &str, answer: Answer, is_drained: bool) -> Event {
     let (what, detail) = match answer {
         Answer::Ready => (
             What::HostReachable,
@@ -236,6 +233,7 @@ fn event(host: &str, answer: Answer) -> Event {
     };
     Event {
         host: Some(host.into()),
+        state: is_drained.then(|| "drained".into()),
         ..Event::new(what, detail)
     }
 }

@@ -12,7 +12,7 @@ use crate::status::Reporter;
 use netpipe_containers::events::{self, Event};
 use netpipe_containers::{awake, endpoint};
 use netpipe_context::agent::{self, What};
-use netpipe_engines::docker::Driver;
+use netpipe_engines::docker::{Driver, NO_API};
 use netpipe_reconcile::Topic;
 use netpipe_spec::Target;
 
@@ -59,6 +59,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
     if !endpoint::is_podmans(socket) {
         let responds = event != Event::Gone;
         docker.api_responds.store(responds, Ordering::Relaxed);
+        agent::set_warnings(NO_API, None);
     }
     inbox.add(Key::Services(socket.into()), SERVICES);
     let endpoints = |id: String, hint| {
@@ -95,6 +96,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         Event::Created { asks: true, .. } => inbox.add(Key::Askers(socket.into()), Duration::ZERO),
         Event::NetworkCreated => inbox.add(Key::DeclaredNetworks, Duration::ZERO),
         Event::NetworkRemoved { name } => {
+            inbox.add(Key::DeclaredNetworks, REPLACEMENT);
             if let Ok(name) = name.parse() {
                 inbox.add(Key::KeptNetwork(name), REPLACEMENT);
             }

@@ -84,13 +84,10 @@ pub fn start(inbox: Arc<Inbox>) -> Result<Arc<Watches>> {
         directories: Mutex::default(),
     });
     let routes = RouteEvents::subscribe().or_failed(cannot)?;
-    if let Err(error) = routes.include_other_namespaces() {
-        tracing::warn!(
-            %error,
-            "changes inside containers wait for the next full pass: the agent needs \
-             CAP_NET_BROADCAST, which `netpipe setup` gives its unit"
-        );
-    }
+    let what = "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
+    let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
+    netpipe_context::agent::set_failure(what, routes.include_other_namespaces().err(), hint)
+        .inspect(|text| tracing::warn!("{text}"));
     let mut netlink = NetlinkSocket::open().or_failed(cannot)?;
     let links = link::list(&mut netlink).or_failed(cannot)?.into_iter();
     let mut source = Source {

@@ -5,12 +5,9 @@ use std::path::Path;
 use super::Work;
 use crate::queue::Outcome;
 use netpipe_base::{Kind, Result};
-use netpipe_containers::created::SHORT;
-use netpipe_context::agent::{Event, What};
-use netpipe_registry::query::Having;
-use netpipe_sys::lock::locked;
+use netpipe_context::agent::{Problem, set_warnings};
 
-/// Finds an engine's askers, and warns once of each label that is ignored.
+/// Finds an engine's askers. A wrong label, or one from the image, is reported with the other labels.
 pub(super) fn find_askers(work: &Work, socket: &Path) -> Result<Outcome> {
     if !work.answers(socket) {
         return Ok(Outcome::Done);
@@ -21,27 +18,19 @@ pub(super) fn find_askers(work: &Work, socket: &Path) -> Result<Outcome> {
         Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Done),
         all => all?,
     };
+    let mut ignored = Vec::new();
     for (id, asks) in all {
-        let is_new = || locked(&work.memory.ignored_askers).insert(id.clone());
         match asks {
             Ok(true) => work.discovery.add_asker(&id),
-            Err(why) if !work.discovery.is_asker(&id) && is_new() => {
-                work.reporter.report(&Event::new(What::Warning, &why));
+            Err(name) if !work.discovery.is_asker(&id) => {
+                let why = format!("container `{name}` gets no discovery: its image is gone");
+                ignored.push(Problem::new("engine", name, why, "recreate the container"));
             }
             _ => {}
         }
     }
+    set_warnings(&socket.to_string_lossy(), ignored).inspect(|it| work.reporter.warn(it));
     Ok(Outcome::Done)
-}
-
-/// The warning for a started asker that netpipe has not connected.
-pub(super) fn without_network(work: &Work, socket: &Path, id: &str) -> Option<String> {
-    let short = id.get(..SHORT).filter(|_| work.discovery.is_asker(id))?;
-    let ctx = work.reader(Some(socket)).ok()?;
-    let is_connected = ctx.registry().ok()?.has_any(Having::ShortId(short)).ok()?;
-    let runs = || ctx.engine().ok()?.runs(id, &ctx.interrupt).ok();
-    let why = "it is in no network of netpipe's; `netpipe network add` creates one";
-    (!is_connected && runs()?).then(|| format!("container {short} has no discovery: {why}"))
 }
 
 pub(super) fn refresh(work: &Work) -> Result<Outcome> {

@@ -23,8 +23,6 @@ use netpipe_tenants::ipam::declared;
 pub(super) struct State {
     /// The keys whose engine had ended. No record leads to a container that has left its last network.
     postponed: Mutex<BTreeSet<Key>>,
-    /// The names of served networks that another network of Docker's has. Each is reported once.
-    taken: Mutex<BTreeSet<NetworkName>>,
 }
 
 /// The pause after an engine or the store has not answered.
@@ -93,7 +91,7 @@ fn catch_up(work: &Work, ctx: &Context, socket: &Path) -> Result<Outcome> {
 }
 
 /// The time for which removed containers still keep their addresses because of a reboot.
-fn delay(work: &Work) -> Option<Duration> {
+pub(super) fn delay(work: &Work) -> Option<Duration> {
     let is_new_boot = work.docker.boot.is_new.load(Ordering::Relaxed);
     work.memory.boot.delay(is_new_boot)
 }
@@ -160,14 +158,8 @@ pub(super) fn sync(work: &Work, ctx: &Context, container: &str, hint: Hint) -> R
 pub(super) fn labels(work: &Work, socket: &Path, container: Option<&str>) -> Outcome {
     let look = || unguarded(&work.reader(Some(socket)).ok()?, container).ok();
     let warnings = work.answers(socket).then(look).flatten();
-    let alone = container.and_then(|id| super::discovery::without_network(work, socket, id));
-    for warning in warnings
-        .into_iter()
-        .flatten()
-        .map(|it| it.text)
-        .chain(alone)
-    {
-        work.reporter.report(&Event::new(What::Warning, &warning));
+    for warning in warnings.into_iter().flatten() {
+        work.reporter.warn(&warning.text);
     }
     Outcome::Done
 }
@@ -201,7 +193,11 @@ pub(super) fn declared_networks(work: &Work) -> Result<Outcome> {
     if kept_engines(work).is_empty() {
         return Ok(Outcome::Done);
     }
-    on_store(work, tenant::follow)
+    on_store(work, |ctx| {
+        let new = agent::set_warnings("declared networks", tenant::follow(ctx)?);
+        new.into_iter().for_each(|text| ctx.warn(text));
+        Ok(())
+    })
 }
 
 pub(super) fn unused_networks(work: &Work) -> Result<Outcome> {
@@ -242,23 +238,17 @@ pub(super) fn kept_networks(work: &Work) -> Result<Outcome> {
 }
 
 pub(super) fn kept_network(work: &Work, name: &NetworkName) -> Result<Outcome> {
+    let mut taken = None;
     for socket in kept_engines(work) {
         if let Some(paused) = work.paused(&[name.to_string()])? {
             return Ok(paused);
         }
         let ctx = work.context(None)?;
-        let done = kept::keep(&ctx, socket, name).map(|warning| {
-            let mut taken = locked(&work.memory.docker.taken);
-            match warning {
-                Some(warning) if taken.insert(name.clone()) => ctx.warn(warning),
-                Some(_) => {}
-                None => _ = taken.remove(name),
-            }
-        });
-        match work.finish(&ctx, done) {
+        match work.finish(&ctx, kept::keep(&ctx, socket, name)) {
             Err(error) if error.kind() == Kind::Unreachable => return Ok(Outcome::Again(AWAY)),
-            done => done?,
+            found => taken = taken.or(found?),
         }
     }
+    agent::set_warnings(&format!("network {name}"), taken).inspect(|it| work.reporter.warn(it));
     Ok(Outcome::Done)
 }

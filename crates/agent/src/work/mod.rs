@@ -13,6 +13,7 @@ mod settings;
 mod store;
 
 pub use settings::Origin;
+use store::AGAIN;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -30,12 +31,11 @@ use crate::sources::switch::Switches;
 use crate::status::{Reporter, Subject};
 use netpipe_base::Result;
 use netpipe_containers::awake;
-use netpipe_context::agent::{Event, What};
 use netpipe_context::records::{ELECTION_TIMEOUT, question};
 use netpipe_context::{Context, Purpose, Settings, pause};
 use netpipe_engines::docker::Driver;
 use netpipe_host::setup::devices;
-use netpipe_observe::{access, doctor, service};
+use netpipe_observe::{access, health, service};
 use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::lease::now;
@@ -49,6 +49,7 @@ const FULL_PASS: Duration = Duration::from_mins(5);
 pub struct Work {
     pub settings: Settings,
     pub origin: Origin,
+    pub started: Instant,
     pub cache: RecordCache,
     pub interrupt: Interrupt,
     /// The sockets of the engines that are followed.
@@ -75,8 +76,6 @@ pub struct Memory {
     gone: Mutex<BTreeMap<Id, Instant>>,
     boot: boot::Memory,
     docker: docker::State,
-    /// The containers whose label for discovery was reported as ignored.
-    ignored_askers: Mutex<BTreeSet<String>>,
     leases: leases::Memory,
     pub services: services::Memory,
     presence: presence::Presence,
@@ -166,11 +165,20 @@ impl Work {
             Key::Presence => self.renew_presence(),
             Key::Answer(about) => Ok(self.answer(*about)),
         };
+        let outcome = outcome.inspect_err(|error| subject.hint = error.hints().join("; "));
         let outcome = outcome.unwrap_or_else(|error| match error.kind() {
             netpipe_base::Kind::Interrupted(_) => Outcome::Done,
+            netpipe_base::Kind::Unreachable if self.is_starting(key) => Outcome::Again(AGAIN),
             _ => Outcome::Failed(error.to_string()),
         });
         (subject, outcome)
+    }
+
+    /// Docker answers only after it has started its containers, and a fabric's store starts with its managers' agents.
+    fn is_starting(&self, key: &Key) -> bool {
+        let is_early = self.started.elapsed() < Duration::from_secs(15);
+        *key == Key::Store && is_early && self.settings.membership.is_some()
+            || matches!(key, Key::Engine(_)) && docker::delay(self).is_some()
     }
 
     fn full_pass(&self) -> Outcome {
@@ -209,7 +217,7 @@ impl Work {
     fn answer(&self, about: question::Subject) -> Outcome {
         let answer = |ctx: &Context| match about {
             question::Subject::Denied => access::answer(ctx),
-            question::Subject::Health => doctor::answer(ctx),
+            question::Subject::Health => health::answer(ctx),
             question::Subject::Services | question::Subject::Close => service::answer(ctx, about),
         };
         let ctx = self.open(Purpose::Report, None);
@@ -282,9 +290,7 @@ impl Work {
     /// Ends the work of a context that may have changed records, and passes its result on.
     pub(super) fn finish<T>(&self, ctx: &Context, result: Result<T>) -> Result<T> {
         ctx.records.refresh_copy(&result);
-        for warning in ctx.warnings() {
-            self.reporter.report(&Event::new(What::Warning, &warning));
-        }
+        ctx.warnings().iter().for_each(|it| self.reporter.warn(it));
         if ctx.records.is_offline() {
             self.note_silence(ctx);
         }

@@ -74,15 +74,17 @@ impl Presence {
             drop(session);
             done.send(renewed)
         });
-        match renewed.recv_timeout(ANSWER).ok()? {
-            Ok(()) => {}
+        let error = match renewed.recv_timeout(ANSWER).ok()? {
             // The store's silence is reported under a key of its own.
             Err(error) if error.kind() == Kind::Unreachable => {
                 tracing::debug!("other hosts do not see this one: {error}");
                 return None;
             }
-            Err(error) => tracing::warn!("this host or its services are not announced: {error}"),
-        }
+            renewed => renewed.err(),
+        };
+        let what = "cannot announce this host and its services to the other hosts";
+        netpipe_context::agent::set_failure(what, error, "make sure that the store accepts writes")
+            .inspect(|text| tracing::warn!("{text}"));
         Some(Outcome::Again(RENEW))
     }
 

@@ -15,7 +15,7 @@ use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Announced, ServiceLabel, Target, shown};
+use netpipe_spec::{Announced, ServiceLabel, Target};
 use netpipe_sys::lock::locked;
 
 /// The pause between two looks at what is left of an engine that does not answer.
@@ -111,11 +111,8 @@ fn services_of(container: &ListedContainer, records: &[AttachmentRecord]) -> Ser
         return Services::new();
     };
     let services = label.parse::<ServiceLabel>().map(|label| label.announced);
-    let services = services.unwrap_or_else(|error| {
-        let name = shown(&container.name);
-        tracing::warn!("container {name}, label {}: {error}", ServiceLabel::NAME);
-        Vec::new()
-    });
+    // A mistake is reported with the other labels that have no effect.
+    let services = services.unwrap_or_default();
     let at_address = |Announced { name, port }| (name, SocketAddr::new(address, port));
     services.into_iter().map(at_address).collect()
 }

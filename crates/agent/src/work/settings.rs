@@ -89,8 +89,8 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     {
         return Err(error);
     }
-    let detail = "the settings have changed, and the agent starts again";
-    work.reporter.report(&Event::new(What::Warning, detail));
+    let detail = "the settings have changed";
+    work.reporter.report(&Event::new(What::Restarting, detail));
     work.inbox.stop(Ok(()));
     Ok(Outcome::Done)
 }

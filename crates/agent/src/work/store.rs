@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use super::Work;
 use crate::inbox::Key;
 use crate::queue::Outcome;
+use crate::status::DISK;
 use netpipe_base::{Error, Result};
-use netpipe_context::{Context, Purpose};
+use netpipe_context::{Context, Purpose, agent};
 use netpipe_host::address::migration;
 use netpipe_host::setup::devices;
 use netpipe_reconcile::Kind;
@@ -14,8 +15,8 @@ use netpipe_registry::keys;
 use netpipe_store::Contents;
 use netpipe_sys::lock::locked;
 
-/// The pause after the lease could not be renewed in time.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The pause before a store or an engine is asked again.
+pub(super) const AGAIN: Duration = Duration::from_secs(1);
 
 /// The time in which the cache connects again to a store that has returned.
 const RECONNECT: Duration = Duration::from_secs(10);
@@ -24,9 +25,8 @@ impl Work {
     /// Opens the store, which gives a shared one the changes that were made while it was unreachable.
     pub fn catch_up(&self, timeout: Duration) -> Result<Outcome> {
         let ctx = self.open(Purpose::restore_within(timeout), None)?;
-        if let Err(error) = devices::keep_copy(&ctx) {
-            tracing::warn!(%error, "the file of devices cannot be restored if it is deleted");
-        }
+        let (what, kept) = ("cannot back up the CDI file", devices::keep_copy(&ctx));
+        agent::set_failure(what, kept.err(), DISK).inspect(|text| tracing::warn!("{text}"));
         let read = migration::run(&ctx).and_then(|()| Kind::Bridge.objects(&ctx));
         let is_silent = |error: &Error| error.kind() == netpipe_base::Kind::Unreachable;
         if read.as_ref().is_err_and(is_silent) {

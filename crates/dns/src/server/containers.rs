@@ -18,6 +18,7 @@ use super::sockets::{FORGETS, Sockets, close_aside, close_unclaimed};
 use crate::sandbox::{Sandbox, Started};
 use crate::{Notice, View};
 use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::agent::{Problem, set_warnings};
 use netpipe_exec::dns::divert::{self, DOCKERS};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::port::OWN;
@@ -99,22 +100,24 @@ pub(super) async fn follow(
         if let Some(reply) = reply {
             let _ = reply.send(is_served);
         }
-        match outcome {
-            Ok(_) if is_served || container.listed().is_none() => {}
-            _ if attempt < RETRIES => {
-                retries.spawn(async move {
-                    tokio::time::sleep(SOON * (1 << attempt)).await;
-                    let reply = None;
-                    (Notice { cookie, reply }, attempt + 1)
-                });
-            }
-            Ok(_) => {}
-            Err(error) => {
-                server.fallbacks.open_docker(cookie);
-                tracing::warn!(%error, "the DNS server at 127.0.0.11 of a container resolves only \
-                    this host's containers");
-            }
+        let is_settled = is_served || outcome.is_ok() && container.listed().is_none();
+        if !is_settled && attempt < RETRIES {
+            retries.spawn(async move {
+                tokio::time::sleep(SOON * (1 << attempt)).await;
+                let reply = None;
+                (Notice { cookie, reply }, attempt + 1)
+            });
+            continue;
         }
+        let error = outcome
+            .err()
+            .inspect(|_| _ = server.fallbacks.open_docker(cookie));
+        let found = error.zip(container.links.first()).map(|(error, link)| {
+            let (name, hint) = (&link.target, "remove the cause, and restart the container");
+            let detail = format!("cannot serve DNS at {DOCKERS} in container `{name}`: {error}");
+            Problem::new("dns", name, detail, hint)
+        });
+        set_warnings(&format!("netns {cookie}"), found).inspect(|text| tracing::warn!("{text}"));
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Server;
 use crate::Sandboxes;
-use netpipe_context::agent::DnsRequest;
+use netpipe_context::agent::{self, DnsRequest};
 
 /// The time for a request and its answer.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -97,6 +97,7 @@ async fn answer(server: Arc<Server>, mut stream: UnixStream) -> io::Result<()> {
                 .for_each(|it| joined.notify(it));
             return Ok(());
         }
+        DnsRequest::Warnings => serde_json::to_vec(&agent::warnings()),
         DnsRequest::Identity => Ok(server.identity.clone()),
         DnsRequest::Restart | DnsRequest::Stop | DnsRequest::Retire => {
             let _ = server.orders.try_send(request);

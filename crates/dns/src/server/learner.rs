@@ -8,7 +8,7 @@ use std::time::Instant;
 use tokio::task::spawn_blocking;
 
 use crate::Newest;
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names;
 use netpipe_spec::access::Domain;
@@ -108,8 +108,7 @@ impl Learner {
         let done = spawn_blocking(move || locked(&state).learn(&own, all))
             .await
             .ok()?;
-        let warn = |error: &Error| tracing::warn!(%error, %tenant, "a DNS answer is withheld");
-        done.inspect_err(warn).ok()
+        done.inspect_err(|error| tracing::warn!(%error, %tenant, "cannot allow a DNS answer's addresses, so the query fails")).ok()
     }
 }
 

@@ -2,22 +2,25 @@
 //! questions for port 53; where that cannot be had, at port 53 itself.
 
 use std::collections::HashMap;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::{fmt::Display, io};
 
 use ipnetwork::IpNetwork;
 
 use super::Server;
 use super::serve::{At, Place, Serving};
 use super::sockets::{FORGETS, Sockets, close_unclaimed};
+use netpipe_context::agent::{Problem, set_failure, set_warnings};
 use netpipe_exec::dns::port::{DNS, OWN, Redirect, Wanted};
+
+const RESTART: &str = "systemctl restart netpipe-dns";
 
 #[derive(Default)]
 pub(super) struct Listeners {
     served: HashMap<IpNetwork, (u16, Serving)>,
     /// The addresses at which the last attempt to listen has failed.
-    refused: Vec<IpNetwork>,
+    refused: Vec<Problem>,
     /// None while no address is served, and on a kernel without such tables.
     redirect: Option<Redirect>,
     /// Whether the table lacks a change.
@@ -44,7 +47,8 @@ impl Listeners {
         if self.served.is_empty() && (wanted.is_empty() || self.refused.is_empty()) {
             self.renew_table(!wanted.is_empty());
         }
-        let (before, mut new) = (std::mem::take(&mut self.refused), Vec::new());
+        self.refused.clear();
+        let mut new = Vec::new();
         for &address in wanted {
             if self.served.contains_key(&address) {
                 continue;
@@ -54,14 +58,10 @@ impl Listeners {
                     self.served.insert(address, served);
                     new.push(address);
                 }
-                Err(error) => {
-                    if !before.contains(&address) {
-                        tracing::warn!(%error, at = %at(address), "DNS is not answered here");
-                    }
-                    self.refused.push(address);
-                }
+                Err(error) => self.refused.push(cannot_serve(at(address), error)),
             }
         }
+        set_warnings("bridges", self.refused.clone()).inspect(|text| tracing::warn!("{text}"));
         close_unclaimed("h");
         self.follow_containers(server);
         for address in new {
@@ -75,7 +75,7 @@ impl Listeners {
         } else if self.redirect.is_none() {
             let made = Redirect::create(&crate::asks_itself());
             if let Err(error) = &made {
-                tracing::warn!(%error, "the DNS server needs port 53 for itself");
+                tracing::warn!(%error, "cannot redirect queries, so the DNS server needs port 53 for itself");
             }
             self.redirect = made.ok();
         }
@@ -111,11 +111,15 @@ impl Listeners {
                 .extend(near.map(|client| (client, address.ip())));
             wanted.servers.insert(address.ip());
         }
-        let done = redirect.set(wanted);
-        self.is_behind = done
-            .inspect_err(|error| tracing::warn!(%error, "DNS"))
-            .is_err();
+        let (what, done) = ("cannot redirect DNS queries", redirect.set(wanted));
+        self.is_behind = done.is_err();
+        set_failure(what, done.err(), RESTART).inspect(|text| tracing::warn!("{text}"));
     }
+}
+
+pub(super) fn cannot_serve(name: impl Display, error: impl Display) -> Problem {
+    let detail = format!("cannot serve DNS at {name}: {error}");
+    Problem::new("dns", name, detail, "stop any other DNS server there")
 }
 
 fn at(address: IpNetwork) -> SocketAddr {

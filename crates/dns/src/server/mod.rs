@@ -222,11 +222,14 @@ impl Server {
         let settings = self.settings.clone();
         let work = move || crate::servers(&settings.context(purpose, Interrupt::default())?);
         let found = tokio::task::spawn_blocking(work).await;
-        let found = found
-            .map_err(|error| Error::failed(error.to_string()))
-            .flatten();
-        let Ok(servers) = found.inspect_err(|error| tracing::warn!(%error, "DNS")) else {
-            return true;
+        let servers = match found.unwrap_or_else(|error| Err(Error::failed(error.to_string()))) {
+            Ok(servers) => servers,
+            // The agent reports an unreachable store.
+            Err(error) if error.kind() == netpipe_base::Kind::Unreachable => return true,
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the bridges for DNS");
+                return true;
+            }
         };
         let wanted: Vec<_> = servers.iter().map(|(_, address)| *address).collect();
         self.names.set_servers(servers);

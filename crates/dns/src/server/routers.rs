@@ -15,12 +15,12 @@ use nix::sys::inotify::{AddWatchFlags, Inotify};
 use nix::sys::stat::fstat;
 use tokio::io::unix::AsyncFd;
 
-use super::Server;
 use super::serve::{At, Place, Serving};
 use super::sockets::{Sockets, close_unclaimed};
+use super::{Server, listen::cannot_serve};
 use crate::sandbox::Sandbox;
 use netpipe_base::{Context as _, Kind, Result};
-use netpipe_context::Purpose;
+use netpipe_context::{Purpose, agent::set_warnings};
 use netpipe_exec::dns::port::DNS;
 use netpipe_plan::router::names;
 use netpipe_spec::{NETNS_DIR, StoreId, TenantName};
@@ -95,19 +95,14 @@ struct Routers {
 pub(super) async fn follow(server: &Arc<Server>) {
     let networks_changed = Arc::clone(&server.names.read().tenants_changed);
     let (mut routers, mut due, mut pause) = (Routers::default(), BTreeSet::new(), SOON);
-    let mut warned = BTreeSet::new();
     loop {
         due.append(&mut server.names.changed_tenants());
         due.retain(|tenant| {
             let failure = routers.set(server, tenant).err();
-            match &failure {
-                Some(error) if pause == LATE && warned.insert(tenant.clone()) => {
-                    tracing::warn!(%error, %tenant, "DNS is not answered here");
-                }
-                Some(_) => {}
-                None => {
-                    warned.remove(tenant);
-                }
+            if failure.is_none() || pause == LATE {
+                let name = format!("router of {tenant}");
+                let found = failure.as_ref().map(|error| cannot_serve(&name, error));
+                set_warnings(&name, found).inspect(|text| tracing::warn!("{text}"));
             }
             failure.is_some()
         });

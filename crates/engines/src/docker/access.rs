@@ -78,13 +78,13 @@ pub(super) fn join(
         names,
         ..ContainerDns::default()
     };
-    let has_lists = !lists.is_empty();
+    let (has_lists, name) = (!lists.is_empty(), shown(&found.container.name));
     let known = (Some(Box::new(dns)), found.container.compose_role());
     match access::set(ctx, record, lists, |after| {
         (after.dns, after.compose) = known;
     }) {
         Err(error) if has_lists => return Err(error),
-        Err(error) => ctx.warn(format!("cannot record a container's DNS names: {error}")),
+        Err(error) => ctx.warn(format!("cannot record the DNS names of `{name}`: {error}")),
         Ok(_) => {}
     }
     let cookie = netns.filter(|_| has_offer).map(|netns| netns.cookie());

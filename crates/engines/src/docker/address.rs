@@ -176,7 +176,8 @@ fn check_kept(ctx: &Context, spec: &NetworkSpec, before: &Held, holder: Holder) 
         now.transfer(ctx, &before.holder)?;
         return Err(error);
     }
-    ctx.warn(format!("a container gets a new address: {error}"));
+    let name = netpipe_spec::shown(&now.holder.name);
+    ctx.warn(format!("container `{name}` gets a new address: {error}"));
     now.free(ctx).map(|()| false)
 }
 

@@ -347,7 +347,7 @@ pub fn info(driver: &Driver, ctx: &Context, call: &Request) -> Value {
     let is_declared = network.is_ok_and(|it| it.declaration.is_some() && !it.gives_addresses);
     // Docker would not show the error.
     if let Err(error) = finish_join(driver, ctx, &call.endpoint, is_declared) {
-        ctx.warn(error.to_string());
+        ctx.warn(format!("cannot finish connecting a container: {error}"));
     }
     json!({ "Value": {} })
 }

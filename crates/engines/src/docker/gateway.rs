@@ -187,7 +187,7 @@ pub(super) fn settle(ctx: &Context, network: &mut DockerNetwork, link: &IfName) 
     network.unsure = false;
     // The container starts also while a shared store is unreachable.
     if let Err(error) = records::write_network(ctx, network) {
-        ctx.warn(error.to_string());
+        ctx.warn(format!("cannot record the gateways of `{link}`: {error}"));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{Engine, awake, endpoint};
-use netpipe_context::{Context, agent};
+use netpipe_context::{Context, agent, agent::Problem};
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::labels::{COMPOSE_HASH, COMPOSE_PROJECT};
@@ -102,7 +102,7 @@ fn is_current(ctx: &Context, kept: &ListedNetwork, wanted: Option<&NetworkSpec>)
 }
 
 /// Creates, replaces or removes Docker's network of that name. Returns a warning if the name is another's.
-pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<String>> {
+pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<Problem>> {
     // Docker calls the drivers meanwhile, so they must not wait for this lock.
     let _running = lock::share(&ctx.state_dir, SUSPENSION, "all", &ctx.interrupt)?;
     let _lock = lock::take(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;
@@ -149,16 +149,20 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<S
                 |error: Error| error.while_doing(&format!("Docker gets no network `{name}`"));
             made.map(|()| None).map_err(cannot)
         }
-        _ => Ok(Some(format!(
-            "Docker has a network `{name}` of its own, which is left alone: `docker run --network {name}` \
-             does not lead to netpipe's. Remove it with `docker network rm {name}`, or choose another name"
-        ))),
+        _ => {
+            let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
+            let hint = format!(
+                "disconnect any containers from it, run `docker network rm {name}`, and connect them again when \
+                 the agent has recreated it; or give netpipe's network another name"
+            );
+            Ok(Some(Problem::new("network", name, detail, &hint)))
+        }
     }
 }
 
 fn carry_over(ctx: &Context, engine: &mut Engine, name: &NetworkName, id: &str) {
     if let Err(error) = engine.carry_over(name.as_str(), id, &ctx.interrupt) {
-        ctx.warn(format!("a stopped container of `{name}`: {error}"));
+        ctx.warn(format!("cannot reconnect a container to `{name}`: {error}"));
     }
 }
 
@@ -232,7 +236,8 @@ pub fn follow(ctx: &Context, names: &[NetworkName]) {
     for socket in awake(&engines) {
         for name in names {
             match keep(ctx, socket, name) {
-                Ok(warning) => warning.into_iter().for_each(|text| ctx.warn(text)),
+                Ok(None) => {}
+                Ok(Some(it)) => ctx.warn(format!("{}; {}", it.detail, it.hint.unwrap_or_default())),
                 Err(error) => {
                     ctx.warn(format!("{error}; the agent tries again"));
                     if error.kind() != Kind::Failed {

@@ -45,6 +45,9 @@ use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::services::admit::Claimed;
 
+/// The lasting warning that Docker calls the driver, but does not listen at the agent's socket.
+pub const NO_API: &str = "cannot reach Docker's API, so new backends get no connections";
+
 const NETWORK: &str = "NetworkDriver";
 const IPAM: &str = "IpamDriver";
 

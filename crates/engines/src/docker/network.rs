@@ -106,7 +106,7 @@ pub(super) fn create(driver: &Driver, ctx: &Context, request: &NewNetwork) -> Re
     if made.is_err()
         && let Err(error) = delete(ctx, &request.id)
     {
-        ctx.warn(error.to_string());
+        ctx.warn(format!("cannot remove an incomplete network: {error}"));
     }
     made
 }
@@ -340,7 +340,7 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     // An object that someone else has replaced or uses stays.
     let unless_taken = |removed: Result<()>| match removed {
         Err(error) if error.kind() == Kind::Conflict => {
-            ctx.warn(error.to_string());
+            ctx.warn(format!("cannot remove all of a Docker network: {error}"));
             Ok(())
         }
         removed => removed,
@@ -373,7 +373,7 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
     let all = ctx.registry()?.docker_networks()?.into_iter();
     for network in all.filter(|network| network.unfinished) {
         if let Err(error) = delete(ctx, &network.id) {
-            ctx.warn(format!("a half-made network of Docker's stays: {error}"));
+            ctx.warn(format!("cannot remove an incomplete network: {error}"));
         }
     }
     Ok(lock)

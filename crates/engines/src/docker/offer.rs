@@ -6,17 +6,16 @@
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use super::{Driver, ifname, records};
+use super::{Driver, NO_API, ifname, kept, records};
 use crate::one_line;
 use netpipe_attach::services::backend;
 use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{amend, multihomed, publish};
 use netpipe_base::{Error, Kind, Result};
-use netpipe_containers::Container;
-use netpipe_containers::{Starting, created};
-use netpipe_context::Context;
+use netpipe_containers::{Container, Starting, created, endpoint};
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
+use netpipe_context::{Context, agent};
 use netpipe_plan::{DevRoute, Step, policy_step};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
@@ -110,13 +109,13 @@ pub(super) fn join(
             new => new?,
         };
         offer::retire(ctx, &new, &links);
-        if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
-            ctx.warn_once(format!(
-                "container `{}` gets no connections for its service until the agent reaches \
-                 Docker's API; if Docker uses another socket, specify it with `netpipe setup \
-                 --engine`",
-                shown(&found.container.name)
-            ));
+        // A Docker that is starting listens already, but responds only after it has started its containers.
+        let sockets = || Vec::from_iter(endpoint::find(ctx.engine.as_deref()));
+        let listens = || kept::awake(&sockets()).next().is_some();
+        if new.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) && !listens() {
+            let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
+            let new = agent::set_failure(NO_API, Some(shown(&found.container.name)), hint);
+            new.into_iter().for_each(|text| ctx.warn(text));
         }
         Ok(())
     });

@@ -53,7 +53,7 @@ fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
     for record in records.iter().filter(|record| record.boot_id != boot_id) {
         // One record must not keep all containers from starting.
         if let Err(error) = recover::release_gone(ctx, record) {
-            tracing::warn!(%error, owner = %record.owner, "its container gets another address");
+            tracing::warn!(%error, owner = %record.owner, "cannot keep a container's address after the reboot");
         }
     }
     let mut used = holder::all(ctx)?

@@ -144,7 +144,7 @@ pub fn start(
         runtime.spawn(watchdog::start());
         serving.recover();
         if let Err(error) = runtime.block_on(serve(listener, serving, is_over)) {
-            tracing::error!(%error, "Docker is not served any more");
+            tracing::error!(%error, "cannot answer Docker's calls any more");
         }
         let _ = tell.send(());
     });
@@ -205,7 +205,7 @@ async fn serve(
             Ok(stream) => drop(connections.spawn(new(stream))),
             // Out of descriptors: trying again at once would spin.
             Err(error) => {
-                tracing::warn!(%error, "Docker has to wait");
+                tracing::warn!(%error, "cannot accept Docker's connection");
                 tokio::time::sleep(PAUSE).await;
             }
         }

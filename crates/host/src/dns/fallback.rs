@@ -53,7 +53,7 @@ impl Fallbacks {
         let work = || (netns::cookie_here() == cookie).then(work);
         let done = Netns::open(&self.note(cookie, "net")).and_then(|it| it.run(work));
         if let Ok(Some(Err(error))) = &done {
-            tracing::warn!(%error, "cannot change the DNS server of a container");
+            tracing::warn!(%error, netns_cookie = cookie, "cannot change the DNS server of a container");
         }
         matches!(done, Ok(Some(_)))
     }

@@ -119,7 +119,7 @@ impl State {
     pub(super) fn add_spare(&mut self, spare: Spare) {
         self.appender.spares.push(spare);
         if self.full.take().is_some() {
-            tracing::warn!("the Raft log has room again");
+            tracing::warn!("the Raft log has disk space again");
         }
     }
 

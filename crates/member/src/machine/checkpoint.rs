@@ -51,7 +51,7 @@ impl Job {
                 Some((old, std::mem::replace(&mut state.view, view)))
             }
             Err(error) => {
-                tracing::error!("the state cannot be written: {error}");
+                tracing::error!("cannot write the store's database: {error}");
                 state.broken = Some(error.to_string());
                 None
             }

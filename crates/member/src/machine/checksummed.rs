@@ -177,7 +177,7 @@ impl Checksummed {
                         && !self.waiting.ended.load(Ordering::Relaxed) =>
                 {
                     if !told {
-                        tracing::warn!("the disk is full: the state waits for room");
+                        tracing::warn!("the disk is full: writes to the store's database wait");
                         told = true;
                         self.waiting.full.store(true, Ordering::Relaxed);
                     }

@@ -198,7 +198,7 @@ impl Node {
                 if let Some((id, member)) = now
                     && let Err(error) = self.let_vote(id, member).await
                 {
-                    tracing::warn!("the member {id:x} cannot vote yet: {error}");
+                    tracing::warn!("cannot make member {id:x} a voter yet: {error}");
                 }
             }
         }

@@ -401,7 +401,7 @@ impl Links {
             }
         }
         if let OpenError::Refused(refusal) = &last {
-            tracing::warn!("the member {to:x} refuses this one: {refusal}");
+            tracing::warn!("member {to:x} refuses the connection: {refusal}");
             self.hear(to, *refusal == Refusal::Stranger);
         }
         Err(last)

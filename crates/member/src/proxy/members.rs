@@ -122,8 +122,8 @@ impl ProxiedMember {
         let is_away = matches!(&answer, Err(status) if is_of_member(status));
         if self.away.swap(is_away, Ordering::Relaxed) != is_away {
             match is_away {
-                true => tracing::warn!("{} does not answer", self.url),
-                false => tracing::warn!("{} answers again", self.url),
+                true => tracing::warn!("the store at {} does not answer", self.url),
+                false => tracing::warn!("the store at {} answers again", self.url),
             }
         }
         let answer = answer.ok()?.into_inner();

@@ -339,17 +339,8 @@ async fn hand_on(
     }
 }
 
-/// Notes why a connection was refused. A client that only tests whether the port is open is not
-/// logged.
 fn tell_refused(tls: &Tls, from: &str, why: netpipe_base::Error) {
-    let cause = std::error::Error::source(&why).and_then(|cause| cause.downcast_ref());
-    let went = cause.is_some_and(|cause: &io::Error| cause.kind() == io::ErrorKind::UnexpectedEof);
-    let refused = why.while_doing(&format!("refused a connection from {from}"));
-    if went {
-        tracing::info!("{refused}");
-    } else {
-        tls.told(refused);
-    }
+    tls.told(why.while_doing(&format!("refused a connection from {from}")));
 }
 
 async fn shake_hands(tls: &Tls, stream: TcpStream) -> netpipe_base::Result<Way> {

@@ -139,7 +139,7 @@ impl Tls {
 
     /// Notes on the log why a handshake failed; returns that.
     fn told(&self, why: Error) -> Error {
-        self.refused.tell(&why.to_string());
+        self.refused.tell(&why);
         why
     }
 

@@ -1,6 +1,8 @@
 //! Log messages about failed handshakes.
 
 use std::collections::HashMap;
+use std::error::Error;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,21 +14,18 @@ const QUIET: Duration = Duration::from_secs(60);
 pub(super) struct Refused(Mutex<HashMap<String, Instant>>);
 
 impl Refused {
-    pub(super) fn tell(&self, text: &str) {
-        if self.is_new(text) {
-            tracing::warn!("{text}");
-        } else {
-            tracing::debug!("{text}");
-        }
-    }
-
-    fn is_new(&self, text: &str) -> bool {
+    pub(super) fn tell(&self, why: &dyn Error) {
+        let cause = why.source().and_then(|it| it.downcast_ref());
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         said.retain(|_, at| at.elapsed() < QUIET);
-        let is_new = !said.contains_key(text);
-        if is_new {
-            said.insert(text.to_owned(), Instant::now());
+        match cause.map(std::io::Error::kind) {
+            // The other side has only tested the port, has had its answer from another member, or is stopping.
+            Some(UnexpectedEof | ConnectionReset | BrokenPipe) => tracing::info!("{why}"),
+            _ if said.contains_key(&why.to_string()) => tracing::debug!("{why}"),
+            _ => {
+                said.insert(why.to_string(), Instant::now());
+                tracing::warn!("{why}");
+            }
         }
-        is_new
     }
 }

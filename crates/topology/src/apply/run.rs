@@ -245,7 +245,7 @@ fn take_back(ctx: &Context, undos: Vec<Undo>, error: Error) -> (Error, Option<i3
         match undo.run(ctx) {
             Ok(()) => error,
             Err(why) => {
-                tracing::warn!(what, "not taken back");
+                tracing::warn!(what, "cannot roll back a change");
                 error.hint(format!("not taken back: {why}"))
             }
         }

@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 use super::{Driver, network, records};
 use crate::builtin;
 use netpipe_base::{Error, Result};
-use netpipe_context::Context;
+use netpipe_context::{Context, agent::Problem};
 use netpipe_registry::docker::{Declaration, DockerNetwork, UNNAMED};
 use netpipe_spec::{AddressRange, Lists, NetworkName, NetworkSpec, TenantName, shown};
 use netpipe_tenants::exit;
@@ -157,16 +157,17 @@ fn update(
 }
 
 /// Compares the records with Docker's list: new networks join their tenants, and those whose `DeleteNetwork` never
-/// arrived are removed.
-pub fn follow(ctx: &Context) -> Result<()> {
+/// arrived are removed. Returns the networks that cannot join.
+pub fn follow(ctx: &Context) -> Result<Vec<Problem>> {
+    let mut refused = Vec::new();
     // Read the records first, since Docker lists a network before its record has a name.
     let mut recorded = ctx.registry()?.docker_networks()?;
     recorded.retain(|network| network.declaration.is_some());
     if recorded.is_empty() || ctx.records.current()?.is_none() {
-        return Ok(());
+        return Ok(refused);
     }
     let Some(listed) = ctx.engine()?.docker_networks(None, &ctx.interrupt)? else {
-        return Ok(());
+        return Ok(refused);
     };
     for mut network in recorded {
         let found = listed.iter().find(|found| found.id == network.id);
@@ -175,9 +176,10 @@ pub fn follow(ctx: &Context) -> Result<()> {
                 // Docker shows the same error at each start of a container.
                 if let Err(error) = join(ctx, &mut network) {
                     let name = shown(&found.name);
-                    ctx.warn(format!(
-                        "no container can start on the Docker network `{name}`: {error}"
-                    ));
+                    let why = format!("no container can start on the Docker network `{name}`");
+                    let hint = format!("run `docker network rm {name}`, and correct its options");
+                    let detail = crate::one_line(&error.while_doing(&why));
+                    refused.push(Problem::new("engine", name, detail, &hint));
                 }
             }
             (None, Some(_)) => {
@@ -187,7 +189,7 @@ pub fn follow(ctx: &Context) -> Result<()> {
             _ => {}
         }
     }
-    Ok(())
+    Ok(refused)
 }
 
 /// The tenant's networks, whose subnets no address of Docker's may shadow.
