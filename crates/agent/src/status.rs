@@ -33,7 +33,6 @@ pub struct Subject {
     pub kind: &'static str,
     pub label: String,
     pub owner: Option<Owner>,
-    /// The remedies for its failure.
     pub hint: String,
 }
 
