@@ -1,8 +1,8 @@
 //! The agent's HTTP server for Prometheus.
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
@@ -16,7 +16,9 @@ use tokio::sync::Semaphore;
 use netpipe_base::{Context as _, Result};
 use netpipe_context::{Purpose, Settings};
 use netpipe_dns::quota::Quota;
+use netpipe_observe::health::{Extent, Health};
 use netpipe_observe::metrics;
+use netpipe_sys::lock::locked;
 use netpipe_sys::procfile::Files;
 use netpipe_sys::signal::Interrupt;
 
@@ -28,6 +30,10 @@ const SOON: Duration = Duration::from_secs(10);
 
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// The metrics of the latest judgement of health. A judgement can take longer than a scrape may, so it has its own thread.
+static FINDINGS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
+const JUDGED_EVERY: Duration = Duration::from_secs(20);
+
 /// Begins to serve beside the agent's other work; with `cadvisor`, also cAdvisor's metrics.
 pub fn start(settings: &Settings, address: SocketAddr, cadvisor: bool) -> Result<()> {
     let cannot = || format!("cannot serve metrics at {address}");
@@ -38,10 +44,19 @@ pub fn start(settings: &Settings, address: SocketAddr, cadvisor: bool) -> Result
         .max_blocking_threads(AT_ONCE)
         .build()
         .or_failed(cannot)?;
-    let settings = settings.clone();
+    let (settings, own) = (settings.clone(), settings.clone());
+    std::thread::spawn(move || {
+        // The agent does not answer yet.
+        std::thread::sleep(PAUSE);
+        loop {
+            let all = Health::find_lasting(&own, Extent::OwnView);
+            *locked(&FINDINGS) = Some((Instant::now(), metrics::write_findings(&all)));
+            std::thread::sleep(JUDGED_EVERY);
+        }
+    });
     std::thread::spawn(move || {
         if let Err(error) = runtime.block_on(serve(listener, settings, cadvisor)) {
-            tracing::error!(%error, "metrics are not served any more");
+            tracing::error!(%error, "cannot serve metrics any more");
         }
     });
     Ok(())
@@ -96,12 +111,16 @@ async fn answer(
                 ctx.records.await_cache();
                 let text = metrics::write(&ctx, &files, cadvisor);
                 for warning in ctx.warnings() {
-                    tracing::warn!(%warning, "for Prometheus");
+                    tracing::warn!(%warning, "cannot collect all metrics");
                 }
                 text
             });
+            // A judgement that hangs must not leave an old verdict.
+            let latest = locked(&FINDINGS).clone();
+            let latest = latest.filter(|it| it.0.elapsed() < 6 * JUDGED_EVERY);
+            let findings = latest.map(|it| it.1).unwrap_or_default();
             match work.await {
-                Ok(Ok(text)) => (StatusCode::OK, text),
+                Ok(Ok(text)) => (StatusCode::OK, text + &findings),
                 Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
                 Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "netpipe failed\n".into()),
             }

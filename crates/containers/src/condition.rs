@@ -20,8 +20,8 @@ const STARTING: i64 = 20;
 pub enum Condition {
     /// It is a job, or has not finished its start.
     Passing,
-    /// With its first process.
-    Running(u32),
+    /// With the number of its restarts, if the last one is recent.
+    Running(Option<i64>),
     Unhealthy,
     Paused,
     /// Its restart policy has started it so many times, and the last start has not succeeded.
@@ -66,15 +66,16 @@ fn judge_state(
     let is_server = !own.ports.is_empty()
         || own.labels.has_offer()
         || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
-    let has_failed = is_server || code != 0 && (own.check.is_some() || restarts > 0);
+    let has_failed = is_server || code > 128 || code != 0 && (own.check.is_some() || restarts > 0);
     match (own.pid, state.error.filter(|it| !it.is_empty())) {
         _ if is_one_off(&own.labels) => Condition::Passing,
         _ if state.restarting == Some(true) => Condition::Crashing(restarts),
         _ if state.paused == Some(true) => Condition::Paused,
         (Some(_), _) if restarts > 0 && age < STEADY => Condition::Crashing(restarts),
         (Some(_), _) if own.check == Some(Health::Unhealthy) => Condition::Unhealthy,
+        (Some(_), _) if restarts > 1 && age < 60 => Condition::Running(Some(restarts)),
         (Some(_), _) if own.check == Some(Health::Starting) || age < STARTING => Condition::Passing,
-        (Some(pid), _) => Condition::Running(pid),
+        (Some(_), _) => Condition::Running(None),
         (None, Some(why)) if has_failed => Condition::CannotStart(why),
         (None, _) if started.is_none() => Condition::Passing,
         (None, _) if is_stopped.unwrap_or(is_signalled) => Condition::Stopped,
@@ -98,10 +99,10 @@ mod tests {
         let refused = || json!({"ExitCode": 128, "Error": "port"});
         #[rustfmt::skip]
         let table = [
-            ("always", 0, 60, runs(), None, Running(7)),
+            ("always", 0, 60, runs(), None, Running( None)),
             ("always", 0, 2, runs(), None, Passing),
             ("always", 3, 2, runs(), None, Crashing(3)),
-            ("always", 3, 60, runs(), None, Running(7)),
+            ("always", 3, 60, runs(), None, Running( None)),
             ("always", 3, 60, json!({"Restarting": true}), None, Crashing(3)),
             ("always", 3, 60, ended(1), Some(true), Stopped),
             ("always", 0, 60, refused(), Some(true), CannotStart("port".into())),
@@ -109,6 +110,8 @@ mod tests {
             ("always", 0, 60, json!({"ExitCode": 137, "OOMKilled": true}), None, Ended(137)),
             ("on-failure", 3, 60, ended(1), Some(false), Ended(1)),
             ("on-failure", 3, 60, ended(0), Some(false), Passing),
+            ("always", 3, 12, runs(), None, Running( Some(3))),
+            ("no", 0, 60, ended(137), Some(false), Ended(137)),
             ("no", 0, 60, ended(1), Some(false), Stopped),
             ("no", 0, 60, refused(), Some(false), Stopped),
         ];

@@ -34,7 +34,7 @@ pub struct ListedContainer {
     pub created: i64,
     /// Such as `running`.
     pub state: String,
-    /// Such as `Up 3 seconds (unhealthy)`.
+    /// Such as `Up 3 seconds`.
     #[serde(skip)]
     pub status: String,
     /// Such as `0.0.0.0:8080->80/tcp`.

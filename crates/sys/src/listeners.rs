@@ -157,9 +157,20 @@ pub fn get_ports_at(transport: Transport, address: IpAddr) -> BTreeSet<u16> {
     all.map(|one| one.port).collect()
 }
 
+/// The sockets that take connections. This is quicker, because the kernel skips its large table of bound sockets.
+pub fn get_servers(transport: Transport) -> Vec<SocketAddr> {
+    let all = list_in(transport, 1 << TCP_LISTEN, &|_| true).into_iter();
+    all.map(|one| (one.address, one.port).into()).collect()
+}
+
 fn list(transport: Transport, matters: &dyn Fn(u16) -> bool) -> Vec<Listener> {
+    let states = 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE;
+    list_in(transport, states, matters)
+}
+
+fn list_in(transport: Transport, of_tcp: u32, matters: &dyn Fn(u16) -> bool) -> Vec<Listener> {
     let states: u32 = match transport {
-        Transport::Tcp => 1 << TCP_LISTEN | 1 << TCP_BOUND_INACTIVE,
+        Transport::Tcp => of_tcp,
         Transport::Udp => 1 << TCP_CLOSE,
     };
     let of_family = |(family, file): (i32, &str)| {

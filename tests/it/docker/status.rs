@@ -47,6 +47,7 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
         ("deaf -p 81:80", "httpd -f -p 127.0.0.1:80"),
         ("fine -p 82:80 -p 83:443", "httpd -f"),
         ("cut", "httpd -f"),
+        ("db -l 'netpipe.in=3306 from cut'", "httpd -f -p 5432"),
         ("frozen", "httpd -f"),
         (
             "sick --health-cmd false --health-interval 3s --health-retries 1",
@@ -70,6 +71,7 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
             "container-failed late",
             "container-paused frozen",
             "container-unhealthy sick",
+            "port-closed db",
             "port-closed deaf",
         ],
     );
@@ -77,20 +79,24 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
         "network connect shop cut",
         "unpause frozen",
         "rm ended",
-        "stop deaf fine sick proxy",
+        "stop db deaf fine sick proxy",
         "start late",
     ] {
         docker(&site, remedy).status(0);
     }
+    site.host.sh("nft 'table ip old { chain in { type nat hook prerouting priority -150; tcp dport 82 redirect to 8; }; }'");
+    netpipe(&site, "status")
+        .stdout_has("another NAT rule may take port 82/tcp from `late`")
+        .stdout_has("no default route");
     let warnings = await_problems(&site, &[])["warnings"].to_string();
     assert!(
-        warnings.contains("docker start deaf fine job proxy sick"),
+        warnings.contains("docker start db deaf fine job proxy sick"),
         "{warnings}"
     );
 }
 
 #[test]
-fn jobs_and_a_removed_service_raise_no_alarm() {
+fn jobs_and_a_stopped_service_raise_no_alarm() {
     let site = site();
     add(&site, "shop");
     run(&site, "-d -l netpipe.discovery=true", "httpd -f").status(0);
@@ -103,12 +109,22 @@ fn jobs_and_a_removed_service_raise_no_alarm() {
         netpipe(&site, "status").status(0);
     }
     assert!(jobs.wait().unwrap().success());
-    let warnings = findings(
-        &netpipe(&site, "status --json").status(0).json(),
-        "warnings",
-    );
+
+    run(&site, "-d --name app -l netpipe.service=web", "httpd -f").status(0);
+    run(
+        &site,
+        "-d --name api -l 'netpipe.in=80 from app'",
+        "httpd -f",
+    )
+    .status(0);
+    until("the service has no backend", || {
+        netpipe(&site, "status").out.contains("1 of 1 healthy")
+    });
+    docker(&site, "stop app").status(0);
+    let status = netpipe(&site, "status --json").status(0).json();
+    let warnings = findings(&status, "warnings");
     assert!(
-        warnings.contains(&"service-idle app.shop".into()),
+        warnings.contains(&"service-idle web.shop".into()),
         "{warnings:?}"
     );
 }

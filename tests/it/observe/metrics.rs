@@ -144,7 +144,7 @@ fn the_alert_rules_fire() {
             .replace("alert: Netpipe", "alert: "),
     )
     .unwrap();
-    let config = "global: {scrape_interval: 2s, evaluation_interval: 1s}
+    let config = "global: {scrape_interval: 5s, evaluation_interval: 1s}
 rule_files: [alerts.yml, now.yml]
 scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']}]}]";
     fs::write(directory.join("config.yml"), config).unwrap();

@@ -131,9 +131,13 @@ impl FabricMonitor<'_> {
     pub fn await_upgraded(&self, name: &str, known: &[FindingId], timeout: Duration) -> Result<()> {
         let healthy = self.wait(timeout, STEADY, |ctx| {
             let health = Health::judge(ctx, &Places::of_host(), Extent::Full);
-            let mut new = health.causes();
-            new.retain(|it| it.is_problem() && !known.contains(&it.id()));
-            new.retain(|it| it.host.as_ref().is_none_or(|host| host == name));
+            let (mut new, mut known) = (health.findings, known.to_vec());
+            new.retain(|it| it.host.as_ref().is_none_or(|host| host == name) || it.subject == name);
+            // Several problems may share an id, and each known one excuses only one.
+            new.retain(|one| {
+                let nth = known.iter().position(|it| *it == one.id());
+                one.is_problem() && nth.map(|it| known.remove(it)).is_none()
+            });
             let faults = health.fabric.ok_or_else(no_fabric)??.faults;
             if let Some(problem) = faults.first().or(new.first()) {
                 return Err(error_of(problem));

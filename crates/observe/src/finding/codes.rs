@@ -42,7 +42,7 @@ macro_rules! codes {
 
 codes! {
     // Code               check             severity, seconds, explained by
-    CheckFailed           ""                Problem  5 StoreFailed StoreDown EngineDown,
+    CheckFailed           ""                Problem  5 StoreFailed StoreDown EngineDown DiskFull,
     HostUnusable          ""                Fatal    0,
     HostSetup             ""                Warning  0,
     DiskFull              "store room"      Problem  0,
@@ -70,7 +70,7 @@ codes! {
     ContainerFailed       "containers"      Problem  5,
     ContainerUnhealthy    "containers"      Problem  5 ContainerCrashing,
     ContainerPaused       "containers"      Problem 15,
-    ContainerDisconnected "containers"      Problem  5,
+    ContainerDisconnected "containers"      Problem 15,
     ContainerStopped      "containers"      Warning  0,
     LinkDiffers           "records"         Problem  8,
     LinkUnused            "records"         Warning  0,
@@ -93,6 +93,7 @@ codes! {
     ConnectionsDropped    "connections"     Problem  0,
     ConnectionsAtRisk     "connections"     Warning  0,
     TunnelBroken          "tunnels"         Problem  0,
+    TunnelSilent          "tunnels"         Problem  8 FirewallBlocks EngineDown,
     TunnelAtRisk          "tunnels"         Warning  0,
     HostUnreachable       "fabric"          Problem  0,
     HostDrained           "services"        Warning  0,

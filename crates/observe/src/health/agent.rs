@@ -18,6 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const REPAIR: &str = "remove that cause, then: netpipe check --repair";
 const LOG: &str = "journalctl -p warning -u netpipe-agent";
 
+/// None if there is no answer in time. The usual clients would wait longer than another host waits for this one.
+pub fn ask_briefly<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (tell, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || drop(tell.send(ask())));
+    ended.recv_timeout(TIMEOUT).ok()
+}
+
 pub fn examine(ctx: &Context, places: &Places, has_store: bool) -> Vec<Finding> {
     let (name, state_dir) = ("agent", &ctx.state_dir);
     let has_tenants = || lookup::networks(ctx).is_ok_and(|it| !it.tenants.is_empty());
@@ -51,12 +58,13 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool) -> Vec<Finding> 
              `systemctl cat netpipe-agent`",
             ),
     }];
-    let ask_dns = || agent::insist_on_dns::<serde_json::Value>(state_dir, &DnsRequest::Identity);
-    if status.dns && !agent::has_builtin_dns(state_dir) && ask_dns().is_none() {
+    let own = state_dir.clone();
+    let ask_dns = move || agent::ask_dns(&own, &DnsRequest::Identity).filter(|it| !it.is_empty());
+    if status.dns && !agent::has_builtin_dns(state_dir) && ask_briefly(ask_dns).flatten().is_none()
+    {
         let detail = "the DNS server does not answer, so containers resolve no names";
-        let mut found = Code::DnsDown.about("", detail);
-        found.has_lasted = true;
-        all.push(found.fix("systemctl restart netpipe-dns"));
+        let fix = "systemctl restart netpipe-dns";
+        all.push(Code::DnsDown.about("", detail).fix(fix));
     }
     for pause in status.paused {
         let thing = pause.name.as_ref().map(|it| format!("`{}`", shown(it)));

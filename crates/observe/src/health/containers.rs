@@ -1,16 +1,26 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
-use std::net::IpAddr;
-
+use super::listening::find_closed_port;
 use crate::finding::{Code, Finding};
 use netpipe_base::{Kind, Result};
 use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Protocol, Publish, Target, labels::is_netpipes, listed};
-use netpipe_sys::reach::{self, Connection};
-use netpipe_sys::{listeners, netns::Netns};
-use netpipe_tenants::{lookup, ports::wanted::transport};
+use netpipe_spec::labels::{compose_names, is_netpipes};
+use netpipe_spec::{Target, listed};
+use netpipe_tenants::lookup;
+
+const RECREATE: &str = "with Compose, use `up -d --force-recreate` instead";
+const RUN_HOOKS: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
+                         docker compose up -d --force-recreate netpipe";
+
+/// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
+fn list_hooked(container: &ListedContainer) -> Option<Vec<String>> {
+    let (project, _) = compose_names(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
+    let all = container.labels.get("com.docker.compose.depends_on")?;
+    let services = all.split(',').filter_map(|it| it.split(':').next());
+    Some(services.map(|it| format!("{project}-{it}-1")).collect())
+}
 
 pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut engine, interrupt) = (ctx.engine()?, &ctx.interrupt);
@@ -18,8 +28,11 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let mut networks = engine.networks_of(DRIVER, interrupt).unwrap_or_default();
     let served = lookup::networks(ctx)?.networks;
     networks.extend(served.keys().map(ToString::to_string));
+    let unhealthy = engine.list(&[("health", &["unhealthy"])], interrupt)?;
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
-    for container in engine.list(&[], interrupt)? {
+    let containers = engine.list(&[], interrupt)?;
+    let hooked = Vec::from_iter(containers.iter().filter_map(list_hooked).flatten());
+    for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();
         let is_its = |it: &&AttachmentRecord| Some(&it.owner.target) == target.as_ref();
@@ -30,11 +43,13 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
         let is_labelled = container.labels.keys().any(|it| is_netpipes(it));
         // The list's text saves a request for each container that has run well for some time.
         let is_steady = container.state == "running"
-            && !status.contains("unhealthy")
+            && unhealthy.iter().all(|it| it.id != container.id)
             && !status.contains("second");
+        let is_hooked = container.network_mode == "none" && hooked.contains(name);
+        let closed = links.iter().find_map(|it| find_closed_port(ctx, it));
         let is_skipped = match links.is_empty() {
-            true => network.is_none() && !is_labelled,
-            false => is_steady && links.iter().all(|it| it.publish.is_empty()),
+            true => network.is_none() && !is_labelled && !is_hooked,
+            false => is_steady && closed.is_none(),
         };
         if is_skipped {
             continue;
@@ -43,14 +58,16 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
             Err(error) if error.kind() == Kind::NotFound => {}
             // One that has kept its links is among the differences from the records.
             Ok(Condition::Stopped) if links.is_empty() => stopped.push(container.name),
-            Ok(Condition::Running(_)) if links.is_empty() && container.endpoints.is_empty() => {
-                all.extend(network.map(|network| {
-let detail = format!("container `{name}` is not connected to `{network}`");
-let fix = format!("docker network connect {network} {name}, or with Compose: up -d --force-recreate");
-Code::ContainerDisconnected.about(name, detail).fix(fix)
-}));
+            Ok(Condition::Running(..)) if links.is_empty() && container.endpoints.is_empty() => {
+                let fix = match network {
+                    Some(network) => format!("docker network connect {network} {name}; {RECREATE}"),
+                    None if is_hooked => RUN_HOOKS.into(),
+                    None => continue,
+                };
+                let detail = format!("container `{name}` is connected to no network");
+                all.push(Code::ContainerDisconnected.about(name, detail).fix(fix));
             }
-            condition => all.extend(judge_condition(name, condition?, &links)),
+            condition => all.extend(judge_condition(name, condition?, closed, &links)),
         }
     }
     stopped.truncate(8);
@@ -64,6 +81,7 @@ Code::ContainerDisconnected.about(name, detail).fix(fix)
 fn judge_condition(
     name: &str,
     condition: Condition,
+    closed: Option<String>,
     links: &[&AttachmentRecord],
 ) -> Option<Finding> {
     let logs = format!("correct the error that `docker logs {name}` shows");
@@ -71,7 +89,8 @@ fn judge_condition(
     // The finding about its service says whether other backends take over.
     let is_backend = links.iter().any(|it| it.backend.is_some());
     let (code, what, fix) = match condition {
-        Condition::Crashing(count) => {
+        Condition::Running(_) if closed.is_none() => return None,
+        Condition::Crashing(count) | Condition::Running(Some(count)) => {
             let what = format!("keeps crashing, and was restarted {count} times");
             let fix = format!("{logs}, then: docker restart {name}");
             (Code::ContainerCrashing, what, fix)
@@ -92,11 +111,10 @@ fn judge_condition(
             let fix = format!("docker unpause {name}");
             (Code::ContainerPaused, "is paused".into(), fix)
         }
-        Condition::Running(pid) => {
-            let ports = find_closed_ports(pid, links)?;
-            let what = format!("listens on none of the ports that it publishes: {ports}");
-            let fix = "publish the port that its program uses, and let that listen on 0.0.0.0";
-            (Code::PortClosed, what, fix.into())
+        Condition::Running(None) => {
+            let fix = "use the same port in both places, and let its program listen on 0.0.0.0; \
+                       if it only starts slowly, give it a health check";
+            (Code::PortClosed, closed?, fix.into())
         }
         _ => return None,
     };
@@ -108,22 +126,4 @@ pub fn advise_on_health(name: &str) -> String {
     format!(
         "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json .State.Health}}}}' {name}"
     )
-}
-
-/// A container's published ports, if all refuse connections. Many containers publish more ports than they use.
-fn find_closed_ports(pid: u32, links: &[&AttachmentRecord]) -> Option<String> {
-    let link = links.iter().find(|it| !it.publish.is_empty())?;
-    let own = link.own_addresses().first()?.ip();
-    // A connection would appear in the program's log, so it only confirms that no socket listens.
-    let is_closed = |it: &Publish| {
-        let addresses = [IpAddr::from([0; 4]), IpAddr::from([0_u16; 8]), own].into_iter();
-        let mut open = addresses.flat_map(|ip| listeners::get_ports_at(transport(it.protocol), ip));
-        let is_refused = || reach::connect((own, it.port).into()) == Connection::Refused;
-        open.all(|port| it.host_of(port).is_none())
-            && (it.protocol != Protocol::Tcp || is_refused())
-    };
-    // The container may just have ended.
-    let netns = Netns::open(format!("/proc/{pid}/ns/net").as_ref()).ok()?;
-    let are_closed = netns.run(|| link.publish.iter().all(is_closed)).ok()?;
-    are_closed.then(|| listed(link.publish.iter().map(|it| it.port)))
 }

@@ -5,26 +5,34 @@ use std::time::Duration;
 
 use crate::finding::{Finding, FindingId};
 
-/// After this time no new problem is waited for, because on a busy host one passing problem may follow another.
-const ADMITS: Duration = Duration::from_secs(10);
+/// After this time and so many looks, no new problem is waited for: on a busy host one passing problem may follow another.
+const ADMITS: (Duration, usize) = (Duration::from_secs(10), 4);
 
 /// The time of the first look since which all looks have had a problem.
 #[derive(Default)]
-pub struct Ages(BTreeMap<FindingId, Duration>);
+pub struct Ages {
+    since: BTreeMap<FindingId, Duration>,
+    looks: usize,
+    admitted: Duration,
+}
 
 impl Ages {
     /// Returns the pause before the next look, if one is needed. If the last look has only problems that are too new to
     /// count, they become warnings.
     pub fn note_look(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
-        let earlier = std::mem::take(&mut self.0);
+        self.looks += 1;
+        if now <= ADMITS.0 || self.looks <= ADMITS.1 {
+            self.admitted = now;
+        }
+        let earlier = std::mem::take(&mut self.since);
         for one in all.iter().filter(|it| it.is_problem()) {
             let since = earlier.get(&one.id()).copied().unwrap_or(now);
             if one.has_lasted || since + one.code?.rule().lasts <= now {
                 return None;
             }
-            self.0.insert(one.id(), since);
+            self.since.insert(one.id(), since);
         }
-        if self.0.values().any(|since| *since <= ADMITS) {
+        if self.since.values().any(|since| *since <= self.admitted) {
             return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
         }
         all.iter_mut().for_each(|it| it.is_risk |= it.is_problem());

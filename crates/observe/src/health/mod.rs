@@ -8,6 +8,7 @@ mod fabric;
 mod firewall;
 pub(crate) mod host;
 mod lasting;
+mod listening;
 mod lists;
 mod managers;
 mod others;
@@ -88,6 +89,7 @@ impl Health {
             found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
             findings.extend(found);
         }
+        tunnels::excuse_silence(&mut findings, extent != Extent::OwnView);
         Self {
             fabric,
             findings,

@@ -108,6 +108,8 @@ impl Answers {
             match answer {
                 Some(answer) => {
                     found = answer.checks;
+                    let uncoded = found.iter_mut().filter(|it| it.code == Some(Code::Other));
+                    uncoded.for_each(|it| it.subject.insert_str(0, &it.check));
                     // All hosts judge the lists of networks alike.
                     found.retain(|it| !it.subject.starts_with("net:"));
                     for mut it in answer.tunnels {

@@ -7,15 +7,16 @@ use netpipe_base::Result;
 use netpipe_context::{Context, links};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Protocol, listed};
-use netpipe_sys::listeners;
 use netpipe_sys::route::Route;
+use netpipe_sys::{addr::Address, firewall, listeners};
 use netpipe_tenants::ports::wanted::transport;
 
 /// On its own networks, Docker relays IPv6 clients to a container without IPv6.
-fn closed_to_ipv6(ctx: &Context, mut all: Vec<AttachmentRecord>) -> Option<Finding> {
-    let family = |ipv6| links::of_family(&mut ctx.host_netlink().ok()?, ipv6).ok();
-    let (own, _) = family(true).filter(|(_, all)| all.iter().any(Route::is_default))?;
-    let has_ipv4 = family(false)?.1.iter().any(Route::is_default);
+fn closed_to_ipv6(
+    own: &[Address],
+    has_ipv4: bool,
+    mut all: Vec<AttachmentRecord>,
+) -> Option<Finding> {
     let public: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
     own.iter()
         .find(|it| !has_ipv4 || public.contains(it.ip.ip()))?;
@@ -34,7 +35,22 @@ fn closed_to_ipv6(ctx: &Context, mut all: Vec<AttachmentRecord>) -> Option<Findi
 
 pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let mut all = ctx.registry()?.published()?;
-    let mut found = Vec::from_iter(closed_to_ipv6(ctx, all.clone()));
+    let mut found = Vec::new();
+    if all.is_empty() {
+        return Ok(found);
+    }
+    let family = |ipv6| links::of_family(&mut ctx.host_netlink()?, ipv6);
+    let ((_, ipv4), (own, ipv6)) = (family(false)?, family(true).unwrap_or_default());
+    let has_ipv4 = ipv4.iter().any(Route::is_default);
+    if ipv6.iter().any(Route::is_default) {
+        found.extend(closed_to_ipv6(&own, has_ipv4, all.clone()));
+    } else if !has_ipv4 {
+        let detail =
+            "the host has no default route, so only nearby clients reach its published ports";
+        let fix = "ip route add default via GATEWAY";
+        found.push(Code::PortAtRisk.about("", detail).fix(fix));
+    }
+    let translated = firewall::get_translated_ports()?;
     // A program may have taken a port while no agent had bound it. The runtimes of plugins bind their own.
     all.retain(|it| it.engine_network.is_none() || it.is_dockers());
     for by in Protocol::ALL {
@@ -43,6 +59,14 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
             .iter()
             .flat_map(|it| std::iter::repeat(it).zip(&it.publish))
         {
+            let (port, target) = (one.host, &record.owner.target);
+            let is_translated = translated.contains(&(transport(by) as u8, port, port));
+            if one.protocol == by && one.address.is_none() && is_translated {
+                let detail = format!("another NAT rule may take port {port}/{by} from `{target}`");
+                let fix =
+                    format!("remove that rule; find it with: nft -a list ruleset | grep -w {port}");
+                found.push(Code::PortAtRisk.about(port, detail).fix(fix));
+            }
             if one.protocol == by
                 && !one.fabric
                 && taken.range(one.host_ports()).next().is_some()
@@ -50,8 +74,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
                     listeners::holder(transport(by), one.address, one.host_ports())
             {
                 let detail = format!(
-                    "{holder} has bound port {port}/{by}, so `{}` cannot start again",
-                    record.owner.target
+                    "{holder} has bound port {port}/{by}, so `{target}` cannot start again"
                 );
                 let fix = "give one of them another port";
                 found.push(Code::PortAtRisk.about(port, detail).fix(fix));

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::mpsc;
-use std::time::Duration;
 
 use super::{
     agent, connections, containers, exits, firewall, host, lists, managers, ports, services, setup,
@@ -32,7 +30,7 @@ pub enum Extent {
 }
 
 /// `has_store` tells whether the records can be read, if only from the local copy. A check is left out only if it
-/// needs a store or an engine that has a finding of its own.
+/// needs something that has a finding of its own.
 pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
     let compares = has_store && extent != Extent::WithoutRecords;
@@ -49,6 +47,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
     if compares {
         all.extend(Finding::of_check("records", differences(ctx, scope, &all)));
     }
+    let has_dns = all.iter().all(|it| it.code != Some(Code::DnsDown));
     let mut run = |name, is_due: bool, check: fn(&Context) -> Result<Vec<Finding>>| {
         if is_due {
             all.extend(Finding::of_check(name, check(ctx)));
@@ -59,7 +58,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
     run("ports", compares, ports::examine);
     run("access lists", compares && is_online, lists::check_entries);
     run("access labels", has_containers, lists::check_labels);
-    run("denied traffic", is_online, lists::find_denials);
+    run("denied traffic", is_online && has_dns, lists::find_denials);
     run("network manager", has_store, managers::examine);
     run("uplinks", has_store, uplinks::examine);
     run("connections", has_store, connections::examine);
@@ -127,12 +126,8 @@ fn engine(ctx: &Context) -> (Finding, Scope<'static>) {
     }
 }
 
-/// None if the engine does not answer in time. Its client would wait longer than another host waits for this one.
 fn version(socket: String) -> Option<Result<String>> {
-    let (tell, ended) = mpsc::channel();
-    let ask = move || Engine::connect(Some(&socket))?.version(&Interrupt::default());
-    std::thread::spawn(move || drop(tell.send(ask())));
-    ended.recv_timeout(Duration::from_secs(3)).ok()
+    agent::ask_briefly(move || Engine::connect(Some(&socket))?.version(&Interrupt::default()))
 }
 
 const NAME: &str = "Open vSwitch";

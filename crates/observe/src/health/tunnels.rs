@@ -27,7 +27,8 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     all.dedup();
     let convert = |it: TunnelFault| {
         let found = match (it.is_risk, it.lost_host) {
-            (true, _) => Code::TunnelAtRisk.about(it.subject, it.what),
+            (true, Some(host)) => Code::TunnelSilent.about("", it.what).of_host(&host),
+            (true, None) => Code::TunnelAtRisk.about(it.subject, it.what),
             (_, None) => Code::TunnelBroken.about(it.subject, it.what),
             (_, Some(host)) => Code::HostUnreachable.about("", it.what).of_host(&host),
         };
@@ -42,6 +43,19 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
         }
     }
     Ok(all)
+}
+
+/// Silence proves a fault only if the other host was asked, and has said that its containers run.
+pub fn excuse_silence(all: &mut [Finding], were_asked: bool) {
+    use Code::{AgentDown, AgentHangs, AgentOutdated, LinkUnused, Other};
+    let doubts = [AgentDown, AgentHangs, AgentOutdated, LinkUnused, Other].map(Some);
+    let excused = all.iter().filter(|it| doubts.contains(&it.code));
+    let excused = Vec::from_iter(excused.map(|it| it.host.clone()));
+    for one in all {
+        if one.code == Some(Code::TunnelSilent) && (!were_asked || excused.contains(&one.host)) {
+            (one.code, one.is_risk) = (Some(Code::TunnelAtRisk), true);
+        }
+    }
 }
 
 fn find_faults(ctx: &Context, seen: &SeenTunnels) -> Vec<TunnelFault> {

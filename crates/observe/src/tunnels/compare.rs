@@ -11,7 +11,7 @@ use netpipe_spec::{Encap, IfName, LinkKind, NetworkName, TunnelKind, VlanId};
 pub struct TunnelFault {
     /// The tunnel, bridge or port.
     pub subject: String,
-    /// The other end's host, if that answers no packet at all.
+    /// The other end's host, if nothing comes back through the tunnel.
     pub lost_host: Option<String>,
     pub what: String,
     pub hint: String,

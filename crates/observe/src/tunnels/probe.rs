@@ -100,7 +100,9 @@ impl Crossing<'_> {
         let tries = if answers.is_some() { 6 } else { 2 };
         let rejection = (!is_userspace).then(|| reach::probe_tunnel(&record.encap, remote, tries));
         let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
-        let (mut is_risk, mut lost_host) = (false, None);
+        let mut is_risk = false;
+        let silent = self.theirs.filter(|_| !matches!(rejection, Some(Some(_))));
+        let lost_host = silent.map(|it| it.record.host.clone());
         let what = match rejection.flatten() {
             Some(Rejection::Prohibited) => {
                 format!("a firewall rejects {carrier} of tunnel `{name}` to {remote}")
@@ -114,12 +116,13 @@ impl Crossing<'_> {
             None if self.host().is_none() && bridge.is_some_and(|it| it.stp) => return None,
             None if reach::whole_echo(remote, SMALL).is_none() => {
                 is_risk = self.host().is_none();
-                lost_host = self.theirs.map(|it| it.record.host.clone());
                 hint = format!("see whether it runs, and lets {carrier} in: ping {remote}");
                 format!("the other end of tunnel `{name}`, {remote}, does not answer")
             }
             None => {
                 is_risk = true;
+                hint =
+                    format!("allow {carrier} between the hosts, also in your provider's firewall");
                 format!(
                     "{remote} answers, but nothing comes back through tunnel `{name}`: {carrier} may be \
                      blocked there or on the way, unless its containers are stopped"

@@ -79,7 +79,7 @@ fn in_line(line: &str) -> impl Iterator<Item = (End, IpAddr)> {
         })
 }
 
-/// The ports that engines publish: the IP protocol, and the first and last port, of each rule with DNAT.
+/// The ports that engines publish: the IP protocol, and the first and last port, of each rule with DNAT or a redirection.
 pub fn get_translated_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
     let mut all = Nft::open()?.ask("cannot list the nf_tables rules", |nf| {
         nf.dump(NFT_MSG_GETRULE, 0, |_| {}, |_, rule| translated(rule))
@@ -115,7 +115,8 @@ fn translated(rule: Attributes<'_>) -> Option<(u8, u16, u16)> {
                 let both = data.find(NFTA_MATCH_INFO)?.get(4..8)?.chunks(2);
                 ports.extend(both.map(|it| u16::from_ne_bytes([it[0], it[1]])));
             }
-            "target" => is_dnat = data.string(NFTA_TARGET_NAME)? == "DNAT",
+            "target" => is_dnat = matches!(data.string(NFTA_TARGET_NAME)?, "DNAT" | "REDIRECT"),
+            "redir" => is_dnat = true,
             "nat" => is_dnat = data.be32(NFTA_NAT_TYPE)? == NFT_NAT_DNAT,
             _ => {}
         }
