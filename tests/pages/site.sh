@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The site of docs/site.md. `scripts/demo --site` runs this scene too, so people read its output.
 # shellcheck source=tests/pages/lib.bash
-. "$(dirname "$0")/lib.bash"
+. "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/pages/docker-hosts.bash
 . "$ROOT/tests/pages/docker-hosts.bash"
 hosts=(h1 h2 h3)
@@ -88,6 +88,9 @@ hooks=$(fenced yaml docs/site.md '  netpipe:')
 [[ $(<h1/compose/site/compose.yaml) == *"$hooks" ]]
 echo "$hooks"
 for n in 1 2 3; do answered up "$n"; done
+
+# A scene that sources this one gets the running site.
+[[ ${BASH_SOURCE[0]} == "$0" ]] || return 0
 
 say "Each tenant finds its own servers, at the same addresses"
 downloads_from "${hosts[@]}"

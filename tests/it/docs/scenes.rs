@@ -31,11 +31,18 @@ pub fn scene(name: &str) {
     let reader = Reader::with_interface();
     let script = format!("tests/pages/{name}");
     let words = ["--pid", "--fork", "--kill-child", "--mount-proc", &script];
-    let programs = ["NETPIPE_TEST_COMPOSE", "NETPIPE_ENGINE_PATH"].into_iter();
-    let programs = programs.filter_map(|name| Some((name, std::env::var_os(name)?)));
+    let names = [
+        "NETPIPE_TEST_COMPOSE",
+        "NETPIPE_ENGINE_PATH",
+        "NETPIPE_TEST_SEED",
+        "NETPIPE_TEST_ROUNDS",
+    ];
+    let settings = names
+        .into_iter()
+        .filter_map(|name| Some((name, std::env::var_os(name)?)));
     let call = reader
         .call("unshare", words)
-        .envs(programs)
+        .envs(settings)
         .env("DISPOSABLE_HOST", "yes");
     Run::wait(call.spawn_piped(), name, LONGEST).status(0);
 }

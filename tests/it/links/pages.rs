@@ -82,6 +82,14 @@ fn the_site_survives_an_update_and_a_reboot() {
 }
 
 #[test]
+fn the_site_raises_no_alarm_during_ordinary_work() {
+    provided("NETPIPE_TEST_COMPOSE");
+    if needs("vlan_filtering") && needs("gretap") {
+        scene("site-alarms.sh");
+    }
+}
+
+#[test]
 fn a_docker_network_of_the_site_resolves_its_own_tenant() {
     provided("NETPIPE_TEST_COMPOSE");
     if needs("nftables") {
