@@ -27,6 +27,7 @@ mod settings;
 
 mod absence;
 mod addresses;
+mod alarms;
 mod calls;
 mod compose;
 mod fabric;

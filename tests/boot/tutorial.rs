@@ -1,14 +1,14 @@
 //! docs/tutorial.md on two machines, and then faults that `netpipe status` must name from the other one.
 
 use crate::checkout::provided;
-use crate::fabric::hosts_with;
+use crate::fabric::{Router, hosts_with};
 use crate::machine::Machine;
 use crate::readme::{install_compose, sh_blocks};
 use crate::release::Release;
 use crate::services::PRIORITY;
 use crate::ssh::{connect, on_each, rename};
 
-const PAGE: &str = include_str!("../../docs/tutorial.md");
+pub const PAGE: &str = include_str!("../../docs/tutorial.md");
 
 /// Writes each answer of the site, or each failure, as a line.
 const VISITOR: &str = "systemd-run -q -u visitor sh -c \
@@ -81,10 +81,10 @@ const FAULTS: [[&str; 3]; 11] = [
     ],
 ];
 
-#[test]
-fn the_site_runs_is_updated_and_status_names_its_faults() {
+/// Follows the page until the site runs.
+pub fn start_site() -> (Router, [Machine; 2]) {
     let release = Release::current();
-    let (_router, hosts) = hosts_with([Some(&release.program()), None]);
+    let (router, hosts) = hosts_with([Some(&release.program()), None]);
     let [h1, _] = &hosts;
     rename(&hosts);
     connect(&hosts);
@@ -93,7 +93,7 @@ fn the_site_runs_is_updated_and_status_names_its_faults() {
         host.copy(provided("NETPIPE_TEST_APPS"), "/apps.tar");
         host.sh(include_str!("tutorial-images.sh"));
     });
-    let [join, describe, proxy, start, check, update, backup] = sh_blocks(PAGE)[..] else {
+    let [join, describe, proxy, start, ..] = sh_blocks(PAGE)[..] else {
         panic!("the page has other blocks");
     };
     let run = |block: &str| h1.run(&format!("cd ~/shop; {block}"));
@@ -110,6 +110,17 @@ fn the_site_runs_is_updated_and_status_names_its_faults() {
     run(proxy).status(0);
     let started = run(start).status(0).stdout_has("version 1 from");
     assert_eq!(started.out.matches(" healthy ").count(), 4, "{started:?}");
+    (router, hosts)
+}
+
+#[test]
+fn the_site_runs_is_updated_and_status_names_its_faults() {
+    let (_router, hosts) = start_site();
+    let [h1, _] = &hosts;
+    let [_, _, _, _, check, update, backup] = sh_blocks(PAGE)[..] else {
+        panic!("the page has other blocks");
+    };
+    let run = |block: &str| h1.run(&format!("cd ~/shop; {block}"));
     run(check)
         .status(1)
         .stdout_has("reaches: shop-app-1 to shop-db-1")
