@@ -13,7 +13,7 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
 use netpipe_observe::health::Health;
-use netpipe_reconcile::{Finding, Kind, Remedy, Scope};
+use netpipe_reconcile::{Compared, Kind, Remedy, Scope};
 use netpipe_spec::TargetArg;
 use netpipe_tenants::exit::faults;
 
@@ -72,8 +72,9 @@ impl Run for Check {
         };
         let look = || netpipe_reconcile::check(ctx, scope, self.repair, progress);
         // Containers get time to start or stop, unless another look would hide a repair.
-        let is_repaired = |one: &Finding| matches!(one.repair, Some(Ok(())));
-        let waits = |all: &[_]| all.iter().any(Finding::is_passing) && !all.iter().any(is_repaired);
+        let is_repaired = |one: &Compared| matches!(one.repair, Some(Ok(())));
+        let waits =
+            |all: &[_]| all.iter().any(Compared::is_passing) && !all.iter().any(is_repaired);
         let (mut found, end) = (look(), Instant::now() + Duration::from_secs(3));
         while found.as_deref().is_ok_and(waits) && Instant::now() < end {
             ctx.interrupt.pause(Duration::from_millis(200))?;
@@ -114,11 +115,11 @@ impl Run for Check {
     }
 }
 
-fn is_unreadable(one: &Finding) -> bool {
+fn is_unreadable(one: &Compared) -> bool {
     one.diff.remedy == Some(Remedy::Unreadable)
 }
 
-fn print(one: &Finding, out: &Output) {
+fn print(one: &Compared, out: &Output) {
     let (tone, word) = match (&one.repair, one.diff.lines.is_empty()) {
         _ if is_unreadable(one) && one.kind == Kind::Attachment => (Tone::Bad, "unreadable"),
         (Some(Ok(())), _) => (Tone::Warn, "repaired"),
@@ -139,7 +140,7 @@ fn print(one: &Finding, out: &Output) {
 }
 
 /// The kinds of things that were compared, in words.
-fn looked_at(found: &[Finding]) -> String {
+fn looked_at(found: &[Compared]) -> String {
     let has = |kinds: &[Kind]| found.iter().any(|one| kinds.contains(&one.kind));
     let kinds = [
         (true, "attachments"),
@@ -160,7 +161,7 @@ fn looked_at(found: &[Finding]) -> String {
 }
 
 impl Check {
-    fn json(&self, ctx: &Context, one: &Finding) -> Value {
+    fn json(&self, ctx: &Context, one: &Compared) -> Value {
         let fields = match one.object.attachment() {
             Some(record) => json!(AttachmentView::from(record)),
             None => one.object.fields(),
@@ -175,9 +176,9 @@ impl Check {
         row
     }
 
-    fn verdict(&self, found: &[Finding]) -> Result<()> {
+    fn verdict(&self, found: &[Compared]) -> Result<()> {
         let is_wrong =
-            |one: &&Finding| !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())));
+            |one: &&Compared| !one.diff.lines.is_empty() && !matches!(one.repair, Some(Ok(())));
         let wrong = || found.iter().filter(is_wrong);
         let (count, total, what) = (wrong().count(), found.len(), looked_at(found));
         if count == 0 {

@@ -23,4 +23,4 @@ mod twice;
 pub use attachment::Attachment;
 pub use kind::{Id, Kind};
 pub use object::{Diff, Object, Pruned, Remedy, Removal, Topic, names};
-pub use pass::{Finding, Scope, check, compare, gc, reconcile};
+pub use pass::{Compared, Scope, check, compare, gc, reconcile};

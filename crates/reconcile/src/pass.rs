@@ -22,14 +22,14 @@ pub enum Scope<'a> {
 }
 
 /// An object, how it differed, and the result of its repair if one was tried.
-pub struct Finding {
+pub struct Compared {
     pub kind: Kind,
     pub object: Box<dyn Object>,
     pub diff: Diff,
     pub repair: Option<Result<()>>,
 }
 
-impl Finding {
+impl Compared {
     /// Whether Docker is starting or stopping its container. A stopped one has no attachment.
     pub fn is_passing(&self) -> bool {
         let is_absent = matches!(self.diff.remedy, Some(Remedy::Start(_) | Remedy::Prune));
@@ -59,7 +59,7 @@ pub fn reconcile(
     kind: Kind,
     object: Box<dyn Object>,
     repair: bool,
-) -> Result<Finding> {
+) -> Result<Compared> {
     ctx.interrupt.check()?;
     let diff = compare(checker, &*object)?;
     let repair = match &diff.remedy {
@@ -69,7 +69,7 @@ pub fn reconcile(
         }
         _ => None,
     };
-    Ok(Finding {
+    Ok(Compared {
         kind,
         object,
         diff,
@@ -139,7 +139,7 @@ pub fn check(
     scope: Scope<'_>,
     repair: bool,
     progress: impl Fn(usize, usize),
-) -> Result<Vec<Finding>> {
+) -> Result<Vec<Compared>> {
     migration::run(ctx)?;
     let mut all = chosen(ctx, scope)?;
     let mut checker = Checker::new(ctx);

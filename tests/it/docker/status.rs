@@ -1,4 +1,4 @@
-//! What `netpipe status` says of Docker's containers.
+//! The findings of `netpipe status` about Docker's containers.
 
 use std::time::Duration;
 

@@ -161,8 +161,11 @@ scrape_configs: [{job_name: hosts, static_configs: [{targets: ['127.0.0.1:9282']
             (all.contains(line) == fires).then_some(()).ok_or(all)
         });
     };
-    awaits("firing Problem netpipe: list-mistake netns:db on ", true);
-    awaits("firing Warning netpipe: list-doubtful netns:db on ", true);
+    awaits("firing Problem netpipe: list-mistake wroker.shop on ", true);
+    awaits(
+        "firing Warning netpipe: list-doubtful nightly.shop on ",
+        true,
+    );
     awaits("pending NetpipeWarning", true);
     attach("5432 from worker").status(0);
     awaits("Problem", false);

@@ -86,7 +86,7 @@ fn network_for(
 
 /// A warning about a label, or about an entry of a list.
 pub struct Doubt {
-    /// The target, or `net:NAME` for a network's list.
+    /// The container or list that it is about, or an unknown client as `NAME.TENANT`.
     pub subject: String,
     pub text: String,
     /// Whether it probably does harm. Otherwise, for example, a listed client may just not be running.
@@ -102,11 +102,11 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
     own.retain(|record| target.is_none_or(|target| record.owner.target == *target));
     let defaults = networks.iter().filter(|_| target.is_none());
     let defaults = defaults.filter_map(|(name, spec)| {
-        let subject = format!("net:{name}");
+        let subject = format!("network `{name}`");
         Some((subject, spec.tenant.as_ref()?, spec.inbound.as_ref()?))
     });
     let own = own.iter().filter_map(|record| {
-        let subject = record.owner.target.to_string();
+        let subject = format!("`{}`", record.owner.target);
         Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
     });
     // A label's list applies in all tenants of its container, and a client needs to be in only one.
@@ -140,20 +140,16 @@ pub fn unknown_clients(ctx: &Context, target: Option<&Target>) -> Result<Vec<Dou
     let mut warnings = Vec::new();
     for ((subject, list), tenants) in lists {
         let names = Vec::from_iter(tenants.iter().filter_map(|it| names.get(*it)));
-        let owner = match subject.strip_prefix("net:") {
-            Some(name) => format!("network `{name}`"),
-            None => format!("`{subject}`"),
-        };
         let found = unknown(list, &tenants, &names, &networks).into_iter();
         warnings.extend(found.map(|it| Doubt {
             is_mistake: it.is_mistake && !is_stopped(&it.subject),
-            subject: subject.clone(),
-            text: format!("the list `in` of {owner} names {}", it.text),
+            subject: format!("{}.{}", it.subject, netpipe_spec::listed(&tenants)),
+            text: format!("the list `in` of {subject} names {}", it.text),
         }));
         let doubts = list.doubts().into_iter();
         warnings.extend(doubts.map(|doubt| Doubt {
-            subject: subject.clone(),
-            text: format!("in the list `in` of {owner}, {doubt}"),
+            subject: subject.replace('`', ""),
+            text: format!("in the list `in` of {subject}, {doubt}"),
             is_mistake: false,
         }));
     }

@@ -301,6 +301,7 @@ fn recreated(
 ) -> Result<TargetState> {
     // A container that was found by its id or id prefix has another name.
     let same_name = matches!(&record.owner.target, Target::Container(name) if *name == heir.name);
+    let is_update = same_name && record.at_start.is_none() && heir.compose_role().is_some();
     let place = match same_name {
         true => Place::of_found(engine, heir, &ctx.interrupt),
         false => Err(Error::not_found("it is not running")),
@@ -319,6 +320,8 @@ fn recreated(
         Err(error) if matches!(error.kind(), Kind::Interrupted(_) | Kind::Unreachable) => {
             Err(error)
         }
+        // A Compose service may crash after an update, and no hook runs for the next update.
+        Err(_) if is_update => Ok(TargetState::Stopped),
         Err(_) => Ok(TargetState::Gone(
             "another container has its name now, and is not running: start it".into(),
         )),

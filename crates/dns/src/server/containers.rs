@@ -115,7 +115,7 @@ pub(super) async fn follow(
         let found = error.zip(container.links.first()).map(|(error, link)| {
             let (name, hint) = (&link.target, "remove the cause, and restart the container");
             let detail = format!("cannot serve DNS at {DOCKERS} in container `{name}`: {error}");
-            Problem::new("dns", name, detail, hint)
+            Problem::new("container", name, detail, hint)
         });
         set_warnings(&format!("netns {cookie}"), found).inspect(|text| tracing::warn!("{text}"));
     }

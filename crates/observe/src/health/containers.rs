@@ -97,7 +97,7 @@ fn judge_condition(
         }
         Condition::CannotStart(why) => {
             let what = format!("cannot start: {:.400}", why.replace(char::is_control, " "));
-            (Code::ContainerFailed, what, format!("fix that, {start}"))
+            (Code::ContainerFailed, what, format!("resolve it, {start}"))
         }
         Condition::Ended(code) => {
             let what = format!("has ended with exit code {code}, and is not restarted");

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::finding::{Finding, FindingId};
+use crate::finding::{Code, Finding, FindingId};
 
 /// After this time and so many looks, no new problem is waited for: on a busy host one passing problem may follow another.
 const ADMITS: (Duration, usize) = (Duration::from_secs(10), 4);
@@ -20,17 +20,20 @@ impl Ages {
     /// Returns the pause before the next look, if one is needed. If the last look has only problems that are too new to
     /// count, they become warnings.
     pub fn note_look(&mut self, all: &mut [Finding], now: Duration) -> Option<Duration> {
+        // A look that lacks an answer ends no problem, and must not be the last one of a run that succeeds.
+        let lacks = [Code::CheckFailed, Code::AgentHangs, Code::EngineDown].map(Some);
+        let is_partial = all.iter().any(|it| lacks.contains(&it.code));
         self.looks += 1;
-        if now <= ADMITS.0 || self.looks <= ADMITS.1 {
+        if is_partial || now <= ADMITS.0 || self.looks <= ADMITS.1 {
             self.admitted = now;
         }
-        let earlier = std::mem::take(&mut self.since);
+        (self.since)
+            .retain(|id, _| is_partial || all.iter().any(|it| it.is_problem() && it.id() == *id));
         for one in all.iter().filter(|it| it.is_problem()) {
-            let since = earlier.get(&one.id()).copied().unwrap_or(now);
+            let since = *self.since.entry(one.id()).or_insert(now);
             if one.has_lasted || since + one.code?.rule().lasts <= now {
                 return None;
             }
-            self.since.insert(one.id(), since);
         }
         if self.since.values().any(|since| *since <= self.admitted) {
             return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
@@ -43,15 +46,17 @@ impl Ages {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::Code;
 
-    /// Each word is a look, a second after the last, with a letter for each subject. Returns the number of looks that
-    /// were needed, and whether a problem has counted.
+    /// Each word is a look, a second after the last, with a letter for each subject, or `?` for a failed check.
+    /// Returns the number of looks that were needed, and whether a problem has counted.
     fn watch(code: Code, looks: &str) -> (u64, bool) {
         let mut ages = Ages::default();
         for (second, look) in (0..).zip(looks.split(' ')) {
             let subjects = look.chars().filter(|it| *it != '-');
-            let mut all = Vec::from_iter(subjects.map(|it| code.about(it, format!("at {second}"))));
+            let mut all = Vec::from_iter(subjects.map(|it| {
+                code.or_if(it == '?', Code::CheckFailed)
+                    .about(it, format!("at {second}"))
+            }));
             if ages
                 .note_look(&mut all, Duration::from_secs(second))
                 .is_none()
@@ -67,6 +72,7 @@ mod tests {
         assert_eq!(watch(Code::DiskFull, "a"), (1, true));
         assert_eq!(watch(Code::HostDrained, "a"), (1, false));
         assert_eq!(watch(Code::PacketsLost, "a a a -"), (4, false));
+        assert_eq!(watch(Code::PacketsLost, "a ? a ? a"), (5, true));
         assert_eq!(watch(Code::PacketsLost, "a ab ac a"), (4, true));
         assert_eq!(watch(Code::PacketsLost, "a b a a a a"), (6, true));
         assert_eq!(

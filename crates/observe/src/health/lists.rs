@@ -33,7 +33,7 @@ pub fn find_denials(ctx: &Context) -> Result<Vec<Finding>> {
     let all = rows.take(8).map(|row| {
         let (of, from, traffic, entry) = (row.of, row.from, row.traffic, row.entry);
         let detail = format!("the list `in` of `{of}` has just denied {traffic} from `{from}`");
-        let fix = format!("to allow it, add `{entry}` to that list; see `netpipe denied {of}`");
+        let fix = format!("correct the port that `{from}` uses, or add `{entry}` to that list");
         Code::TrafficDenied.about(of, detail).fix(fix)
     });
     Ok(all.collect())

@@ -72,6 +72,8 @@ impl Health {
         });
         let mut sources = vec![probed.iter().flat_map(fabric::checks).collect(), own];
         let faults = probed.iter().flatten().next().map(|it| &it.faults[..]);
+        let examined = answers.iter().flat_map(Answers::list_answering);
+        let examined = Vec::from_iter(examined.chain([&ctx.host]).cloned().map(Some));
         // Each thread has its own connection, and a slow store may answer only some of them.
         match ctx.records.outage().map_or(answers, Err) {
             Ok(answers) => sources.extend(answers.findings(&ctx.host, faults.unwrap_or_default())),
@@ -89,7 +91,7 @@ impl Health {
             found.retain(|it| it.code.is_none() || !known.contains(&it.id()));
             findings.extend(found);
         }
-        tunnels::excuse_silence(&mut findings, extent != Extent::OwnView);
+        tunnels::excuse_silence(&mut findings, examined);
         Self {
             fabric,
             findings,
@@ -143,8 +145,14 @@ impl Health {
 
     /// The findings that no other one explains.
     pub fn causes(&self) -> Vec<Finding> {
-        let is_cause = |one: &&Finding| !self.findings.iter().any(|it| it.explains(one));
-        self.findings.iter().filter(is_cause).cloned().collect()
+        let mut all = self.findings.clone();
+        all.retain(|one| !self.findings.iter().any(|it| it.explains(one)));
+        // The lists of all replicas on all hosts name the same missing client.
+        let (lists, mut seen) = ([Code::ListMistake, Code::ListDoubtful], BTreeSet::new());
+        all.retain(|it| {
+            !lists.map(Some).contains(&it.code) || seen.insert((it.code, it.subject.clone()))
+        });
+        all
     }
 }
 

@@ -99,6 +99,11 @@ pub fn ask(ctx: &Context, silent: &OnceLock<BTreeSet<String>>) -> Result<Answers
 }
 
 impl Answers {
+    pub fn list_answering(&self) -> impl Iterator<Item = &String> {
+        let all = self.0.iter();
+        all.filter_map(|(host, it)| it.1.is_some().then_some(host))
+    }
+
     /// The findings of each other host, without those that repeat the `faults` that this host has found itself.
     pub fn findings(self, own: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
         let is_known = |host: &str| faults.iter().any(|it| it.host.as_deref() == Some(host));
@@ -110,8 +115,6 @@ impl Answers {
                     found = answer.checks;
                     let uncoded = found.iter_mut().filter(|it| it.code == Some(Code::Other));
                     uncoded.for_each(|it| it.subject.insert_str(0, &it.check));
-                    // All hosts judge the lists of networks alike.
-                    found.retain(|it| !it.subject.starts_with("net:"));
                     for mut it in answer.tunnels {
                         it.subject = it.host.take().unwrap_or_default();
                         it.detail = format!("to host `{}`, {}", shown(&it.subject), it.detail);
@@ -136,7 +139,11 @@ impl Answers {
             all.push(Vec::from_iter(found.into_iter().map(|it| Finding {
                 fix: Some(match it.remedy() {
                     // A tunnel's remedy names the end that has to change.
-                    own if own.starts_with("on `") => own.to_string(),
+                    own if it.check == "tunnels"
+                        && (own.starts_with("on ") || own.contains("; on `")) =>
+                    {
+                        own.to_string()
+                    }
                     remedy => format!("on {}: {remedy}", shown(&host)),
                 }),
                 // This host still works.

@@ -45,14 +45,14 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(all)
 }
 
-/// Silence proves a fault only if the other host was asked, and has said that its containers run.
-pub fn excuse_silence(all: &mut [Finding], were_asked: bool) {
-    use Code::{AgentDown, AgentHangs, AgentOutdated, LinkUnused, Other};
-    let doubts = [AgentDown, AgentHangs, AgentOutdated, LinkUnused, Other].map(Some);
-    let excused = all.iter().filter(|it| doubts.contains(&it.code));
-    let excused = Vec::from_iter(excused.map(|it| it.host.clone()));
+/// Silence proves a fault only if the other host is among the `examined` ones, and all its links are in use.
+pub fn excuse_silence(all: &mut [Finding], mut examined: Vec<Option<String>>) {
+    let doubts = [Code::LinkUnused, Code::LinkDiffers, Code::Other].map(Some);
+    for one in all.iter().filter(|it| doubts.contains(&it.code)) {
+        examined.retain(|host| *host != one.host);
+    }
     for one in all {
-        if one.code == Some(Code::TunnelSilent) && (!were_asked || excused.contains(&one.host)) {
+        if one.code == Some(Code::TunnelSilent) && !examined.contains(&one.host) {
             (one.code, one.is_risk) = (Some(Code::TunnelAtRisk), true);
         }
     }
@@ -122,4 +122,22 @@ fn find_recorded_loop(
     );
     let has_tree = reached.iter().filter_map(made).any(|it| it.stp);
     (!has_tree).then(|| TunnelFault::new(what, loops::REMEDY).risk_if(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Code;
+
+    #[test]
+    fn silence_is_a_problem_only_if_the_other_hosts_containers_run() {
+        for (other, examined, wanted) in [
+            (Code::HostSetup, "h2", true),
+            (Code::LinkUnused, "h2", false),
+            (Code::HostSetup, "h1", false),
+        ] {
+            let mut all = [Code::TunnelSilent, other].map(|it| it.about("", "").of_host("h2"));
+            super::excuse_silence(&mut all, vec![Some(examined.into())]);
+            assert_eq!(all[0].is_problem(), wanted);
+        }
+    }
 }

@@ -99,9 +99,10 @@ impl TunnelSite {
         };
         let (name, far) = (&ours.record.name, theirs.label());
         let what = format!("tunnel `{name}` has {setting} {own}, and {far} has {other}");
-        // An end that works with other hosts stays.
+        // An end that works with other hosts stays. Otherwise both hosts must advise the same change.
         let works = |end: &TunnelEnd| self.ends.iter().any(|it| end.pairs_with(it));
-        let hint = match (works(ours), works(theirs)) {
+        let stays = works(ours) || !works(theirs) && ours.record.host > theirs.record.host;
+        let hint = match (stays, works(theirs)) {
             (false, _) => advise_change(&ours.record, &format!("{setting} {other}")),
             (true, false) => advise_change(&theirs.record, &format!("{setting} {own}")),
             (true, true) => format!("use the same {setting} on all hosts of both tunnels"),

@@ -114,6 +114,9 @@ fn an_updated_service_gets_its_link_back() {
     project.exec("netpipe", "netpipe check --repair").status(0);
     address().status(0);
 
+    // The record outlasts a container that does not get to run.
+    project.does("up -t 0 --no-start --force-recreate web");
+    project.netpipe("gc").status(0);
     let agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
     update();
     until("the new container has no link", || address().succeeded());
