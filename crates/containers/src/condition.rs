@@ -63,16 +63,20 @@ fn judge_state(
     let [restarts, code] = [found.restart_count, state.exit_code].map(Option::unwrap_or_default);
     let is_signalled = [0, 137, 143].contains(&code) && state.oom_killed != Some(true);
     // Anything else may be a job, whose failure the person who has started it sees.
-    let is_server = !own.ports.is_empty()
-        || own.labels.has_offer()
-        || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
+    let serves = !own.ports.is_empty() || own.labels.has_offer();
+    let is_server = serves || matches!(policy, Some(Policy::ALWAYS | Policy::UNLESS_STOPPED));
     let has_failed = is_server || code > 128 || code != 0 && (own.check.is_some() || restarts > 0);
+    // After `docker unpause`, a container is called unhealthy until its next check.
+    let failures = state.health.and_then(|it| it.failing_streak);
+    let is_unhealthy = own.check == Some(Health::Unhealthy) && failures != Some(0);
     match (own.pid, state.error.filter(|it| !it.is_empty())) {
         _ if is_one_off(&own.labels) => Condition::Passing,
+        // A worker may end after each batch.
+        _ if state.restarting == Some(true) && code == 0 && !serves => Condition::Passing,
         _ if state.restarting == Some(true) => Condition::Crashing(restarts),
         _ if state.paused == Some(true) => Condition::Paused,
         (Some(_), _) if restarts > 0 && age < STEADY => Condition::Crashing(restarts),
-        (Some(_), _) if own.check == Some(Health::Unhealthy) => Condition::Unhealthy,
+        (Some(_), _) if is_unhealthy => Condition::Unhealthy,
         (Some(_), _) if restarts > 1 && age < 60 => Condition::Running(Some(restarts)),
         (Some(_), _) if own.check == Some(Health::Starting) || age < STARTING => Condition::Passing,
         (Some(_), _) => Condition::Running(None),
@@ -96,6 +100,7 @@ mod tests {
     fn only_what_should_run_and_does_not_has_failed() {
         let runs = || json!({"Running": true, "Pid": 7});
         let ended = |code: u8| json!({"ExitCode": code});
+        let sick = |streak: u8| json!({"Running": true, "Pid": 7, "Health": {"Status": "unhealthy", "FailingStreak": streak}});
         let refused = || json!({"ExitCode": 128, "Error": "port"});
         #[rustfmt::skip]
         let table = [
@@ -103,7 +108,10 @@ mod tests {
             ("always", 0, 2, runs(), None, Passing),
             ("always", 3, 2, runs(), None, Crashing(3)),
             ("always", 3, 60, runs(), None, Running( None)),
-            ("always", 3, 60, json!({"Restarting": true}), None, Crashing(3)),
+            ("always", 3, 60, json!({"Restarting": true, "ExitCode": 1}), None, Crashing(3)),
+            ("always", 3, 60, json!({"Restarting": true, "ExitCode": 0}), None, Passing),
+            ("always", 0, 60, sick(3), None, Unhealthy),
+            ("always", 0, 60, sick(0), None, Running(None)),
             ("always", 3, 60, ended(1), Some(true), Stopped),
             ("always", 0, 60, refused(), Some(true), CannotStart("port".into())),
             ("always", 0, 60, ended(143), None, Stopped),

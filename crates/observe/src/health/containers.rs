@@ -73,8 +73,9 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     stopped.truncate(8);
     stopped.sort_unstable();
     let detail = format!("stopped containers do not answer: {}", listed(&stopped));
-    let fix = format!("if they are needed: docker start {}", stopped.join(" "));
-    all.extend((!stopped.is_empty()).then(|| Code::ContainerStopped.about("", detail).fix(fix)));
+    let names = stopped.join(" ");
+    let fix = format!("if they are needed: docker start {names}");
+    all.extend((!stopped.is_empty()).then(|| Code::ContainerStopped.about(names, detail).fix(fix)));
     Ok(all)
 }
 
