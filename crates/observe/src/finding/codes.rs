@@ -72,7 +72,7 @@ codes! {
     ContainerPaused       "containers"      Problem 15,
     ContainerDisconnected "containers"      Problem 15,
     ContainerStopped      "containers"      Warning  0,
-    LinkDiffers           "records"         Problem  8,
+    LinkDiffers           "records"         Problem 20,
     LinkUnused            "records"         Warning  0,
     LabelMistake          "access labels"   Problem  8 ContainerCrashing ContainerDisconnected,
     LabelIgnored          "access labels"   Warning  0,
