@@ -89,10 +89,11 @@ fn every_page_is_run(tested: &[&str]) {
         "pages with commands, and pages with a test in {}",
         file!()
     );
-    // The index has no commands, and those of the figures are benchmarks. The others have only `sh` blocks.
+    // The index and the outages have no commands, and those of the figures are benchmarks. The others have only `sh` blocks.
     let exempt = [
         "docs/README.md",
         "docs/figures.md",
+        "docs/outages.md",
         "docs/site.md",
         "docs/tutorial.md",
     ];
