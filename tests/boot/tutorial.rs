@@ -135,9 +135,21 @@ fn the_site_runs_is_updated_and_status_names_its_faults() {
         .stdout("");
 
     run(backup).status(0).stdout_has("ok: all is well");
-    hosts[1].sh("cd; test -s fabric.backup; grep 'CREATE ROLE postgres' db.sql");
+    the_backup_has_the_whole_site(&hosts);
     names_mean_what_the_client_gets(h1);
     faults_are_named(&hosts);
+}
+
+fn the_backup_has_the_whole_site([h1, h2]: &[Machine; 2]) {
+    // The archive holds a password and the fabric's key.
+    assert_eq!(h2.sh("stat -c %a ~/shop.tar"), "600");
+    h2.sh("mkdir ~/restored; cd ~/restored; tar -xf ~/shop.tar");
+    h2.sh("cd ~/restored; test -s fabric.backup; grep 'CREATE ROLE postgres' db.sql");
+    let digests = "sha256sum fabric.backup db.sql compose.yaml .env Caddyfile";
+    assert_eq!(
+        h2.sh(&format!("cd ~/restored; {digests}")),
+        h1.sh(&format!("cd ~/shop; {digests}"))
+    );
 }
 
 fn names_mean_what_the_client_gets(h1: &Machine) {
