@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result};
 /// The words that exclude a client.
 const NEGATIONS: &str = "not except but without excluding unless";
 
-/// The same, for words that may also be a container's name. They count only before another client.
+/// The same, for words that may also be a container's name. Before another client, they get a warning.
 const VERBS: &str = "no never minus exclude block drop reject disallow forbid";
 
 /// The words of other grammars, and YAML's values.
@@ -34,23 +34,30 @@ pub(super) fn is_range(name: &str) -> bool {
     })
 }
 
-pub(super) fn refuse_negation(entry: &InEntry) -> Result<()> {
-    let mut before_others = entry.from.iter().rev().skip(1);
-    let found = entry.from.iter().find(|who| is_one_of(NEGATIONS, who));
-    let Some(word) = found.or_else(|| before_others.find(|who| is_one_of(VERBS, who))) else {
-        return Ok(());
-    };
-    Err(Error::usage(format!(
+fn explain_negation(word: &Who) -> String {
+    format!(
         "`{word}` excludes nobody: it counts as a container's name, and each client in its entry is allowed"
-    ))
-    .hint("list only the clients to allow; all others are denied"))
+    )
+}
+
+/// A verb is refused only in an entry such as `block internet`, which would open all ports to outsiders.
+pub(super) fn refuse_negation(entry: &InEntry) -> Result<()> {
+    let verb = match (&entry.ports[..], &entry.from[..]) {
+        (_, [_, Who::Name(_) | Who::Network(_) | Who::Host, ..]) => None,
+        ([], [first, _, ..]) if is_one_of(VERBS, first) => Some(first),
+        _ => None,
+    };
+    let found = entry.from.iter().find(|who| is_one_of(NEGATIONS, who));
+    let hint = "list only the clients to allow; all others are denied";
+    found.or(verb).map_or(Ok(()), |word| {
+        Err(Error::usage(explain_negation(word)).hint(hint))
+    })
 }
 
 pub(super) fn all(entries: &[InEntry]) -> Vec<String> {
-    let negations = entries
-        .iter()
-        .filter_map(|entry| refuse_negation(entry).err());
-    let mut all = Vec::from_iter(negations.map(|error| error.to_string()));
+    let before_others = entries.iter().flat_map(|it| it.from.iter().rev().skip(1));
+    let verbs = before_others.filter(|who| is_one_of(VERBS, who));
+    let mut all = Vec::from_iter(verbs.map(|it| explain_negation(it) + "; put such a name last"));
     for who in entries.iter().flat_map(|entry| &entry.from) {
         if is_one_of(FOREIGN, who) {
             all.push(format!(

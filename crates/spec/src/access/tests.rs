@@ -245,6 +245,7 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         "net:shop EXCEPT guest",
         "no internet",
         "any, but db",
+        "block 203.0.113.7",
     ] {
         assert!(text.parse::<InList>().is_err(), "{text}");
         let stored: InList = serde_json::from_value(text.into()).unwrap();
@@ -256,6 +257,9 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         ("false", "`false` is no keyword"),
         ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
         ("worker, 5432 from api block", ""),
+        ("5432 from block api", "`block` excludes nobody"),
+        ("80 from drop lan", "`drop` excludes nobody"),
+        ("block api", "put such a name last"),
     ] {
         let found = text.parse::<InList>().unwrap().doubts().concat();
         assert!(
