@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Run, metrics};
 use netpipe_agent::dns::{self, DnsIdentity, DnsMode};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, telemetry};
 use netpipe_context::agent::{Event, follow};
@@ -15,7 +15,6 @@ use netpipe_context::{Context, Purpose, Settings};
 use netpipe_engines::docker::server;
 use netpipe_host::dns::fallback::Fallbacks;
 use netpipe_reconcile::Kind;
-use netpipe_registry::lease::now;
 use netpipe_spec::{near_miss, shown};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{clock, inherited};

@@ -8,7 +8,7 @@ use super::attach::{self, Attach, Report};
 use super::{Cli, Command, Run, topology};
 use netpipe_attach::attach::batch;
 use netpipe_attach::dhcp::hold;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, command_lines};
 use netpipe_console::output::Output;
 use netpipe_context::Context;
 
@@ -66,11 +66,7 @@ impl Batch {
 }
 
 fn parse(text: &str) -> Result<Vec<(usize, Attach)>> {
-    // Editors of other systems begin a file with a byte-order mark.
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let commands = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    let commands = commands.map(|(number, line)| Ok((number, command(number, line)?)));
+    let commands = command_lines(text).map(|(number, line)| Ok((number, command(number, line)?)));
     commands.collect()
 }
 
@@ -105,6 +101,14 @@ mod tests {
             .map(|(number, _)| *number)
             .collect();
         assert_eq!(numbers, [2, 4]);
+    }
+
+    #[test]
+    fn a_comment_ends_at_each_kind_of_line_end() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = ["\u{feff}# one", "", "attach web br0 10.0.0.5/24", ""].join(end);
+            assert!(matches!(parse(&text).unwrap()[..], [(3, _)]), "{text:?}");
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `netpipe check`
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -75,9 +75,9 @@ impl Run for Check {
         let is_repaired = |one: &Compared| matches!(one.repair, Some(Ok(())));
         let waits =
             |all: &[_]| all.iter().any(Compared::is_passing) && !all.iter().any(is_repaired);
-        let (mut found, end) = (look(), Instant::now() + Duration::from_secs(3));
-        while found.as_deref().is_ok_and(waits) && Instant::now() < end {
-            ctx.interrupt.pause(Duration::from_millis(200))?;
+        let mut found = look();
+        let deadline = (ctx.interrupt).deadline(Duration::from_secs(3), Duration::from_millis(200));
+        while found.as_deref().is_ok_and(waits) && deadline.wait()? {
             found = look();
         }
         bar.get().inspect(|bar| bar.finish_and_clear());

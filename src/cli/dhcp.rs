@@ -8,10 +8,10 @@ use super::Run;
 use super::view::AttachmentView;
 use netpipe_attach::dhcp::holding::End;
 use netpipe_attach::dhcp::{self, hold};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::{Context, Purpose};
-use netpipe_registry::lease::{FOREVER, Lease, LeaseKind, now};
+use netpipe_registry::lease::{FOREVER, Lease, LeaseKind};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{IfName, Target, commas};
 

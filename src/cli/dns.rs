@@ -12,12 +12,12 @@ use netpipe_spec::{TenantName, listed};
 
 /// Show the DNS records of containers and services
 ///
-/// The agent serves these records on the addresses of the bridges that containers are attached to,
+/// The DNS server has these records on the addresses of the bridges that containers are attached to,
 /// and forwards all other queries to the host's DNS servers. `web` resolves to the container with
 /// that name, and `web.lab` to its address in the network `lab`. Reverse lookups work too. All
 /// hosts that share a store serve the same records.
 ///
-/// Each tenant has its own records, which the agent serves only at the gateways of the tenant's
+/// Each tenant has its own records, which are served only at the gateways of the tenant's
 /// networks. This command shows the records of all tenants, unless you pass --tenant. The name of a
 /// service resolves to the service's addresses, and takes precedence over containers and aliases
 /// with that name. `netpipe dns tasks.SERVICE` shows the service's healthy backends.

@@ -10,11 +10,11 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
-use netpipe_observe::drain::{Impact, Left, PROXIES, TIMEOUT, Wait, close};
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
 use netpipe_spec::{near_miss, shown};
 use netpipe_sys::boot::{self, Phase};
+use netpipe_tenants::drain::{Impact, Left, PROXIES, TIMEOUT, Wait, close};
 use netpipe_tenants::{drain, mesh};
 
 #[derive(Debug, Args)]

@@ -19,10 +19,10 @@ use netpipe_fabric::{
 };
 use netpipe_host::firewall;
 use netpipe_host::setup::{Places, systemd};
-use netpipe_observe::drain::{self, Wait};
 use netpipe_observe::{fabric as observed, finding::Finding};
 use netpipe_spec::{Transport, listed};
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::drain::{self, Wait};
 
 const DAY: u64 = 24 * 60 * 60;
 
@@ -49,7 +49,7 @@ pub enum Fabric {
 Examples:
   netpipe fabric add root@192.0.2.2 root@192.0.2.3
   netpipe fabric add --transport wireguard root@203.0.113.2
-  netpipe fabric add pi@raspberrypi --from netpipe-0.4.0-linux-arm64.tar.gz")]
+  netpipe fabric add pi@raspberrypi --from netpipe-0.5.0-linux-arm64.tar.gz")]
     Add(deploy::Add),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
@@ -60,7 +60,7 @@ Examples:
 Examples:
   netpipe fabric upgrade
   netpipe fabric upgrade --user admin --ssh h3=root@203.0.113.3
-  netpipe fabric upgrade --from netpipe-0.4.0-linux-arm64.tar.gz")]
+  netpipe fabric upgrade --from netpipe-0.5.0-linux-arm64.tar.gz")]
     Upgrade(deploy::Upgrade),
     /// Create a fabric with this host as its first manager, and print the join command
     ///

@@ -7,11 +7,10 @@ use serde_json::Value;
 
 use super::Run;
 use super::view::Surroundings;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, now};
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::{Context, Purpose};
 use netpipe_observe::list::{self, Kernel, Listed};
-use netpipe_registry::lease::now;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, TargetArg, TenantName, commas, listed, shown};
 use netpipe_tenants::ipam::tenant;

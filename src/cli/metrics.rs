@@ -1,6 +1,5 @@
 //! `netpipe metrics`, and the agent's options for serving them.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +7,8 @@ use std::sync::Arc;
 use clap::Args;
 
 use super::Run;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::file::{self, Durability, FileMode};
+use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose, Settings};
 use netpipe_host::setup::Places;
@@ -45,11 +45,12 @@ impl Run for Metrics {
             out.raw(text.as_bytes());
             return Ok(());
         };
-        // A reader of the directory takes files that end in `.prom`, and so never half of one.
-        let mut new = path.clone().into_os_string();
-        new.push(".new");
-        let written = fs::write(&new, text).and_then(|()| fs::rename(&new, &path));
-        written.or_failed(|| format!("cannot write `{}`", path.display()))
+        file::replace(
+            &path,
+            text.as_bytes(),
+            FileMode::Public,
+            Durability::Unsynced,
+        )
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 
 use clap::Args;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_console::Global;
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::Purpose;
@@ -13,7 +13,6 @@ use netpipe_observe::fabric;
 use netpipe_observe::finding::Finding;
 use netpipe_observe::health::{Extent, Health};
 use netpipe_observe::summary::{Host, Network, Summary};
-use netpipe_registry::lease::now;
 use netpipe_spec::{commas, listed, shown};
 use netpipe_sys::capability;
 use netpipe_sys::signal::Interrupt;

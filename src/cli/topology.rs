@@ -1,12 +1,12 @@
 //! The topology file of `netpipe apply` and `netpipe plan`.
 
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, file};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
@@ -123,13 +123,10 @@ impl FileOptions {
 
 /// The first bytes of a file, or of standard input for `-`: at the most one more than `most`.
 pub fn read(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
-    let mut input: Box<dyn Read> = match file.as_os_str().as_encoded_bytes() {
-        b"-" => Box::new(std::io::stdin().lock()),
-        _ => Box::new(std::fs::File::open(file)?),
-    };
-    let mut bytes = Vec::new();
-    input.by_ref().take(most + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    match file.as_os_str().as_encoded_bytes() {
+        b"-" => file::read_up_to(std::io::stdin(), most + 1),
+        _ => file::read_start(file, most + 1),
+    }
 }
 
 #[cfg(test)]

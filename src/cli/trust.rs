@@ -3,12 +3,11 @@
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_console::Global;
 use netpipe_console::output::{Output, columns};
 use netpipe_context::Purpose;
 use netpipe_fabric::{Admin, Rotated, TokenId};
-use netpipe_registry::lease::now;
 use netpipe_spec::listed;
 use netpipe_sys::signal::Interrupt;
 

@@ -10,13 +10,12 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::queue::{GATHER, Priority, Ranked};
 use crate::run::Message;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_context::records::question::Subject;
 use netpipe_engines::docker::Cleanup;
 use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::record::Owner;
 use netpipe_spec::{NetworkName, TenantName};
-use netpipe_sys::lock::locked;
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const GRACE: Duration = Duration::from_secs(10);

@@ -13,12 +13,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::sync::Semaphore;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked};
 use netpipe_context::{Purpose, Settings};
 use netpipe_dns::quota::Quota;
 use netpipe_observe::health::{Extent, Health};
 use netpipe_observe::metrics;
-use netpipe_sys::lock::locked;
 use netpipe_sys::procfile::Files;
 use netpipe_sys::signal::Interrupt;
 

@@ -11,14 +11,12 @@ use std::{fs, thread};
 
 use crate::inbox::Key;
 use crate::queue::Notice;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked, now};
 use netpipe_containers::awake;
 use netpipe_context::agent::{self, DnsRequest, Event, Problem, Status, What};
 use netpipe_context::{Settings, pause};
 use netpipe_host::dns::fallback::Fallbacks;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::Owner;
-use netpipe_sys::lock::locked;
 
 /// The pause after a connection could not be accepted, which is for lack of descriptors.
 const PAUSE: Duration = Duration::from_secs(1);

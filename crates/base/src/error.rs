@@ -153,9 +153,14 @@ impl std::error::Error for Error {
 }
 
 /// Adds the message of a failed operation to any error.
-pub trait Context<T> {
+pub trait Context<T>: Sized {
     /// Turns an error into a [`Kind::Failed`] that says what could not be done.
     fn or_failed(self, message: impl FnOnce() -> String) -> Result<T>;
+
+    /// The same for an operation on a file: "cannot VERB `PATH`".
+    fn or_cannot(self, verb: &str, path: &std::path::Path) -> Result<T> {
+        self.or_failed(|| format!("cannot {verb} `{}`", path.display()))
+    }
 }
 
 impl<T, E: Into<anyhow::Error>> Context<T> for Result<T, E> {

@@ -1,9 +1,134 @@
-//! Files and directories with secrets, data or locks.
+//! Files: private ones, optional ones, and the one way to replace a file so that no reader sees a part of it.
 
-use std::fs::{DirBuilder, OpenOptions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use crate::error::{Context as _, Result};
+
+/// A temporary file that has not changed for so long was left by a killed process.
+const ABANDONED: Duration = Duration::from_hours(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileMode {
+    Private,
+    /// Everybody may read the file, unless the umask forbids it.
+    Public,
+    Exact(u32),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// The new file and its name survive a power cut.
+    Synced,
+    /// A power cut may leave the old file, or an empty one.
+    Unsynced,
+}
+
+/// The next content of a path, in a hidden file beside it. That file is removed unless it is committed.
+#[derive(Debug)]
+pub struct NewFile {
+    pub file: File,
+    temporary: TemporaryName,
+    path: PathBuf,
+}
+
+#[derive(Debug)]
+struct TemporaryName(PathBuf);
+
+impl Drop for TemporaryName {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+impl NewFile {
+    pub fn create(path: &Path, mode: FileMode) -> io::Result<Self> {
+        let (name, mut options) = (path.file_name().unwrap_or_default(), private_file());
+        if mode == FileMode::Public {
+            options.mode(0o644);
+        }
+        let mut nth = 0_u64;
+        let (file, temporary) = loop {
+            let hidden = path.with_file_name(format!(".{}.{nth}.new", name.display()));
+            let changed = hidden.symlink_metadata().and_then(|it| it.modified());
+            if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED)) {
+                let _ = fs::remove_file(&hidden);
+            }
+            // A file that exists may belong to another writer or another user, or be a link.
+            match options.create_new(true).open(&hidden) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => nth += 1,
+                file => break (file?, TemporaryName(hidden)),
+            }
+        };
+        if let FileMode::Exact(mode) = mode {
+            file.set_permissions(Permissions::from_mode(mode))?;
+        }
+        Ok(Self {
+            file,
+            temporary,
+            path: path.to_owned(),
+        })
+    }
+
+    pub fn commit(mut self, durability: Durability) -> io::Result<()> {
+        if durability == Durability::Synced {
+            self.file.sync_all()?;
+        }
+        // A program cannot start while it is open for writing.
+        drop(self.file);
+        fs::rename(&self.temporary.0, &self.path)?;
+        // Another writer may have that name by now.
+        self.temporary.0.clear();
+        match durability {
+            Durability::Synced => sync_dir(&self.path.with_file_name(".")),
+            Durability::Unsynced => Ok(()),
+        }
+    }
+}
+
+/// Creates or replaces a file atomically. A symbolic link is replaced, and not followed.
+pub fn replace(path: &Path, bytes: &[u8], mode: FileMode, durability: Durability) -> Result<()> {
+    let mut new = NewFile::create(path, mode).or_cannot("write", path)?;
+    new.file.write_all(bytes).or_cannot("write", path)?;
+    new.commit(durability).or_cannot("write", path)
+}
+
+/// Makes the names in a directory survive a power cut, unless its permissions or its file system rule that out.
+pub fn sync_dir(path: &Path) -> io::Result<()> {
+    let ruled_out = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
+    match File::open(path).and_then(|it| it.sync_all()) {
+        Err(error) if ruled_out.contains(&error.kind()) => Ok(()),
+        synced => synced,
+    }
+}
+
+/// Reads to the end of the input, or until it has `limit` bytes.
+pub fn read_up_to(input: impl Read, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(limit).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// The first `limit` bytes of a file.
+pub fn read_start(path: impl AsRef<Path>, limit: u64) -> io::Result<Vec<u8>> {
+    read_up_to(File::open(path)?, limit)
+}
+
+/// The result of an operation on a file that may be missing.
+pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Removes a file, if it exists.
+pub fn remove(path: &Path) -> Result<()> {
+    optional(fs::remove_file(path)).or_cannot("remove", path)?;
+    Ok(())
+}
 
 /// The options to read and write a file. If they create it, only its owner can open it.
 pub fn private_file() -> OpenOptions {
@@ -15,4 +140,57 @@ pub fn private_file() -> OpenOptions {
 /// Creates a directory and its parents if they are missing, for their owner alone.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn count_files(directory: &Path) -> usize {
+        fs::read_dir(directory).unwrap().count()
+    }
+
+    #[test]
+    fn the_old_file_stays_until_the_commit_and_a_failure_leaves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, folder] = ["file", "folder"].map(|it| directory.path().join(it));
+        replace(&path, b"old", FileMode::Exact(0o666), Durability::Synced).unwrap();
+        assert_eq!(path.metadata().unwrap().permissions().mode(), 0o100666);
+        let mut new = NewFile::create(&path, FileMode::Private).unwrap();
+        assert_eq!(new.file.metadata().unwrap().permissions().mode(), 0o100600);
+        new.file.write_all(b"new").unwrap();
+        drop(new);
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        fs::create_dir(&folder).unwrap();
+        replace(&folder, b"new", FileMode::Public, Durability::Synced).unwrap_err();
+        assert_eq!(count_files(directory.path()), 2);
+    }
+
+    #[test]
+    fn writers_at_once_never_show_a_mixed_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = &directory.path().join("file");
+        let write = |byte| {
+            for _ in 0..100 {
+                replace(path, &[byte; 9000], FileMode::Private, Durability::Unsynced).unwrap();
+                let found = fs::read(path).unwrap();
+                assert_eq!(found, [found[0]; 9000]);
+            }
+        };
+        std::thread::scope(|all| (0..4).for_each(|byte| drop(all.spawn(move || write(byte)))));
+        assert_eq!(count_files(directory.path()), 1);
+    }
+
+    #[test]
+    fn a_planted_link_is_not_followed_and_an_abandoned_file_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let [path, victim, link, left] =
+            ["file", "victim", ".file.0.new", ".file.1.new"].map(|it| directory.path().join(it));
+        std::os::unix::fs::symlink(&victim, link).unwrap();
+        let long_ago = std::time::SystemTime::now() - 2 * ABANDONED;
+        File::create(&left).unwrap().set_modified(long_ago).unwrap();
+        replace(&path, b"new", FileMode::Private, Durability::Synced).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert!(!victim.exists() && !left.exists());
+    }
 }

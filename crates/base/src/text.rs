@@ -23,6 +23,13 @@ pub fn without_mark(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
+/// The numbered lines of a text, without empty ones and comments. A line may end with LF, CR LF or CR.
+pub fn command_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    let lines = (1..).zip(lines.flat_map(|line| line.split('\r')).map(str::trim));
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::without_mark;

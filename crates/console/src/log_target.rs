@@ -12,7 +12,7 @@ use tracing_subscriber::registry::LookupSpan;
 use crate::output::with_priority;
 
 /// The start of a module's path, and that of its target. The first row that fits counts.
-const TARGETS: [(&str, &str); 13] = [
+const TARGETS: [(&str, &str); 14] = [
     ("netpipe_attach", "netpipe::ops::attachment"),
     ("netpipe_containers", "netpipe::resolve"),
     ("netpipe_context", "netpipe::ops"),
@@ -24,6 +24,10 @@ const TARGETS: [(&str, &str); 13] = [
     ("netpipe_kv", "netpipe::cli::kv"),
     ("netpipe_member", "netpipe_member"),
     ("netpipe_store", "netpipe_store"),
+    (
+        "netpipe_tenants::connections",
+        "netpipe::observe::service::report",
+    ),
     ("netpipe_tenants", "netpipe::ops::router"),
     ("netpipe_", "netpipe::"),
 ];

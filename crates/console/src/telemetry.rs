@@ -2,7 +2,6 @@
 
 use std::fmt::Debug;
 use std::io::IsTerminal as _;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Map, Value, json};
 use tracing::field::Field;
@@ -63,10 +62,9 @@ impl<S: Subscriber> Layer<S> for Collected {
             fields.insert(field.name().into(), format!("{value:?}").into());
         });
         let message = fields.remove("message").unwrap_or_else(|| "".into());
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let level = event.metadata().level().as_str().to_ascii_lowercase();
         let mut line = json!({
-            "time": now.unwrap_or_default().as_secs(), "event": level, "detail": message,
+            "time": netpipe_base::now(), "event": level, "detail": message,
         });
         if !fields.is_empty() {
             line["fields"] = fields.into();

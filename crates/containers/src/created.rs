@@ -1,12 +1,13 @@
 //! Containers that runc has created, and whose first program has not started yet. Their engine tells
 //! nobody which one it is about to connect.
 
+use netpipe_base::locked;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 /// The name of runc's process in such a container.
@@ -26,7 +27,7 @@ static OTHERS: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
 /// The short ids of these containers, in the order in which Docker connects them.
 pub fn ids() -> Vec<String> {
-    let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut others = locked(&OTHERS);
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = all.filter_map(|one| Some((one.file_name().to_str()?.parse().ok()?, one.ino())));
     let mut all: BTreeSet<(u32, u64)> = all.collect();

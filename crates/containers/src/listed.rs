@@ -12,9 +12,8 @@ use crate::connected::{Endpoint, links};
 use crate::container::bare;
 use crate::docker::Engine;
 use crate::labels::EngineLabels;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, locked};
 use netpipe_spec::labels::depends_on_image;
-use netpipe_sys::lock::locked;
 use netpipe_sys::signal::Interrupt;
 
 /// The labels of up to [`IMAGES`] images, by their ids. An image never changes.

@@ -7,7 +7,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use serde::de::DeserializeOwned;
@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::pause::Pause;
 use crate::records::journal;
-use netpipe_base::{Context, Error, Result};
-use netpipe_registry::lease::now;
+use netpipe_base::{Context, Error, Result, locked, now};
 use netpipe_registry::record::Owner;
 use netpipe_spec::{ComposeName, OutList, TenantName};
-use netpipe_sys::lock::{self, OwnLock, locked};
+use netpipe_sys::lock::{self, OwnLock};
+use netpipe_sys::signal::Interrupt;
 
 /// An agent of an earlier release sends fewer fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -286,13 +286,12 @@ pub fn ask_dns(state_dir: &Path, request: &DnsRequest) -> Option<Vec<u8>> {
 
 /// The same for a server that may be restarting, and is asked until it answers.
 pub fn insist_on_dns<T: DeserializeOwned>(state_dir: &Path, request: &DnsRequest) -> Option<T> {
-    let end = Instant::now() + 2 * DNS_PATIENCE;
+    let deadline = Interrupt::default().deadline(2 * DNS_PATIENCE, Duration::from_millis(10));
     loop {
         let answer = ask_dns(state_dir, request).and_then(|it| serde_json::from_slice(&it).ok());
-        if answer.is_some() || Instant::now() > end {
+        if answer.is_some() || !deadline.wait().ok()? {
             return answer;
         }
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

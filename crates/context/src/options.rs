@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::records::remote::{PASSWORD, Remote};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, file, without_mark};
 use netpipe_containers::endpoint;
 use netpipe_spec::options;
 use netpipe_spec::options::parse;
@@ -344,13 +344,8 @@ impl RemoteOptions {
 }
 
 fn password_in(path: &Path) -> Result<String> {
-    use std::io::Read;
-    let cannot = || format!("cannot read `{}`", path.display());
-    let file = std::fs::File::open(path).or_failed(cannot)?;
-    let mut text = String::new();
-    let read = file.take(LONGEST_PASSWORD).read_to_string(&mut text);
-    read.or_failed(cannot)?;
-    let text = text.trim_start_matches('\u{feff}');
+    let bytes = file::read_start(path, LONGEST_PASSWORD).or_cannot("read", path)?;
+    let text = String::from_utf8(without_mark(bytes)).or_cannot("read", path)?;
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 

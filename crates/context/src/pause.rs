@@ -2,13 +2,12 @@
 //! directory, so a pause needs neither the agent nor the store, and outlasts a restart.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use netpipe_base::{Context as _, Result};
-use netpipe_registry::lease::now;
+use netpipe_base::file::{self, Durability, FileMode};
+use netpipe_base::{Context as _, Result, now};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
 
@@ -27,13 +26,9 @@ pub fn file(state_dir: &Path) -> PathBuf {
 /// The pauses that have not ended.
 pub fn list(state_dir: &Path) -> Result<Vec<Pause>> {
     let path = file(state_dir);
-    let cannot = || format!("cannot read `{}`", path.display());
-    let text = match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        text => text.or_failed(cannot)?,
-    };
+    let text = file::optional(fs::read(&path)).or_cannot("read", &path)?;
     // A power cut may leave the file empty, and a pause would have ended by itself anyway.
-    let mut all: Vec<Pause> = serde_json::from_slice(&text).unwrap_or_default();
+    let mut all: Vec<Pause> = serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
     all.retain(|pause| pause.until > now());
     Ok(all)
 }
@@ -45,11 +40,9 @@ pub fn change<T>(state_dir: &Path, change: impl FnOnce(&mut Vec<Pause>) -> T) ->
     let mut all = before.clone();
     let result = change(&mut all);
     let path = file(state_dir);
-    let cannot = || format!("cannot write `{}`", path.display());
     if all != before {
-        let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_vec(&all).or_failed(cannot)?).or_failed(cannot)?;
-        fs::rename(&new, &path).or_failed(cannot)?;
+        let text = serde_json::to_vec(&all).or_cannot("write", &path)?;
+        file::replace(&path, &text, FileMode::Public, Durability::Unsynced)?;
     }
     Ok(result)
 }

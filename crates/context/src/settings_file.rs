@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{ErrorKind, Read as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -12,10 +12,11 @@ use serde_json::Value;
 use toml_edit::{Document, Item, Key};
 
 use crate::options::HostOptions;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, file};
 use netpipe_containers::endpoint;
 use netpipe_spec::options::{Entry, Options as _};
 use netpipe_spec::{near_miss, shown};
+use netpipe_store::server_flags::{FLAGS, Kind, find};
 
 /// Its path below a system's root.
 pub const PATH: &str = "etc/netpipe/netpipe.toml";
@@ -214,10 +215,7 @@ fn unknown<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Error {
 }
 
 /// An option of `netpipe kv serve` that may hold for every start of a member.
-#[cfg(feature = "cluster")]
 pub fn member_option(key: &str, value: &Value) -> Result<(&'static str, String)> {
-    use netpipe_member::config::flags::{FLAGS, Kind, find};
-
     let flag = find(key).ok_or_else(|| unknown(key, FLAGS.iter().map(|flag| flag.shown())))?;
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), Into::into);
     let text = match value {
@@ -232,11 +230,6 @@ pub fn member_option(key: &str, value: &Value) -> Result<(&'static str, String)>
         return Err(Error::usage(why).hint("give it once: netpipe kv serve --force-new-cluster"));
     }
     Ok((flag.shown(), text))
-}
-
-#[cfg(not(feature = "cluster"))]
-pub fn member_option(_key: &str, _value: &Value) -> Result<(&'static str, String)> {
-    Err(Error::usage("this netpipe was built without members"))
 }
 
 /// The program and the options that a file of devices calls.
@@ -266,9 +259,8 @@ fn read(path: &Path) -> Result<Option<String>> {
         let why = format!("`{name}` is refused, because everybody can write it");
         return Err(Error::usage(why).hint(format!("read it, and then: chmod go-w {name}")));
     }
-    let mut bytes = Vec::new();
-    let read = file.take(LONGEST + 1).read_to_end(&mut bytes);
-    if read.or_failed(cannot)? as u64 > LONGEST {
+    let bytes = file::read_up_to(file, LONGEST + 1).or_failed(cannot)?;
+    if bytes.len() as u64 > LONGEST {
         let why = format!("`{name}` is longer than {} KiB", LONGEST >> 10);
         return Err(Error::usage(why));
     }
@@ -375,7 +367,6 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "cluster")]
     #[test]
     fn a_member_has_the_options_of_kv_serve() {
         let text = "[member]\nlisten-client-urls = ['a', 'b']\ninsecure = true\nkey-file = 'k'";

@@ -3,12 +3,11 @@
 //! It outlasts a reboot, because the firewall and the routes that decided it may come up after netpipe, and because
 //! the administrator's rules may name the range.
 
-use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use crate::Context;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, file};
 use netpipe_exec::pretend;
 use netpipe_plan::router::uplinks::UplinkRange;
 
@@ -32,15 +31,12 @@ pub fn store(ctx: &Context, range: UplinkRange) -> Result<()> {
         return Ok(());
     }
     let (path, text) = (file(ctx), range.subnet(false).to_string());
-    symlink(text, &path).or_failed(|| format!("cannot write `{}`", path.display()))
+    symlink(text, &path).or_cannot("write", &path)
 }
 
 pub fn forget(ctx: &Context) -> Result<()> {
-    let path = file(ctx);
-    match (!pretend::is_on()).then(|| std::fs::remove_file(&path)) {
-        Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
-            Err(error).or_failed(|| format!("cannot remove `{}`", path.display()))
-        }
-        _ => Ok(()),
+    match pretend::is_on() {
+        true => Ok(()),
+        false => file::remove(&file(ctx)),
     }
 }

@@ -12,9 +12,9 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use crate::index::{Edit, Index};
 use crate::sandbox::{Sandbox, Started};
 use crate::seat::Seat;
+use netpipe_base::locked;
 use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::{IfName, NetworkName, OutList, Target, TenantName};
-use netpipe_sys::lock::locked;
 
 /// What DNS needs to know of an attachment of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]

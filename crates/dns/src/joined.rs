@@ -11,8 +11,8 @@ use crate::index::Edit;
 use crate::newest::Newest;
 use crate::sandbox::Sandbox;
 use crate::sandboxes::EndpointNote;
+use netpipe_base::locked;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_sys::lock::locked;
 
 /// The most containers that are remembered after their end.
 pub(crate) const ENDED: usize = 256;

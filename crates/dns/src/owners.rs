@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 
 use crate::index::Edit;
 use crate::saved_lines::SavedLines;
+use netpipe_base::locked;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
-use netpipe_sys::lock::locked;
 
 /// Stands for the tenant and the network of a container that has not started.
 const UNKNOWN: &str = "*";

@@ -4,14 +4,13 @@
 //! ends; if all are taken, the oldest of the client with the most. So whoever holds places idly, under
 //! one name or under many, keeps nobody waiting.
 
+use netpipe_base::locked;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-
-use netpipe_sys::lock::locked;
 
 pub struct Quota<K> {
     each: usize,

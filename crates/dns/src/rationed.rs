@@ -1,7 +1,8 @@
 //! A cached value for DNS queries. It is recomputed in at most 2 % of the time, because a client can make it
 //! expensive.
 
-use std::sync::{Mutex, PoisonError};
+use netpipe_base::locked;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
@@ -28,7 +29,7 @@ impl<T: Clone> Rationed<T> {
     }
 
     pub(super) fn get(&self, compute: impl FnOnce() -> T) -> T {
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = locked(&self.0);
         if let Some((until, value)) = &*cached
             && Instant::now() < *until
         {

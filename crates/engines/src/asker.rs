@@ -2,7 +2,7 @@
 //! Podman's plugin. The agent cannot find out by itself, because the engine keeps a starting container locked.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netpipe_attach::amend;
 use netpipe_attach::services::health::is_followed;
@@ -42,10 +42,8 @@ fn open(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
         return Err(Error::failed(remedy));
     }
     let place = ctx.place(&record.owner.target, None)?;
-    let end = Instant::now() + OPENS;
+    let deadline = ctx.interrupt.deadline(OPENS, PAUSE);
     let is_open = || listeners::get_ports(Transport::Tcp).contains(&DISCOVERY.port());
-    while !place.netns.run(is_open)? && Instant::now() < end {
-        ctx.interrupt.pause(PAUSE)?;
-    }
+    while !place.netns.run(is_open)? && deadline.wait()? {}
     Ok(())
 }

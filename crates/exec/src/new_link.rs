@@ -1,7 +1,7 @@
 //! Links that are made straight in the target.
 
 use std::os::fd::AsFd;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::Executor;
 use crate::refusal::refused;
@@ -24,11 +24,11 @@ pub(super) fn outlast(
     errno: i32,
     mut work: impl FnMut() -> KernelResult<()>,
 ) -> KernelResult<()> {
-    let end = Instant::now() + LINGERS;
+    let deadline = interrupt.deadline(LINGERS, LINGERS / 500);
     loop {
         let done = work();
         let is_taken = done.as_ref().is_err_and(|error| error.errno == errno);
-        if !is_taken || Instant::now() >= end || interrupt.pause(LINGERS / 500).is_err() {
+        if !is_taken || !deadline.wait().unwrap_or(false) {
             return done;
         }
     }

@@ -77,7 +77,7 @@ pub(super) fn set_wireguard(
     new: &[Peer],
 ) -> Result<()> {
     let key = std::fs::read_to_string(key_file);
-    let key = key.or_failed(|| format!("cannot read `{}`", key_file.display()))?;
+    let key = key.or_cannot("read", key_file)?;
     let key = key.trim().parse();
     let key = key.map_err(|_| Error::failed(format!("`{}` has no key", key_file.display())))?;
     wireguard::set(&names::wireguard(), key, port, gone, new)

@@ -234,7 +234,7 @@ impl Admin {
     }
 
     fn use_token(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
-        let now = netpipe_registry::lease::now;
+        let now = netpipe_base::now;
         let Some(pair) = self.kv.get(key)? else {
             return check_token(None, u64::MAX, now());
         };

@@ -11,12 +11,11 @@ use crate::credentials::Credentials;
 use crate::pki::{Authority, PublicKey};
 use crate::tls;
 use crate::wire::{self, Channel, Hello, JoinOffer, Renewal, Request, Standing, Verdict, Welcome};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, now};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::Membership;
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
-use netpipe_registry::lease::now;
 use netpipe_registry::{Registry, keys};
 use netpipe_spec::Hex32;
 

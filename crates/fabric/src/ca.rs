@@ -214,7 +214,7 @@ impl<'d> Files<'d> {
 mod tests {
     use super::*;
     use crate::tls::require_manager;
-    use netpipe_registry::lease::now;
+    use netpipe_base::now;
 
     fn first() -> Ca {
         Ca::first(&Authority::generate().unwrap())

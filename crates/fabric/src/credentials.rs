@@ -33,10 +33,7 @@ impl Credentials {
             );
         }
         let read = |path: &Option<PathBuf>| {
-            let read = |path: &PathBuf| {
-                std::fs::read_to_string(path)
-                    .or_failed(|| format!("cannot read `{}`", path.display()))
-            };
+            let read = |path: &PathBuf| std::fs::read_to_string(path).or_cannot("read", path);
             path.as_ref().map(read).transpose()
         };
         Ok(Self {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::merge::is_imported;
 use crate::{listener, pki, process, underlay};
@@ -291,12 +291,8 @@ pub(super) fn vtep(ctx: &Context, own: &Membership) -> Result<(VtepRecord, Optio
 pub(super) fn await_store(like: &Context) -> Result<Context> {
     // A voter's own member may still be starting. Other hosts only wait for an election or a busy manager.
     let votes = like.membership.as_ref().is_some_and(|own| own.votes);
-    let end = Instant::now()
-        + if votes {
-            START_TIMEOUT
-        } else {
-            START_TIMEOUT / 4
-        };
+    let timeout = START_TIMEOUT / if votes { 1 } else { 4 };
+    let deadline = like.interrupt.deadline(timeout, Duration::from_millis(20));
     loop {
         let ctx = like.reopen(like.interrupt.clone());
         // A starting member refuses connections at once, so a short timeout is enough.
@@ -306,9 +302,7 @@ pub(super) fn await_store(like: &Context) -> Result<Context> {
         };
         match asked.and_then(|()| Hosts::read(ctx.records.kv()?)) {
             Ok(_) => return Ok(ctx),
-            Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {
-                ctx.interrupt.pause(Duration::from_millis(20))?;
-            }
+            Err(error) if error.kind() == Kind::Unreachable && deadline.wait()? => {}
             Err(error) => return Err(with_port_hint(&ctx, error)),
         }
     }

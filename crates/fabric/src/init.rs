@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::admin::{self, Admin};
 use crate::admit::{Admitted, Applicant};
@@ -164,7 +164,7 @@ pub(super) fn open_new_store(
     let remote = admin::remote(state_dir, own, host.alone.records.remote())?;
     let start = || MemberProcess::start(state_dir, own, &[], process::log(state_dir)?);
     let mut member = own.etcd.is_none().then(start).transpose()?;
-    let end = Instant::now() + START_TIMEOUT;
+    let deadline = (host.alone.interrupt).deadline(START_TIMEOUT, Duration::from_millis(10));
     let admin = loop {
         let asked = remote.open(&own.name, member.as_ref().map(|_| START_TIMEOUT / 30));
         let is_starting = member
@@ -173,10 +173,7 @@ pub(super) fn open_new_store(
         match asked {
             Ok(_) => break Admin::open(&remote, member.is_some())?,
             Err(error)
-                if error.kind() == Kind::Unreachable && is_starting && Instant::now() < end =>
-            {
-                host.alone.interrupt.pause(Duration::from_millis(10))?;
-            }
+                if error.kind() == Kind::Unreachable && is_starting && deadline.wait()? => {}
             Err(error) if member.is_none() => return Err(error),
             Err(error) => {
                 let log = File::Log.find(state_dir)?.unwrap_or_default();

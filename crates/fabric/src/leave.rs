@@ -4,7 +4,7 @@
 //! The membership ends before the fabric removes the host. In between, a file tells the next command what is left to do.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,6 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_context::records::membership::{File, Membership, SWITCH};
 use netpipe_context::{Context, EMBEDDED, HostOptions, Purpose, agent};
 use netpipe_exec::fault;
-use netpipe_observe::drain::{Impact, Wait};
 use netpipe_registry::fabric::{Hosts, VtepRecord};
 use netpipe_registry::own::Pairs;
 use netpipe_registry::record::{AddressRecord, VERSION, decode, encode};
@@ -27,6 +26,7 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
 use netpipe_sys::lock;
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::drain::{Impact, Wait};
 use netpipe_tenants::{drain, mesh};
 
 /// How long to wait for another host to replace a leaving manager.
@@ -128,12 +128,10 @@ fn switch_to_local(host: &Host<'_>, save: impl FnOnce() -> Result<()>) -> Result
     host.alone.records.end_membership()?;
     drop(lock);
     // An agent that still follows the fabric would see its records deleted, and make the hub again.
-    let end = Instant::now() + AGENT_TIMEOUT;
+    let deadline = Interrupt::default().deadline(AGENT_TIMEOUT, Duration::from_millis(20));
     let has_agent = !host.alone.records.is_shared() && agent::process(state_dir).is_some();
     let has_followed = || agent::status(state_dir).is_ok_and(|status| status.store == EMBEDDED);
-    while has_agent && !has_followed() && Instant::now() < end {
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    while has_agent && !has_followed() && deadline.wait()? {}
     Ok(())
 }
 
@@ -268,7 +266,7 @@ fn set_leaving(ctx: &Context, is: bool) -> Result<()> {
 /// Waits until this host is no manager and has no member. Returns its context and membership after that.
 fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
     set_leaving(ctx, true)?;
-    let end = Instant::now() + HAND_OVER_TIMEOUT;
+    let deadline = (ctx.interrupt).deadline(HAND_OVER_TIMEOUT, Duration::from_millis(50));
     loop {
         let ctx = host
             .options
@@ -286,11 +284,10 @@ fn hand_over(host: &Host<'_>, ctx: &Context) -> Result<(Context, Membership)> {
         {
             return Ok((ctx, own));
         }
-        if Instant::now() > end {
+        if !deadline.wait()? {
             return Err(Error::unreachable("no other host takes this manager's place")
                 .hint("see `netpipe fabric status`: start the other managers' agents and open their ports, or remove lost hosts with `netpipe host del`"));
         }
-        ctx.interrupt.pause(Duration::from_millis(50))?;
     }
 }
 

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked};
 use netpipe_spec::everywhere;
-use netpipe_sys::lock::locked;
 
 /// The limits on open connections and on new connections per second: per client address, and in total.
 const PER_CLIENT: Limit = Limit { open: 8, rate: 10 };

@@ -10,10 +10,9 @@ use nix::unistd::Pid;
 
 use crate::listener::MAX_SEGMENT;
 use crate::pki::ROOT;
-use netpipe_base::{Context as _, Result, create_private_dir};
+use netpipe_base::{Context as _, Result, create_private_dir, now};
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_registry::lease::now;
 use netpipe_spec::everywhere;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{process, watch};
@@ -63,7 +62,7 @@ pub fn take_restored(state_dir: &Path) -> Result<()> {
     if !from.exists() {
         return Ok(());
     }
-    std::fs::rename(&from, to).or_failed(|| format!("cannot move `{}`", from.display()))
+    std::fs::rename(&from, to).or_cannot("move", &from)
 }
 
 /// The member's process. Dropping it stops the process.

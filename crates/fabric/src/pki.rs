@@ -13,9 +13,8 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, now};
 use netpipe_context::records::membership::{File, MANAGER};
-use netpipe_registry::lease::now;
 use netpipe_spec::Hex32;
 
 const DAY: u64 = 24 * 60 * 60;

@@ -53,8 +53,7 @@ pub(super) fn log(state_dir: &Path) -> Result<Stdio> {
         .create(true)
         .mode(0o600)
         .open(&path);
-    file.map(Into::into)
-        .or_failed(|| format!("cannot write `{}`", path.display()))
+    file.map(Into::into).or_cannot("write", &path)
 }
 
 /// Starts the controller unless it is running, and returns its process id. If two start at once, one exits.

@@ -1,14 +1,14 @@
 //! `netpipe fabric init --recover`: continues with this host's member as the only voter.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::enter::Host;
 use crate::{member, process};
 use netpipe_base::{Error, Result};
-use netpipe_context::records::membership::{File, Membership};
-use netpipe_observe::fabric::restore_hint;
+use netpipe_context::records::membership::{File, Membership, restore_hint};
 use netpipe_spec::listed;
+use netpipe_sys::signal::Interrupt;
 
 /// How long a store must stay silent to count as down: longer than an election. A controller that was just started
 /// gets twice as long, because its member starts too.
@@ -25,16 +25,16 @@ pub(super) fn is_store_up(host: &Host<'_>) -> Result<bool> {
     let state_dir = host.state_dir();
     let was_running = process::running(state_dir).is_some();
     process::start(state_dir)?;
-    let end = Instant::now() + if was_running { SILENCE } else { 2 * SILENCE };
-    while Instant::now() < end {
+    let timeout = if was_running { SILENCE } else { 2 * SILENCE };
+    let deadline = host.alone.interrupt.deadline(timeout, PAUSE);
+    loop {
         let own = Membership::read(state_dir)?.ok_or_else(crate::no_fabric)?;
         let answers = own.members_answer(state_dir, File::Certificate, &own.managers());
-        if answers.contains(&true) {
-            return Ok(true);
+        let is_up = answers.contains(&true);
+        if is_up || !deadline.wait()? {
+            return Ok(is_up);
         }
-        host.alone.interrupt.pause(PAUSE)?;
     }
-    Ok(false)
 }
 
 pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
@@ -61,10 +61,11 @@ pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
         return Err(with_other_ways(error, state_dir, own));
     }
     File::Recover.write(state_dir, "")?;
-    let end = Instant::now() + TIMEOUT;
+    // The member may be the only one already, so a signal cannot take the request back.
+    let deadline = Interrupt::default().deadline(TIMEOUT, PAUSE);
     // The controller removes the request when the member is the store.
     while File::Recover.path(state_dir).exists() {
-        if Instant::now() > end {
+        if !deadline.wait()? {
             // The request stays: a member that is merely slow must still tell the former voters to stop.
             let error = Error::failed(
                 "this host's member of the store has not started yet, and the agent keeps trying",
@@ -72,8 +73,6 @@ pub(super) fn recover(host: &Host<'_>, own: &Membership) -> Result<()> {
             .hint("see why: `journalctl -u netpipe-agent`, or the agent's output");
             return Err(with_other_ways(error, state_dir, own));
         }
-        // The member may be the only one already, so a signal cannot take the request back.
-        std::thread::sleep(PAUSE);
     }
     Ok(())
 }

@@ -1,17 +1,16 @@
 //! Removes a host from the fabric, and revokes what it has.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::admin::Admin;
 use crate::rotate::Rotated;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Kind, Result, now};
 use netpipe_context::records::membership::File;
 use netpipe_context::records::removed;
 use netpipe_context::{Context, Remote};
 use netpipe_exec::fault;
 use netpipe_registry::fabric::{self, Hosts, NodeRecord, VtepRecord};
-use netpipe_registry::lease::now;
 use netpipe_registry::record::{VERSION, encode};
 use netpipe_registry::retire::Estate;
 use netpipe_registry::trust::{RemovalRecord, Removed};
@@ -123,7 +122,7 @@ impl Admin {
         let Some(own) = ctx.membership.as_ref().filter(|_| self.has_members) else {
             return Ok(());
         };
-        let end = Instant::now() + PATIENCE.0 / 3;
+        let deadline = ctx.interrupt.deadline(PATIENCE.0 / 3, PATIENCE.1);
         loop {
             let (hosts, members) = self.patiently(ctx, |it| Ok((it.hosts()?, it.members()?)))?;
             let votes = |id| members.iter().any(|it| it.id == id && !it.is_learner);
@@ -141,7 +140,7 @@ impl Admin {
             if others - voters.len() >= majority {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if !deadline.wait()? {
                 let mut error = Error::conflict(format!(
                     "the store has no majority without `{}`, so nothing has changed",
                     shown(host)
@@ -155,7 +154,6 @@ impl Admin {
                     "or cut that host off, and first run this here: netpipe fabric init --recover",
                 ));
             }
-            ctx.interrupt.pause(PATIENCE.1)?;
         }
     }
 
@@ -184,11 +182,10 @@ impl Admin {
         ctx: &Context,
         work: impl Fn(&Self) -> Result<T>,
     ) -> Result<T> {
-        let (end, mut anew) = (Instant::now() + PATIENCE.0, None);
+        let (deadline, mut anew) = (ctx.interrupt.deadline(PATIENCE.0, PATIENCE.1), None);
         loop {
             match work(anew.as_ref().unwrap_or(self)) {
-                Err(error) if error.kind() == Kind::Unreachable && Instant::now() < end => {
-                    ctx.interrupt.pause(PATIENCE.1)?;
+                Err(error) if error.kind() == Kind::Unreachable && deadline.wait()? => {
                     anew = Self::for_command(ctx, "change the fabric").ok().or(anew);
                 }
                 done => return done,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::admin::{Admin, TRIES, too_many_conflicts};
 use crate::ca::{Ca, Files};
@@ -149,9 +149,8 @@ impl Admin {
         })?;
         let later = "the managers replace the CA as soon as they can; `netpipe fabric status` has a fault until then";
         refuse_older_releases(&hosts).map_err(|error| error.hint(later))?;
-        let (end, mut last) = (Instant::now() + FOLLOW.0, None);
-        while Instant::now() < end {
-            ctx.interrupt.pause(FOLLOW.1)?;
+        let (deadline, mut last) = (ctx.interrupt.deadline(FOLLOW.0, FOLLOW.1), None);
+        while deadline.wait()? {
             let Ok((rotated, agents)) = look(ctx) else {
                 continue;
             };

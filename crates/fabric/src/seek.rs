@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 use crate::pki::PublicKey;
 use crate::wire::{self, Channel, Request};
 use crate::{ca, standing, tls};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_context::records::membership::Membership;
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::FabricRecord;
-use netpipe_registry::lease::now;
 use netpipe_spec::Hex32;
 use netpipe_tenants::mesh;
 

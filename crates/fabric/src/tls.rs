@@ -154,7 +154,7 @@ pub fn wrong_clock(how: &str) -> Error {
 mod tests {
     use super::*;
     use crate::pki::{Authority, PublicKey, der, new_key};
-    use netpipe_registry::lease::now;
+    use netpipe_base::now;
 
     #[test]
     fn each_refusal_of_a_manager_names_its_cause() {

@@ -3,10 +3,9 @@
 use crate::admin::Admin;
 use crate::pki;
 use crate::token::{Token, TokenId};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_registry::fabric::{self, TokenRecord};
 use netpipe_registry::keys;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::{VERSION, encode};
 use netpipe_spec::Hex32;
 use netpipe_store::{Kv as _, Op, Txn};

@@ -14,13 +14,13 @@ use crate::ca::{self, Ca, History};
 use crate::credentials::Credentials;
 use crate::pki;
 use crate::tls::{self, Chain, Identity};
-use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result, now};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord, VtepRecord};
-use netpipe_registry::lease::now;
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::RemovalRecord;
 use netpipe_spec::Hex32;
+use netpipe_sys::signal::Interrupt;
 
 /// How long to retry a controller that is at its connection limit.
 const RETRY_BUSY: Duration = Duration::from_secs(15);
@@ -247,7 +247,9 @@ impl Channel {
 
     /// Connects without authenticating the server.
     pub fn open(to: SocketAddr, own: &Identity) -> Result<Self> {
-        let end = Instant::now() + RETRY_BUSY;
+        let [jitter] = pki::random()?;
+        let interval = Duration::from_millis(200 + 3 * u64::from(jitter));
+        let deadline = Interrupt::default().deadline(RETRY_BUSY, interval);
         loop {
             let tls = own.client()?;
             let opened = TcpStream::connect_timeout(&to, CONNECT_TIMEOUT)
@@ -256,11 +258,7 @@ impl Channel {
                 // The listener closes connections that exceed its limits.
                 Err(error)
                     if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
-                        && Instant::now() < end =>
-                {
-                    let [jitter] = pki::random()?;
-                    std::thread::sleep(Duration::from_millis(200 + 3 * u64::from(jitter)));
-                }
+                        && deadline.wait()? => {}
                 opened => {
                     return opened.map_err(|error| {
                         Error::unreachable(format!("no controller answers: {error}"))

@@ -7,12 +7,12 @@
 //! and it stays noted until neither needs it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::Context;
 use netpipe_exec::pretend;
@@ -42,9 +42,8 @@ impl Lent {
     /// A note that is of another boot, or that a power cut has torn, counts as empty.
     pub fn read(ctx: &Context) -> Result<Option<Self>> {
         let path = file(ctx);
-        let text = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text.or_failed(|| format!("cannot read `{}`", path.display()))?,
+        let Some(text) = file::optional(std::fs::read(&path)).or_cannot("read", &path)? else {
+            return Ok(None);
         };
         let empty = Self::empty(ctx)?;
         let found = serde_json::from_slice::<Self>(&text).ok();
@@ -77,16 +76,13 @@ impl Lent {
     /// Replaces the note, or removes it.
     pub fn write(ctx: &Context, note: Option<&Self>) -> Result<()> {
         let path = file(ctx);
-        let done = match note {
+        match note {
             _ if pretend::is_on() => Ok(()),
             Some(note) => {
-                let new = path.with_extension("new");
-                let text = serde_json::to_vec(note).map_err(std::io::Error::from);
-                text.and_then(|text| std::fs::write(&new, text))
-                    .and_then(|()| std::fs::rename(&new, &path))
+                let text = serde_json::to_vec(note).or_cannot("write", &path)?;
+                file::replace(&path, &text, FileMode::Public, Durability::Unsynced)
             }
-            None => std::fs::remove_file(&path),
-        };
-        done.or_failed(|| format!("cannot write `{}`", path.display()))
+            None => file::remove(&path),
+        }
     }
 }

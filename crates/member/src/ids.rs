@@ -1,11 +1,10 @@
 //! The ids of members and clusters, made as etcd makes them, so that all who begin a cluster
 //! from the same words agree (`server/etcdserver/api/membership/member.go`, `cluster.go`).
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::MemberId;
+use netpipe_base::since_epoch;
 
 /// The id of a member that begins a cluster.
 pub(super) fn member<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str) -> MemberId {
@@ -15,10 +14,7 @@ pub(super) fn member<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str) -
 /// A fresh id of a member that is added: another one each nanosecond, where etcd has another
 /// each second, for no id may be used twice.
 pub(super) fn fresh<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str) -> MemberId {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    hashed(urls, token, &now.as_nanos().to_string())
+    hashed(urls, token, &since_epoch().as_nanos().to_string())
 }
 
 pub(super) fn cluster(members: impl IntoIterator<Item = MemberId>) -> u64 {

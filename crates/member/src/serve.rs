@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
@@ -23,7 +23,7 @@ use super::service::{CLUSTER_VERSION, Services};
 use super::threads::Threads;
 use super::tls::{self, Connector, Listener, Side, Tls};
 use super::{Node, descriptors, host, notify};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, since_epoch};
 use netpipe_store::own_member::{socket, socket_beside};
 
 /// How many connections there may be to the port for health and metrics.
@@ -332,8 +332,7 @@ fn tell(config: &Config, text: &str) {
 /// A line as etcd's log has it (zap's JSON), with the time in UTC.
 #[allow(clippy::print_stderr)]
 fn log(message: &str, more: &[(&str, &str)]) {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = rcgen::date_time_ymd(1970, 1, 1) + since.unwrap_or_default();
+    let now = rcgen::date_time_ymd(1970, 1, 1) + since_epoch();
     let (date, hour, minute) = (now.date(), now.hour(), now.minute());
     let (second, micros) = (now.second(), now.microsecond());
     let mut line = format!(

@@ -1,10 +1,9 @@
 //! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses. It must not change anything,
-//! or know how a view is printed.
+//! or know how a view is printed. It writes only its caches, and its questions to other hosts.
 
 pub mod access;
 mod connections;
 pub mod doctor;
-pub mod drain;
 pub mod elsewhere;
 pub mod fabric;
 pub mod finding;

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 
-use netpipe_base::private_file;
+use netpipe_base::file::{Durability, FileMode, NewFile};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -13,17 +13,11 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 }
 
 pub(super) fn write(path: &Path, value: &impl Serialize) {
-    // Write and rename, since another command may be reading the file.
-    let new = path.with_extension(nix::unistd::gettid().to_string());
-    let write = || {
-        // Commands and labels of containers may hold secrets.
-        let mut file = private_file().create_new(true).open(&new)?;
-        file.write_all(&serde_json::to_vec(value)?)?;
+    // Commands and labels of containers may hold secrets.
+    let _ = NewFile::create(path, FileMode::Private).and_then(|mut new| {
+        new.file.write_all(&serde_json::to_vec(value)?)?;
         // ext4 writes a file to disk at once if it replaces another (`auto_da_alloc`).
         let _ = fs::remove_file(path);
-        fs::rename(&new, path)
-    };
-    if write().is_err() {
-        let _ = fs::remove_file(&new);
-    }
+        new.commit(Durability::Unsynced)
+    });
 }

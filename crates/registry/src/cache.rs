@@ -10,10 +10,9 @@ use ipnetwork::IpNetwork;
 
 use crate::change::{CacheEvent, RecordChange, Versions};
 use crate::{Registry, keys};
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_spec::{MARK, NetworkName};
 use netpipe_store::{Cache, Change, Contents, KeyRange, Location};
-use netpipe_sys::lock::locked;
 
 /// A [`Cache`] of the records of all hosts, except other hosts' indices. Clones share it.
 #[derive(Clone)]

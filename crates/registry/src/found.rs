@@ -8,10 +8,9 @@ use crate::port::PortRecord;
 use crate::record::{AttachmentRecord, Owner, decode};
 use crate::tunnel::TunnelRecord;
 use crate::{Registry, keys};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 use netpipe_spec::Target;
 use netpipe_store::{KeyValue, RangeRequest};
-use netpipe_sys::lock::locked;
 
 /// The attachments by their stored text, so no entry is ever stale.
 static DECODED: OnceLock<Mutex<BTreeMap<Vec<u8>, AttachmentRecord>>> = OnceLock::new();

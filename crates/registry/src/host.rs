@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::lease::now;
 use crate::record::{Owner, VERSION, decode, encode};
 use crate::{Registry, keys, own};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_spec::IfName;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv, RangeRequest, prefix_end};

@@ -1,7 +1,6 @@
 //! The lease of an attachment, from a DHCP server or a router.
 
 use std::net::IpAddr;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -90,11 +89,6 @@ pub struct Lease {
     pub search: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub domain: Option<String>,
-}
-
-pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
 }
 
 impl Lease {

@@ -5,10 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::lease::now;
 use crate::record::{VERSION, decode, encode};
 use crate::{Registry, keys};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 
 /// The least number of tenants that may have been added since a backup without a clash of numbers.

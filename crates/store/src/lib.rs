@@ -22,6 +22,7 @@ pub mod prometheus;
 #[cfg(feature = "etcd")]
 pub mod proto;
 mod refusal;
+pub mod server_flags;
 pub mod state;
 mod txn;
 pub mod types;

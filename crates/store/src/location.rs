@@ -1,12 +1,12 @@
 //! Where a store is, and its handle, which follows a take-over.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::local::{FILE_NAME, taken};
 use crate::watch::Watchable;
 use crate::{Access, KvError, KvUrl, LocalKv, Result, own_member};
-use netpipe_base::Error;
+use netpipe_base::{Error, locked};
 
 /// Where a store is. `mark` is the key that each change of a shared store writes: see
 /// [`Access::open`].
@@ -48,7 +48,7 @@ impl Handle {
             _ => None,
         };
         let members = own.as_ref().map(|access| access.endpoints.clone());
-        let known = || self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || locked(&self.open);
         if let Some((store, _)) = known().as_ref().filter(|(_, was)| *was == members) {
             return Ok(Arc::clone(store));
         }

@@ -1,13 +1,13 @@
 //! The member on this host: its socket, and its note of how to reach the other members.
 
 use std::fmt::Write as _;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf, absolute};
 
 use crate::access::Tls;
 use crate::{Access, KvUrl};
+use netpipe_base::file::{Durability, FileMode, NewFile};
 
 /// The socket of a member that has taken over the store of a state directory.
 pub fn socket(state_dir: &Path) -> PathBuf {
@@ -34,14 +34,13 @@ pub fn note_others(socket: &Path, others: &[String], tls: &Tls) -> io::Result<()
             let _ = writeln!(text, "{name} {}", absolute(file)?.display());
         }
     }
-    let (path, new) = (note_of(socket), socket.with_extension("members.new"));
+    let path = note_of(socket);
     if fs::read_to_string(&path).is_ok_and(|known| known == text) {
         return Ok(());
     }
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(&new)?.write_all(text.as_bytes())?;
-    fs::rename(new, path)
+    let mut new = NewFile::create(&path, FileMode::Private)?;
+    new.file.write_all(text.as_bytes())?;
+    new.commit(Durability::Unsynced)
 }
 
 /// The way to the store of the member at this socket: the socket first, then the other members.

@@ -28,13 +28,11 @@ pub fn to_listener(
     deadline: Instant,
     interrupt: &Interrupt,
 ) -> Result<io::Result<UnixStream>> {
+    let deadline = interrupt.deadline(deadline.saturating_duration_since(Instant::now()), PAUSE);
     loop {
         interrupt.check()?;
         match attempt(path) {
-            Err(Errno::EAGAIN) if Instant::now() < deadline => {
-                let left = deadline.saturating_duration_since(Instant::now());
-                interrupt.pause(PAUSE.min(left))?;
-            }
+            Err(Errno::EAGAIN) if deadline.wait()? => {}
             Err(Errno::EINTR) => {}
             outcome => return Ok(outcome.map_err(io::Error::from)),
         }

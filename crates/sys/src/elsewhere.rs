@@ -12,7 +12,7 @@ use crate::link::{self, Link};
 use crate::netlink::attribute::{Writer, attribute};
 use crate::netlink::{KernelResult, NetlinkSocket, Request};
 use crate::netns::{self, Netns};
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_spec::NETNS_DIR;
 
 const MOST_NAMESPACES: usize = 4096;
@@ -57,7 +57,7 @@ pub fn by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     // Some may be gone by now, or not be ours to enter.
     let of = |path: &PathBuf| Netns::open(path).ok()?.cookie().ok();
     aside(|| {
-        let mut scan = crate::lock::locked(&SCAN);
+        let mut scan = locked(&SCAN);
         scan.take_if(|(at, all)| *at < since && all.get(&cookie).and_then(of) != Some(cookie));
         let known = || {
             namespaces()

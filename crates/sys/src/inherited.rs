@@ -14,8 +14,7 @@ use std::sync::{LazyLock, Mutex};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
-use crate::lock::locked;
-use netpipe_base::Error;
+use netpipe_base::{Error, locked};
 
 /// The start of the names in systemd's store. The service's own socket has any other name.
 const MARK: &str = "+";

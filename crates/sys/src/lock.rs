@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use md5::{Digest, Md5};
@@ -15,14 +15,9 @@ use nix::fcntl::{Flock, FlockArg};
 
 use crate::patience;
 use crate::signal::Interrupt;
-use netpipe_base::{Context, Error, Result, create_private_dir, private_file};
+use netpipe_base::{Context, Error, Result, create_private_dir, locked, private_file};
 
 pub const PATIENCE: Duration = Duration::from_secs(30);
-
-/// Locks a mutex within this process, also if a thread has panicked with it.
-pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[derive(Debug)]
 pub struct Lock {

@@ -1,5 +1,6 @@
 //! Processes that netpipe leaves behind or becomes.
 
+use netpipe_base::locked;
 use std::ffi::{OsStr, OsString, c_int, c_void};
 use std::io::ErrorKind;
 use std::mem::MaybeUninit;
@@ -7,8 +8,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use nix::sys::signal::{SigSet, SigmaskHow};
 
@@ -72,7 +73,7 @@ pub fn again(tie: Tie) -> std::io::Result<Command> {
 pub fn listens(pid: u32, path: &str) -> Option<bool> {
     // The list of sockets grows with the containers, so the descriptor that was found last is tried first.
     static LAST: Mutex<Option<(u32, String, PathBuf, PathBuf)>> = Mutex::new(None);
-    let last = crate::lock::locked(&LAST).clone();
+    let last = locked(&LAST).clone();
     if let Some((its, at, fd, socket)) = last
         && (its, &*at) == (pid, path)
         && std::fs::read_link(fd).ok() == Some(socket)
@@ -95,7 +96,7 @@ pub fn listens(pid: u32, path: &str) -> Option<bool> {
             .ok()
             .filter(|to| sockets.contains(to));
         socket
-            .map(|it| *crate::lock::locked(&LAST) = Some((pid, path.into(), fd.into(), it)))
+            .map(|it| *locked(&LAST) = Some((pid, path.into(), fd.into(), it)))
             .is_some()
     };
     match std::fs::read_dir(format!("/proc/{pid}/fd")) {
@@ -145,7 +146,7 @@ pub fn close_in_background(sockets: Vec<OwnedFd>) {
     let (Some(lowest), Some(highest)) = (numbers().min(), numbers().max()) else {
         return;
     };
-    let mut helpers = HELPERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut helpers = locked(&HELPERS);
     let free = helpers.iter().position(|helper| helper.has_ended());
     let mut helper = match free {
         Some(index) => helpers.swap_remove(index),

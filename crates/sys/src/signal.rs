@@ -30,6 +30,24 @@ pub struct Interrupt {
     stream: Option<Arc<UnixStream>>,
 }
 
+/// Paces the attempts at something that no event announces: `while !is_done() && deadline.wait()? {}`.
+#[derive(Debug)]
+pub struct Deadline {
+    interrupt: Interrupt,
+    end: Instant,
+    interval: Duration,
+}
+
+impl Deadline {
+    /// Sleeps until the next attempt is due, or returns false at once if the time is up. Fails after a signal.
+    pub fn wait(&self) -> Result<bool> {
+        match self.end.checked_duration_since(Instant::now()) {
+            Some(left) => self.interrupt.pause(self.interval.min(left)).map(|()| true),
+            None => Ok(false),
+        }
+    }
+}
+
 /// Has [`note`] called when the signal arrives.
 fn handle(signal: Signal) -> Result<()> {
     let handler = SigHandler::Handler(note);
@@ -118,6 +136,14 @@ impl Interrupt {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(errno) => return Err(Error::failed("cannot wait").because(errno)),
             }
+        }
+    }
+
+    pub fn deadline(&self, timeout: Duration, interval: Duration) -> Deadline {
+        Deadline {
+            interrupt: self.clone(),
+            end: Instant::now() + timeout,
+            interval,
         }
     }
 
@@ -212,6 +238,14 @@ mod tests {
     }
 
     #[test]
+    fn a_deadline_cuts_its_last_interval_short() {
+        let (began, timeout) = (Instant::now(), Duration::from_millis(20));
+        let deadline = Interrupt::default().deadline(timeout, Duration::from_hours(1));
+        while deadline.wait().unwrap() {}
+        assert!(began.elapsed() >= timeout);
+    }
+
+    #[test]
     fn a_signal_is_noted_and_wakes_until_it_is_cleared() {
         let (never, _other) = UnixStream::pair().unwrap();
         let interrupt = Interrupt::install().unwrap();
@@ -223,6 +257,8 @@ mod tests {
             interrupt
                 .wait_for(&never, Duration::from_secs(60))
                 .unwrap_err();
+            let minute = Duration::from_mins(1);
+            interrupt.deadline(minute, minute).wait().unwrap_err();
             Interrupt::default().check().unwrap();
             interrupt.clear();
             assert!(!interrupt.wait_for(&never, Duration::ZERO).unwrap());

@@ -7,6 +7,7 @@
 pub mod access;
 mod change;
 pub mod compose;
+pub mod connections;
 mod converge;
 pub mod drain;
 pub mod exit;

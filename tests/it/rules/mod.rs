@@ -4,6 +4,7 @@
 mod circles;
 mod fresh_machine;
 mod generated;
+mod layers;
 mod modules;
 mod scripts;
 mod stdout;

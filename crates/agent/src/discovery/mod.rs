@@ -21,7 +21,7 @@ use crate::follower::is_in_store;
 use crate::inbox::{Inbox, Key};
 use api::Asker;
 use index::Index;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_containers::created::SHORT;
 use netpipe_context::Context;
 use netpipe_dns::Liveness;
@@ -34,7 +34,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Target;
 use netpipe_store::{Contents, KeyValue, Kv as _};
 use netpipe_sys::elsewhere;
-use netpipe_sys::lock::locked;
 use netpipe_tenants::mesh::{self, unreachable};
 use ports::Ports;
 

@@ -10,10 +10,9 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use super::{Discovery, api::Asker};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked};
 use netpipe_exec::dns::divert::DISCOVERY;
 use netpipe_sys::inherited::{self, Kept};
-use netpipe_sys::lock::locked;
 use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::watch;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use ipnetwork::IpNetwork;
 
@@ -118,7 +118,7 @@ impl View {
             self.first += 1;
         }
         self.history.push_back(Change {
-            time: UNIX_EPOCH.elapsed().unwrap_or_default(),
+            time: netpipe_base::since_epoch(),
             step,
             container,
         });

@@ -6,10 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::changes::Shared;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_context::Context;
 use netpipe_registry::cache::RecordCache;
-use netpipe_sys::lock::locked;
 use netpipe_tenants::mesh::awaited::Awaited;
 use netpipe_tenants::mesh::{self, CopiedMesh};
 

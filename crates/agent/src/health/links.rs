@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_context::{Context, Purpose};
 use netpipe_registry::change::{CacheEvent, RecordChange};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::{found, keys};
 use netpipe_store::Contents;
-use netpipe_sys::lock::locked;
 
 /// The attachments in the cache, by the short ids of their containers.
 #[derive(Default)]

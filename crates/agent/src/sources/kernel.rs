@@ -11,13 +11,12 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 
 use crate::inbox::{Inbox, Key};
 use crate::queue::GATHER;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked};
 use netpipe_plan::router::names;
 use netpipe_reconcile::Topic;
 use netpipe_spec::TenantName;
 use netpipe_sys::events::{Event, FirewallEvents, RouteEvents};
 use netpipe_sys::link::Link;
-use netpipe_sys::lock::locked;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::signal::Interrupt;

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use crate::inbox::Inbox;
+use netpipe_base::locked;
 use netpipe_reconcile::Topic;
 use netpipe_spec::OvsdbRemote;
-use netpipe_sys::lock::locked;
 use netpipe_sys::ovsdb::Client;
 use netpipe_sys::signal::Interrupt;
 

@@ -10,13 +10,12 @@ use super::Work;
 use crate::inbox::{GRACE, Hint, Key};
 use crate::queue::Outcome;
 use netpipe_attach::access::labels::unguarded;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, locked};
 use netpipe_containers::awake;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest, Event, What};
 use netpipe_engines::docker::{Cleanup, dns, holder, kept, sync, tenant};
 use netpipe_spec::NetworkName;
-use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::declared;
 
 #[derive(Default)]

@@ -13,7 +13,7 @@ use crate::queue::{GATHER, Outcome};
 use crate::status::Subject;
 use netpipe_attach::dhcp::hold;
 use netpipe_attach::dhcp::holding::{Holder, Holding, needs_engine, without_engine};
-use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result, locked};
 use netpipe_context::agent::{Event, What};
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::{Context, Purpose};
@@ -21,7 +21,6 @@ use netpipe_reconcile::Id;
 use netpipe_registry::lease::Lease;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
-use netpipe_sys::lock::locked;
 use netpipe_sys::{link, procfile};
 
 /// The pause after a thread has failed: a server may repeat an answer that cannot be used.

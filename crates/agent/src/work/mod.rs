@@ -29,19 +29,19 @@ use crate::run::Runner;
 use crate::sources::kernel::Watches;
 use crate::sources::switch::Switches;
 use crate::status::{Reporter, Subject};
-use netpipe_base::Result;
+use netpipe_base::{Result, locked, now};
 use netpipe_containers::awake;
 use netpipe_context::records::{ELECTION_TIMEOUT, question};
 use netpipe_context::{Context, Purpose, Settings, pause};
 use netpipe_engines::docker::Driver;
 use netpipe_host::setup::devices;
-use netpipe_observe::{access, health, service};
+use netpipe_observe::{access, health};
 use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::lease::now;
 use netpipe_store::own_member;
-use netpipe_sys::lock::{OwnLock, locked};
+use netpipe_sys::lock::OwnLock;
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::connections;
 
 /// The interval of full passes. They find the changes for which the kernel sends no event.
 const FULL_PASS: Duration = Duration::from_mins(5);
@@ -218,7 +218,9 @@ impl Work {
         let answer = |ctx: &Context| match about {
             question::Subject::Denied => access::answer(ctx),
             question::Subject::Health => health::answer(ctx),
-            question::Subject::Services | question::Subject::Close => service::answer(ctx, about),
+            question::Subject::Services | question::Subject::Close => {
+                connections::answer(ctx, about)
+            }
         };
         let ctx = self.open(Purpose::Report, None);
         if let Err(error) = ctx.and_then(|ctx| answer(&ctx)) {

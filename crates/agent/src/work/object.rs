@@ -9,14 +9,13 @@ use crate::queue::{GATHER, Outcome};
 use crate::status::Subject;
 use netpipe_attach::check::Checker;
 use netpipe_attach::services::backend;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, locked};
 use netpipe_context::Context;
 use netpipe_context::agent::What;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_reconcile::{Diff, Id, Object, Remedy, Removal, Topic};
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{Health, LinkKind, Target, TenantName};
-use netpipe_sys::lock::locked;
 use netpipe_tenants::{Depth, Scope, access, lookup, router, services};
 
 /// The pause before an object is looked at again whose lock a command has held for very long.

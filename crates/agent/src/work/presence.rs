@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, TryLockError, mpsc};
 use std::time::Duration;
 
 use crate::queue::Outcome;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, locked};
 use netpipe_context::records::removed::Fence;
 use netpipe_context::{Context, Remote};
 use netpipe_registry::cache::RecordCache;
@@ -14,7 +14,6 @@ use netpipe_registry::host::{self, AgentRecord};
 use netpipe_registry::record::decode;
 use netpipe_registry::{announced, keys, restored};
 use netpipe_store::{Compare, Contents, Kv, LeaseId, Op, Txn};
-use netpipe_sys::lock::locked;
 
 /// The time after which others know that a host is gone, in seconds.
 const TTL: i64 = 10;

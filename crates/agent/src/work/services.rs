@@ -10,13 +10,12 @@ use super::Work;
 use super::presence::Services;
 use crate::inbox::Key;
 use crate::queue::Outcome;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Kind, Result, locked};
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Announced, ServiceLabel, Target};
-use netpipe_sys::lock::locked;
 
 /// The pause between two looks at what is left of an engine that does not answer.
 const AGAIN: Duration = Duration::from_secs(10);

@@ -6,14 +6,13 @@ use super::Work;
 use crate::inbox::Key;
 use crate::queue::Outcome;
 use crate::status::DISK;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 use netpipe_context::{Context, Purpose, agent};
 use netpipe_host::address::migration;
 use netpipe_host::setup::devices;
 use netpipe_reconcile::Kind;
 use netpipe_registry::keys;
 use netpipe_store::Contents;
-use netpipe_sys::lock::locked;
 
 /// The pause before a store or an engine is asked again.
 pub(super) const AGAIN: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader, Read};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::holding::{End, Holder, Holding, without_engine};
 use super::{linked, recorded, set_held};
@@ -182,8 +182,7 @@ fn password(ctx: &Context) -> Option<(&str, &str)> {
 /// The holder's command line, with this context's global options.
 fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
     // The holder has another working directory.
-    let state_dir = std::path::absolute(&ctx.state_dir)
-        .or_failed(|| format!("cannot find `{}`", ctx.state_dir.display()))?;
+    let state_dir = std::path::absolute(&ctx.state_dir).or_cannot("find", &ctx.state_dir)?;
     let mut words: Vec<OsString> = vec!["--state-dir".into(), state_dir.into()];
     words.extend(["--host-name".into(), ctx.host.clone().into()]);
     if let Some(engine) = &ctx.engine {
@@ -207,12 +206,11 @@ fn words(ctx: &Context, owner: &Owner) -> Result<Vec<OsString>> {
 /// Waits for the holder of a vanished link to exit, as it does after a replacement or a restart.
 /// Returns whether there is no holder now.
 pub fn await_nobody(ctx: &Context, owner: &Owner) -> Result<bool> {
-    let end = Instant::now() + LAST_WORDS;
+    let deadline = (ctx.interrupt).deadline(LAST_WORDS, Duration::from_millis(20));
     while holder(ctx, owner).is_some() {
-        if Instant::now() > end {
+        if !deadline.wait()? {
             return Ok(false);
         }
-        ctx.interrupt.pause(Duration::from_millis(20))?;
     }
     Ok(true)
 }

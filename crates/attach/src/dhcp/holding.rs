@@ -7,13 +7,13 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{change, drop_leases, kind_of, release_at, set_held};
-use netpipe_base::{Context as _, Kind, Result};
+use netpipe_base::{Context as _, Kind, Result, now};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Remote};
 use netpipe_exec::dhcp::{asking, asking6, held4, held6};
 use netpipe_plan::lease::client;
-use netpipe_registry::lease::{Lease, LeaseKind, now};
+use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Place;
 use netpipe_resolve::place::Watch;

@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_plan::dhcp_step::hex;
 use netpipe_plan::lease::client;
-use netpipe_registry::lease::{Lease, LeaseKind, now};
+use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{

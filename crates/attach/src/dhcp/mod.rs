@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 
 use crate::link::{displaced, nic_side};
 use judge::{Bench, judge};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_context::Context;
 use netpipe_context::locks::TargetLock;
 use netpipe_context::messages::while_doing;
@@ -21,7 +21,7 @@ use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::with_leftover;
 use netpipe_exec::Executor;
 use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes, port_security};
-use netpipe_registry::lease::{Lease, LeaseKind, now};
+use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::{AttachmentRecord, Owner, State};
 use netpipe_resolve::{Inside, Place};
 use netpipe_spec::{Attachment, IfName, Target, listed};

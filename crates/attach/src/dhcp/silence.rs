@@ -1,10 +1,11 @@
 //! Restores a recorded attachment while no server answers (RFC 2131 sections 3.2 and 3.7).
 
+use netpipe_base::now;
 use netpipe_context::{Context, agent};
 use netpipe_exec::Executor;
 use netpipe_exec::dhcp::Unanswered;
 use netpipe_plan::{DhcpStep, Step};
-use netpipe_registry::lease::{Lease, now};
+use netpipe_registry::lease::Lease;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Lets the questions among these steps fall back on the leases of `record`. At a container's start

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 
 use super::drift::Drift;
+use netpipe_base::now;
 use netpipe_plan::addressing::DefaultRoute;
 use netpipe_plan::default_routes::{metric, stands};
-use netpipe_registry::lease::{Lease, LeaseKind, now};
+use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::RouteSpec;

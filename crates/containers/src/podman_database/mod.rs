@@ -6,8 +6,7 @@
 mod sqlite;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::created::is_id;
 use crate::health::Check;
 use crate::labels::EngineLabels;
 use crate::starting::Mount;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, file};
 use netpipe_spec::labels::{
     ATTACH, DISCOVERY, EntryPoint, IN, OUT, SERVICE, depends_on_image, is_list, is_netpipes,
     is_set_aside, keep_supported, set_aside,
@@ -180,11 +179,9 @@ impl Search {
     }
 
     fn read(&mut self, file: &Path, id: &str) {
-        let mut bytes = Vec::new();
-        let read = File::open(file).and_then(|file| file.take(LONGEST).read_to_end(&mut bytes));
-        if read.is_err() {
+        let Ok(bytes) = file::read_start(file, LONGEST) else {
             return;
-        }
+        };
         self.is_read = true;
         // SQLite spreads a long row over several pages. The other database has each value in one piece.
         let rows = match sqlite::Database::new(&bytes).filter(|_| file.ends_with(SQLITE)) {

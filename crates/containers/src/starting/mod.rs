@@ -6,8 +6,6 @@ mod naming;
 mod podman;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -18,7 +16,7 @@ pub use docker::about_to_start;
 use crate::container::{Container, holds_data};
 use crate::created::is_id;
 use crate::endpoint;
-use netpipe_base::{Context, Error, Result};
+use netpipe_base::{Context, Error, Result, file};
 use netpipe_spec::labels::is_netpipes;
 use netpipe_spec::shown;
 use netpipe_sys::netns::Netns;
@@ -321,11 +319,7 @@ fn device(hook: &Hook) -> Option<String> {
 /// Reads a file that an engine wrote. One that is longer than any is refused.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let cannot = || format!("cannot read `{}`", shown(&path.to_string_lossy()));
-    let mut text = Vec::new();
-    let file = File::open(path).or_failed(cannot)?;
-    file.take(LONGEST + 1)
-        .read_to_end(&mut text)
-        .or_failed(cannot)?;
+    let text = file::read_start(path, LONGEST + 1).or_failed(cannot)?;
     if text.len() as u64 > LONGEST {
         return Err(Error::failed(cannot()).hint("it is longer than 16 MiB"));
     }

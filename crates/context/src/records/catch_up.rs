@@ -9,10 +9,9 @@ use super::copy::{SOURCE, set, source, write_in_parts};
 use super::journal::{Journal, LOST};
 use super::offline::{OfflineStore, lock_copy, previous_entry};
 use super::replay::{Changed, merged};
-use netpipe_base::Context as _;
+use netpipe_base::{Context as _, locked};
 use netpipe_registry::{own, record::encode};
 use netpipe_store::{Kv, Op, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse};
-use netpipe_sys::lock::locked;
 
 pub(super) struct CaughtUpCopy {
     pub store: OfflineStore,

@@ -16,11 +16,10 @@ use std::time::{Duration, Instant};
 use super::copy::{Copied, HostCopy};
 use super::journal::{self, Head, Header, Journal, LOST};
 use super::{Records, give_back};
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked, now};
 use netpipe_exec::pretend;
 use netpipe_registry::entry::{Claimant, Entry};
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::lease::now;
 use netpipe_registry::own::Pairs;
 use netpipe_registry::restore::{self, Backup, Known};
 use netpipe_registry::{host, keys};
@@ -28,7 +27,6 @@ use netpipe_spec::StoreId;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv, Op, Revision, Txn, TxnResponse};
 use netpipe_sys::boot;
-use netpipe_sys::lock::locked;
 
 /// A process that has had the store open for this long checks it again before a write.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);

@@ -1,15 +1,16 @@
 //! What a host knows of its fabric without the store: the directory `fabric` in its state directory.
 
 use std::fs;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::remote::Remote;
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Context as _, Result};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::{self, FabricRecord};
@@ -88,6 +89,13 @@ pub fn backups(state_dir: &Path) -> PathBuf {
     state_dir.join("backups")
 }
 
+/// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
+pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
+    let latest = daily_backups(state_dir).pop();
+    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
+    format!("{condition}: netpipe fabric restore {file}")
+}
+
 /// The daily backups, oldest first. One from the future was made by a wrong clock, and counts as older than all others.
 pub fn daily_backups(state_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(backups(state_dir)).into_iter().flatten();
@@ -106,7 +114,7 @@ pub fn remove_all(directory: &Path) -> Result<()> {
         match std::fs::remove_dir_all(directory) {
             Err(error) if error.kind() == DirectoryNotEmpty => {}
             Err(error) if error.kind() == NotFound => return Ok(()),
-            done => return done.or_failed(|| format!("cannot remove `{}`", directory.display())),
+            done => return done.or_cannot("remove", directory),
         }
     }
 }
@@ -153,7 +161,7 @@ impl File {
             {
                 Ok(None)
             }
-            text => text.map(Some).or_failed(|| cannot("read", &path)),
+            text => text.map(Some).or_cannot("read", &path),
         }
     }
 
@@ -161,33 +169,23 @@ impl File {
     pub fn json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
         let parsed = self.find(state_dir)?.map(|it| serde_json::from_str(&it));
         let parsed = parsed.transpose();
-        parsed.or_failed(|| cannot("read", &self.path(state_dir)))
+        parsed.or_cannot("read", &self.path(state_dir))
     }
 
     pub fn read(self, state_dir: &Path) -> Result<String> {
         let path = self.path(state_dir);
-        fs::read_to_string(&path).or_failed(|| cannot("read", &path))
+        fs::read_to_string(&path).or_cannot("read", &path)
     }
 
     /// Replaces the file atomically and durably. Only its owner can read it.
     pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
         let (path, above) = (self.path(state_dir), directory(state_dir));
-        let new = path.with_added_extension("new");
-        let write = || {
-            // No parents: a state directory that was removed stays away.
-            match fs::DirBuilder::new().mode(0o700).create(&above) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                made => made?,
-            }
-            let mut options = fs::File::options();
-            let options = options.write(true).create(true).truncate(true).mode(0o600);
-            let mut file = options.open(&new)?;
-            file.write_all(bytes.as_ref())?;
-            file.sync_data()?;
-            fs::rename(&new, &path)?;
-            fs::File::open(&above)?.sync_all()
-        };
-        write().or_failed(|| cannot("write", &path))
+        // No parents: a state directory that was removed stays away.
+        match fs::DirBuilder::new().mode(0o700).create(&above) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            made => made.or_cannot("write", &path)?,
+        }
+        file::replace(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
     }
 
     pub fn remove(self, state_dir: &Path) -> Result<()> {
@@ -196,15 +194,8 @@ impl File {
             Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
             _ => fs::remove_file(&path),
         };
-        match removed {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.or_failed(|| cannot("remove", &path)),
-        }
+        file::optional(removed).map(drop).or_cannot("remove", &path)
     }
-}
-
-fn cannot(verb: &str, path: &Path) -> String {
-    format!("cannot {verb} `{}`", path.display())
 }
 
 /// The etcd that a fabric lives in, without its files.
@@ -383,7 +374,7 @@ impl Membership {
 
     /// The store's endpoints, with one of the host's certificates.
     pub fn remote(&self, state_dir: &Path, certificate: File) -> Result<Remote> {
-        let state_dir = &std::path::absolute(state_dir).or_failed(|| cannot("find", state_dir))?;
+        let state_dir = &std::path::absolute(state_dir).or_cannot("find", state_dir)?;
         let there = |file: File| Some(file.path(state_dir)).filter(|path| path.exists());
         let Some(etcd) = &self.etcd else {
             let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));

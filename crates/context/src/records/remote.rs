@@ -71,8 +71,7 @@ impl Remote {
     pub fn words(&self) -> Result<Vec<OsString>> {
         let (tls, user) = (&self.access.tls, &self.access.user);
         let mut words: Vec<OsString> = vec!["--kv".into(), self.urls().join(",").into()];
-        let full =
-            |path: &Path| absolute(path).or_failed(|| format!("cannot find `{}`", path.display()));
+        let full = |path: &Path| absolute(path).or_cannot("find", path);
         for (name, path) in [
             ("--kv-cacert", &tls.ca),
             ("--kv-cert", &tls.cert),

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex};
 
 use super::Records;
 use super::loss::LossDetector;
+use netpipe_base::locked;
 use netpipe_registry::cache::RecordCache;
 use netpipe_registry::keys;
 use netpipe_store::{Kv, Op, RangeRequest, RangeResponse, Result, Txn, TxnResponse};
-use netpipe_sys::lock::locked;
 
 /// The keys that a request has deleted, and the addresses that it has written. The copy of a shared
 /// store cannot find these changes by their revisions.

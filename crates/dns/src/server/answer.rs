@@ -11,8 +11,8 @@ use super::names::Known;
 use super::outside::Outside;
 use super::serve::{At, Place};
 use crate::{Account, Asker, Container, Message, Names, Policy, Reply, Resolves, View, wire};
+use netpipe_base::locked;
 use netpipe_spec::TenantName;
-use netpipe_sys::lock::locked;
 
 /// What is left to do for a query after a look at the names.
 enum Next {

@@ -16,7 +16,7 @@ use super::limits;
 use crate::quota::Quota;
 use crate::sandbox::Sandbox;
 use crate::{Account, Message, Upstream, Verdict};
-use netpipe_sys::lock::locked;
+use netpipe_base::locked;
 
 const PORT: u16 = 53;
 

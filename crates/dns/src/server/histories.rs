@@ -11,10 +11,10 @@ use super::names::Known;
 use crate::lookups::Lookups;
 use crate::policy::{covers, to_learn};
 use crate::{History, Policy, Resolves};
+use netpipe_base::locked;
 use netpipe_exec::dns::resolver;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{OutList, TenantName};
-use netpipe_sys::lock::locked;
 use netpipe_tenants::access::wanted::{Learnt, Told};
 
 /// A link by its tenant and its addresses.

@@ -8,12 +8,11 @@ use std::time::Instant;
 use tokio::task::spawn_blocking;
 
 use crate::Newest;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_context::{Purpose, Settings};
 use netpipe_plan::router::names;
 use netpipe_spec::access::Domain;
 use netpipe_spec::{StoreId, TenantName};
-use netpipe_sys::lock::locked;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::access::wanted::{LEARNT_FOR, Learnt};
 use netpipe_tenants::access::{has_learnt, learn};

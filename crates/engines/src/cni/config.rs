@@ -1,14 +1,13 @@
 //! A network's configuration as the runtime passes it, with the wishes for one container.
 
 use std::collections::BTreeMap;
-use std::io::Read;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::call::{Call, Refused, VERSIONS};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, file};
 use netpipe_spec::shown;
 
 /// The most bytes of a configuration.
@@ -132,10 +131,8 @@ fn own(all: &Section) -> Section {
 
 impl Config {
     pub fn read() -> Result<Self, Refused> {
-        let mut text = Vec::new();
-        let mut input = std::io::stdin().lock().take(LONGEST + 1);
-        let error = match input.read_to_end(&mut text) {
-            Ok(length) if length as u64 <= LONGEST => return Self::of(text),
+        let error = match file::read_up_to(std::io::stdin(), LONGEST + 1) {
+            Ok(text) if text.len() as u64 <= LONGEST => return Self::of(text),
             Ok(_) => Error::usage("the configuration is longer than 4 MiB"),
             Err(error) => Error::failed("cannot read the configuration").because(error),
         };

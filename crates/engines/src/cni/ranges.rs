@@ -1,7 +1,6 @@
 //! The keys of `host-local` below `ipam`, where netpipe has taken its place.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +11,7 @@ use serde_json::{Value, json};
 use super::config::{Config, Section, take, typed};
 use super::result::{Answer, Route};
 use netpipe_attach::engine_host;
-use netpipe_base::{Context as _, Error, Kind, Result};
+use netpipe_base::{Context as _, Error, Kind, Result, file};
 use netpipe_context::Context;
 use netpipe_plan::router::choose;
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, shown};
@@ -183,15 +182,9 @@ impl Ranges {
         let mut answer = Answer::default();
         answer.routes.clone_from(&self.routes);
         if let Some(path) = &self.resolv_conf {
-            let mut text = Vec::new();
-            File::open(path)
-                .and_then(|file| file.take(LONGEST_FILE).read_to_end(&mut text))
-                .or_failed(|| {
-                    format!(
-                        "`resolvConf`: cannot read `{}`",
-                        shown(&path.to_string_lossy())
-                    )
-                })?;
+            let name = shown(&path.to_string_lossy());
+            let text = file::read_start(path, LONGEST_FILE)
+                .or_failed(|| format!("`resolvConf`: cannot read `{name}`"))?;
             answer.dns = Some(dns(&String::from_utf8_lossy(&text)));
         }
         Ok(answer)

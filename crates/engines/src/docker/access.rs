@@ -10,7 +10,7 @@ use super::offer::JoiningContainer;
 use super::{Driver, records};
 use crate::one_line;
 use netpipe_attach::access;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 use netpipe_containers::Container;
 use netpipe_containers::{Starting, about_to_start, created};
 use netpipe_context::Context;
@@ -18,7 +18,6 @@ use netpipe_registry::record::{AttachmentRecord, ContainerDns};
 use netpipe_spec::access::List;
 use netpipe_spec::labels::{compose_alias, compose_names};
 use netpipe_spec::{Alias, ContainerLabels, Lists, NetworkSpec, shown};
-use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 
 const CLOSED: Lists = Lists {

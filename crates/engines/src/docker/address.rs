@@ -18,7 +18,7 @@ use super::pool::Pool;
 use super::tenant::pending;
 use super::{Cleanup, Driver, parse_ip};
 use crate::builtin::first_of;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Kind, Result, locked};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
 use netpipe_containers::created;
@@ -29,7 +29,6 @@ use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::note::Holder;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
-use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::{self, container, in_subnet, network};
 
 /// Docker's options of a request for an address.

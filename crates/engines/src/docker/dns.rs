@@ -198,6 +198,6 @@ pub fn follow(ctx: &Context, container: &str, has_new_link: bool) -> Result<()> 
 fn edit(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
     match ResolvConf::edit(file, edit) {
         Err(error) if is_gone(&error) => Ok(()),
-        done => done.or_failed(|| format!("cannot change `{}`", file.display())),
+        done => done.or_cannot("change", file),
     }
 }

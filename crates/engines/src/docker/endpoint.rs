@@ -17,7 +17,7 @@ use super::options::EndpointOptions;
 use super::{Driver, access, dns, gateway, holder, ifname, offer, records, tenant};
 use netpipe_attach::detach::{self, Which};
 use netpipe_attach::{attach, stray};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Kind, Result, locked};
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::done;
@@ -32,7 +32,6 @@ use netpipe_spec::{
     AddressSpec, AttachArgs, LinkKind, Mac, MacSpec, NetworkName, NetworkSpec, RouteSpec,
     StaticAddress,
 };
-use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::network;
 
 /// A call about a network or one of its endpoints.

@@ -15,12 +15,11 @@ use serde_json::{Value, json};
 use super::options::NetworkOptions;
 use super::records;
 use crate::builtin::first_of;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{neighbours, occupied};
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_spec::{IfName, LinkArg, LinkKind};
-use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::network::{self, Meant};
 
 /// The time in which Docker goes on from its question to the creation of that network.

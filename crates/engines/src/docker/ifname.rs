@@ -33,8 +33,7 @@ fn note(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
 pub(super) fn keep(ctx: &Context, endpoint: &str, sandbox: &str, name: &IfName) -> Result<()> {
     let file = note(ctx, endpoint)?;
     forget(ctx, endpoint);
-    symlink(Path::new(sandbox).join(name.as_str()), &file)
-        .or_failed(|| format!("cannot write `{}`", file.display()))
+    symlink(Path::new(sandbox).join(name.as_str()), &file).or_cannot("write", &file)
 }
 
 fn kept(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {

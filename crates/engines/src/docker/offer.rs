@@ -11,7 +11,7 @@ use crate::one_line;
 use netpipe_attach::services::backend;
 use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{amend, multihomed, publish};
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Kind, Result, locked};
 use netpipe_containers::{Container, Starting, created, endpoint};
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
@@ -22,7 +22,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::{Place, Wait};
 use netpipe_spec::labels::{PUBLISH, add_ports, in_label, is_backend};
 use netpipe_spec::{Health, NetworkSpec, Publish, RouteSpec, ServicesAndPorts, Target, shown};
-use netpipe_sys::lock::locked;
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services;
 

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::{holder, records};
 use netpipe_attach::change::recover;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::{Context as _, Result, locked};
 use netpipe_context::Context;
-use netpipe_sys::lock::locked;
 
 /// A symbolic link in the state directory. Its text is the last boot in which Docker was served.
 const LAST_BOOT: &str = "docker-boot";
@@ -69,5 +68,5 @@ fn note(file: &Path, boot_id: &str) -> Result<()> {
     directory
         .and_then(|()| symlink(boot_id, &new))
         .and_then(|()| fs::rename(&new, file))
-        .or_failed(|| format!("cannot write `{}`", file.display()))
+        .or_cannot("write", file)
 }

@@ -10,7 +10,7 @@ use super::{Driver, access, dns, endpoint, offer, ports};
 use netpipe_attach::change::{remove, repair};
 use netpipe_attach::engine_network::{self, another_has, marked, rename_running};
 use netpipe_attach::inspect;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_containers::Container;
 use netpipe_containers::ListedContainer;
 use netpipe_containers::connected::Endpoint;
@@ -22,7 +22,6 @@ use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, EngineNetworkName, Owner};
 use netpipe_resolve::{Place, Wait};
 use netpipe_spec::Target;
-use netpipe_sys::lock::locked;
 use netpipe_tenants::{Scope, converge};
 
 /// The time in which Docker takes a link or address that it asked for, unless it was killed.

@@ -7,7 +7,7 @@ use clap::{Args, FromArgMatches};
 use crate::options::{OF_COMMANDS, only_for_commands};
 use netpipe_attach::services::offer::{self, Other};
 use netpipe_attach::{attach, engine_host, multihomed};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, command_lines};
 use netpipe_containers::Starting;
 use netpipe_context::Context;
 use netpipe_spec::labels::{ADDRESS, ATTACH, PUBLISH, check_label, in_label, is_netpipes};
@@ -44,9 +44,7 @@ impl<'l> Labels<'l> {
         }
         let text = |name: &str| all.get(name).map_or("", |value| value.trim());
         let attach = all.get(ATTACH).map_or("", String::as_str);
-        let lines = (1..).zip(attach.lines().map(str::trim));
-        let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let lines: Vec<_> = lines.collect();
+        let lines: Vec<_> = command_lines(attach).collect();
         if lines.len() > MOST_LINES {
             return Err(Error::usage(format!(
                 "label {ATTACH}: more than {MOST_LINES} lines"

@@ -7,7 +7,6 @@ mod ports;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::Read;
 use std::net::IpAddr;
 
 use serde::Deserialize;
@@ -21,7 +20,7 @@ use netpipe_attach::access::set_compose_role;
 use netpipe_attach::change::resolver::note_servers;
 use netpipe_attach::services::{health, offer};
 use netpipe_attach::{attach, engine_host, engine_network, multihomed, publish};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, file};
 use netpipe_containers::Container;
 use netpipe_containers::podman_database::find_callers_container;
 use netpipe_context::{Context, DriverCall, Origin, Purpose, Warn};
@@ -77,10 +76,7 @@ fn answer(words: &[OsString], warn: Warn<'_>) -> Result<Option<Value>> {
 }
 
 fn read<T: DeserializeOwned>() -> Result<T> {
-    let mut text = Vec::new();
-    let input = std::io::stdin().lock().take(LONGEST + 1);
-    { input }
-        .read_to_end(&mut text)
+    let text = file::read_up_to(std::io::stdin(), LONGEST + 1)
         .or_failed(|| "cannot read the request".into())?;
     if text.len() as u64 > LONGEST {
         return Err(Error::usage("the request is longer than 4 MiB"));

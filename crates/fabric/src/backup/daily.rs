@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use crate::admin::Admin;
 use crate::ca;
-use netpipe_base::{Context as _, Result, create_private_dir};
+use netpipe_base::{Context as _, Result, create_private_dir, now};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::{self, Membership};
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::encode;
 use netpipe_spec::Hex32;
 
@@ -46,8 +45,7 @@ impl Daily {
             return Ok(());
         }
         self.attempted = Some(Instant::now());
-        create_private_dir(&directory)
-            .or_failed(|| format!("cannot create `{}`", directory.display()))?;
+        create_private_dir(&directory).or_cannot("create", &directory)?;
         super::take(admin, state_dir, etcd)?.write(&path)?;
         remove(&outdated(all(state_dir, own), &path))
     }
@@ -90,9 +88,8 @@ fn outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
 }
 
 fn remove(all: &[PathBuf]) -> Result<()> {
-    all.iter().try_for_each(|path| {
-        std::fs::remove_file(path).or_failed(|| format!("cannot remove `{}`", path.display()))
-    })
+    all.iter()
+        .try_for_each(|path| std::fs::remove_file(path).or_cannot("remove", path))
 }
 
 #[cfg(test)]

@@ -1,14 +1,15 @@
 //! The file of a backup: the line `netpipe fabric backup FORMAT SHA256`, and then JSON with that digest.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ca::Ca;
 use crate::credentials::Credentials;
-use netpipe_base::{Context as _, Error, Result, private_file};
+use netpipe_base::file::{self, Durability, FileMode};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_registry::fabric::{FabricRecord, Hosts};
 use netpipe_registry::record::encode;
 use netpipe_registry::trust::Removed;
@@ -86,33 +87,20 @@ impl Backup {
         if bytes.len() as u64 > MAX_SIZE {
             return Err(too_large());
         }
-        let new = path.with_added_extension(format!("{}.new", std::process::id()));
-        let write = || {
-            // A file that exists may belong to another user, or be a link to one.
-            let mut file = private_file().create_new(true).open(&new)?;
-            let written = file.write_all(&bytes).and_then(|()| file.sync_data());
-            written
-                .and_then(|()| fs::rename(&new, path))
-                .inspect_err(|_| drop(fs::remove_file(&new)))?;
-            let directory = std::path::absolute(path)?.with_file_name("");
-            fs::File::open(directory)?.sync_all()
-        };
-        write().or_failed(|| format!("cannot write `{}`", path.display()))
+        file::replace(path, &bytes, FileMode::Private, Durability::Synced)
     }
 
     /// Also reads from a pipe.
     pub fn read(path: &Path) -> Result<Self> {
         let read = || {
-            let (mut file, mut bytes) = (fs::File::open(path)?, Vec::new());
-            (&mut file)
-                .take(MAGIC.len() as u64)
-                .read_to_end(&mut bytes)?;
+            let file = fs::File::open(path)?;
+            let mut bytes = file::read_up_to(&file, MAGIC.len() as u64)?;
             if bytes == MAGIC.as_bytes() {
                 file.take(MAX_SIZE).read_to_end(&mut bytes)?;
             }
             io::Result::Ok(bytes)
         };
-        let bytes = read().or_failed(|| format!("cannot read `{}`", path.display()))?;
+        let bytes = read().or_cannot("read", path)?;
         let parse =
             |body| serde_json::from_slice(body).or_failed(|| "the backup is damaged".into());
         unseal(&bytes)
@@ -165,10 +153,8 @@ pub fn refuse_other_file(path: &Path) -> Result<()> {
     let Ok(about) = path.symlink_metadata() else {
         return Ok(());
     };
-    let mut start = Vec::new();
-    let read = |file: fs::File| file.take(MAGIC.len() as u64).read_to_end(&mut start);
-    let is_read = about.is_file() && fs::File::open(path).and_then(read).is_ok();
-    if is_read && (start.is_empty() || start == MAGIC.as_bytes()) {
+    let is_backup = |start: Vec<u8>| start.is_empty() || start == MAGIC.as_bytes();
+    if about.is_file() && file::read_start(path, MAGIC.len() as u64).is_ok_and(is_backup) {
         return Ok(());
     }
     Err(Error::conflict(format!(

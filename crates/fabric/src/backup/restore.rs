@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::file::Backup;
 use super::import::Contents;
@@ -18,13 +18,12 @@ use crate::enter::{self, Entered, Host, UnderlayOptions};
 use crate::pki::PublicKey;
 use crate::wire::Application;
 use crate::{admit, init, join, listener, member, process, recover, underlay};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, now};
 use netpipe_context::HostOptions;
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_context::records::removed;
 use netpipe_registry::fabric::{self, FabricRecord, Hosts, NodeRecord, VtepRecord};
 use netpipe_registry::host;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::VERSION;
 use netpipe_registry::trust::RemovalRecord;
 use netpipe_spec::{Hex32, shown};
@@ -109,7 +108,7 @@ impl<'a> Stage<'a> {
         let (ca, directory) = (usable_ca(host, backup)?, host.state_dir().join("restore"));
         membership::remove_all(&directory)?;
         let made = std::fs::DirBuilder::new().mode(0o700).create(&directory);
-        made.or_failed(|| format!("cannot create `{}`", directory.display()))?;
+        made.or_cannot("create", &directory)?;
         let stage = Self {
             host,
             backup,
@@ -369,7 +368,7 @@ impl<'a> Stage<'a> {
     fn move_member(&self, to: File) -> Result<()> {
         let from = File::Member.path(&self.directory);
         let to = to.path(self.host.state_dir());
-        std::fs::rename(from, &to).or_failed(|| format!("cannot create `{}`", to.display()))
+        std::fs::rename(from, &to).or_cannot("create", &to)
     }
 
     /// Hands the new store to the controller of a host that is in the fabric. The change of the membership decides.
@@ -390,10 +389,8 @@ impl<'a> Stage<'a> {
             Membership::read(state_dir).map(|own| own.is_none_or(|own| !own.is_member_superseded))
         };
         process::start(state_dir)?;
-        let end = Instant::now() + RETURN_TIMEOUT;
-        while !has_switched()? && Instant::now() < end {
-            std::thread::sleep(PAUSE);
-        }
+        let deadline = Interrupt::default().deadline(RETURN_TIMEOUT, PAUSE);
+        while !has_switched()? && deadline.wait()? {}
         join::resume(self.host, own, UnderlayOptions::default())
             .map_err(|error| error.hint(UNFINISHED))
     }
@@ -482,7 +479,7 @@ fn unused_ports(local: IpAddr) -> Result<u16> {
 
 /// Waits for the agents of the hosts that are known to run, and returns all hosts that are still missing.
 fn await_hosts(Entered { ctx, .. }: &Entered, running: &BTreeSet<String>) -> Result<Vec<String>> {
-    let end = Instant::now() + RETURN_TIMEOUT;
+    let deadline = ctx.interrupt.deadline(RETURN_TIMEOUT, PAUSE);
     let missing = || {
         let kv = ctx.records.kv()?;
         let (hosts, agents) = (Hosts::read(kv)?.0.into_keys(), host::agents(kv)?);
@@ -490,10 +487,7 @@ fn await_hosts(Entered { ctx, .. }: &Entered, running: &BTreeSet<String>) -> Res
         Ok::<Vec<_>, Error>(missing.collect())
     };
     let mut last = missing()?;
-    while last.iter().any(|name| running.contains(name))
-        && Instant::now() < end
-        && ctx.interrupt.pause(PAUSE).is_ok()
-    {
+    while last.iter().any(|name| running.contains(name)) && deadline.wait().unwrap_or(false) {
         // The voters change meanwhile, and a request may fail.
         last = missing().unwrap_or(last);
     }

@@ -7,11 +7,10 @@ use std::time::{Duration, Instant};
 use super::{Controller, FAILED, MANAGING};
 use crate::admin::Admin;
 use crate::member::{self, MemberProcess};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, now};
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::fabric::{FabricRecord, NodeRecord};
 use netpipe_registry::keys;
-use netpipe_registry::lease::now;
 use netpipe_sys::{watch, watchdog};
 
 /// A member that has run for this long has started successfully.

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Context as _, Result, create_private_dir};
+use netpipe_base::{Context as _, Result, create_private_dir, locked};
 use netpipe_context::agent::{self, DnsRequest};
 use netpipe_exec::dns::docker;
 use netpipe_exec::dns::resolver::ResolvConf;
@@ -24,7 +24,7 @@ impl Fallbacks {
 
     /// Notes that this host uses netpipe's DNS server, until [`Self::open_all`].
     pub fn take_charge(&self) -> Result<()> {
-        create_private_dir(&self.0).or_failed(|| format!("cannot create `{}`", self.0.display()))
+        create_private_dir(&self.0).or_cannot("create", &self.0)
     }
 
     pub fn is_in_charge(&self) -> bool {
@@ -62,7 +62,7 @@ impl Fallbacks {
     pub fn hold_queries(&self, cookie: u64, netns: &Path) {
         // The thread of a container's other network must not call the server before the table is written.
         static TURN: std::sync::Mutex<()> = std::sync::Mutex::new(());
-        let _turn = netpipe_sys::lock::locked(&TURN);
+        let _turn = locked(&TURN);
         if !self.note(cookie, "net").is_symlink() && self.add(cookie, netns) {
             self.visit(cookie, docker::close_silently);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnetwork::IpNetwork;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, TYPE};
@@ -179,8 +179,8 @@ pub fn serves_dns(ctx: &Context) -> bool {
 const BEGINS: Duration = Duration::from_secs(3);
 
 fn await_answer(ctx: &Context, server: IpAddr, answers: impl Fn() -> bool) {
-    let end = Instant::now() + BEGINS;
-    while Instant::now() < end && ctx.interrupt.pause(BEGINS / 150).is_ok() {
+    let deadline = ctx.interrupt.deadline(BEGINS, BEGINS / 150);
+    while deadline.wait().unwrap_or(false) {
         if answers() {
             return;
         }

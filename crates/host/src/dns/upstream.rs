@@ -1,10 +1,9 @@
 //! The host's DNS servers, as glibc reads them from resolv.conf(5) (`resolv/res_init.c`).
 
-use std::fs::File;
-use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use netpipe_base::file;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::way;
 
@@ -68,9 +67,8 @@ impl Upstream {
     }
 
     fn of_file(path: &str) -> Self {
-        let mut bytes = Vec::new();
         // A missing file says as much as an empty one.
-        let _ = File::open(path).map(|it| it.take(LONGEST).read_to_end(&mut bytes));
+        let bytes = file::read_start(path, LONGEST).unwrap_or_default();
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         Self::parse(&String::from_utf8_lossy(&bytes), index_of)
     }

@@ -1,7 +1,7 @@
 //! Reads the files of network managers, and words commands that write some.
 
-use std::fs::{self, File};
-use std::io::Read;
+use netpipe_base::file;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -12,11 +12,8 @@ const LONGEST: u64 = 256 * 1024;
 
 /// A file's text; empty if it cannot be read.
 pub fn read(path: &Path) -> String {
-    let mut bytes = Vec::new();
-    if path.is_file() {
-        let _ = File::open(path).and_then(|file| file.take(LONGEST).read_to_end(&mut bytes));
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    let bytes = path.is_file().then(|| file::read_start(path, LONGEST).ok());
+    String::from_utf8_lossy(&bytes.flatten().unwrap_or_default()).into_owned()
 }
 
 /// A directory's entries, sorted by name.

@@ -1,50 +1,33 @@
-//! Atomic file operations: no reader sees a partial file.
+//! The files that `setup` writes outside the state directory.
 
 use std::fs::{self, Permissions};
-use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Context as _, Error, Result};
+
+pub(super) use file::remove;
 
 const OTHERS_WRITE: u32 = 0o022;
 
 pub(super) fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).or_failed(|| format!("cannot read `{}`", path.display())),
-    }
+    file::optional(fs::read_to_string(path)).or_cannot("read", path)
 }
 
 /// Replaces a file atomically and durably. It keeps its permissions, but only its owner may write it,
 /// whatever the umask: these files name programs that root runs. A symbolic link is followed.
 pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
-    let cannot = || format!("cannot write `{}`", path.display());
-    make_above(path).or_failed(cannot)?;
+    make_above(path).or_cannot("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let before = fs::metadata(&path).ok();
     if before.as_ref().is_some_and(|about| !about.is_file()) {
-        return Err(Error::failed(format!(
-            "{}: it is no regular file",
-            cannot()
-        )));
+        let why = format!("cannot write `{}`: it is no regular file", path.display());
+        return Err(Error::failed(why));
     }
-    let mode = before.map_or(0o644, |about| about.permissions().mode() & !OTHERS_WRITE);
-    let new = path.with_extension("new");
-    let _ = fs::remove_file(&new);
-    let mut options = fs::File::options();
-    let file = options.write(true).create_new(true).mode(0o600).open(&new);
-    let written = file.and_then(|mut file| {
-        file.write_all(text.as_ref())?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        // After a power cut, an empty file of devices would keep containers from starting.
-        file.sync_data()?;
-        fs::rename(&new, &path)
-    });
-    written
-        .inspect_err(|_| drop(fs::remove_file(&new)))
-        .or_failed(cannot)
+    let mode = FileMode::Exact(before.map_or(0o644, |it| it.mode() & !OTHERS_WRITE));
+    // After a power cut, an empty file of devices would keep containers from starting.
+    file::replace(&path, text.as_ref(), mode, Durability::Synced)
 }
 
 pub(super) fn make_above(path: &Path) -> std::io::Result<()> {
@@ -66,15 +49,6 @@ pub(super) fn link(path: &Path, to: &Path) -> std::io::Result<()> {
 /// Whether only a file's owner can write it.
 pub fn is_closed(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|about| about.permissions().mode() & OTHERS_WRITE == 0)
-}
-
-pub(super) fn remove(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).or_failed(|| format!("cannot remove `{}`", path.display()))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// A file's missing ancestor directories, the deepest first.

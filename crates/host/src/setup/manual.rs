@@ -88,7 +88,7 @@ fn put(path: &Path, text: Option<&String>, mark: &str, dry_run: bool) -> Result<
         (Some(there), Some(text)) if there == *text => Ok(Some(Change::Unchanged)),
         (_, Some(_)) if dry_run => Ok(Some(Change::Written)),
         (_, Some(text)) => make_above(path)
-            .and_then(|()| fs::write(path, text))
+            .and_then(|()| fs::write(path, text).inspect_err(|_| drop(fs::remove_file(path))))
             .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o644)))
             .map(|()| Some(Change::Written))
             .or_failed(|| format!("cannot write `{}`", path.display())),

@@ -2,11 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_containers::starting;
 use netpipe_sys::{process, syslog};
@@ -79,16 +80,9 @@ fn add_hook(config: &Path, options: &[String], unasked: Option<&str>) -> Result<
         Value::Array(hooks) => hooks.push(own),
         hooks => *hooks = json!([own]),
     }
-    // A full disk leaves the old file whole.
-    let new = config.with_extension("netpipe");
-    let replace = || {
-        let mut file = fs::File::create(&new)?;
-        file.set_permissions(fs::metadata(config)?.permissions())?;
-        file.write_all(&serde_json::to_vec(&bundle)?)?;
-        fs::rename(&new, config)
-    };
-    let replaced = replace().inspect_err(|_| drop(fs::remove_file(&new)));
-    replaced.or_failed(cannot)
+    let mode = FileMode::Exact(fs::metadata(config).or_failed(cannot)?.mode());
+    let text = serde_json::to_vec(&bundle).or_failed(cannot)?;
+    file::replace(config, &text, mode, Durability::Unsynced)
 }
 
 /// The canonical path of this program.

@@ -49,7 +49,7 @@ impl Snapshot {
         missing.sort_by(|one, other| other.cmp(one));
         let save = |path: PathBuf| {
             let contents = path.exists().then(|| fs::read(&path)).transpose();
-            let contents = contents.or_failed(|| format!("cannot read `{}`", path.display()))?;
+            let contents = contents.or_cannot("read", &path)?;
             Ok((path, contents))
         };
         let names = UNITS.iter().filter(|_| systemd::runs());

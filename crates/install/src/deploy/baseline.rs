@@ -11,8 +11,8 @@ use netpipe_context::records::membership::{self, File};
 use netpipe_context::{HostOptions, Purpose, agent};
 use netpipe_engines::docker::kept;
 use netpipe_host::setup::{Places, Snapshot};
-use netpipe_observe::drain::Wait;
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::drain::Wait;
 
 pub struct Baseline {
     options: HostOptions,
@@ -70,7 +70,7 @@ impl Baseline {
             } else {
                 fs::remove_file(path)
             };
-            removed.or_failed(|| format!("cannot remove `{}`", path.display()))?;
+            removed.or_cannot("remove", path)?;
         }
         Ok(())
     }

@@ -1,7 +1,6 @@
 //! The facts that the installer reports about its host. Reading them changes nothing.
 
 use std::fs;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -10,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::package;
 use super::release::member_of;
-use netpipe_base::Result;
+use netpipe_base::{Result, file};
 use netpipe_context::{Context, agent};
 use netpipe_host::setup::{Places, program_in, runtime, systemd, units};
 use netpipe_observe::finding::{Finding, FindingId};
@@ -68,10 +67,7 @@ pub fn is_outdated(pid: u32, program: &Path) -> bool {
 
 fn are_equal(one: &Path, other: &Path) -> std::io::Result<bool> {
     let (one, other) = (fs::File::open(one)?, fs::File::open(other)?);
-    let part = |file: &fs::File| {
-        let mut bytes = Vec::with_capacity(1 << 20);
-        file.take(1 << 20).read_to_end(&mut bytes).map(|_| bytes)
-    };
+    let part = |file| file::read_up_to(file, 1 << 20);
     loop {
         match (part(&one)?, part(&other)?) {
             (one, other) if one != other => return Ok(false),

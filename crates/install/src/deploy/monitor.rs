@@ -94,17 +94,16 @@ impl FabricMonitor<'_> {
         steady: Duration,
         look: impl Fn(&Context) -> Result<T>,
     ) -> Result<T> {
-        let (end, mut since) = (Instant::now() + timeout, None);
+        let (deadline, mut since) = (self.interrupt.deadline(timeout, INTERVAL), None);
         loop {
             match self.context().and_then(|ctx| look(&ctx)) {
                 Ok(found) if since.get_or_insert_with(Instant::now).elapsed() >= steady => {
                     return Ok(found);
                 }
-                Ok(_) => {}
-                Err(error) if Instant::now() > end => return Err(error),
+                Ok(_) => self.interrupt.pause(INTERVAL)?,
+                Err(error) if !deadline.wait()? => return Err(error),
                 Err(_) => since = None,
             }
-            self.interrupt.pause(INTERVAL)?;
         }
     }
 

@@ -1,13 +1,13 @@
 //! Puts the staged programs in their place, and keeps the earlier ones until the change is confirmed.
 
 use std::fs;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::package;
 use super::release::member_of;
+use netpipe_base::file::{self, Durability, FileMode, NewFile};
 use netpipe_base::{Context as _, Result};
 use netpipe_host::setup::runtime;
 
@@ -41,11 +41,6 @@ pub struct Programs {
     package: Option<package::Earlier>,
 }
 
-fn hidden(path: &Path, ending: &str) -> PathBuf {
-    let name = path.file_name().unwrap_or_default().display();
-    path.with_file_name(format!(".{name}.{ending}"))
-}
-
 impl Programs {
     pub fn install(&mut self, method: &Method) -> Result<()> {
         let staged = runtime::program()?;
@@ -58,7 +53,7 @@ impl Programs {
                 ];
                 files.iter().try_for_each(|(from, to)| {
                     let copied = self.copy(from, to);
-                    copied.or_failed(|| format!("cannot write `{}`", to.display()))
+                    copied.or_cannot("write", to)
                 })
             }
             Method::Package => {
@@ -74,29 +69,17 @@ impl Programs {
         let missing = to.ancestors().skip(1).take_while(|it| !it.exists());
         self.directories.extend(missing.map(Path::to_owned));
         to.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let (new, earlier) = (hidden(to, "new"), hidden(to, "earlier"));
-        let remove_both = || drop([&new, &earlier].map(fs::remove_file));
-        remove_both();
-        let had_file = to.exists();
-        let write = || {
-            let mut options = fs::File::options();
-            let mut file = options
-                .write(true)
-                .create_new(true)
-                .mode(0o755)
-                .open(&new)?;
-            std::io::copy(&mut fs::File::open(from)?, &mut file)?;
-            file.sync_all()?;
-            // A program cannot start while it is open for writing.
-            drop(file);
-            if had_file {
-                fs::hard_link(to, &earlier).or_else(|_| fs::copy(to, &earlier).map(drop))?;
-            }
-            fs::rename(&new, to)
-        };
-        write().inspect_err(|_| remove_both())?;
+        let name = to.file_name().unwrap_or_default().display();
+        let (earlier, had_file) = (to.with_file_name(format!(".{name}.earlier")), to.exists());
+        let _ = fs::remove_file(&earlier);
+        let mut new = NewFile::create(to, FileMode::Exact(0o755))?;
+        std::io::copy(&mut fs::File::open(from)?, &mut new.file)?;
+        if had_file && fs::hard_link(to, &earlier).is_err() {
+            fs::copy(to, &earlier).inspect_err(|_| drop(fs::remove_file(&earlier)))?;
+        }
+        // The commit can fail before or after its rename, and `undo` handles both.
         self.files.push((to.into(), had_file.then_some(earlier)));
-        Ok(())
+        new.commit(Durability::Synced)
     }
 
     pub fn commit(self) {
@@ -107,12 +90,10 @@ impl Programs {
     pub fn undo(self, may_purge: bool) -> Result<()> {
         let mut outcome = self.package.map_or(Ok(()), |it| it.restore(may_purge));
         for (path, earlier) in self.files.iter().rev() {
-            let undone = match earlier {
-                Some(earlier) => fs::rename(earlier, path),
-                None => fs::remove_file(path),
-            };
-            outcome =
-                outcome.and(undone.or_failed(|| format!("cannot restore `{}`", path.display())));
+            let restored = earlier.as_ref().map_or(Ok(()), |it| fs::rename(it, path));
+            // A rename between two links to one file leaves both.
+            let remove = |()| file::remove(earlier.as_ref().unwrap_or(path));
+            outcome = outcome.and(restored.or_cannot("restore", path).and_then(remove));
         }
         for directory in &self.directories {
             let _ = fs::remove_dir(directory);

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, file};
 use netpipe_host::setup::runtime;
 use netpipe_spec::shown;
 
@@ -59,12 +58,12 @@ pub(super) fn member_of(program: &Path) -> PathBuf {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).or_failed(|| format!("cannot read `{}`", path.display()))
+    fs::read(path).or_cannot("read", path)
 }
 
 /// One file of an archive or a package; none if it is missing or the archive is damaged.
 fn extract(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>> {
-    let file = fs::File::open(path).or_failed(|| format!("cannot read `{}`", path.display()))?;
+    let file = fs::File::open(path).or_cannot("read", path)?;
     let (mut tar, mut unpacker) = (Command::new("tar"), None);
     if is_package {
         let mut command = Command::new("dpkg-deb");
@@ -86,10 +85,7 @@ fn extract(path: &Path, is_package: bool, name: &str) -> Result<Option<Vec<u8>>>
 impl Release {
     fn from_file(path: &Path) -> Result<(&'static str, Self)> {
         let source = format!("`{}`", path.display());
-        let mut magic = Vec::new();
-        let start = fs::File::open(path).and_then(|file| file.take(8).read_to_end(&mut magic));
-        start.or_failed(|| format!("cannot read {source}"))?;
-        let is_package = magic == b"!<arch>\n";
+        let is_package = file::read_start(path, 8).or_cannot("read", path)? == b"!<arch>\n";
         let layouts: &[[&str; 2]] = if is_package {
             &[["./usr/bin/netpipe", "./usr/lib/netpipe/netpipe-member"]]
         } else {

@@ -254,9 +254,9 @@ impl Shell {
 impl Drop for Shell {
     fn drop(&mut self) {
         self.input = None;
-        let end = Instant::now() + CLEAN_UP;
+        let deadline = Interrupt::default().deadline(CLEAN_UP, Duration::from_millis(10));
         while matches!(self.child.try_wait(), Ok(None)) {
-            if self.patience.is_none() || Instant::now() > end {
+            if self.patience.is_none() || !deadline.wait().unwrap_or(false) {
                 // Unlike SIGKILL, this lets ssh restore the terminal after a prompt.
                 let _ = kill(
                     Pid::from_raw(self.child.id().cast_signed()),
@@ -264,7 +264,6 @@ impl Drop for Shell {
                 );
                 return;
             }
-            std::thread::sleep(Duration::from_millis(10));
         }
     }
 }

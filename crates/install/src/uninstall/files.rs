@@ -65,7 +65,7 @@ pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
     let path = membership::backups(state_dir);
     let device = |path: &Path| fs::symlink_metadata(path).ok().map(|about| about.dev());
     if is_own(state_dir) && path.is_dir() && device(&path) == device(state_dir) {
-        fs::remove_dir_all(&path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+        fs::remove_dir_all(&path).or_cannot("remove", &path)?;
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ fn has_members_data(path: &Path) -> bool {
 
 pub(super) fn remove_settings(path: &Path) -> Result<()> {
     if path.exists() {
-        fs::remove_file(path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+        fs::remove_file(path).or_cannot("remove", path)?;
     }
     // The directory stays if it has the user's keys.
     let _ = path.parent().map(fs::remove_dir);

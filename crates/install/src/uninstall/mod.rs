@@ -153,8 +153,8 @@ impl Uninstall {
 
     #[cfg(feature = "cluster")]
     fn leave(&self, interrupt: &Interrupt, warn: &dyn Fn(&str)) -> Result<()> {
-        let wait = netpipe_observe::drain::Wait {
-            timeout: netpipe_observe::drain::TIMEOUT,
+        let wait = netpipe_tenants::drain::Wait {
+            timeout: netpipe_tenants::drain::TIMEOUT,
             progress: &netpipe_sys::patience::tell,
         };
         let (_, warnings) = netpipe_fabric::leave(&self.options, false, wait, interrupt)?;

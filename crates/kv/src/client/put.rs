@@ -1,7 +1,7 @@
 //! `netpipe kv put`
 
 use std::ffi::OsString;
-use std::io::{self, Read};
+use std::io;
 
 use clap::Args;
 
@@ -9,6 +9,7 @@ use super::json::{etcd_key_value, key_value};
 use super::prelude::*;
 use super::store::Store;
 use super::value::{bytes, lease_id};
+use netpipe_base::file;
 
 /// The maximum size of a value: the largest request that a server can be set to accept.
 pub const MOST: u64 = 16 << 20;
@@ -67,11 +68,7 @@ impl Put {
 }
 
 pub fn from_stdin() -> Result<Vec<u8>> {
-    let mut value = Vec::new();
-    io::stdin()
-        .lock()
-        .take(MOST + 1)
-        .read_to_end(&mut value)
+    let value = file::read_up_to(io::stdin(), MOST + 1)
         .or_failed(|| "cannot read the value from stdin".into())?;
     match value.len() as u64 {
         0 => Err(

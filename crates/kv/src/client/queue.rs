@@ -1,7 +1,6 @@
 //! `netpipe kv queue`
 
 use std::ffi::OsString;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 
@@ -11,6 +10,7 @@ use super::prelude::*;
 use super::put::from_stdin;
 use super::store::Store;
 use super::value::bytes;
+use netpipe_base::since_epoch;
 use netpipe_store::{Compare, KeyValue, Op, SortOrder, SortTarget, Txn};
 
 /// How many entries can be taken at once: a transaction has room for so many.
@@ -102,8 +102,7 @@ impl Queue {
 /// Adds an entry under a key that nobody has; returns the revision.
 fn push(turns: &Turns, name: &[u8], value: &[u8]) -> Result<i64> {
     loop {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let nanos = now.unwrap_or_default().as_nanos().to_string();
+        let nanos = since_epoch().as_nanos().to_string();
         let key = [name, b"/", nanos.as_bytes()].concat();
         let added = Txn::when([Compare::missing(key.clone())]).then([Op::put(key, value)]);
         let done = turns.kv.txn(&added)?;

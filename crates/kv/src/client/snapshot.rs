@@ -1,8 +1,7 @@
 //! `netpipe kv snapshot`
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -11,6 +10,7 @@ use tokio_stream::StreamExt;
 use super::prelude::*;
 use super::value::size;
 use netpipe_base::create_private_dir;
+use netpipe_base::file::{self, Durability, FileMode, NewFile};
 #[cfg(feature = "cluster")]
 use netpipe_console::output::Output;
 use netpipe_store::bolt::{self, Bolt, BoltRow, Checksum};
@@ -81,41 +81,14 @@ struct Saved {
     version: String,
 }
 
-/// A temporary file, removed unless it is completed.
-struct Part(PathBuf);
-
-impl Drop for Part {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
-/// Gives a file its name, which is on the disk when this returns.
-fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
-    fs::rename(from, to)?;
-    let directory = match to.parent() {
-        Some(directory) if !directory.as_os_str().is_empty() => directory,
-        _ => Path::new("."),
-    };
-    File::open(directory)?.sync_all()
-}
-
 async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
-    let shown = path.display();
-    let cannot = || format!("cannot write `{shown}`");
-    let mut name = path.as_os_str().to_owned();
-    name.push(".part");
-    let part = Part(name.into());
-    let _ = fs::remove_file(&part.0);
-    let mut new = OpenOptions::new();
-    new.write(true).create_new(true).mode(0o600);
-    let mut file = new.open(&part.0).or_failed(cannot)?;
+    let mut new = NewFile::create(path, FileMode::Private).or_cannot("write", path)?;
     let (mut sum, mut size, mut version) = (Checksum::default(), 0, String::new());
     let receive = async {
         let mut pieces = rpc!(remote.call(maintenance.snapshot(pb::SnapshotRequest {})))?;
         while let Some(piece) = pieces.next().await {
             let piece: pb::SnapshotResponse = piece.map_err(|status| remote.refused(&status))?;
-            file.write_all(&piece.blob).or_failed(cannot)?;
+            new.file.write_all(&piece.blob).or_cannot("write", path)?;
             sum.add(&piece.blob);
             size += piece.blob.len() as u64;
             version = piece.version;
@@ -128,8 +101,7 @@ async fn save(remote: &Remote, path: &Path) -> Result<Saved> {
             "the snapshot arrived damaged: its checksum is wrong",
         ));
     }
-    file.sync_all().or_failed(cannot)?;
-    rename(&part.0, path).or_failed(cannot)?;
+    new.commit(Durability::Synced).or_cannot("write", path)?;
     let file = path.to_owned();
     Ok(Saved {
         file,
@@ -152,7 +124,8 @@ async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<S
     let Status { revision, hash, .. } = Status::of(&new)?;
     // A store that was restored has the same revisions with other contents.
     saved.file = directory.join(format!("revision-{revision}-{hash:08x}.db"));
-    rename(&new, &saved.file).or_failed(cannot)?;
+    fs::rename(&new, &saved.file).or_failed(cannot)?;
+    file::sync_dir(directory).or_failed(cannot)?;
     let mut all = Vec::new();
     for entry in fs::read_dir(directory).or_failed(cannot)? {
         let entry = entry.or_failed(cannot)?;
@@ -166,7 +139,7 @@ async fn save_among(remote: &Remote, directory: &Path, count: usize) -> Result<S
     all.sort_unstable();
     let old = (all.len() + 1).saturating_sub(count);
     for (_, path) in all.drain(..old) {
-        fs::remove_file(&path).or_failed(|| format!("cannot remove `{}`", path.display()))?;
+        fs::remove_file(&path).or_cannot("remove", &path)?;
     }
     Ok(saved)
 }

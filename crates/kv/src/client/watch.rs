@@ -21,7 +21,7 @@ use super::run::{Program, Running};
 use super::session::Signals;
 use super::txn::words;
 use super::value::{bytes, quoted, span};
-use netpipe_base::private_file;
+use netpipe_base::file::{Durability, FileMode, NewFile};
 use netpipe_spec::options::mistake;
 use netpipe_spec::shown;
 use netpipe_store::etcd::{is_about_token, open_stream, with_leader};
@@ -548,19 +548,6 @@ fn text(kvs: &[KeyValue]) -> Vec<u8> {
     text
 }
 
-/// Writes a file that nobody else can read until it has owner and mode of the old one.
-fn write(path: &Path, text: &[u8], old: Option<&fs::Metadata>) -> io::Result<()> {
-    let _ = fs::remove_file(path);
-    let mut file = private_file().create_new(true).open(path)?;
-    file.write_all(text)?;
-    if let Some(old) = old {
-        std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()))?;
-    }
-    let mode = old.map_or(0o644, |old| old.mode() & 0o7777);
-    file.set_permissions(fs::Permissions::from_mode(mode))?;
-    file.sync_all()
-}
-
 /// Puts a new file in the place of one that holds something else, so that whoever reads it has either
 /// whole; returns whether there was anything to do.
 fn replace(path: &Path, text: &[u8]) -> io::Result<bool> {
@@ -570,12 +557,14 @@ fn replace(path: &Path, text: &[u8]) -> io::Result<bool> {
     }
     // What a link names is replaced, and not the link.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let mut new = path.clone().into_os_string();
-    new.push(".new");
-    let written = write(Path::new(&new), text, fs::metadata(&path).ok().as_ref());
-    let written = written.and_then(|()| fs::rename(&new, &path));
-    if written.is_err() {
-        let _ = fs::remove_file(&new);
+    // Nobody else can read the new file until it has the owner and the mode of the old one.
+    let mut new = NewFile::create(&path, FileMode::Private)?;
+    new.file.write_all(text)?;
+    let old = fs::metadata(&path);
+    if let Ok(old) = &old {
+        std::os::unix::fs::fchown(&new.file, Some(old.uid()), Some(old.gid()))?;
     }
-    written.map(|()| true)
+    let mode = old.map_or(0o644, |old| old.mode() & 0o7777);
+    new.file.set_permissions(fs::Permissions::from_mode(mode))?;
+    new.commit(Durability::Synced).map(|()| true)
 }

@@ -10,9 +10,9 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, telemetry};
 use netpipe_context::{records::membership::File, settings_file::MemberSettings};
-use netpipe_member::config::flags::{FLAGS, Flag, Kind, find};
 use netpipe_member::config::{Config, Given, Style};
 use netpipe_member::serve;
+use netpipe_store::server_flags::{FLAGS, Flag, Kind, find};
 use netpipe_sys::boot;
 
 /// The name under which the program is an etcd.

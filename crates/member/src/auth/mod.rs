@@ -35,7 +35,7 @@ mod tests;
 mod token;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -52,6 +52,7 @@ use token::Tokens;
 pub use token::draw_prefix;
 
 use super::error::{Checked, EtcdError};
+use netpipe_base::locked;
 
 /// How long a token lives after it was last used, unless told otherwise (etcd:
 /// `--auth-token-ttl`).
@@ -129,7 +130,7 @@ impl Auth {
         *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
         self.enabled.store(enabled, Ordering::Release);
         if !enabled {
-            self.tokens().end();
+            locked(&self.tokens).end();
         }
     }
 
@@ -144,13 +145,13 @@ impl Auth {
         match command {
             AuthCommand::Authenticate { user, .. } => {
                 if let Some(token) = &applied.token {
-                    self.tokens().add(token.clone(), user, Instant::now());
+                    locked(&self.tokens).add(token.clone(), user, Instant::now());
                 }
             }
             AuthCommand::UserDelete { name } | AuthCommand::UserChangePassword { name, .. } => {
-                self.tokens().end_of(name);
+                locked(&self.tokens).end_of(name);
             }
-            AuthCommand::Disable => self.tokens().end(),
+            AuthCommand::Disable => locked(&self.tokens).end(),
             _ => {}
         }
         Ok(applied)
@@ -190,7 +191,7 @@ impl Auth {
 
     async fn owner(&self, token: &str) -> Checked<String> {
         let index = token::index(token).ok_or(EtcdError::InvalidAuthToken)?;
-        let known = || self.tokens().user(token, Instant::now());
+        let known = || locked(&self.tokens).user(token, Instant::now());
         if let Some(user) = known() {
             return Ok(user);
         }
@@ -229,10 +230,6 @@ impl Auth {
         }
         tracing::info!("a wrong password was given for the user `{name}`");
         Err(EtcdError::AuthFailed)
-    }
-
-    fn tokens(&self) -> MutexGuard<'_, Tokens> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

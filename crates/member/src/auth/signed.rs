@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -15,7 +15,7 @@ use super::command::Identity;
 use super::keys::Key;
 use crate::EtcdError;
 use crate::error::Checked;
-use netpipe_base::{Context as _, Error, Result, duration, shown};
+use netpipe_base::{Context as _, Error, Result, duration, now, shown};
 
 /// How long a token lives (etcd: `DefaultTTL`).
 const TTL: Duration = Duration::from_secs(300);
@@ -151,12 +151,6 @@ impl Signer {
 fn part(value: &impl Serialize) -> Checked<String> {
     let text = serde_json::to_vec(value).map_err(EtcdError::internal)?;
     Ok(BASE64.encode(text))
-}
-
-/// Seconds since 1970.
-fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]

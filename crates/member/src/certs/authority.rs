@@ -1,6 +1,6 @@
 //! The CA.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -15,7 +15,7 @@ use super::files::Directory;
 use super::{Made, Purpose, common_name};
 use crate::auth::draw_prefix;
 use crate::tls;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, since_epoch};
 
 /// How many days a CA is good for, and a certificate at the most.
 pub(super) const DAYS: u32 = 3650;
@@ -29,9 +29,7 @@ const FILE: &str = "ca";
 
 /// Makes a certificate good from now on, for so many days; returns the last, as `2027-11-23`.
 pub(super) fn set_validity(params: &mut CertificateParams, days: u32) -> String {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let now = since_epoch();
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + now.saturating_sub(EARLIER);
     params.not_after = epoch + now + DAY * days;

@@ -4,8 +4,8 @@
 use saphyr_parser::{Event, Parser};
 
 use super::Given;
-use super::flags::{self, Kind};
 use netpipe_base::{Error, Result, shown};
+use netpipe_store::server_flags::{self, Kind};
 
 pub const LONGEST: u64 = 1 << 20;
 
@@ -85,7 +85,7 @@ impl Reader {
             ("" | "client-transport-security", _) => key.clone(),
             _ => return Err(unknown(group)),
         };
-        let flag = flags::find(&name).ok_or_else(|| unknown(&key))?;
+        let flag = server_flags::find(&name).ok_or_else(|| unknown(&key))?;
         let value = match value {
             "~" | "null" => "",
             value if DURATIONS.contains(&flag.name) && value.parse::<u64>().is_ok() => {

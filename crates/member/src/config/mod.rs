@@ -2,12 +2,11 @@
 
 mod discovery;
 pub mod file;
-pub mod flags;
+
 mod url;
 mod values;
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,10 +150,8 @@ impl Config {
             return Self::of(given, style);
         };
         let cannot = || format!("cannot read `{path}`");
-        let mut text = String::new();
-        std::fs::File::open(path)
-            .and_then(|file| file.take(file::LONGEST).read_to_string(&mut text))
-            .or_failed(cannot)?;
+        let bytes = netpipe_base::file::read_start(path, file::LONGEST).or_failed(cannot)?;
+        let text = String::from_utf8(bytes).or_failed(cannot)?;
         let mut given = file::parse(&text).map_err(|error| error.while_doing(&cannot()))?;
         given.remove("config-file");
         Self::of(&given, style)

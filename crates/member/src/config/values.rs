@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{Bootstrap, Compaction, Given, Style, TlsFiles, Url, flags, url};
+use super::{Bootstrap, Compaction, Given, Style, TlsFiles, Url, url};
 use crate::tls::Terms;
 use netpipe_base::{Error, Result, duration, shown};
+use netpipe_store::server_flags;
 
 /// The values, with etcd's where none was given.
 pub(super) struct Values<'a> {
@@ -21,13 +22,13 @@ impl Values<'_> {
     }
 
     pub(super) fn text(&self, name: &str) -> &str {
-        let default = || flags::find(name).map_or("", |flag| flag.default);
+        let default = || server_flags::find(name).map_or("", |flag| flag.default);
         self.given(name).unwrap_or_else(default)
     }
 
     fn wrong(name: &str, value: &str, why: &str) -> Error {
-        let shown_as =
-            flags::find(name).map_or_else(|| name.to_owned(), |flag| flag.shown().to_owned());
+        let shown_as = server_flags::find(name)
+            .map_or_else(|| name.to_owned(), |flag| flag.shown().to_owned());
         Error::usage(format!("--{shown_as}: `{}` {why}", shown(value)))
     }
 
@@ -249,10 +250,11 @@ impl Values<'_> {
 
     /// Warnings about flags without effect.
     pub(super) fn notes(&self) -> Vec<String> {
-        let said = |flag: &&flags::Flag| self.given(flag.name).is_some_and(|v| v != flag.default);
-        let ignored = flags::FLAGS
+        let said =
+            |flag: &&server_flags::Flag| self.given(flag.name).is_some_and(|v| v != flag.default);
+        let ignored = server_flags::FLAGS
             .iter()
-            .filter(|flag| flag.meaning == flags::Use::Ignored);
+            .filter(|flag| flag.meaning == server_flags::Use::Ignored);
         ignored
             .filter(said)
             .map(|flag| format!("--{} has no effect here", flag.name))

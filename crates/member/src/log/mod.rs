@@ -29,7 +29,7 @@ mod upkeep;
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
@@ -39,7 +39,7 @@ use self::files::{Directory, Files};
 use self::record::Kind;
 use self::state::State;
 use super::{MemberId, TypeConfig};
-use netpipe_base::Error;
+use netpipe_base::{Error, locked};
 
 type Entry = EntryOf<TypeConfig>;
 type LogId = LogIdOf<TypeConfig>;
@@ -229,7 +229,7 @@ impl Log {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

@@ -14,12 +14,13 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redb::StorageBackend;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use netpipe_base::locked;
 use netpipe_store::local::disk::Disk;
 
 /// The version of the layout; a file with another one is refused.
@@ -127,13 +128,9 @@ impl Checksummed {
         })
     }
 
-    fn sums(&self) -> MutexGuard<'_, Sums> {
-        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
         let index = usize::try_from(block).unwrap_or(usize::MAX);
-        let sum = self.sums().of.get(index).copied();
+        let sum = locked(&self.sums).of.get(index).copied();
         let sum = sum.ok_or(io::ErrorKind::UnexpectedEof)?;
         self.disk.read(place(block), out)?;
         let right = match sum {
@@ -154,7 +151,7 @@ impl Checksummed {
         let sum = xxh3_64_with_seed(data, block);
         let index = usize::try_from(block).unwrap_or(usize::MAX);
         self.patiently(|| self.disk.write(place(block), data))?;
-        let mut sums = self.sums();
+        let mut sums = locked(&self.sums);
         *sums.of.get_mut(index).ok_or(io::ErrorKind::UnexpectedEof)? = sum;
         sums.dirty.insert(index / SECTOR_SUMS);
         sums.unsynced += BLOCK;
@@ -230,7 +227,7 @@ fn missing() -> io::Error {
 
 impl StorageBackend for Checksummed {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.sums().of.len() as u64 * BLOCK_BYTES)
+        Ok(locked(&self.sums).of.len() as u64 * BLOCK_BYTES)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -257,7 +254,7 @@ impl StorageBackend for Checksummed {
             .checked_sub(1)
             .map_or(BLOCK_BYTES, |last| place(last) + BLOCK_BYTES);
         self.patiently(|| self.disk.set_len(end))?;
-        let mut sums = self.sums();
+        let mut sums = locked(&self.sums);
         let (old, new) = (sums.of.len(), usize::try_from(blocks).unwrap_or(usize::MAX));
         sums.of.resize(new, 0);
         let changed = old.min(new) / SECTOR_SUMS..old.max(new).div_ceil(SECTOR_SUMS);
@@ -273,7 +270,7 @@ impl StorageBackend for Checksummed {
 
     fn sync_data(&self) -> io::Result<()> {
         let dirty: Vec<_> = {
-            let mut sums = self.sums();
+            let mut sums = locked(&self.sums);
             let dirty = std::mem::take(&mut sums.dirty);
             let sector = |index: usize| {
                 let from = index * SECTOR_SUMS;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use redb::WriteTransaction;
 
-use super::image::{Image, Position, sync_dir};
+use super::image::{Image, Position};
 use super::snapshot::PARTIAL;
 use super::state::Loaded;
 use super::{FILE_NAME, database};
 use netpipe_base::Error;
+use netpipe_base::file::sync_dir;
 use netpipe_store::bolt::Bolt;
 use netpipe_store::state::Tables;
 use netpipe_store::{KvError, LocalKv, Result, Revision};

@@ -277,11 +277,6 @@ fn lock(file: &File) -> bool {
     })
 }
 
-/// Makes sure that the names in a directory survive a power cut.
-pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 fn foreign() -> Error {
     Error::failed("the file is not a member's state")
         .hint("give the member an empty data directory, or the one it had before")

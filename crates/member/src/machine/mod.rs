@@ -31,7 +31,7 @@ mod upkeep;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
@@ -47,7 +47,7 @@ use state::{Loaded, State};
 
 use super::Auth;
 use super::auth::AuthOptions;
-use netpipe_base::Error;
+use netpipe_base::{Error, locked};
 use netpipe_store::local::disk::Disk;
 use netpipe_store::state::{Events, EventsRequest, Reader};
 use netpipe_store::{Result, Revision};
@@ -92,7 +92,7 @@ struct Shared {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 }
 

@@ -8,6 +8,7 @@ use super::Node;
 use crate::machine::Machine;
 use crate::peer::{Answer, Handler, Question};
 use crate::{EtcdError, MemberId, TypeConfig};
+use netpipe_base::locked;
 
 impl Handler for Node {
     fn raft(&self) -> &Raft<TypeConfig, Machine> {
@@ -43,7 +44,7 @@ impl Handler for Node {
     }
 
     fn hear(&self) {
-        *self.heard() = Some(tokio::time::Instant::now());
+        *locked(&self.inner.heard) = Some(tokio::time::Instant::now());
     }
 
     async fn answer(&self, from: MemberId, question: Question) -> Answer {

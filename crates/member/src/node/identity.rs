@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};
-use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::{Member, MemberId};
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_base::{Context as _, Error, Result, create_private_dir, private_file};
 
 /// The version of what is in a data directory.
@@ -52,12 +52,8 @@ impl Identity {
     /// Reads who the member of this directory is; none if there was none yet.
     pub(crate) fn read(directory: &Path) -> Result<Option<Self>> {
         let path = path(directory);
-        let text = match fs::read(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(error).or_failed(|| format!("cannot read {}", path.display()));
-            }
+        let Some(text) = file::optional(fs::read(&path)).or_cannot("read", &path)? else {
+            return Ok(None);
         };
         /// The fields that every version has.
         #[derive(Deserialize)]
@@ -80,17 +76,8 @@ impl Identity {
     /// Writes it, so that it is there as a whole after a power cut or not at all.
     pub(crate) fn write(&self, directory: &Path) -> Result<()> {
         let path = path(directory);
-        let new = directory.join(BEGUN);
-        let text = serde_json::to_vec_pretty(self)
-            .or_failed(|| "cannot write the member's identity".into())?;
-        let write = || {
-            let mut file = private_file().create(true).truncate(true).open(&new)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(directory)?.sync_all()
-        };
-        write().or_failed(|| format!("cannot write {}", path.display()))
+        let text = serde_json::to_vec_pretty(self).or_cannot("write", &path)?;
+        file::replace(&path, &text, FileMode::Private, Durability::Synced)
     }
 
     /// Refuses the data of another member: neither name nor any peer URL is the same.
@@ -115,8 +102,11 @@ impl Identity {
     }
 }
 
-/// The file that becomes the identity's once it is whole.
-pub(super) const BEGUN: &str = "member.new";
+/// Whether this is the temporary file of an identity, which a killed process may leave.
+pub(super) fn is_unfinished(name: &std::ffi::OsStr) -> bool {
+    let name = name.to_string_lossy();
+    name.trim_start_matches('.').starts_with("member.") && name.ends_with(".new")
+}
 
 fn path(directory: &Path) -> PathBuf {
     directory.join("member.json")

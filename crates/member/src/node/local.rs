@@ -4,7 +4,7 @@
 //! that no process finds it missing and makes an empty one: who writes to it at that moment has
 //! written to the file that is taken over, and who comes later is refused.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -13,6 +13,7 @@ use super::identity::{Identity, Lock};
 use super::{place, recover};
 use crate::config::{Bootstrap, Config};
 use crate::machine::{self, Machine, MachineOptions};
+use netpipe_base::file::sync_dir;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::local::taken::{NOTE, was_taken};
@@ -35,7 +36,7 @@ pub(super) fn take_over(config: &Config, identity: &Identity) -> Result<()> {
     }
     if new.exists() {
         fs::rename(&new, &store)
-            .and_then(|()| sync(&taken))
+            .and_then(|()| sync_dir(&taken))
             .or_failed(failed)?;
     }
     if !store.exists() {
@@ -88,8 +89,8 @@ fn leave_note(state_dir: &Path, new: &Path, alone: bool) -> Result<()> {
         false => RenameFlags::RENAME_NOREPLACE,
     };
     renameat2(AT_FDCWD, new, AT_FDCWD, &here, how).or_failed(failed)?;
-    sync(&taken)
-        .and_then(|()| sync(state_dir))
+    sync_dir(&taken)
+        .and_then(|()| sync_dir(state_dir))
         .or_failed(failed)
 }
 
@@ -120,7 +121,7 @@ pub async fn give_back(state_dir: &Path, data_dir: &Path) -> Result<()> {
     fs::create_dir_all(&back).or_failed(failed)?;
     machine::export_local(data_dir, &back)?;
     fs::rename(back.join(FILE_NAME), &here)
-        .and_then(|()| sync(state_dir))
+        .and_then(|()| sync_dir(state_dir))
         .or_failed(failed)?;
     put_aside(data_dir)
         .and_then(|()| fs::remove_dir_all(&back))
@@ -150,8 +151,4 @@ fn put_aside(data_dir: &Path) -> std::io::Result<()> {
         fs::remove_dir_all(&old)?;
     }
     fs::rename(data_dir, &old)
-}
-
-pub(super) fn sync(directory: &Path) -> std::io::Result<()> {
-    File::open(directory)?.sync_all()
 }

@@ -15,7 +15,7 @@ mod stop;
 mod trim;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -33,6 +33,7 @@ use super::{Command, EtcdError, Member, MemberId, Outcome, TypeConfig};
 use crate::error::Checked;
 use crate::figures;
 use identity::Lock;
+use netpipe_base::locked;
 use netpipe_store::{LeaseId, LeaseTtl};
 use reads::Reads;
 
@@ -319,13 +320,8 @@ impl Node {
         }
     }
 
-    fn heard(&self) -> MutexGuard<'_, Option<Instant>> {
-        let heard = self.inner.heard.lock();
-        heard.unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn heard_within(&self, time: Duration) -> bool {
-        self.heard().is_some_and(|at| at.elapsed() < time)
+        locked(&self.inner.heard).is_some_and(|at| at.elapsed() < time)
     }
 
     fn end(&self, ending: Ending) {

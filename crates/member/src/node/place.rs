@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::local::sync;
+use netpipe_base::file::sync_dir;
 use netpipe_base::{Context as _, Error, Result, create_private_dir};
 
 const LOG: &str = "log";
@@ -89,9 +89,9 @@ fn link(data_dir: &Path, elsewhere: &Path) -> std::io::Result<()> {
     create_private_dir(&log)?;
     let of = data_dir.canonicalize()?;
     fs::write(elsewhere.join(OF), of.as_os_str().as_bytes())?;
-    sync(elsewhere)?;
+    sync_dir(elsewhere)?;
     symlink(&log, data_dir.join(LOG))?;
-    sync(data_dir)
+    sync_dir(data_dir)
 }
 
 /// Removes a log that is elsewhere and not needed any more.

@@ -11,7 +11,7 @@ use openraft::alias::{CommittedLeaderIdOf, LogIdOf, StoredMembershipOf};
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftStateMachine as _};
 use openraft::{LogId, Membership};
 
-use super::identity::{BEGUN, Identity, Lock};
+use super::identity::{Identity, Lock, is_unfinished};
 use super::{place, start};
 use crate::config::Config;
 use crate::log::Log;
@@ -71,7 +71,7 @@ pub fn restore(file: &Path, unsummed: bool, config: &Config) -> Result<Revision>
 /// Refuses a directory that has anything but what a restoration leaves that was killed: a state
 /// without the name of its member is nobody's.
 fn refuse_used(directory: &Path) -> Result<()> {
-    let begun = |name: &OsStr| name == Lock::FILE || name == BEGUN || machine::is_state(name);
+    let begun = |name: &OsStr| name == Lock::FILE || is_unfinished(name) || machine::is_state(name);
     if left(directory).all(|name| begun(&name)) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -19,6 +19,7 @@ use super::super::tls::Connector;
 use super::frame::{self, Frame, Kind};
 use super::lag::Lag;
 use super::wire::{CallError, Hello, Refusal, Welcome};
+use netpipe_base::locked;
 
 /// How long opening a connection may take, the welcome included.
 const OPEN: Duration = Duration::from_secs(2);
@@ -64,21 +65,13 @@ enum Sink {
 }
 
 impl Waiting {
-    fn sinks(&self) -> MutexGuard<'_, HashMap<u32, Sink>> {
-        self.sinks.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn asked(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn ask(&self) {
-        self.asked().get_or_insert_with(Instant::now);
+        locked(&self.asked).get_or_insert_with(Instant::now);
     }
 
     fn deliver(&self, frame: Frame) {
-        *self.asked() = None;
-        let mut sinks = self.sinks();
+        *locked(&self.asked) = None;
+        let mut sinks = locked(&self.sinks);
         match sinks.remove(&frame.id) {
             Some(Sink::Once(sink)) => drop(sink.send(frame)),
             Some(Sink::Many(sink)) => {
@@ -94,7 +87,7 @@ impl Waiting {
 
     fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        self.sinks().clear();
+        locked(&self.sinks).clear();
     }
 }
 
@@ -129,7 +122,7 @@ impl Channel {
 
 impl Drop for Channel {
     fn drop(&mut self) {
-        self.waiting.sinks().remove(&self.id);
+        locked(&self.waiting.sinks).remove(&self.id);
     }
 }
 
@@ -183,10 +176,7 @@ impl Connection {
     }
 
     fn is_closed(&self) -> bool {
-        let stale = self
-            .waiting
-            .asked()
-            .is_some_and(|since| since.elapsed() > STALE);
+        let stale = locked(&self.waiting.asked).is_some_and(|since| since.elapsed() > STALE);
         stale || self.waiting.closed.load(Ordering::Relaxed)
     }
 
@@ -202,9 +192,9 @@ impl Connection {
 
     fn register(&self, sink: Sink) -> u32 {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        self.waiting.sinks().insert(id, sink);
+        locked(&self.waiting.sinks).insert(id, sink);
         if self.is_closed() {
-            self.waiting.sinks().clear();
+            locked(&self.waiting.sinks).clear();
         }
         id
     }
@@ -231,7 +221,7 @@ impl Connection {
         };
         let answer = timeout(within, exchange).await;
         answer.unwrap_or_else(|_| {
-            self.waiting.sinks().remove(&id);
+            locked(&self.waiting.sinks).remove(&id);
             Err(CallError::Unknown(format!("no answer within {within:?}")))
         })
     }
@@ -333,7 +323,7 @@ impl Links {
 
     /// Notes where a member is reached. Connections that are open stay.
     pub(in super::super) fn note(&self, id: MemberId, urls: &[String]) {
-        let mut book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut book = locked(&self.book);
         if book.get(&id).is_none_or(|known| known != urls) {
             book.insert(id, urls.to_vec());
         }
@@ -341,14 +331,9 @@ impl Links {
 
     /// How many others said within that time that their working cluster has no such member.
     pub(in super::super) fn estranged(&self, within: Duration) -> Vec<MemberId> {
-        let told = self.strangers();
+        let told = locked(&self.estranged);
         let told = told.iter().filter(|(_, at)| at.elapsed() < within);
         told.map(|(id, _)| *id).collect()
-    }
-
-    fn strangers(&self) -> MutexGuard<'_, HashMap<MemberId, Instant>> {
-        let estranged = self.estranged.lock();
-        estranged.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The connection to a member, opened if there is none. If a caller gives up waiting, as a
@@ -359,7 +344,7 @@ impl Links {
         purpose: Purpose,
     ) -> Result<Arc<Connection>, CallError> {
         let link = {
-            let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut links = locked(&self.links);
             Arc::clone(links.entry((to, purpose)).or_default())
         };
         if let Ok(slot) = link.try_lock()
@@ -386,7 +371,7 @@ impl Links {
 
     async fn open(&self, to: MemberId) -> Result<Connection, OpenError> {
         let urls = {
-            let book = self.book.lock().unwrap_or_else(PoisonError::into_inner);
+            let book = locked(&self.book);
             book.get(&to).cloned().unwrap_or_default()
         };
         let hello = Hello::new(self.cluster, self.own, to);
@@ -408,7 +393,7 @@ impl Links {
     }
 
     fn hear(&self, from: MemberId, stranger: bool) {
-        let mut told = self.strangers();
+        let mut told = locked(&self.estranged);
         if stranger {
             told.insert(from, Instant::now());
         } else {

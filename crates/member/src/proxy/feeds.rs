@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, mpsc};
@@ -13,6 +13,7 @@ use tonic::{Request, Status, Streaming};
 
 use super::members::{Choice, ProxiedMember, SLOW};
 use super::way::{Way, through_a_proxy};
+use netpipe_base::locked;
 use netpipe_store::Revision;
 use netpipe_store::etcd::open_stream;
 use netpipe_store::proto::etcdserverpb as pb;
@@ -113,7 +114,7 @@ impl Place {
 
     /// Asks the member how far the feed is.
     pub fn ask_progress(&self) {
-        let all = self.feeds.all();
+        let all = locked(&self.feeds.all);
         let same = all.get(&self.wish).into_iter().flatten();
         let is_own = |feed: &&Feed| {
             feed.followers
@@ -126,7 +127,7 @@ impl Place {
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let mut all = self.feeds.all();
+        let mut all = locked(&self.feeds.all);
         let Some(same) = all.get_mut(&self.wish) else {
             return;
         };
@@ -171,13 +172,9 @@ impl Feeds {
         self.way.clone()
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<Arc<Wish>, Vec<Feed>>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// How many feeds there are, and how many clients follow them.
     pub fn count(&self) -> (usize, usize) {
-        let all = self.all();
+        let all = locked(&self.all);
         let feeds = all.values().flatten();
         let followers = feeds.clone().map(|feed| feed.followers.len());
         (feeds.clone().count(), followers.sum())
@@ -188,7 +185,7 @@ impl Feeds {
     pub fn join(self: &Arc<Self>, wish: &Arc<Wish>, start: Revision, is_live: bool) -> Place {
         let number = self.last.fetch_add(1, Ordering::Relaxed);
         let (sender, items) = mpsc::channel(AHEAD);
-        let mut all = self.all();
+        let mut all = locked(&self.all);
         let same = all.entry(Arc::clone(wish)).or_default();
         let fits = |feed: &&mut Feed| feed.next == start || feed.is_live && feed.next <= start;
         let latest = same.iter_mut().filter(fits).max_by_key(|feed| feed.next);
@@ -217,7 +214,7 @@ impl Feeds {
     async fn feed(self: Arc<Self>, wish: Arc<Wish>, number: u64) {
         let (mut pause, mut lost) = (SOON, Lost::default());
         loop {
-            let position = self.all().get(&wish).and_then(|same| {
+            let position = locked(&self.all).get(&wish).and_then(|same| {
                 let own = same.iter().find(|feed| feed.number == number)?;
                 Some((own.next, own.is_live, Arc::clone(&own.asked)))
             });
@@ -326,7 +323,7 @@ impl Feeds {
     /// Tells all who follow a feed, and notes how far it is: the next revision, and whether the past is
     /// over. One that is as far as another one becomes part of it. Returns whether it goes on.
     fn tell(&self, wish: &Wish, number: u64, item: &Item, next: Option<(Revision, bool)>) -> bool {
-        let mut all = self.all();
+        let mut all = locked(&self.all);
         let Some(same) = all.get_mut(wish) else {
             return false;
         };

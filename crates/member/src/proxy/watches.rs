@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt as _, stream};
@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::feeds::{Feeds, Item, LEADERLESS, Place, Who, Wish, is_about_token};
 use crate::EtcdError;
 use crate::service::fragments;
+use netpipe_base::locked;
 use netpipe_store::Revision;
 use netpipe_store::etcd::is_of_member;
 use netpipe_store::proto::etcdserverpb as pb;
@@ -101,10 +102,6 @@ struct Round {
     least: Option<pb::ResponseHeader>,
 }
 
-fn held(round: &Mutex<Round>) -> MutexGuard<'_, Round> {
-    round.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Round {
     /// Notes the answer of one, or its end; gives what is to be told once it was the last.
     fn told(&mut self, id: i64, header: Option<pb::ResponseHeader>) -> Option<pb::WatchResponse> {
@@ -175,7 +172,7 @@ impl Client {
                 .await;
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                *held(&self.round) = Round {
+                *locked(&self.round) = Round {
                     left: self.watches.keys().copied().collect(),
                     least: None,
                 };
@@ -189,7 +186,7 @@ impl Client {
 
     async fn forget(&mut self, id: i64) {
         self.watches.remove(&id);
-        let told = held(&self.round).told(id, None);
+        let told = locked(&self.round).told(id, None);
         if let Some(told) = told {
             self.answer(told).await;
         }
@@ -275,7 +272,7 @@ impl Client {
             round: Arc::clone(&self.round),
         };
         let task = self.tasks.spawn(watcher.run());
-        let mut round = held(&self.round);
+        let mut round = locked(&self.round);
         if !round.left.is_empty() {
             round.left.insert(id);
             asked.notify_one();
@@ -405,7 +402,7 @@ impl Watcher {
         };
         let answer = match item {
             Item::Events(all) => return self.events(&all).into_iter().map(Ok).collect(),
-            Item::Progress(header, true) => held(&self.round).told(self.id, Some(header)),
+            Item::Progress(header, true) => locked(&self.round).told(self.id, Some(header)),
             Item::Progress(header, false) => {
                 // One that is to begin in the future has no progress.
                 let is_due = self.tells_progress && header.revision + 1 >= self.next;

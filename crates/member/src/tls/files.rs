@@ -1,7 +1,6 @@
 //! Creates the TLS configurations from the files.
 
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use tokio_rustls::rustls::{
 };
 
 use super::TlsFiles;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result, file};
 use netpipe_store::etcd::Trust;
 use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
@@ -213,10 +212,7 @@ fn client(
 }
 
 fn contents(path: &Path) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAX_FILE).read_to_end(&mut bytes))
-        .map_err(|cause| Error::failed(format!("cannot read {}", path.display())).because(cause))?;
+    let bytes = file::read_start(path, MAX_FILE).or_cannot("read", path)?;
     Ok(netpipe_base::without_mark(bytes))
 }
 

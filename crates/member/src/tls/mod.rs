@@ -20,7 +20,7 @@ mod tests;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use tokio_rustls::rustls;
@@ -35,7 +35,7 @@ use refused::Refused;
 pub use standing::{Client, Welcome};
 pub use terms::Terms;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 
 /// How often open connections have the files looked at, in milliseconds.
 const LOOK: u64 = 200;
@@ -146,7 +146,7 @@ impl Tls {
     /// Reads the files again if they changed. If the new ones are broken, as while they are
     /// being written, the former ones stay in use.
     fn made<T>(&self, work: impl FnOnce(&Made) -> T) -> T {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = locked(&self.current);
         let stamp = Stamp::of(&self.files);
         if stamp != current.stamp {
             current.stamp = stamp;

@@ -1,9 +1,10 @@
 //! Log messages about failed handshakes.
 
+use netpipe_base::locked;
 use std::collections::HashMap;
 use std::error::Error;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long the same is not said again: who is refused tries again, many times a second.
@@ -16,7 +17,7 @@ pub(super) struct Refused(Mutex<HashMap<String, Instant>>);
 impl Refused {
     pub(super) fn tell(&self, why: &dyn Error) {
         let cause = why.source().and_then(|it| it.downcast_ref());
-        let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut said = locked(&self.0);
         said.retain(|_, at| at.elapsed() < QUIET);
         match cause.map(std::io::Error::kind) {
             // The other side has only tested the port, has had its answer from another member, or is stopping.

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::saved;
+use netpipe_base::now;
 use netpipe_context::Context;
-use netpipe_registry::lease::now;
 use netpipe_spec::TenantName;
 use netpipe_spec::access::Traffic;
 use netpipe_tenants::access::wanted::NOTED_FOR;

@@ -7,14 +7,14 @@ use serde::Serialize;
 
 use super::{Host, Probe, Role};
 use crate::finding::{Code, Finding};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
+use netpipe_context::records::membership::restore_hint;
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_context::records::removed::{self, REJOIN, REMOVED};
 use netpipe_context::{Context, agent, links};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::{self, BackupRecord, Hosts};
 use netpipe_registry::keys;
-use netpipe_registry::lease::now;
 use netpipe_registry::trust::CaRecord;
 use netpipe_spec::listed;
 use netpipe_sys::reach::{self, Connection};
@@ -94,13 +94,6 @@ pub fn backup_warnings(ctx: &Context, own: &Membership) -> Result<Vec<Finding>> 
         all.push(found.of_host(&own.name).fix(SEE_WHY));
     }
     Ok(all)
-}
-
-/// The hint that leads to `fabric restore`, with this host's latest daily backup if it has one.
-pub fn restore_hint(state_dir: &Path, condition: &str) -> String {
-    let latest = membership::daily_backups(state_dir).pop();
-    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
-    format!("{condition}: netpipe fabric restore {file}")
 }
 
 /// Why this host's member cannot run. It is restarted again and again, so an older error is over.

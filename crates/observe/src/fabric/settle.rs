@@ -3,14 +3,14 @@
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{MEMBERS, Role, Status, status};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_context::{Context, Settings};
-use netpipe_registry::{fabric, lease::now};
+use netpipe_registry::fabric;
 
 /// The time that new managers get to become voters.
 pub const PROMOTION: Duration = Duration::from_secs(15);
@@ -46,11 +46,9 @@ pub fn settled_status(
     own: &Membership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<Status> {
-    let end = Instant::now() + PROMOTION;
+    let deadline = (ctx.interrupt).deadline(PROMOTION, Duration::from_millis(500));
     let mut found = status(ctx, own, None, Duration::ZERO)?;
-    while !found.faults.is_empty() && is_settling(ctx, &found) && Instant::now() < end {
-        ctx.interrupt.check()?;
-        std::thread::sleep(Duration::from_millis(500));
+    while !found.faults.is_empty() && is_settling(ctx, &found) && deadline.wait()? {
         let ctx = reopen()?;
         let Some(own) = &ctx.membership else { break };
         found = status(&ctx, own, None, Duration::ZERO)?;

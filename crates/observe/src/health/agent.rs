@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use crate::fabric::NO_AGENT;
 use crate::finding::{Code, Finding};
+use netpipe_base::now;
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsRequest, Problem};
 use netpipe_host::setup::{Places, systemd, units::AGENT};
 use netpipe_reconcile::Kind;
-use netpipe_registry::lease::now;
 use netpipe_spec::shown;
 use netpipe_tenants::lookup;
 

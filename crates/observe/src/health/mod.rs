@@ -101,16 +101,15 @@ impl Health {
 
     /// The same, after new managers have taken up their role. `ctx` is replaced if that has changed the store's addresses.
     pub fn settled(options: &HostOptions, ctx: &mut Context, places: &Places) -> Result<Self> {
-        let end = Instant::now() + PROMOTION;
+        let deadline = (ctx.interrupt).deadline(PROMOTION, Duration::from_millis(500));
         // The agents may restart just after a look without faults, so only a whole judgement ends the wait.
         loop {
             let health = Self::judge(ctx, places, Extent::Full);
             let found = health.fabric.as_ref().and_then(|it| it.as_ref().ok());
             let found = found.filter(|_| health.findings.iter().any(Finding::is_problem));
-            if Instant::now() > end || !found.is_some_and(|it| is_settling(ctx, it)) {
+            if !found.is_some_and(|it| is_settling(ctx, it)) || !deadline.wait()? {
                 return Ok(health);
             }
-            ctx.interrupt.pause(Duration::from_millis(500))?;
             *ctx = options.context(Purpose::Report, ctx.interrupt.clone())?;
         }
     }

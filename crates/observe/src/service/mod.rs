@@ -1,12 +1,6 @@
 //! The services of all tenants, as this host sees them. All views use this model, and its field names are those of
 //! `--json`.
 
-mod clients;
-mod report;
-
-pub use clients::Open;
-pub use report::{Report, answer, report};
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -20,6 +14,7 @@ use netpipe_registry::host;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, Entry, ServiceId, State};
 use netpipe_spec::{NetworkName, Protocol, Publish, ServiceName, TenantName, near_miss, shown};
+use netpipe_tenants::connections::{self, Open, Report, gather_reports};
 use netpipe_tenants::mesh::services::MeshBackend;
 use netpipe_tenants::mesh::{self, unreachable};
 
@@ -169,7 +164,7 @@ impl Services {
 
     /// Counts the connections of this host's backends.
     pub fn count_own(&mut self, ctx: &Context) -> Result<()> {
-        self.set_connections(&report::connections(ctx)?);
+        self.set_connections(&connections::count_open(ctx)?);
         Ok(())
     }
 
@@ -182,7 +177,7 @@ impl Services {
             hosts.extend(host::agents(ctx.records.kv()?)?.into_keys());
             hosts.insert(ctx.host.clone());
         }
-        let mut reports = report(ctx, Subject::Services, &hosts)?;
+        let mut reports = gather_reports(ctx, Subject::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
                 Some(report) => self.take(&host, report),

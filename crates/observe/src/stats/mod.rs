@@ -20,10 +20,9 @@ use serde::Serialize;
 
 use crate::list::link_of;
 use engines::EngineReport;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Result, now};
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
-use netpipe_registry::lease::now;
 use netpipe_spec::Target;
 use netpipe_sys::counters::{Counters, Flow};
 use netpipe_sys::monitor::LinkEvents;

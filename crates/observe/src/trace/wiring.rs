@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::fmt;
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::Stop;
 use super::end::End;
@@ -80,15 +80,14 @@ impl fmt::Display for Segment {
 
 impl<'a> Wiring<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let end = Instant::now() + STARTING;
+        let deadline = ctx.interrupt.deadline(STARTING, STARTING / 50);
         let records = loop {
             let found = ctx.registry().and_then(|registry| registry.attachments());
             // The kernel can be asked without the store.
             let records = found.map(|found| found.records).unwrap_or_default();
-            if !records.iter().any(AttachmentRecord::awaits_engine) || Instant::now() > end {
+            if !records.iter().any(AttachmentRecord::awaits_engine) || !deadline.wait()? {
                 break records;
             }
-            ctx.interrupt.pause(STARTING / 50)?;
         };
         Ok(Self {
             ctx,

@@ -9,7 +9,7 @@ use crate::{
     Compare, CompareOp, CompareTarget, Kv, KvError, Op, OpResponse, RangeRequest, Result, Revision,
     Txn,
 };
-use netpipe_base::Error;
+use netpipe_base::{Error, locked};
 
 /// How long the watch has to report the revision, before the store is asked to compare. The time
 /// doubles with each try.
@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Shared {
     pub(super) fn sync(&self, store: &dyn Kv) -> Result<()> {
-        let known = self.progress().revision;
+        let known = locked(&self.progress).revision;
         // One key of the ranges, because a user may read no others.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
@@ -28,7 +28,7 @@ impl Shared {
             ..RangeRequest::key(key.unwrap_or_default())
         };
         let revision = store.range(&request)?.revision;
-        let mut progress = self.progress();
+        let mut progress = locked(&self.progress);
         // The store was restored from a backup.
         progress.must_list |= revision < known && progress.revision >= known;
         drop(progress);
@@ -39,15 +39,19 @@ impl Shared {
     pub(super) fn reach(&self, revision: Revision) -> Result<()> {
         let has_reached = |progress: &Progress| progress.follows() && progress.revision >= revision;
         // A subscriber would wait for its own thread.
-        if has_reached(&self.progress()) || self.thread.get() == Some(&thread::current().id()) {
+        if has_reached(&locked(&self.progress))
+            || self.thread.get() == Some(&thread::current().id())
+        {
             return Ok(());
         }
         let (end, mut wait) = (Instant::now() + PATIENCE, FIRST_WAIT);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             self.waker.wake();
-            let waited = self
-                .advanced
-                .wait_timeout_while(self.progress(), wait.min(left), |now| !has_reached(now));
+            let waited =
+                self.advanced
+                    .wait_timeout_while(locked(&self.progress), wait.min(left), |now| {
+                        !has_reached(now)
+                    });
             let progress = *waited.unwrap_or_else(PoisonError::into_inner).0;
             if has_reached(&progress) || progress.follows() && self.equals_store()? {
                 return Ok(());
@@ -65,7 +69,7 @@ impl Shared {
     fn equals_store(&self) -> Result<bool> {
         let (known, counts): (_, Vec<_>) = {
             // Subscribers have heard of all that the contents hold while this lock is free.
-            let _subscribers = self.subscribers();
+            let _subscribers = locked(&self.subscribers);
             let contents = self.contents();
             let counts = self.ranges.iter().map(|range| contents.count(range));
             (contents.revision, counts.collect())

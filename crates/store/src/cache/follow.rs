@@ -8,6 +8,7 @@ use super::{Change, Contents, Shared, State};
 use crate::state::EventKind;
 use crate::watch::Batch;
 use crate::{KeyRange, Kv, KvError, RangeRequest, Result};
+use netpipe_base::locked;
 
 /// How many keys are asked for at once: an answer stays small, and the embedded store is locked
 /// briefly.
@@ -22,12 +23,12 @@ pub(super) fn run(cache: &Shared) {
     loop {
         let (began, mut was_connected) = (Instant::now(), false);
         let Err(error) = cache.follow(&mut was_connected);
-        if cache.progress().stopped {
+        if locked(&cache.progress).stopped {
             return;
         }
         tracing::debug!(%error, "the watch of the store has ended");
         match error {
-            KvError::Compacted => cache.progress().must_list = true,
+            KvError::Compacted => locked(&cache.progress).must_list = true,
             // Another member may go on at once.
             _ if was_connected => {}
             error => cache.lose(&error),
@@ -44,7 +45,7 @@ impl Shared {
     /// Follows one watch until it ends.
     fn follow(&self, was_connected: &mut bool) -> Result<Infallible> {
         let store = self.store.get()?;
-        let must_list = self.progress().must_list;
+        let must_list = locked(&self.progress).must_list;
         // One watch over all ranges, so that the changes of a transaction arrive together. It
         // begins before the list, so that no compaction comes between them.
         let from = match must_list {
@@ -59,7 +60,7 @@ impl Shared {
         }
         *was_connected = true;
         loop {
-            let progress = *self.progress();
+            let progress = *locked(&self.progress);
             if progress.stopped || progress.must_list {
                 return Err(KvError::Compacted);
             }
@@ -68,7 +69,7 @@ impl Shared {
     }
 
     fn list(&self, store: &dyn Kv) -> Result<()> {
-        let wanted = self.progress().wanted;
+        let wanted = locked(&self.progress).wanted;
         let mut listed = Contents::default();
         for range in &self.ranges {
             let mut request = RangeRequest::range(range.key.clone(), range.end.clone()).limit(PAGE);
@@ -86,7 +87,7 @@ impl Shared {
             }
         }
         let revision = listed.revision;
-        let mut subscribers = self.subscribers();
+        let mut subscribers = locked(&self.subscribers);
         *self.contents_mut() = listed;
         self.notify(&mut subscribers, Change::Listed);
         self.advance(|progress| {
@@ -122,8 +123,8 @@ impl Shared {
         if !is_same {
             return Err(KvError::Compacted);
         }
-        let mut subscribers = self.subscribers();
-        if self.progress().state == State::Lost {
+        let mut subscribers = locked(&self.subscribers);
+        if locked(&self.progress).state == State::Lost {
             self.advance(|progress| progress.state = State::Current);
             self.notify(&mut subscribers, Change::Resumed);
         }
@@ -131,7 +132,7 @@ impl Shared {
     }
 
     fn apply(&self, mut batch: Batch) {
-        let mut subscribers = self.subscribers();
+        let mut subscribers = locked(&self.subscribers);
         let mut contents = self.contents_mut();
         if batch.revision <= contents.revision {
             return;
@@ -158,9 +159,9 @@ impl Shared {
     }
 
     fn lose(&self, error: &KvError) {
-        *self.failure() = error.to_string();
-        let mut subscribers = self.subscribers();
-        if self.progress().state != State::Lost {
+        *locked(&self.failure) = error.to_string();
+        let mut subscribers = locked(&self.subscribers);
+        if locked(&self.progress).state != State::Lost {
             tracing::info!(%error, "the cache keeps its last contents");
             self.advance(|progress| progress.state = State::Lost);
             self.notify(&mut subscribers, Change::Lost);

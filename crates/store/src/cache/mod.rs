@@ -6,8 +6,7 @@ mod follow;
 mod packed;
 
 use std::sync::{
-    Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
-    RwLockWriteGuard,
+    Arc, Condvar, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
 };
 use std::thread::{self, ThreadId};
 
@@ -18,7 +17,7 @@ use crate::{
     Txn, TxnResponse,
 };
 pub use contents::Contents;
-use netpipe_base::{Context as _, Error};
+use netpipe_base::{Context as _, Error, locked};
 
 /// What a subscriber of a [`Cache`] is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +87,7 @@ struct Stop(Arc<Shared>);
 
 impl Drop for Stop {
     fn drop(&mut self) {
-        self.0.progress().stopped = true;
+        locked(&self.0.progress).stopped = true;
         self.0.waker.wake();
     }
 }
@@ -135,7 +134,7 @@ impl Cache {
     /// The contents that it gets have the change, and maybe some later ones that it is told next.
     /// It holds up the cache, so it must be quick, and must not call or own the cache.
     pub fn subscribe(&self, mut subscriber: impl FnMut(Change<'_>, &Contents) + Send + 'static) {
-        let mut subscribers = self.shared.subscribers();
+        let mut subscribers = locked(&self.shared.subscribers);
         self.replay(&mut subscriber);
         subscribers.push(Box::new(subscriber));
     }
@@ -148,7 +147,7 @@ impl Cache {
         tell: impl Fn(&mut S, Change<'_>, &Contents),
         add: impl FnOnce(S),
     ) {
-        let _no_changes = self.shared.subscribers();
+        let _no_changes = locked(&self.shared.subscribers);
         self.replay(|change, contents| tell(&mut late, change, contents));
         add(late);
     }
@@ -158,29 +157,29 @@ impl Cache {
         if contents.revision > 0 {
             subscriber(Change::Listed, &contents);
         }
-        if self.shared.progress().state == State::Lost {
+        if locked(&self.shared.progress).state == State::Lost {
             subscriber(Change::Lost, &contents);
         }
     }
 
     /// Whether contents and subscribers have had the first list.
     pub fn is_listed(&self) -> bool {
-        self.shared.progress().revision > 0
+        locked(&self.shared.progress).revision > 0
     }
 
     /// Whether the keys were listed and the store has not been lost since.
     pub fn is_current(&self) -> bool {
-        self.shared.progress().state == State::Current
+        locked(&self.shared.progress).state == State::Current
     }
 
     /// Whether the store has stopped answering, or has not answered the first try.
     pub fn is_lost(&self) -> bool {
-        self.shared.progress().state == State::Lost
+        locked(&self.shared.progress).state == State::Lost
     }
 
     /// The reason, if the cache [is lost](Cache::is_lost).
     pub fn failure(&self) -> Option<String> {
-        self.is_lost().then(|| self.shared.failure().clone())
+        self.is_lost().then(|| locked(&self.shared.failure).clone())
     }
 
     /// Returns when contents and subscribers have every change that the store had made before this
@@ -211,7 +210,7 @@ impl Cache {
 
     /// Answers a read from memory; `None` if only the store can.
     pub fn cached(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        let progress = *self.shared.progress();
+        let progress = *locked(&self.shared.progress);
         if progress.revision == 0 || !self.covers(request) {
             return None;
         }
@@ -223,17 +222,12 @@ impl Cache {
 
     /// Has later reads see this revision or a newer one, unless the store is lost.
     fn expect(&self, revision: Revision) {
-        let mut progress = self.shared.progress();
+        let mut progress = locked(&self.shared.progress);
         progress.wanted = progress.wanted.max(revision);
     }
 }
 
 impl Shared {
-    fn subscribers(&self) -> MutexGuard<'_, Vec<Subscriber>> {
-        let subscribers = self.subscribers.lock();
-        subscribers.unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn contents(&self) -> RwLockReadGuard<'_, Contents> {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -243,16 +237,8 @@ impl Shared {
         contents.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn failure(&self) -> MutexGuard<'_, String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn advance(&self, change: impl FnOnce(&mut Progress)) {
-        change(&mut self.progress());
+        change(&mut locked(&self.progress));
         self.advanced.notify_all();
     }
 

@@ -197,7 +197,7 @@ async fn answering(connection: Connection) -> Result<Connection> {
 
 fn read(path: &Path) -> Result<Vec<u8>> {
     let read = std::fs::read(path).map(without_mark);
-    read.or_failed(|| format!("cannot read `{}`", path.display()))
+    read.or_cannot("read", path)
 }
 
 /// Reads the certificates of CAs. With none, every server would be refused for its own.

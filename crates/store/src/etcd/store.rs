@@ -1,7 +1,7 @@
 //! [`Kv`] on a store that speaks etcd's API.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -14,7 +14,7 @@ use super::{Access, Connection, fault};
 use crate::convert::revision;
 use crate::proto::etcdserverpb as pb;
 use crate::{KvError, LeaseId, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse};
-use netpipe_base::{Context as _, Error};
+use netpipe_base::{Context as _, Error, locked};
 
 /// How many times the deadline of one request all attempts at one may take together: time for a
 /// cluster to elect another leader.
@@ -91,7 +91,7 @@ impl EtcdKv {
         let Some(runtime) = &self.runtime else {
             return Err(KvError::storage(Error::failed("the store is closed")));
         };
-        let used = || self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = || locked(&self.used);
         let paused = used().elapsed() >= PAUSE;
         let work = async {
             if paused {

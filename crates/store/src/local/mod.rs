@@ -13,10 +13,11 @@ mod watch;
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use netpipe_base::{Error, create_private_dir, private_file};
+use netpipe_base::file::{Durability, FileMode, NewFile};
+use netpipe_base::{Error, create_private_dir, locked, since_epoch};
 
 use super::state::{Copied, Reader, Tables, UnixMillis, Writer, check_limits};
 use super::{
@@ -115,17 +116,15 @@ impl LocalKv {
     /// Makes a store of such rows in `state_dir`, where there must be none.
     pub fn fill(state_dir: &Path, rows: impl Iterator<Item = Result<Copied>>) -> Result<()> {
         let path = state_dir.join(FILE_NAME);
-        let partial = state_dir.join(format!("{FILE_NAME}.new"));
         if path.exists() {
             return Err(KvError::storage(
                 Error::conflict(format!("there is a store at {}", path.display()))
                     .hint("move it away first"),
             ));
         }
-        let file = private_file().create(true).truncate(true).open(&partial)?;
-        Engine::fill(Arc::new(file), rows)?;
-        std::fs::rename(&partial, &path)?;
-        Ok(File::open(state_dir)?.sync_all()?)
+        let new = NewFile::create(&path, FileMode::Private)?;
+        Engine::fill(Arc::new(new.file.try_clone()?), rows)?;
+        Ok(new.commit(Durability::Synced)?)
     }
 
     fn write<T>(&self, work: impl FnOnce(&mut Writer<'_>) -> Result<T>) -> Result<T> {
@@ -133,7 +132,7 @@ impl LocalKv {
     }
 
     fn change<T>(&self, work: impl FnOnce(&mut Engine<Source>) -> Result<T>) -> Result<T> {
-        let mut kept = self.kept();
+        let mut kept = locked(&self.kept);
         let Some((_lock, mut current)) = self.enter(kept.take(), Share::Exclusive)? else {
             return Err(KvError::storage(Error::not_found(format!(
                 "there is no key-value store at {}",
@@ -150,7 +149,7 @@ impl LocalKv {
 
     /// Runs `work` under the shared lock; a store that is not there reads as empty.
     fn read<T>(&self, work: impl FnOnce(&Reader<'_>) -> Result<T>) -> Result<T> {
-        let mut kept = self.kept();
+        let mut kept = locked(&self.kept);
         let Some((_lock, current)) = self.enter(kept.take(), Share::Shared)? else {
             return work(&Reader::begin(&Tables::new(None), now())?);
         };
@@ -234,10 +233,6 @@ impl LocalKv {
         Ok(engine)
     }
 
-    fn kept(&self) -> MutexGuard<'_, Option<Kept>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn name_file(&self, error: KvError) -> KvError {
         match error {
             KvError::Storage(error) => {
@@ -291,10 +286,7 @@ impl Kv for LocalKv {
 
 /// The time by the wall clock; before 1970 counts as 1970.
 pub fn now() -> UnixMillis {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// A positive lease id that others are not likely to choose.

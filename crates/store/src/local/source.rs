@@ -2,9 +2,10 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::disk::Disk;
+use netpipe_base::locked;
 
 #[derive(Debug)]
 pub(super) enum Source {
@@ -22,10 +23,6 @@ impl Source {
     }
 }
 
-fn open(copy: &Mutex<Vec<u8>>) -> MutexGuard<'_, Vec<u8>> {
-    copy.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn place(offset: u64) -> io::Result<usize> {
     usize::try_from(offset).map_err(io::Error::other)
 }
@@ -34,7 +31,7 @@ impl Disk for Source {
     fn len(&self) -> io::Result<u64> {
         match self {
             Self::File(file) => Disk::len(file),
-            Self::Copy(copy) => Ok(open(copy).len() as u64),
+            Self::Copy(copy) => Ok(locked(copy).len() as u64),
         }
     }
 
@@ -42,7 +39,7 @@ impl Disk for Source {
         match self {
             Self::File(file) => file.read(offset, out),
             Self::Copy(copy) => {
-                let (start, copy) = (place(offset)?, open(copy));
+                let (start, copy) = (place(offset)?, locked(copy));
                 let found = copy.get(start..start + out.len());
                 out.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
                 Ok(())
@@ -54,7 +51,7 @@ impl Disk for Source {
         match self {
             Self::File(file) => file.write(offset, data),
             Self::Copy(copy) => {
-                let (start, mut copy) = (place(offset)?, open(copy));
+                let (start, mut copy) = (place(offset)?, locked(copy));
                 let end = start + data.len();
                 if copy.len() < end {
                     copy.resize(end, 0);
@@ -69,7 +66,7 @@ impl Disk for Source {
         match self {
             Self::File(file) => Disk::set_len(file, len),
             Self::Copy(copy) => {
-                open(copy).resize(place(len)?, 0);
+                locked(copy).resize(place(len)?, 0);
                 Ok(())
             }
         }

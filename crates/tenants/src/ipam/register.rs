@@ -3,14 +3,13 @@
 
 use super::{served, stopped};
 use crate::{Scope, exit};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, now};
 use netpipe_context::Context;
 use netpipe_exec::fault;
 use netpipe_host::dns::guard;
 use netpipe_host::setup;
 use netpipe_plan::router::{choose, renumber};
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::lease::now;
 use netpipe_registry::numbers::Numbers;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::{TRIES, host};

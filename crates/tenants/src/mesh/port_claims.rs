@@ -4,11 +4,10 @@
 //! anybody may remove it. If that was wrong, the backend's host claims it again.
 
 use super::awaited::Awaited;
-use netpipe_base::{Error, Kind, Result};
+use netpipe_base::{Error, Kind, Result, now};
 use netpipe_context::Context;
 use netpipe_context::records::membership::File;
 use netpipe_registry::fabric::Hosts;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::{AttachmentRecord, encode};
 use netpipe_registry::restored::Restored;
 use netpipe_registry::service::Claims;

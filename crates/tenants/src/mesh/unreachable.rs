@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use netpipe_base::{Context as _, Result};
+use netpipe_base::Result;
+use netpipe_base::file::{self, Durability, FileMode};
 use netpipe_context::records::membership::File;
 use netpipe_registry::record::encode;
 
@@ -16,8 +17,6 @@ pub fn read(state_dir: &Path) -> BTreeSet<String> {
 
 /// The file is not synced: requests fail until it is written, and the probes find the hosts again after a power cut.
 pub fn write(state_dir: &Path, hosts: &BTreeSet<String>) -> Result<()> {
-    let path = File::Unreachable.path(state_dir);
-    let new = path.with_added_extension("new");
-    let written = fs::write(&new, encode(hosts)?).and_then(|()| fs::rename(&new, &path));
-    written.or_failed(|| format!("cannot write `{}`", path.display()))
+    let (path, text) = (File::Unreachable.path(state_dir), encode(hosts)?);
+    file::replace(&path, &text, FileMode::Public, Durability::Unsynced)
 }

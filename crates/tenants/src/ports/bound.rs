@@ -7,12 +7,12 @@ use std::sync::{Mutex, OnceLock};
 
 use super::wanted::transport;
 use crate::mesh::port_claims;
-use netpipe_base::Result;
+use netpipe_base::{Result, locked};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::Protocol;
 use netpipe_sys::firewall::Transport;
-use netpipe_sys::{inherited, listeners, lock::locked, procfile};
+use netpipe_sys::{inherited, listeners, procfile};
 
 /// More sockets would delay a container's start, use up the ports of the host's clients, and fill systemd's store.
 const MOST: u64 = 2048;

@@ -11,7 +11,7 @@ mod request;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, Stream, StreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -30,8 +30,9 @@ use super::Discovery;
 use super::index::PATIENCE;
 use super::view::{Change, Container, Link, View};
 use answers::network_id;
+use netpipe_base::{locked, since_epoch};
 use netpipe_spec::shown;
-use netpipe_sys::{lock::locked, unanswered::Unanswered};
+use netpipe_sys::unanswered::Unanswered;
 use refusal::Refusal;
 use request::{LONGEST, Request};
 
@@ -125,7 +126,7 @@ impl Asker {
             Request::Containers(filters, limit, all) => {
                 let mut all = self.read(|it| it.list(filters.wants_unready(all))).await?;
                 all.retain(|container| filters.pass_container(container));
-                let now = since_1970().as_secs().cast_signed();
+                let now = since_epoch().as_secs().cast_signed();
                 let each = (0..limit).zip(all).map(move |(nth, container)| {
                     let separator = if nth > 0 { "," } else { "" };
                     format!("{separator}{}", answers::summary(&container, now))
@@ -196,7 +197,7 @@ impl Asker {
             if let Some(change) = known()? {
                 return (change.time <= until).then_some((change, nth + 1));
             }
-            let left = until.saturating_sub(since_1970());
+            let left = until.saturating_sub(since_epoch());
             timeout(left, changed.changed()).await.ok()?.ok()?;
         }
     }
@@ -209,10 +210,6 @@ fn whole(value: &Value) -> Body {
 fn streamed(parts: impl Stream<Item = String> + Send + 'static) -> Body {
     let parts = parts.filter(|text| std::future::ready(!text.is_empty()));
     StreamBody::new(parts.map(|text| Ok(Frame::data(text.into())))).boxed_unsync()
-}
-
-fn since_1970() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 /// As in Docker, a name comes before the start of an id. Hosts may have containers of the same name.

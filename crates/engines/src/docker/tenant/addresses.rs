@@ -123,7 +123,7 @@ pub fn replace(ctx: &Context, record: &AttachmentRecord, sandbox: &Path) -> Resu
     let Some(file) = starting.map(|found| found.dockers_hosts_file()) else {
         return Ok(());
     };
-    hosts_file::replace(&file, &pairs).or_failed(|| format!("cannot change `{}`", file.display()))
+    hosts_file::replace(&file, &pairs).or_cannot("change", &file)
 }
 
 /// The steps that make `own` the first address of its family on a link. With `stays`, Docker's follows it.

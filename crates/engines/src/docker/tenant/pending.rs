@@ -13,10 +13,9 @@ use ipnetwork::IpNetwork;
 use super::super::options::NetworkOptions;
 use super::super::pool::Pool;
 use crate::builtin::first_of;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, locked};
 use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetwork;
-use netpipe_sys::lock::locked;
 use netpipe_tenants::ipam::network;
 
 /// The time in which a busy Docker goes on from its first call to `CreateNetwork`.

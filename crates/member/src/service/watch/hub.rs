@@ -11,11 +11,12 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::index::{Index, Span};
 use super::stream::Shared;
 use crate::machine::Observer;
+use netpipe_base::locked;
 use netpipe_store::Revision;
 use netpipe_store::state::Event;
 
@@ -59,17 +60,13 @@ impl Default for Inner {
 }
 
 impl Hub {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn counts(&self) -> (usize, usize) {
-        let streams = self.inner().streams.len();
+        let streams = locked(&self.inner).streams.len();
         (streams, self.watchers.load(Ordering::Relaxed))
     }
 
     pub fn slow(&self) -> usize {
-        let inner = self.inner();
+        let inner = locked(&self.inner);
         inner
             .streams
             .values()
@@ -78,7 +75,7 @@ impl Hub {
     }
 
     pub fn join(&self) -> Arc<Shared> {
-        let mut inner = self.inner();
+        let mut inner = locked(&self.inner);
         let number = inner.next_stream;
         inner.next_stream += 1;
         let stream = Shared::new(number);
@@ -87,7 +84,7 @@ impl Hub {
     }
 
     pub fn leave(&self, number: u64, watchers: impl ExactSizeIterator<Item = (i64, Arc<Span>)>) {
-        let mut inner = self.inner();
+        let mut inner = locked(&self.inner);
         inner.streams.remove(&number);
         self.watchers.fetch_sub(watchers.len(), Ordering::Release);
         for (id, span) in watchers {
@@ -99,13 +96,13 @@ impl Hub {
     pub fn add(&self, stream: &Arc<Shared>, id: i64, span: &Span) {
         self.watchers.fetch_add(1, Ordering::Release);
         let place = (stream.number(), id);
-        let mut inner = self.inner();
+        let mut inner = locked(&self.inner);
         inner.watchers.insert(span, place, Arc::clone(stream));
     }
 
     pub fn remove(&self, number: u64, id: i64, span: &Span) {
         self.watchers.fetch_sub(1, Ordering::Release);
-        self.inner().watchers.remove(span, &(number, id));
+        locked(&self.inner).watchers.remove(span, &(number, id));
     }
 }
 
@@ -121,7 +118,7 @@ impl Observer for Hub {
     }
 
     fn happened(&self, revision: Revision, events: &Arc<[Event]>) {
-        let inner = self.inner();
+        let inner = locked(&self.inner);
         let events = Arc::clone(events);
         let batch = Batch { revision, events };
         if let [event] = &*batch.events {
@@ -147,7 +144,7 @@ impl Observer for Hub {
     }
 
     fn replaced(&self, _revision: Revision) {
-        for stream in self.inner().streams.values() {
+        for stream in locked(&self.inner).streams.values() {
             stream.unsync();
         }
     }

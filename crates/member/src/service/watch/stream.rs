@@ -1,7 +1,7 @@
 //! One client's stream of watches: what it watches, and what is to be sent to it.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
 use tokio::sync::Notify;
@@ -11,6 +11,7 @@ use super::hub::{Batch, Hub, Picked};
 use super::index::Span;
 use crate::EtcdError;
 use crate::machine::Machine;
+use netpipe_base::locked;
 use netpipe_store::proto::etcdserverpb::WatchResponse;
 use netpipe_store::state::{Event, EventKind};
 use netpipe_store::{KeyValue, Revision};
@@ -182,7 +183,7 @@ impl Shared {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.state)
     }
 
     pub async fn has_room(&self) {

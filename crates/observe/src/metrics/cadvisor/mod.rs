@@ -9,8 +9,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::stats::{Container, Host, Interface, Stats, Traffic};
-use netpipe_base::{Context as _, Result};
-use netpipe_registry::lease::now;
+use netpipe_base::{Context as _, Result, now};
 use netpipe_store::prometheus::{Kind, Labels, Text};
 use netpipe_sys::boot;
 use netpipe_sys::procfile::Files;

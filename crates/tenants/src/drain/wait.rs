@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::service::{self, Open};
+use crate::connections::{Open, gather_reports};
+use crate::mesh::{self, unreachable};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::service::{Catalog, ServiceId, State};
 use netpipe_spec::{listed, shown};
-use netpipe_tenants::mesh::{self, unreachable};
 
 /// The usual limit of the wait.
 pub const TIMEOUT: Duration = Duration::from_mins(1);
@@ -193,7 +193,7 @@ impl Wait<'_> {
 
 /// Has a drained host close the TCP connections that are left. Returns their number, and what is open a moment later.
 pub fn close(ctx: &Context, host: &str, backends: &BTreeSet<Owner>) -> Result<(usize, Left)> {
-    let report = service::report(ctx, Subject::Close, &BTreeSet::from([host.to_owned()]))?;
+    let report = gather_reports(ctx, Subject::Close, &BTreeSet::from([host.to_owned()]))?;
     let closed = report.into_values().next().and_then(|it| it.closed);
     let silent = || Err("the host's agent does not answer, or is of an earlier release".into());
     let cannot = |why: String| format!("cannot close the connections: {}", why.escape_debug());
@@ -210,13 +210,13 @@ fn unaware_hosts(ctx: &Context, drained: &str) -> Result<BTreeSet<String>> {
     }
     let mut others = BTreeSet::from_iter(mesh::hosts(ctx)?.0.into_keys());
     others.retain(|it| *it != ctx.host && it != drained);
-    let answers = service::report(ctx, Subject::Services, &others)?;
+    let answers = gather_reports(ctx, Subject::Services, &others)?;
     others.retain(|it| !answers.contains_key(it));
     Ok(others)
 }
 
 fn count(ctx: &Context, host: &str, backends: &BTreeSet<Owner>) -> Result<Left> {
-    let report = match service::report(ctx, Subject::Services, &BTreeSet::from([host.to_owned()])) {
+    let report = match gather_reports(ctx, Subject::Services, &BTreeSet::from([host.to_owned()])) {
         // The store may be electing a leader.
         Err(error) if error.kind() == Kind::Unreachable => None,
         reports => reports?.remove(host),

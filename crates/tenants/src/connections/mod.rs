@@ -1,11 +1,16 @@
-//! The facts about services that only a host's own kernel has, in the form in which it tells other hosts.
+//! The open connections and port conflicts of a host's services. Only its own kernel has them, so it reports them to others.
+
+mod clients;
+
+pub use clients::Open;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::clients::{self, Open};
+use crate::lookup::open_router;
+use crate::ports::every_host::{self, Conflict};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_context::records::question::Subject;
@@ -13,9 +18,6 @@ use netpipe_registry::host;
 use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_spec::TenantName;
 use netpipe_sys::conntrack;
-use netpipe_tenants::drain;
-use netpipe_tenants::lookup::open_router;
-use netpipe_tenants::ports::every_host::{self, Conflict};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,10 +35,10 @@ pub struct Report {
 
 impl Report {
     fn read(ctx: &Context, subject: Subject) -> Result<Self> {
-        let is_drained = drain::all(ctx)?.contains_key(&ctx.host);
+        let is_drained = ctx.registry()?.drains()?.contains_key(&ctx.host);
         let closed = (is_drained && subject == Subject::Close).then(|| clients::close(ctx));
         let in_words = |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
-        let connections = connections(ctx)?;
+        let connections = count_open(ctx)?;
         let awaited = is_drained.then(|| clients::awaited(ctx, &connections));
         Ok(Self {
             version: VERSION,
@@ -50,7 +52,7 @@ impl Report {
 }
 
 /// Counts the connections of this host's backends, with one dump for each router.
-pub(super) fn connections(ctx: &Context) -> Result<Vec<Open>> {
+pub fn count_open(ctx: &Context) -> Result<Vec<Open>> {
     let (mut routers, mut all) = (BTreeMap::new(), Vec::new());
     for record in ctx.registry()?.own_backends()? {
         let Some(tenant) = &record.tenant else {
@@ -86,7 +88,7 @@ pub fn answer(ctx: &Context, subject: Subject) -> Result<()> {
 
 /// The reports of these hosts: this host's from its kernel, and the others' from their agents. A host without an
 /// agent is not asked, and one that does not answer in time is missing.
-pub fn report(
+pub fn gather_reports(
     ctx: &Context,
     subject: Subject,
     hosts: &BTreeSet<String>,

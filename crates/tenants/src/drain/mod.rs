@@ -1,12 +1,15 @@
 //! Begins and ends the drain of a host. This host's routers follow at once, and the others through their agents.
 
+mod wait;
+
+pub use wait::{Impact, Left, PROXIES, TIMEOUT, Wait, close};
+
 use std::collections::BTreeMap;
 
 use crate::converge::{Scope, converge};
-use netpipe_base::Result;
+use netpipe_base::{Result, now};
 use netpipe_context::Context;
 use netpipe_registry::keys;
-use netpipe_registry::lease::now;
 use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_registry::service::DrainRecord;
 use netpipe_store::{Compare, Op, Txn};
