@@ -114,7 +114,7 @@ pub fn start_site() -> (Router, [Machine; 2]) {
 }
 
 #[test]
-fn the_site_runs_is_updated_and_status_names_its_faults() {
+fn the_site_runs_is_updated_and_backed_up() {
     let (_router, hosts) = start_site();
     let [h1, _] = &hosts;
     let [_, _, _, _, check, update, backup] = sh_blocks(PAGE)[..] else {
@@ -137,7 +137,6 @@ fn the_site_runs_is_updated_and_status_names_its_faults() {
     run(backup).status(0).stdout_has("ok: all is well");
     the_backup_has_the_whole_site(&hosts);
     names_mean_what_the_client_gets(h1);
-    faults_are_named(&hosts);
 }
 
 fn the_backup_has_the_whole_site([h1, h2]: &[Machine; 2]) {
@@ -169,7 +168,9 @@ fn names_mean_what_the_client_gets(h1: &Machine) {
     h1.sh("docker rm -f stale unnumbered");
 }
 
-fn faults_are_named([h1, h2]: &[Machine; 2]) {
+#[test]
+fn status_names_the_faults_of_the_other_host() {
+    let (_router, [h1, h2]) = start_site();
     for [fault, words, repair] in FAULTS {
         h2.sh(fault);
         h1.until(&format!(
@@ -192,4 +193,5 @@ fn faults_are_named([h1, h2]: &[Machine; 2]) {
         .status(1)
         .stdout_has("the store does not answer")
         .stdout_has("problem: h1: no packet passes");
+    h2.run("docker run -d --network shop busybox").status(125);
 }

@@ -56,7 +56,8 @@ others_warn() {
 
 const DOCKER: &str = r#"
 trap 'kill $(jobs -p)' EXIT
-warnings() { $netpipe status; }
+# `status` would first watch each mistake for some seconds.
+warnings() { $netpipe doctor; }
 create() { docker run -d --name web "$@" local/busybox; }
 stop() { docker rm -f web; $netpipe gc --force; }
 eventually 'docker network inspect shop'
