@@ -316,8 +316,8 @@ fn say(event: &Event, before: &str, out: &Output) {
         &event.detail,
     ];
     let parts: Vec<&str> = parts.into_iter().flatten().map(String::as_str).collect();
-    // A drained host is expected to go away.
-    let is_planned = event.state.as_deref() == Some("drained");
+    // A drained host is expected to go away, and an agent with new settings to restart.
+    let is_planned = matches!(event.state.as_deref(), Some("drained" | "restarting"));
     let level = if is_planned { "info" } else { &event.event };
     let text = format!("{before}{}: {}", event.event, parts.join(" "));
     out.event(level, event, &text);

@@ -115,7 +115,6 @@ pub enum What {
     Backend,
     HostUnreachable,
     HostReachable,
-    Restarting,
     Warning,
     Failed,
     Contested,

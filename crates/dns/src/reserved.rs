@@ -8,6 +8,9 @@ use crate::wire::below_domain;
 use crate::{Names, View};
 use netpipe_exec::dns::resolver::DOMAIN;
 
+/// `tasks.NAME` is a host's name in these domains, until a service has that name.
+const DOMAINS: &str = "com net org lan local localdomain home corp internal intranet private test";
+
 /// The names that the server has answered. Their file has a line `TENANT/NAME` for each.
 pub struct ReservedNames {
     answered: SavedLines,
@@ -62,7 +65,7 @@ impl ReservedNames {
             .strip_prefix("tasks.")
             .filter(|_| names.tenant().is_some());
         let may_be_service = |service: &str| match service.split_once('.') {
-            None => !["com", "net", "org"].contains(&service),
+            None => !DOMAINS.split(' ').any(|it| it == service),
             Some((_, network)) => names
                 .networks
                 .keys()

@@ -62,19 +62,19 @@ fn each_server_that_cannot_serve_is_one_problem_until_a_person_stops_it() {
     docker(&site, "network disconnect shop cut").status(0);
     docker(&site, "pause frozen").status(0);
     run(&site, "-d --name late -p 82:80", "httpd -f").status(125);
-    await_problems(
+    let status = await_problems(
         &site,
         &[
             "container-crashing proxy",
             "container-disconnected cut",
             "container-failed ended",
             "container-failed late",
-            "container-paused frozen",
             "container-unhealthy sick",
             "port-closed db",
             "port-closed deaf",
         ],
     );
+    assert!(findings(&status, "warnings").contains(&"container-paused frozen".into()));
     for remedy in [
         "network connect shop cut",
         "unpause frozen",

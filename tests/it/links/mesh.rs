@@ -168,11 +168,6 @@ fn what_cannot_work_is_refused_or_warned_of() {
             "taken by the link `acme`",
         ),
         ("192.0.2.2 --trunk 10", 2, "--trunk needs --bridge"),
-        (
-            "fd00:2::2 --mtu 1500 --bridge br0",
-            2,
-            "GRE over IPv6 drops",
-        ),
     ] {
         site.netpipe(format!("tunnel add gretap wan --remote {options}"))
             .status(status)
@@ -182,6 +177,12 @@ fn what_cannot_work_is_refused_or_warned_of() {
         .status(3)
         .stderr_has("spanning tree");
     before.assert_same(&site.host.snapshot());
+    let too_wide = "tunnel add gretap wan --remote fd00:2::2 --mtu 1500 --bridge br0";
+    site.netpipe(too_wide)
+        .status(0)
+        .stderr_has("instead of 1500, because GRE over IPv6 drops");
+    site.netpipe(too_wide).status(0);
+    site.netpipe("check").status(0);
 }
 
 /// The command, a topology and the Compose provider build the same mesh.

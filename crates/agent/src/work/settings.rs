@@ -89,8 +89,9 @@ pub(super) fn follow(work: &Work) -> Result<Outcome> {
     {
         return Err(error);
     }
-    let detail = "the settings have changed";
-    work.reporter.report(&Event::new(What::Restarting, detail));
+    let mut event = Event::new(What::Warning, "the settings have changed: starting again");
+    event.state = Some("restarting".into());
+    work.reporter.report(&event);
     work.inbox.stop(Ok(()));
     Ok(Outcome::Done)
 }

@@ -57,21 +57,21 @@ pub(super) fn choose(
     let room = room(record, &below);
     let mtu = asked.map_or(room, |mtu| mtu.0);
     record.mtu = mtu;
-    refuse_too_small(record, &below)?;
     let mut warnings = Vec::new();
-    if mtu > room {
+    if mtu > room && drops_large_frames(record) {
+        (record.mtu, record.asked_mtu) = (room, Some(mtu));
+        warnings.push(format!(
+            "the MTU is {room} instead of {mtu}, because GRE over IPv6 drops larger packets"
+        ));
+    }
+    refuse_too_small(record, &below)?;
+    if record.mtu > room {
         if record.encap.kind == TunnelKind::Vxlan && record.dev.is_some() {
             // `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would lower it silently.
             return Err(Error::usage(format!(
                 "the MTU of a VXLAN tunnel with --dev can be {room} at most"
             ))
             .hint("leave --mtu out, or --dev"));
-        }
-        if drops_large_frames(record) {
-            return Err(Error::usage(format!(
-                "the MTU can be {room} at most, because GRE over IPv6 drops larger packets"
-            ))
-            .hint("leave --mtu out, or use IPv4 between the hosts"));
         }
         record.fragments = record.encap.kind.is_gre() && !record.encap.is_over_ipv6();
         warnings.push(fragmented(record, &below));

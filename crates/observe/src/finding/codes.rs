@@ -69,7 +69,7 @@ codes! {
     ContainerCrashing     "containers"      Problem 20,
     ContainerFailed       "containers"      Problem  5,
     ContainerUnhealthy    "containers"      Problem  5 ContainerCrashing,
-    ContainerPaused       "containers"      Problem 15,
+    ContainerPaused       "containers"      Warning  0,
     ContainerDisconnected "containers"      Problem 15,
     ContainerStopped      "containers"      Warning  0,
     LinkDiffers           "records"         Problem 20,

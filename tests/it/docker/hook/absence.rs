@@ -105,8 +105,8 @@ fn removed_names_stay_private(site: &Site, mut running: Talker) -> Talker {
     assert_resolves(
         site,
         "proxy",
-        "other.shop tasks.org tasks.example.com",
-        &[PUBLIC; 3].join(" "),
+        "other.shop tasks.org tasks.lan tasks.example.com",
+        &[PUBLIC; 4].join(" "),
     );
     running
 }
