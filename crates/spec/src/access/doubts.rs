@@ -40,13 +40,12 @@ fn explain_negation(word: &Who) -> String {
     )
 }
 
-/// A verb is refused only in an entry such as `block internet`, which would open all ports to outsiders.
+/// A verb is refused only before clients outside the tenant, as in `block internet`.
 pub(super) fn refuse_negation(entry: &InEntry) -> Result<()> {
-    let verb = match (&entry.ports[..], &entry.from[..]) {
-        (_, [_, Who::Name(_) | Who::Network(_) | Who::Host, ..]) => None,
-        ([], [first, _, ..]) if is_one_of(VERBS, first) => Some(first),
-        _ => None,
-    };
+    let verb = entry.from.array_windows().find_map(|[word, next]| {
+        let is_inside = matches!(next, Who::Name(_) | Who::Network(_) | Who::Host);
+        (is_one_of(VERBS, word) && !is_inside).then_some(word)
+    });
     let found = entry.from.iter().find(|who| is_one_of(NEGATIONS, who));
     let hint = "list only the clients to allow; all others are denied";
     found.or(verb).map_or(Ok(()), |word| {

@@ -246,6 +246,7 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         "no internet",
         "any, but db",
         "block 203.0.113.7",
+        "22 from api block internet",
     ] {
         assert!(text.parse::<InList>().is_err(), "{text}");
         let stored: InList = serde_json::from_value(text.into()).unwrap();
@@ -258,7 +259,7 @@ fn a_list_that_excludes_a_client_is_refused_unless_it_is_in_use() {
         ("22 from 10.0.0.1-10.0.0.9", "write a subnet"),
         ("worker, 5432 from api block", ""),
         ("5432 from block api", "`block` excludes nobody"),
-        ("80 from drop lan", "`drop` excludes nobody"),
+        ("80 from drop net:shop", "`drop` excludes nobody"),
         ("block api", "put such a name last"),
     ] {
         let found = text.parse::<InList>().unwrap().doubts().concat();
