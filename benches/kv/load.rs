@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use netpipe::error::{Error, Result};
+use netpipe_base::Context as _;
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use serde_json::{Value, json};
@@ -104,7 +105,7 @@ pub async fn run(kind: Kind, urls: &str, clients: usize, time: Duration) -> Resu
     let mut all = Vec::new();
     for task in tasks {
         let done = task.await;
-        all.extend(done.map_err(|error| Error::failed("a client failed").because(error))??);
+        all.extend(done.or_failed(|| "a client failed".into())??);
     }
     Ok(summary(all, until - from))
 }
@@ -132,7 +133,7 @@ pub async fn fill(urls: &str, count: usize, keys: usize) -> Result<Value> {
     set.await;
     for task in tasks {
         let done = task.await;
-        done.map_err(|error| Error::failed("a client failed").because(error))??;
+        done.or_failed(|| "a client failed".into())??;
     }
     Ok(json!({ "count": count, "seconds": begin.elapsed().as_secs_f64() }))
 }

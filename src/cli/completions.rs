@@ -9,7 +9,7 @@ use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCan
 use clap_complete::env::{CompleteEnv, Shells};
 
 use super::{overview, quick};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::hints::complete;
 use netpipe_context::{Context, Purpose};
@@ -64,7 +64,7 @@ pub(super) fn script(name: &str) -> Result<String> {
     let mut script = Vec::new();
     shell
         .write_registration(ASKED, "netpipe", "netpipe", "netpipe", &mut script)
-        .map_err(|error| Error::failed("cannot write the script").because(error))?;
+        .or_failed(|| "cannot write the script".into())?;
     let own = String::from_utf8_lossy(&script);
     Ok(match name {
         "bash" => JOINING.to_owned() + &own.replace("-F _clap_complete_netpipe", "-F _netpipe"),

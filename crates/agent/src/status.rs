@@ -119,11 +119,11 @@ impl Reporter {
     ) -> Result<Socket> {
         let state_dir = &settings.state_dir;
         let path = agent::socket(state_dir);
-        let cannot = || format!("cannot listen at `{}`", path.display());
         // An agent that was killed leaves its socket behind.
         let _ = fs::remove_file(&path);
-        let listener = UnixListener::bind(&path).or_failed(cannot)?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).or_failed(cannot)?;
+        let listener = UnixListener::bind(&path).or_cannot("listen at", &path)?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+            .or_cannot("listen at", &path)?;
         let (this, state_dir) = (Arc::clone(self), state_dir.to_owned());
         let mut status = Status {
             pid: std::process::id(),

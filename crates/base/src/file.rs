@@ -1,15 +1,13 @@
 //! Files: private ones, optional ones, and the one way to replace a file so that no reader sees a part of it.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use crate::error::{Context as _, Result};
-
-/// A temporary file that has not changed for so long was left by a killed process.
-const ABANDONED: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
@@ -35,32 +33,55 @@ pub struct NewFile {
     path: PathBuf,
 }
 
+/// The lock tells other writers that the file is in use.
 #[derive(Debug)]
-struct TemporaryName(PathBuf);
+struct TemporaryName {
+    path: PathBuf,
+    _lock: Option<File>,
+}
 
 impl Drop for TemporaryName {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        let _ = fs::remove_file(&self.path);
     }
+}
+
+/// Removes a temporary file whose writer was killed.
+fn remove_abandoned(path: &Path) -> Option<()> {
+    path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
+    let file = File::open(path).ok().filter(|it| it.try_lock().is_ok())?;
+    // The writer may just have committed the file, and the name be that of the next writer.
+    is_named(&file, path).then(|| drop(fs::remove_file(path)))
+}
+
+fn is_named(file: &File, path: &Path) -> bool {
+    matches!((file.metadata(), path.symlink_metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino())
 }
 
 impl NewFile {
     pub fn create(path: &Path, mode: FileMode) -> io::Result<Self> {
+        if path.metadata().is_ok_and(|it| !it.is_file()) {
+            return Err(io::Error::other("it is no regular file"));
+        }
         let (name, mut options) = (path.file_name().unwrap_or_default(), private_file());
         if mode == FileMode::Public {
             options.mode(0o644);
         }
         let mut nth = 0_u64;
         let (file, temporary) = loop {
-            let hidden = path.with_file_name(format!(".{}.{nth}.new", name.display()));
-            let changed = hidden.symlink_metadata().and_then(|it| it.modified());
-            if changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > ABANDONED)) {
-                let _ = fs::remove_file(&hidden);
-            }
+            nth += 1;
+            let path = path.with_file_name(format!(".{}.{nth}.new", name.display()));
+            remove_abandoned(&path);
             // A file that exists may belong to another writer or another user, or be a link.
-            match options.create_new(true).open(&hidden) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => nth += 1,
-                file => break (file?, TemporaryName(hidden)),
+            let file = match options.create_new(true).open(&path) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+                file => file?,
+            };
+            // Until the file is locked, another writer may take it for abandoned.
+            let lock = optional(File::open(&path))?;
+            let is_busy = |it: &File| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock));
+            if !lock.as_ref().is_none_or(is_busy) && is_named(&file, &path) {
+                break (file, TemporaryName { path, _lock: lock });
             }
         };
         if let FileMode::Exact(mode) = mode {
@@ -79,9 +100,9 @@ impl NewFile {
         }
         // A program cannot start while it is open for writing.
         drop(self.file);
-        fs::rename(&self.temporary.0, &self.path)?;
+        fs::rename(&self.temporary.path, &self.path)?;
         // Another writer may have that name by now.
-        self.temporary.0.clear();
+        self.temporary.path.clear();
         match durability {
             Durability::Synced => sync_dir(&self.path.with_file_name(".")),
             Durability::Unsynced => Ok(()),
@@ -185,10 +206,9 @@ mod tests {
     fn a_planted_link_is_not_followed_and_an_abandoned_file_is_removed() {
         let directory = tempfile::tempdir().unwrap();
         let [path, victim, link, left] =
-            ["file", "victim", ".file.0.new", ".file.1.new"].map(|it| directory.path().join(it));
+            ["file", "victim", ".file.1.new", ".file.2.new"].map(|it| directory.path().join(it));
         std::os::unix::fs::symlink(&victim, link).unwrap();
-        let long_ago = std::time::SystemTime::now() - 2 * ABANDONED;
-        File::create(&left).unwrap().set_modified(long_ago).unwrap();
+        fs::write(&left, "half").unwrap();
         replace(&path, b"new", FileMode::Private, Durability::Synced).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert!(!victim.exists() && !left.exists());

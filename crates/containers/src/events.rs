@@ -105,8 +105,7 @@ pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> 
     loop {
         // From here on no new socket is missed.
         let directory = existing_parent(socket);
-        let cannot = || format!("cannot watch `{}`", directory.display());
-        let watch = watch::directory(&directory).or_failed(cannot)?;
+        let watch = watch::directory(&directory).or_cannot("watch", &directory)?;
         let mut left = ATTEMPTS;
         while left > 0 && socket.exists() && !awake::is_asleep(socket) {
             left -= 1;
@@ -128,7 +127,7 @@ pub fn follow(socket: &Path, tell: &mut dyn FnMut(Event) -> bool) -> Result<()> 
             std::thread::sleep(PAUSE);
         }
         let slept = Interrupt::default().sleep(&[watch.as_fd()], None);
-        slept.or_failed(cannot)?;
+        slept.or_cannot("watch", &directory)?;
     }
 }
 

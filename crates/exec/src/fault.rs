@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::sys::signal::{Signal, raise};
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 #[derive(Clone, Copy)]
 enum Kind {
@@ -51,5 +51,5 @@ pub fn point(after: &str) -> Result<()> {
         Kind::Fail => return Err(Error::failed(format!("{INJECTED} after {after}"))),
         Kind::Signal(signal) => raise(signal),
     };
-    sent.map_err(|errno| Error::failed("cannot inject a fault").because(errno))
+    sent.or_failed(|| "cannot inject a fault".into())
 }

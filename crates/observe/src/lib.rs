@@ -1,5 +1,5 @@
 //! Read-only views of the host: lists, statistics, metrics, traces, graphs and diagnoses. It must not change anything,
-//! or know how a view is printed. It writes only its caches, and its questions to other hosts.
+//! or know how a view is printed. It writes only its caches, and the questions and answers between hosts.
 
 pub mod access;
 mod connections;

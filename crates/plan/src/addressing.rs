@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnetwork::IpNetwork;
 
 use crate::{DevRoute, Side, Step};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_registry::record::{AttachmentRecord, IPV6_OF_LOOPBACK};
 use netpipe_resolve::Inside;
 use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, Mac, RouteSpec, Sysctl, same_value};
@@ -59,8 +59,8 @@ impl DefaultRoute {
             true => Ipv4Addr::UNSPECIFIED.into(),
             false => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let destination = IpNetwork::new(everywhere, 0)
-            .map_err(|error| Error::failed("cannot create a default route").because(error))?;
+        let destination =
+            IpNetwork::new(everywhere, 0).or_failed(|| "cannot create a default route".into())?;
         let gateway = match self {
             Self::Via(ip) => Some(ip),
             Self::OnLinkV4 | Self::OnLinkV6 => None,

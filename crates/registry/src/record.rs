@@ -9,7 +9,7 @@ pub use crate::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Sa
 pub use crate::engine_network::{EngineNetwork, EngineNetworkName};
 use crate::host_address::HostLink;
 pub use crate::lifecycle::State;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_spec::{IfName, MARK, NetworkName, NetworkSpec, StoreId, Target, TopologyName, shown};
 
 /// In which network namespace a link is, or a step happens.
@@ -120,8 +120,7 @@ pub struct AddressRecord {
 }
 
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>> {
-    serde_json::to_vec(record)
-        .map_err(|error| Error::failed("cannot write a record").because(error))
+    serde_json::to_vec(record).or_failed(|| "cannot write a record".into())
 }
 
 /// Reads a record. Values come from a store that others write too: they are hostile

@@ -91,7 +91,6 @@ pub fn try_take_own(state_dir: &Path, class: &str, name: &str) -> Result<Option<
         let file = create(&path)?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => {
-                let cannot = || format!("cannot write `{}`", path.display());
                 // A removed lock file locks nothing.
                 let same = |one: &std::fs::Metadata| {
                     held.metadata().is_ok_and(|own| own.ino() == one.ino())
@@ -99,8 +98,8 @@ pub fn try_take_own(state_dir: &Path, class: &str, name: &str) -> Result<Option<
                 if !std::fs::metadata(&path).is_ok_and(|found| same(&found)) {
                     continue;
                 }
-                held.set_len(0).or_failed(cannot)?;
-                write!(&*held, "{}", std::process::id()).or_failed(cannot)?;
+                held.set_len(0).or_cannot("write", &path)?;
+                write!(&*held, "{}", std::process::id()).or_cannot("write", &path)?;
                 return Ok(Some(OwnLock { _held: held, path }));
             }
             // Whoever only asks for the holder has a shared lock, and that for a moment.
@@ -147,13 +146,12 @@ fn create(path: &Path) -> Result<File> {
     let open = || private_file().create(true).truncate(false).open(path);
     let opened = match open() {
         Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-            create_private_dir(directory)
-                .or_failed(|| format!("cannot create the directory `{}`", directory.display()))?;
+            create_private_dir(directory).or_cannot("create the directory", directory)?;
             open()
         }
         opened => opened,
     };
-    opened.or_failed(|| format!("cannot open the lock `{}`", path.display()))
+    opened.or_cannot("open the lock", path)
 }
 
 /// Waits on a thread of its own, for flock(2) knows no time limit. A thread that
@@ -165,9 +163,8 @@ fn wait(
     name: &str,
     interrupt: &Interrupt,
 ) -> Result<Flock<File>> {
-    let cannot = || format!("cannot wait for the lock `{}`", path.display());
-    let inode = file.metadata().or_failed(cannot)?.ino();
-    let (done, announce) = UnixStream::pair().or_failed(cannot)?;
+    let inode = file.metadata().or_cannot("wait for the lock", path)?.ino();
+    let (done, announce) = UnixStream::pair().or_cannot("wait for the lock", path)?;
     let thread = std::thread::spawn(move || {
         // Dropped when the thread ends, which makes the other end readable.
         let _announce = announce;

@@ -13,7 +13,7 @@ use nix::sys::stat::{Mode, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 
 use crate::procfile;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// `NSFS_MAGIC` of linux/magic.h.
 const NSFS_MAGIC: i64 = 0x6e73_6673;
@@ -322,7 +322,7 @@ pub fn create() -> Result<OwnedFd> {
         nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
         open_here()
     });
-    let thread = thread.map_err(|error| Error::failed("cannot start a thread").because(error))?;
+    let thread = thread.or_failed(|| "cannot start a thread".into())?;
     match thread.join() {
         Ok(Ok(fd)) => Ok(fd),
         Ok(Err(errno)) => Err(Error::failed("cannot create a network namespace").because(errno)),

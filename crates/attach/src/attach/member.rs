@@ -3,7 +3,7 @@
 use clap::{Args as _, Command};
 use serde_json::Value;
 
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
 use netpipe_registry::record::AttachmentRecord;
@@ -69,8 +69,7 @@ pub fn fit(request: &mut Attachment) -> Result<()> {
 
 /// The first option that is set and is not among [`OPTIONS`].
 fn unfit(config: &LinkConfig) -> Result<Option<String>> {
-    let fields = serde_json::to_value(config)
-        .map_err(|error| Error::failed("cannot read the options").because(error))?;
+    let fields = serde_json::to_value(config).or_failed(|| "cannot read the options".into())?;
     let is_set = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::Array(values) => !values.is_empty(),

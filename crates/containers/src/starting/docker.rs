@@ -224,8 +224,7 @@ pub(super) fn find(all: &Path, name: &str) -> Result<Option<Container>> {
         let file = all.join(name).join(FILE);
         return file.exists().then(|| described(&file)).transpose();
     }
-    let cannot = || format!("cannot look into `{}`", all.display());
-    let directories = fs::read_dir(all).or_failed(cannot)?.flatten();
+    let directories = fs::read_dir(all).or_cannot("look into", all)?.flatten();
     let files = directories.map(|entry| entry.path().join(FILE));
     let mut containers = files.filter_map(|file| described(&file).ok());
     Ok(containers.find(|container| container.name == name))

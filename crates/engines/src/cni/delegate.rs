@@ -83,18 +83,17 @@ impl<'a> Delegate<'a> {
     }
 
     fn run(&self, program: &Path, command: &str) -> Result<std::process::Output> {
-        let cannot = || format!("cannot run `{}`", program.display());
         let mut child = Command::new(program)
             .env("CNI_COMMAND", command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .or_failed(cannot)?;
+            .or_cannot("run", program)?;
         // It may end without reading.
         let _ = child
             .stdin
             .take()
             .map(|mut input| input.write_all(self.config));
-        child.wait_with_output().or_failed(cannot)
+        child.wait_with_output().or_cannot("run", program)
     }
 }

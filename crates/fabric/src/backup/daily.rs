@@ -54,6 +54,11 @@ impl Daily {
 /// Deletes the backups of a host that stops being a manager, because they have the CA's key.
 pub fn remove_all(state_dir: &Path, own: &Membership) -> Result<()> {
     remove(&all(state_dir, own))?;
+    let entries = std::fs::read_dir(membership::backups(state_dir));
+    let mut unfinished =
+        Vec::from_iter(entries.into_iter().flatten().flatten().map(|it| it.path()));
+    unfinished.retain(|it| name(it).contains(&infix(own)) && name(it).ends_with(".new"));
+    remove(&unfinished)?;
     // The directory stays if it has anything else.
     let _ = std::fs::remove_dir(membership::backups(state_dir));
     Ok(())

@@ -150,7 +150,8 @@ fn wake_at_events(
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
-            let is_own = names.any(|name| !name.as_encoded_bytes().starts_with(b"mesh"));
+            let is_other = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
+            let is_own = names.any(|name| !is_other(name.as_encoded_bytes()));
             if routes.read().is_ok_and(|all| !all.is_empty()) || is_own {
                 let _ = wake.try_send(());
             }

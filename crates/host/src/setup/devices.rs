@@ -115,7 +115,6 @@ pub fn lock(ctx: &Context) -> Result<Lock> {
 /// system does not replace this host's.
 pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     let note = note_file(&ctx.state_dir);
-    let cannot = || format!("cannot write `{}`", note.display());
     let devices = places.devices();
     let is_noted = fs::read_link(&note).is_ok_and(|path| path == devices);
     let Some(text) = read(&devices)? else {
@@ -134,7 +133,7 @@ pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
         return Ok(());
     }
     let _ = fs::remove_file(&note);
-    std::os::unix::fs::symlink(devices, &note).or_failed(cannot)
+    std::os::unix::fs::symlink(devices, &note).or_cannot("write", &note)
 }
 
 /// Updates the devices to the current networks, if this host has devices.

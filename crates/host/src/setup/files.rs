@@ -5,7 +5,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Result};
 
 pub(super) use file::remove;
 
@@ -20,11 +20,7 @@ pub(super) fn read(path: &Path) -> Result<Option<String>> {
 pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     make_above(path).or_cannot("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let before = fs::metadata(&path).ok();
-    if before.as_ref().is_some_and(|about| !about.is_file()) {
-        let why = format!("cannot write `{}`: it is no regular file", path.display());
-        return Err(Error::failed(why));
-    }
+    let before = fs::metadata(&path);
     let mode = FileMode::Exact(before.map_or(0o644, |it| it.mode() & !OTHERS_WRITE));
     // After a power cut, an empty file of devices would keep containers from starting.
     file::replace(&path, text.as_ref(), mode, Durability::Synced)

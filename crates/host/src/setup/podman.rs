@@ -202,8 +202,7 @@ impl Podman {
         let Some(link) = self.plugin().filter(|_| !is_there) else {
             return Ok(());
         };
-        super::files::link(&link, program)
-            .or_failed(|| format!("cannot create `{}`", link.display()))
+        super::files::link(&link, program).or_cannot("create", &link)
     }
 
     /// Says why Podman has no network for a served one.

@@ -176,13 +176,12 @@ impl Installer<'_> {
 
     /// Runs the installed program, because the units and hooks that a program writes contain its own path.
     fn call(&self, program: &Path, words: &[&str], input: &str) -> Result<()> {
-        let cannot = || format!("cannot run `{}`", program.display());
         let mut command = Command::new(program);
         command.args(words).stdin(Stdio::piped());
         let started = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
-        let mut child = started.or_failed(cannot)?;
+        let mut child = started.or_cannot("run", program)?;
         let _ = (child.stdin.take()).map(|mut pipe| pipe.write_all(input.as_bytes()));
-        let ended = child.wait_with_output().or_failed(cannot)?;
+        let ended = child.wait_with_output().or_cannot("run", program)?;
         let printed = String::from_utf8_lossy(&ended.stderr);
         for text in printed
             .lines()

@@ -4,7 +4,7 @@ use clap::ValueEnum;
 
 use super::json::{Json, headed, object};
 use super::value::{hex, quoted};
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_console::output::Output;
 use netpipe_store::proto::etcdserverpb::ResponseHeader;
 use netpipe_store::proto::mvccpb::KeyValue;
@@ -155,8 +155,7 @@ impl Printer<'_> {
     }
 
     pub fn json_line(&self, value: &Json) -> Result<()> {
-        let line = serde_json::to_string(value)
-            .map_err(|error| Error::failed("cannot write JSON").because(error))?;
+        let line = serde_json::to_string(value).or_failed(|| "cannot write JSON".into())?;
         self.out.raw(format!("{line}\n").as_bytes());
         Ok(())
     }

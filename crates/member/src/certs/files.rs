@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use netpipe_base::file::{self, Durability, FileMode};
-use netpipe_base::{Context as _, Error, Result, create_private_dir, without_mark};
+use netpipe_base::{Context as _, Result, create_private_dir, without_mark};
 
 const MAX_FILE: u64 = 1 << 20;
 
@@ -16,9 +16,7 @@ impl Directory {
     /// Opens it, and makes it (0700) if it is missing.
     pub(super) fn open(path: &Path) -> Result<Self> {
         let made = create_private_dir(path);
-        made.map_err(|cause| {
-            Error::failed(format!("cannot create the directory {}", path.display())).because(cause)
-        })?;
+        made.or_failed(|| format!("cannot create the directory {}", path.display()))?;
         Ok(Self(path.to_owned()))
     }
 

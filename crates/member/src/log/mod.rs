@@ -39,7 +39,7 @@ use self::files::{Directory, Files};
 use self::record::Kind;
 use self::state::State;
 use super::{MemberId, TypeConfig};
-use netpipe_base::{Error, locked};
+use netpipe_base::{Context as _, Error, locked};
 
 type Entry = EntryOf<TypeConfig>;
 type LogId = LogIdOf<TypeConfig>;
@@ -168,9 +168,9 @@ impl Log {
             let known = state.known.anew();
             state.push(Kind::Known, &known)
         });
-        claimed.await.map_err(|error| {
-            Error::failed(format!("cannot write the Raft log `{}`", self.path())).because(error)
-        })
+        claimed
+            .await
+            .or_failed(|| format!("cannot write the Raft log `{}`", self.path()))
     }
 
     fn belongs_to(&self, found: Owner, wanted: Owner) -> Error {

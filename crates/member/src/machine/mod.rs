@@ -47,7 +47,7 @@ use state::{Loaded, State};
 
 use super::Auth;
 use super::auth::AuthOptions;
-use netpipe_base::{Error, locked};
+use netpipe_base::{Context as _, Error, locked};
 use netpipe_store::local::disk::Disk;
 use netpipe_store::state::{Events, EventsRequest, Reader};
 use netpipe_store::{Result, Revision};
@@ -113,9 +113,7 @@ impl Machine {
         let waiting = Arc::default();
         let image = Image::open(&path, &waiting)?;
         // No other process has it open, so incomplete files are leftovers.
-        files::tidy(dir).map_err(|cause| {
-            Error::failed(format!("cannot use the directory {}", dir.display())).because(cause)
-        })?;
+        files::tidy(dir).or_failed(|| format!("cannot use the directory {}", dir.display()))?;
         Self::with(image, waiting, Some(dir.to_owned()), options).map_err(|error| {
             Error::from(error)
                 .while_doing(&path.display().to_string())

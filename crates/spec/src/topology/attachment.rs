@@ -14,7 +14,7 @@ use crate::{
     AddressSpec, Attachment, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, PeerSpec, Shape,
     Sysctl, Target, TargetArg,
 };
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 
 /// How long `wait: true` waits, in seconds.
 const USUAL_WAIT: u32 = 60;
@@ -273,8 +273,7 @@ fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
 
 /// Adds the options that are set to an attachment's other keys, and sorts all keys.
 pub fn write_config(out: &mut Fill, config: &LinkConfig) -> Result<()> {
-    let fields = serde_json::to_value(config)
-        .map_err(|error| Error::failed("cannot write an attachment").because(error))?;
+    let fields = serde_json::to_value(config).or_failed(|| "cannot write an attachment".into())?;
     let text = |value: &Json| value.as_str().map_or_else(|| value.to_string(), Into::into);
     for (arg, key, _) in OPTIONS.iter() {
         match &fields[arg.get_id().as_str()] {

@@ -10,7 +10,7 @@ use super::client::{Client, Refusal, SWITCH_PATIENCE};
 use super::read::{self, MARK_KEY};
 use super::{value, vlan};
 use crate::signal::Interrupt;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_spec::{IfName, Mac, PortVlan, shown};
 
 const DELETE_PATIENCE: Duration = Duration::from_secs(3);
@@ -221,9 +221,8 @@ pub fn set_mark(client: &mut Client, name: &IfName, mark: &str) -> Result<()> {
         mutate("Bridge", &by_name, &json!(mutations)),
     ];
     let done = client.transact(&operations)?;
-    done.map(drop).map_err(|refusal| {
-        Error::failed(format!("cannot mark the Open vSwitch bridge `{name}`")).because(refusal)
-    })
+    done.map(drop)
+        .or_failed(|| format!("cannot mark the Open vSwitch bridge `{name}`"))
 }
 
 /// Commits operations as the switch's next configuration; gives its number.

@@ -6,7 +6,7 @@ use super::pair;
 use super::wanted::{Leg, Router};
 use crate::change::Change;
 use crate::served::Named;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Context as _, Result};
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
 use netpipe_host::bridge::{filtering, host_bridge, ovs_bridge};
@@ -128,9 +128,8 @@ fn in_bridge(
     let plugged =
         end.filter(|end| end.master.is_some() && end.master == link.map(|link| link.index));
     let now = match plugged {
-        Some(end) => bridge_vlan::get(host, end.index).map_err(|error| {
-            Error::failed(format!("cannot read the VLANs of `{port}`")).because(error)
-        })?,
+        Some(end) => bridge_vlan::get(host, end.index)
+            .or_failed(|| format!("cannot read the VLANs of `{port}`"))?,
         None => {
             if let Some(end) = end.filter(|end| end.up) {
                 // A new port is in the default VLAN at first.

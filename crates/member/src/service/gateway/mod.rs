@@ -24,7 +24,7 @@ use self::codec::to_json;
 use self::source::Source;
 use self::stream::Lines;
 use super::front::Answer;
-use netpipe_base::Error;
+use netpipe_base::Context as _;
 use netpipe_store::proto::DESCRIPTION;
 
 pub struct Gateway {
@@ -33,9 +33,8 @@ pub struct Gateway {
 
 impl Gateway {
     pub fn new() -> netpipe_base::Result<Self> {
-        let interface = DescriptorPool::decode(DESCRIPTION).map_err(|e| {
-            Error::failed("cannot read the description of etcd's interface").because(e)
-        })?;
+        let interface = DescriptorPool::decode(DESCRIPTION)
+            .or_failed(|| "cannot read the description of etcd's interface".into())?;
         Ok(Self { interface })
     }
 
