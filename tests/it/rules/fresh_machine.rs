@@ -92,6 +92,36 @@ fn dockers_client_is_installed_after_another_apt_and_no_daemon_is_enabled() {
 }
 
 #[test]
+fn a_failed_installation_starts_and_enables_nothing_and_keeps_the_machines_own_units() {
+    let host = with_packages(
+        "install -D /dev/stdin docker-cli/DEBIAN/postinst <<END\n#!/bin/sh
+         cd /etc/systemd; /usr/sbin/policy-rc.d nginx start && touch started
+         for place in system system/a.wants system/a.requires user/a.wants; do
+             mkdir -p \\$place; ln -s /nginx.service \\$place
+         done
+         ln -s /nginx /etc/rc2.d/S01nginx; exit 1\nEND
+         package docker-cli",
+    );
+    let (prepare, _) = DEPS.split_once("PATH=").unwrap();
+    let script = format!(
+        "{prepare} mount -t tmpfs units /etc/systemd; mount -t tmpfs units /etc/rc2.d
+        mkdir -p /etc/systemd/system/a.wants; ln -s /own.service /etc/systemd/system/a.wants
+        ln -s /bin/true /usr/sbin/policy-rc.d
+        PATH=$OWN/bin:/usr/bin scripts/deps demo >&2 || readlink /usr/sbin/policy-rc.d*
+        find /etc/systemd /etc/rc2.d ! -type d"
+    );
+    let left = "/bin/true\n/etc/systemd/system/a.wants/own.service\n/etc/rc2.d/K01nginx\n";
+    shell(&host, &script).run().status(0).stdout(left);
+}
+
+/// apt cannot install one beside a qemu-utils from backports, so `scripts/fetch` unpacks them.
+#[test]
+fn no_emulator_is_installed() {
+    let deps = fs::read_to_string(root().join("scripts/deps")).unwrap();
+    assert!(!deps.contains("qemu-system"));
+}
+
+#[test]
 fn no_package_is_removed_to_make_room() {
     let host = with_packages(
         "package docker-cli 'Conflicts: podman-docker'; package podman-docker
