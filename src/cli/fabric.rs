@@ -53,7 +53,7 @@ Examples:
     Add(deploy::Add),
     /// Upgrade all hosts to this program's version through SSH, one at a time
     ///
-    /// Install the new release on this host first. The command checks all hosts, and then upgrades each one and waits
+    /// Unpack the new release, and run its program. The command checks all hosts, and then upgrades each one and waits
     /// until it is healthy. It stops at the first host that is not, and gives that host its earlier programs back.
     /// Containers keep running. Run the command again to continue.
     #[command(after_long_help = "\

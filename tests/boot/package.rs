@@ -238,12 +238,13 @@ fn an_archive_and_setup_upgrade_a_single_host() {
     machine.configure(Manager::Networkd, Addressing::Static);
     Release::previous().install(&machine);
     machine.copy(Release::current().archive(), "/new.tar.gz");
+    machine.copy(checkout::root().join("scripts/install.sh"), "/install.sh");
     machine.sh("images docker; netpipe setup; netpipe network add shop
         docker run -d --name db --network shop -p 8080:80 busybox sh -c 'echo kept >index.html; exec httpd -f'");
     start_containers(&machine);
     let before = machine.sh(LINKS);
     loses_no_packet(&machine, || {
-        machine.sh("tar -xzf /new.tar.gz -C /usr/local; netpipe setup");
+        machine.sh("mkdir /new; tar -xzf /new.tar.gz -C /new; sh /install.sh /new/bin");
         machine.sh(&format!(
             "{}; {}; netpipe check; netpipe --version | grep -F {VERSION}
             [[ /proc/$({AGENT})/exe -ef /usr/local/bin/netpipe ]]",

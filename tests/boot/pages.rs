@@ -7,7 +7,7 @@ use crate::machine::{Addressing, Machine, Manager};
 use crate::release::{Release, VERSION};
 
 /// The parts of the repository that the scenes read.
-const FILES: &str = "README.md docs scripts/strict.bash crates/host/src/setup tests/pages";
+const FILES: &str = "README.md docs scripts crates/host/src/setup tests/pages";
 
 #[track_caller]
 fn scene(machine: &Machine, name: &str) {
@@ -49,6 +49,7 @@ fn sh_blocks_for_a_shared_store() {
 #[test]
 fn sh_blocks_for_installing_and_removing() {
     let (machine, release) = (Machine::with(&[]), Release::current());
+    machine.configure(Manager::Networkd, Addressing::Static);
     let archive = format!("/release/netpipe-{VERSION}-linux-amd64.tar.gz");
     machine.copy(release.archive(), &archive);
     let package = format!("/release/netpipe_{VERSION}_amd64.deb");

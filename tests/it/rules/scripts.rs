@@ -47,6 +47,13 @@ fn an_engine_plays_the_demo_and_no_file_is_left() {
 }
 
 #[test]
+fn an_installation_that_fails_keeps_the_earlier_programs() {
+    let (host, script) = (Host::new(), root().join("tests/release/install-faults"));
+    let faults = host.call_as(script, "sh").spawn_piped();
+    Run::wait(faults, "install-faults", Duration::from_secs(300)).status(0);
+}
+
+#[test]
 fn the_test_runner_passes_its_own_tests() {
     let mut python = Command::new("python3");
     python
