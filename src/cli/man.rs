@@ -87,15 +87,25 @@ fn root() -> Command {
     help::arranged(super::command().disable_help_subcommand(true))
 }
 
-/// The file name and the text of each page: netpipe's own, and one for each command with all its subcommands.
+/// The file name and the text of each page: netpipe's own, one for each command with all its subcommands, and aliases.
 pub(super) fn pages() -> Result<Vec<(String, String)>> {
     let root = root();
     let commands = root.get_subcommands().map(|it| (it, &["netpipe"][..]));
     let page = |(it, parents)| Ok((format!("{}.1", page_name(it)), render(it, parents)?));
+    let aliases = root.get_subcommands().flat_map(|it| aliases(it, it));
     std::iter::once((&root, &[][..]))
         .chain(commands)
         .map(page)
+        .chain(aliases.map(Ok))
         .collect()
+}
+
+/// For each subcommand at any depth, a file that leads man(1) to the page of `top`. `setup` knows its files by the title.
+fn aliases(command: &Command, top: &Command) -> Vec<(String, String)> {
+    let text = format!(".so man1/{}.1\n.\\\" {TITLE}\n", page_name(top));
+    let alias = |it| (format!("{}.1", page_name(it)), text.clone());
+    let below = command.get_subcommands().flat_map(|it| aliases(it, top));
+    command.get_subcommands().map(alias).chain(below).collect()
 }
 
 /// One page. It carries no date, so that the same source gives the same page.

@@ -87,6 +87,11 @@ fn it_sets_the_host_up_and_leaves_nothing_when_it_is_purged() {
     for file in FOR_PEOPLE {
         assert!(system.has(format!("usr/share/{file}")), "{file}");
     }
+    system.netpipe("man --dir /pages");
+    system.host.sh(&format!(
+        "set -e; cd {}/pages; for page in *; do ls -L ../usr/share/man/man1/$page.gz; done",
+        system.root.display()
+    ));
     let devices = fs::read_to_string(system.root.join(DEVICES)).unwrap();
     assert!(devices.contains("\"/usr/bin/netpipe\""), "{devices}");
     assert!(!system.has("var/lib/netpipe/kv.redb"));

@@ -206,6 +206,32 @@ fn the_manual_comes_along_and_goes_without_the_files_of_others() {
 }
 
 #[test]
+fn subcommands_and_the_names_in_units_lead_to_manual_pages() {
+    let site = Site::new();
+    site.setup("").status(0);
+    let pages = site.root.join(MANUAL[0]);
+    let in_units = site.host.try_sh(&format!(
+        r"grep -rhoP 'man:\Knetpipe[a-z-]*' {}/crates/host/src/setup",
+        crate::checkout::ROOT
+    ));
+    let in_units = in_units.status(0).out;
+    let others = ["netpipe-direct-route-add", "netpipe-fabric-controller"];
+    for name in in_units.lines().chain(others) {
+        let text = fs::read_to_string(pages.join(format!("{name}.1"))).expect(name);
+        if let Some(page) = text.lines().next().unwrap().strip_prefix(".so man1/") {
+            assert!(name.starts_with(page.trim_end_matches(".1")), "{text}");
+            assert!(
+                fs::read_to_string(pages.join(page))
+                    .unwrap()
+                    .contains("\n.TH ")
+            );
+        }
+    }
+    site.setup("--undo").status(0);
+    assert_eq!(fs::read_dir(pages).into_iter().flatten().count(), 0);
+}
+
+#[test]
 fn the_engine_is_a_setting_that_stays() {
     let site = Site::new();
     for url in ["unix:///srv/docker.sock", "unix:///run/podman/podman.sock"] {

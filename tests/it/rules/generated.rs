@@ -52,6 +52,8 @@ fn the_manual_pages_are_those_of_this_program() {
     let pages = host.directory().join("man");
     host.netpipe(["man", "--dir", pages.to_str().unwrap()])
         .status(0);
+    // The aliases are not checked in.
+    host.sh(&format!("grep -l '^.so ' {}/* | xargs rm", pages.display()));
     checked_in("man", &pages);
 }
 
