@@ -8,22 +8,7 @@
     clippy::print_stderr
 )]
 
-#[path = "../checkout.rs"]
-mod checkout;
-
 mod machine;
-#[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/support/namespaces.rs"]
-mod namespaces;
-#[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/support/poll.rs"]
-mod poll;
-#[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/support/run.rs"]
-mod run;
-#[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/support/settings.rs"]
-mod settings;
 
 mod absence;
 mod addresses;
@@ -48,3 +33,5 @@ mod tenants;
 mod tutorial;
 mod uninstall;
 mod units;
+
+use netpipe_test_support::{checkout, namespaces, poll, run};

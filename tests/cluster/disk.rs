@@ -18,9 +18,7 @@ fn shrink(member: &mut Member) {
         member.data.display()
     );
     let around = [checkout::with_own_mounts(), &["sh", "-c", &mount, "sh"]].concat();
-    member
-        .program
-        .splice(0..0, around.into_iter().map(Into::into));
+    member.prefix = around.into_iter().map(Into::into).collect();
 }
 
 /// Fills the disk of a member to the last byte; returns the file that does.

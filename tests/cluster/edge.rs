@@ -21,7 +21,8 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::checkout;
-use crate::support::{Cluster, PATIENCE, address, until};
+use crate::server::addresses;
+use crate::support::{Cluster, PATIENCE, until};
 
 /// So many connections that say nothing; fewer if no more get in.
 fn silent(url: &str, count: usize) -> Vec<TcpStream> {
@@ -86,9 +87,7 @@ fn led<T>(message: T, needs_leader: bool) -> Request<T> {
 #[tokio::test]
 async fn clients_never_take_the_last_descriptors() {
     let mut cluster = Cluster::new(1);
-    let program = cluster.members[0].program.clone();
-    cluster.members[0].program = ["prlimit", "--nofile=300"].map(Into::into).into();
-    cluster.members[0].program.extend(program);
+    cluster.members[0].prefix = ["prlimit", "--nofile=300"].map(Into::into).into();
     cluster.start_all();
     cluster.ready().await;
     let url = cluster.members[0].client.clone();
@@ -199,7 +198,7 @@ async fn the_data_of_etcd_is_not_taken_for_none() {
 #[tokio::test]
 async fn metrics_and_health_have_a_port_of_their_own() {
     let mut cluster = Cluster::new(1);
-    let metrics = address();
+    let metrics = addresses(1)[0].to_string();
     cluster.start(0, &["--listen-metrics", &format!("http://{metrics}")]);
     cluster.ready().await;
     let ask = |path: &str| {
@@ -320,7 +319,7 @@ async fn a_flag_has_an_effect_or_is_said_to_have_none() {
     let member = &mut cluster.members[0];
     member.start(|command| {
         command.env_remove("NETPIPE_LOG");
-        command.args(["--log-level=info", "--warning-apply-duration=1h"]);
+        command.args(["--log-level=info", "--warning-apply-duration=1h"])
     });
     member.ready().await;
     let note = "--warning-apply-duration has no effect here";

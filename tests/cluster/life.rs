@@ -198,7 +198,7 @@ async fn who_is_of_another_cluster_is_refused_and_nobody_notices() {
             "another",
             "--initial-cluster",
             &initial,
-        ]);
+        ])
     });
     assert!(!other.members[0].wait().success());
     let log = other.members[0].log();
@@ -305,9 +305,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
         String::from_utf8(text[..length].to_vec()).unwrap()
     };
     let member = &mut cluster.members[0];
-    member.start(|command| {
-        command.env("NOTIFY_SOCKET", &path);
-    });
+    member.start(|command| command.env("NOTIFY_SOCKET", &path));
     assert_eq!(heard(), "READY=1");
     let mode = std::fs::metadata(&member.data)
         .unwrap()
@@ -323,7 +321,7 @@ async fn systemd_hears_of_it_and_its_data_is_its_own() {
     let newer = text.replace("\"format\": 1", "\"format\": 2");
     assert_ne!(newer, text);
     std::fs::write(&identity, newer).unwrap();
-    member.start(|_| {});
+    member.start(|command| command);
     assert!(!member.wait().success());
     assert!(member.log().contains("is of format 2"), "{}", member.log());
 }

@@ -1,9 +1,6 @@
 //! The store as a cluster: members as processes, on addresses of the loopback interface.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-#[path = "../checkout.rs"]
-mod checkout;
-
 mod differ;
 mod disk;
 mod edge;
@@ -15,3 +12,5 @@ mod released;
 mod support;
 mod trim;
 mod watches;
+
+use netpipe_test_support::{checkout, server};

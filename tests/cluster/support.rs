@@ -1,10 +1,8 @@
 //! Members as processes, and what a client asks of them.
 
-use std::fs;
-use std::net::TcpListener;
-use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use netpipe_store::proto::etcdserverpb as pb;
@@ -16,7 +14,7 @@ use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::checkout;
+use crate::server::{Netpipe, Server, addresses};
 
 /// How long anything may take, on a machine that has much else to do.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -31,35 +29,21 @@ pub struct Cluster {
     pub flags: Vec<String>,
 }
 
-pub struct Member {
-    pub name: String,
-    pub data: PathBuf,
-    pub peer: String,
-    pub client: String,
-    /// What it is started with: the program, behind what may be around it.
-    pub program: Vec<String>,
-    log: PathBuf,
-    child: Option<Child>,
-}
+/// A server, and the requests that a client sends to it.
+pub struct Member(Server);
 
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.kill();
+impl Deref for Member {
+    type Target = Server;
+
+    fn deref(&self) -> &Server {
+        &self.0
     }
 }
 
-/// An address that no other test has, and a port on it.
-pub fn address() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let (pid, next) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-    let ip = format!(
-        "127.{}.{}.{}",
-        64 + (pid >> 8 & 63),
-        pid & 255,
-        1 + next % 250
-    );
-    let listener = TcpListener::bind((ip.as_str(), 0)).unwrap();
-    listener.local_addr().unwrap().to_string()
+impl DerefMut for Member {
+    fn deref_mut(&mut self) -> &mut Server {
+        &mut self.0
+    }
 }
 
 impl Cluster {
@@ -100,16 +84,9 @@ impl Cluster {
 
     /// One more member, which is not started; returns which one.
     pub fn prepare(&mut self, name: &str) -> usize {
-        let directory = self.directory.path();
-        self.members.push(Member {
-            name: name.into(),
-            data: directory.join(format!("{name}-{}", self.members.len())),
-            peer: format!("http://{}", address()),
-            client: format!("http://{}", address()),
-            program: vec![checkout::program().into()],
-            log: directory.join(format!("{name}-{}.log", self.members.len())),
-            child: None,
-        });
+        let url = || format!("http://{}", addresses(1)[0]);
+        let server = Server::new(Netpipe, &url()).member(name, &url());
+        self.members.push(Member(server));
         self.members.len() - 1
     }
 
@@ -135,25 +112,16 @@ impl Cluster {
     /// Starts a member with more flags.
     pub fn start(&mut self, number: usize, more: &[&str]) {
         let initial = self.initial();
-        let flags = self.flags.clone();
-        let token = self.token.clone();
-        let member = &mut self.members[number];
-        member.start(|command| {
-            command
-                .args([
-                    "--initial-cluster-token",
-                    &token,
-                    "--initial-cluster",
-                    &initial,
-                ])
-                .args(&flags)
-                .args(more);
+        self.members[number].start(|command| {
+            command.args(["--initial-cluster-token", &self.token]);
+            command.args(["--initial-cluster", &initial]);
+            command.args(&self.flags).args(more)
         });
     }
 
     /// Waits until all that were started serve.
     pub async fn ready(&mut self) {
-        for member in self.members.iter_mut().filter(|m| m.child.is_some()) {
+        for member in self.members.iter_mut().filter(|m| m.is_started()) {
             member.ready().await;
         }
     }
@@ -163,7 +131,7 @@ impl Cluster {
         let end = Instant::now() + PATIENCE;
         loop {
             for (number, member) in self.members.iter().enumerate() {
-                if member.child.is_none() {
+                if !member.is_started() {
                     continue;
                 }
                 if let Ok(status) = member.status().await
@@ -187,54 +155,15 @@ impl Cluster {
 }
 
 impl Member {
-    pub fn start(&mut self, more: impl FnOnce(&mut Command)) {
-        let log = fs::File::create(&self.log).unwrap();
-        let mut command = Command::new(&self.program[0]);
-        command
-            .args(&self.program[1..])
-            .args(["kv", "serve", "--name", &self.name, "--data-dir"])
-            .arg(&self.data)
-            .args(["--listen-peer", &self.peer, "--listen-client", &self.client])
-            .env("NETPIPE_LOG", "netpipe=info")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
-        more(&mut command);
-        self.child = Some(command.spawn().unwrap());
+    pub fn start(&mut self, more: impl FnOnce(&mut Command) -> &mut Command) {
+        self.spawn_with(|command| more(command.env("NETPIPE_LOG", "netpipe=info")));
     }
 
     /// Starts it as the server of a host with that state directory, as a cluster of one.
-    pub fn start_on_host(&mut self, state: &std::path::Path) {
-        let log = fs::File::create(&self.log).unwrap();
-        let mut command = Command::new(checkout::program());
-        command
-            .args(["kv", "serve", "--name", &self.name, "--state-dir"])
-            .arg(state)
-            .args(["--listen-peer", &self.peer, "--listen-client", &self.client])
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log);
-        self.child = Some(command.spawn().unwrap());
-    }
-
-    pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
-    pub fn pid(&self) -> i32 {
-        self.child.as_ref().unwrap().id().try_into().unwrap()
-    }
-
-    pub fn signal(&self, signal: nix::sys::signal::Signal) {
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(self.pid()), signal).unwrap();
-    }
-
-    /// Ends it as a power cut would.
-    pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+    pub fn start_on_host(&mut self, state: &Path) {
+        let data = std::mem::take(&mut self.data);
+        self.spawn_with(|command| command.arg("--state-dir").arg(state));
+        self.data = data;
     }
 
     /// Asks it to end, and waits.
@@ -243,25 +172,10 @@ impl Member {
         assert!(self.wait().success(), "{}", self.log());
     }
 
-    /// Waits until it has ended by itself.
-    pub fn wait(&mut self) -> ExitStatus {
-        let end = Instant::now() + PATIENCE;
-        loop {
-            let ended = self.child.as_mut().unwrap().try_wait().unwrap();
-            if let Some(status) = ended {
-                self.child = None;
-                return status;
-            }
-            assert!(Instant::now() < end, "it does not end: {}", self.log());
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-
+    /// Waits until it serves, while the test's other tasks go on.
     pub async fn ready(&mut self) {
         let end = Instant::now() + PATIENCE;
-        while !self.log().contains("serves clients") {
-            let ended = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "{} ended: {}", self.name, self.log());
+        while !self.is_serving() {
             assert!(Instant::now() < end, "it does not serve: {}", self.log());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -6,9 +6,6 @@
 #![allow(clippy::disallowed_methods, reason = "they are under test")]
 
 mod host;
-#[allow(dead_code, reason = "tests/it uses the rest")]
-#[path = "../it/support/settings.rs"]
-mod settings;
 
 mod docker;
 mod lasting;
@@ -19,3 +16,5 @@ mod ownership;
 mod probe;
 mod state;
 mod traffic;
+
+use netpipe_test_support::settings;

@@ -1,5 +1,5 @@
 //! netpipe as a user meets it: the real binary, a real kernel, and hosts and containers
-//! that are namespaces of the test's own. `support` has the builder that tests are
+//! that are namespaces of the test's own. `tests/support` has the builder that tests are
 //! written with.
 //!
 //! `commands` and `links` run wherever there are namespaces, in the virtual machine too. A kernel that
@@ -11,9 +11,6 @@
     clippy::panic,
     clippy::print_stderr
 )]
-
-#[path = "../checkout.rs"]
-mod checkout;
 
 mod access;
 mod bad_input;
@@ -37,5 +34,6 @@ mod released;
 mod rules;
 mod services;
 mod shared_store;
-mod support;
 mod tenants;
+
+use netpipe_test_support::{self as support, checkout};

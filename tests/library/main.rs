@@ -9,12 +9,6 @@
 )]
 #![allow(clippy::disallowed_methods, reason = "they are under test")]
 
-#[path = "../checkout.rs"]
-mod checkout;
-#[allow(dead_code, unused_imports, reason = "tests/it uses the rest")]
-#[path = "../it/support/mod.rs"]
-mod support;
-
 mod divert;
 mod documented;
 mod engine;
@@ -23,3 +17,5 @@ mod inside;
 mod ipoib;
 mod netns;
 mod options;
+
+use netpipe_test_support::{self as support, checkout};

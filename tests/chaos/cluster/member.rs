@@ -5,13 +5,13 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use netpipe::sys::netns::Netns;
+use netpipe_test_support::server::{self, Program};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
 use super::network::address;
 
@@ -41,7 +41,7 @@ pub struct Member {
     pub cluster: (String, bool),
     server: Server,
     dir: PathBuf,
-    child: Option<Child>,
+    process: server::Server,
 }
 
 impl Member {
@@ -53,6 +53,10 @@ impl Member {
         let disk = dir.join("disk");
         let kind = Some("tmpfs");
         mount(kind, &disk, kind, MsFlags::empty(), Some(size.as_str())).unwrap();
+        let url = |port: u16| format!("http://{}:{port}", address(number));
+        let mut process = server::Server::new(Program::Other, &url(2379));
+        (process.peer, process.data) = (url(2380), disk.join("data"));
+        process.log_file = dir.join("log");
         let member = Self {
             number,
             name: format!("m{}", number + 1),
@@ -60,7 +64,7 @@ impl Member {
             cluster: (String::new(), false),
             server: server.clone(),
             dir,
-            child: None,
+            process,
         };
         member.set_wall_clock(0);
         member
@@ -68,12 +72,12 @@ impl Member {
 
     /// What clients connect to.
     pub fn client_url(&self) -> String {
-        format!("http://{}:2379", address(self.number))
+        self.process.client.clone()
     }
 
     /// What the other members connect to.
     pub fn peer_url(&self) -> String {
-        format!("http://{}:2380", address(self.number))
+        self.process.peer.clone()
     }
 
     /// Its part of `--initial-cluster`.
@@ -83,61 +87,44 @@ impl Member {
 
     /// Where it writes what it has to say.
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.process.log_file.clone()
     }
 
     /// Starts it in its namespace.
     pub fn start(&mut self, place: &Netns) {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log())
-            .unwrap();
-        let (client, peer) = (self.client_url(), self.peer_url());
         let state = if self.cluster.1 { "existing" } else { "new" };
-        let data = self.dir.join("disk/data");
-        let steady = self.steady_clock.to_string();
-        let mut command = Command::new("unshare");
-        command
-            .args(["--time", "--monotonic", &steady, "--boottime", &steady])
-            .arg("--")
-            .args(&self.server.words)
-            .args(["--name", &self.name, "--data-dir"])
-            .arg(data)
-            .args(["--listen-client-urls", &client])
-            .args(["--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer])
-            .args(["--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &self.cluster.0])
-            .args(["--initial-cluster-token", "chaos"])
-            .args(["--initial-cluster-state", state])
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log);
-        if let Some(library) = &self.server.clock {
-            command.env("LD_PRELOAD", library);
-            command.env("NETPIPE_CHAOS_CLOCK", self.dir.join("clock"));
-        }
-        self.child = Some(place.run(|| command.spawn()).unwrap().unwrap());
+        let steady = self.steady_clock;
+        let unshare = format!("unshare --time --monotonic {steady} --boottime {steady} --");
+        self.process.prefix = unshare.split(' ').map(Into::into).collect();
+        self.process.prefix.extend_from_slice(&self.server.words);
+        self.process.name.clone_from(&self.name);
+        let spawn = || {
+            self.process.spawn_with(|command| {
+                if let Some(library) = &self.server.clock {
+                    command.env("LD_PRELOAD", library);
+                    command.env("NETPIPE_CHAOS_CLOCK", self.dir.join("clock"));
+                }
+                command.args(["--initial-cluster", &self.cluster.0]);
+                command.args(["--initial-cluster-token", "chaos"]);
+                command.args(["--initial-cluster-state", state])
+            });
+        };
+        place.run(spawn).unwrap();
     }
 
     /// Whether it runs; a status that it ended with by itself is told.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut()?.try_wait().unwrap()
+        self.process.exit_status()
     }
 
     /// Whether it was started and has not ended.
     pub fn runs(&mut self) -> bool {
-        self.child.is_some() && self.ended().is_none()
+        self.process.is_started() && self.ended().is_none()
     }
 
     /// Ends it at once (SIGKILL).
     pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
-            let _ = child.kill();
-            child.wait().unwrap();
-        }
+        self.process.kill();
     }
 
     /// Asks it to end (SIGTERM) and waits until it has; kills it if it does not, and then
@@ -146,7 +133,7 @@ impl Member {
         self.signal(Signal::SIGTERM);
         for _ in 0..400 {
             if let Some(status) = self.ended() {
-                self.child = None;
+                self.kill();
                 return Some(status);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -156,7 +143,7 @@ impl Member {
     }
 
     /// Stops it in its tracks, or lets it go on.
-    pub fn pause(&self, stopped: bool) {
+    pub fn pause(&mut self, stopped: bool) {
         self.signal(if stopped {
             Signal::SIGSTOP
         } else {
@@ -164,11 +151,9 @@ impl Member {
         });
     }
 
-    fn signal(&self, signal: Signal) {
-        if let Some(child) = &self.child {
-            let pid = Pid::from_raw(child.id().cast_signed());
-            // It may have ended by itself.
-            let _ = kill(pid, signal);
+    fn signal(&mut self, signal: Signal) {
+        if self.runs() {
+            self.process.signal(signal);
         }
     }
 

@@ -2,11 +2,15 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use netpipe_test_support::Process;
 
 /// A proxy in the clients' namespace, which ends with the value.
 #[derive(Debug)]
-pub struct Proxy(Child);
+pub struct Proxy {
+    process: Process,
+}
 
 const ADDRESS: &str = "127.0.0.1:23790";
 
@@ -22,9 +26,10 @@ impl Proxy {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut proxy = Self(child);
+        let process = Process(child);
+        let mut proxy = Self { process };
         while tokio::net::TcpStream::connect(ADDRESS).await.is_err() {
-            let ended = proxy.0.try_wait().unwrap();
+            let ended = proxy.process.0.try_wait().unwrap();
             assert!(
                 ended.is_none(),
                 "the proxy ended: {}",
@@ -38,12 +43,5 @@ impl Proxy {
     /// What clients connect to.
     pub fn url() -> String {
         format!("http://{ADDRESS}")
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }

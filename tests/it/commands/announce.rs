@@ -1,14 +1,14 @@
 //! Neighbours are told of new addresses: frames as another port of the bridge sees them.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 
 use crate::links::traffic::{Sniffer, parse_mac};
-use crate::support::{Container, Host};
+use crate::support::{Container, Host, Process};
 
 /// A tcpdump in a container, ended with the test.
 struct Capture {
-    child: Child,
+    _process: Process,
     lines: BufReader<ChildStdout>,
 }
 
@@ -27,7 +27,10 @@ impl Capture {
         let listens = said.any(|line| line.unwrap().starts_with("listening on"));
         assert!(listens, "tcpdump does not listen");
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Self { child, lines }
+        Self {
+            _process: Process(child),
+            lines,
+        }
     }
 
     /// The frames from that MAC, up to the echo request that ends the capture.
@@ -43,13 +46,6 @@ impl Capture {
                 seen.push(line);
             }
         }
-    }
-}
-
-impl Drop for Capture {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

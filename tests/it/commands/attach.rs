@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::support::Host;
+use crate::support::{Host, Process};
 
 #[test]
 fn a_missing_bridge_is_made_and_the_container_plugged_in() {
@@ -85,7 +85,7 @@ fn every_kind_of_target_is_the_same_namespace() {
     for prefix in ["netns:blue", "path", "pid"] {
         let host = Host::new();
         let blue = host.container("blue");
-        let sleeper = Sleeper::inside(&blue);
+        let sleeper = sleep_in(&blue);
         let target = match prefix {
             "path" => blue.path(),
             "pid" => format!("pid:{}", sleeper.0.id()),
@@ -103,19 +103,8 @@ fn every_kind_of_target_is_the_same_namespace() {
 }
 
 /// A process in a container, ended with the test.
-struct Sleeper(std::process::Child);
-
-impl Sleeper {
-    fn inside(container: &crate::support::Container) -> Self {
-        Self(crate::support::Call::new(container.place(), "sleep", "60").spawn())
-    }
-}
-
-impl Drop for Sleeper {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn sleep_in(container: &crate::support::Container) -> Process {
+    Process(crate::support::Call::new(container.place(), "sleep", "60").spawn())
 }
 
 #[test]

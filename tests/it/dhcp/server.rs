@@ -3,24 +3,22 @@
 use std::cell::RefCell;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, UdpSocket};
-use std::process::Child;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
-use crate::support::{Call, Container, Host, Run};
+use crate::support::{Call, Container, Host, Process, Run};
 
 /// How long a line is waited for.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 /// A process whose lines are read as they come. It ends with the value.
 pub struct Talker {
-    child: Child,
+    process: Process,
     lines: Receiver<String>,
     seen: RefCell<Vec<String>>,
 }
@@ -32,7 +30,7 @@ impl Talker {
         read(child.stdout.take().unwrap(), say.clone());
         read(child.stderr.take().unwrap(), say);
         Self {
-            child,
+            process: Process(child),
             lines,
             seen: RefCell::default(),
         }
@@ -64,38 +62,31 @@ impl Talker {
         assert_eq!(seen.iter().find(|line| line.contains(piece)), None);
     }
 
-    /// Sends it a signal.
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.process.0.id()
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.child.id().cast_signed()), signal).unwrap();
+        self.process.signal(signal);
     }
 
     /// Waits until it has ended, however it does.
     pub fn gone(&mut self) {
-        self.child.wait().unwrap();
+        self.process.0.wait().unwrap();
     }
 
     pub fn kill(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.process.0.kill();
+        let _ = self.process.0.wait();
     }
 
     /// Waits for its end, and claims its exit status.
     #[track_caller]
     pub fn ends(mut self, status: i32) {
-        let ended = self.child.wait().unwrap();
+        let ended = self.process.0.wait().unwrap();
         let rest: Vec<_> = self.lines.iter().collect();
         let seen = self.seen.borrow();
         assert_eq!(ended.code(), Some(status), "{seen:#?} {rest:#?}");
-    }
-}
-
-impl Drop for Talker {
-    fn drop(&mut self) {
-        self.kill();
     }
 }
 

@@ -65,7 +65,7 @@ fn a_start_looks_at_no_other_container() {
     site.agent.kill();
     let variables = [
         ("NETPIPE_ENGINE", site.engine.url.clone()),
-        ("NETPIPE_KV", etcd.url.clone()),
+        ("NETPIPE_KV", etcd.url),
     ];
     let netpipe = |line: &str| site.host.call(line).envs(variables.clone()).run();
     let socket = site.private.directory().join("plugins/netpipe.sock");

@@ -216,7 +216,7 @@ fn a_damaged_foreign_or_outdated_file_changes_nothing() {
 #[test]
 fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     let scene = Scene::new(STORE);
-    let mut etcd = start_etcd(&scene, "first");
+    let mut etcd = start_etcd(&scene);
     let token = scene.init(&format!("--kv {URL}"));
     scene.start_agent(1);
     scene.join(2, &token);
@@ -235,8 +235,8 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
     scene.does(2, "host del h1");
     scene.does(2, "fabric token");
 
-    etcd.kill().and_then(|()| etcd.wait()).unwrap();
-    let mut etcd = start_etcd(&scene, "second");
+    etcd.kill();
+    let mut etcd = start_etcd(&scene);
     scene.netpipe(3, &*restore).status(0);
     scene.start_agent(3);
     scene.settles(2, "");
@@ -246,7 +246,7 @@ fn a_fabric_in_an_etcd_gets_its_manager_and_its_data_back() {
         .does(3, "ip list")
         .stdout_has("printer")
         .stdout_has("h2/netns:acme-6");
-    etcd.kill().and_then(|()| etcd.wait()).unwrap();
+    etcd.kill();
 }
 
 #[test]

@@ -1,30 +1,20 @@
 //! A fabric's store is replaced by one that has the keys of a backup, and the hosts give back what came later.
 
-use std::process::Child;
-
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::outage::{cut_off, heal};
 use super::scene::{FAILOVER, Scene, matrix};
-use crate::checkout::provided;
+use crate::support::needs;
 use crate::support::poll::until_within;
-use crate::support::{Call, needs};
+use crate::support::server::Server;
 
 /// The store runs on the last host, which is in no fabric.
 pub const STORE: usize = 4;
 pub const URL: &str = "http://192.0.4.2:2379";
 
-pub fn start_etcd(scene: &Scene, data: &str) -> Child {
-    let host = scene.host(STORE);
-    let program = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
-    let line = format!(
-        "--data-dir {} --listen-client-urls {URL} --advertise-client-urls {URL} --log-level fatal",
-        host.directory().join(data).display()
-    );
-    // With this variable it ends with the scene.
-    let etcd = Call::new(host.place(), program, line).env("NETPIPE_STATE_DIR", host.state_dir());
-    let etcd = etcd.spawn();
+pub fn start_etcd(scene: &Scene) -> Server {
+    let etcd = scene.spawn_etcd(STORE, URL);
     kv(scene, "get any");
     etcd
 }
@@ -71,7 +61,7 @@ fn no_route_has_changed(log: &str) {
 #[test]
 fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     let scene = Scene::new(STORE);
-    let mut first = start_etcd(&scene, "first");
+    let mut first = start_etcd(&scene);
     let token = scene.init(&format!("--kv {URL}"));
     scene.start_agent(1);
     (2..=3).for_each(|number| scene.join(number, &token));
@@ -113,8 +103,8 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     scene.stop_agent(3, Signal::SIGTERM);
     cut_off(&scene, "2379");
     scene.kill(STORE);
-    first.wait().unwrap();
-    let mut second = start_etcd(&scene, "second");
+    first.wait();
+    let _second = start_etcd(&scene);
     backup
         .iter()
         .for_each(|(key, value)| put(&scene, key, value));
@@ -151,8 +141,6 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
         monitor.wait().unwrap();
     }
     no_route_has_changed(&std::fs::read_to_string(log).unwrap());
-    scene.kill(STORE);
-    second.wait().unwrap();
 }
 
 #[test]
@@ -161,7 +149,7 @@ fn a_wiped_store_takes_no_name_from_the_access_lists() {
         return;
     }
     let scene = Scene::new(STORE);
-    let mut etcd = start_etcd(&scene, "data");
+    let _etcd = start_etcd(&scene);
     let token = scene.init(&format!("--kv {URL}"));
     scene.start_agent(1);
     scene.join(2, &token);
@@ -187,6 +175,4 @@ fn a_wiped_store_takes_no_name_from_the_access_lists() {
     until_within(FAILOVER, "no name is added", || is_named("10.1.0.7"));
     assert!(is_named("10.1.0.6"));
     api.reaches(&db);
-    scene.kill(STORE);
-    etcd.wait().unwrap();
 }

@@ -4,10 +4,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use super::scene::{FAILOVER, Guest, Scene, matrix};
-use crate::checkout::provided;
+use crate::support::Namespaces;
 use crate::support::poll::until_within;
 use crate::support::wan::{fits, transfers};
-use crate::support::{Call, Namespaces};
 use crate::tenants::sockets::{Capture, Client, PATIENCE, Protocol};
 
 /// Three tenants with one subnet on three hosts. Each address is on another host in each tenant.
@@ -92,20 +91,8 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
 #[test]
 fn the_same_in_etcd_over_ipv6_at_another_port() {
     let scene = Scene::new(4);
-    let etcd = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
-    let (url, data) = (
-        "http://[fd00:4::2]:2379",
-        scene.host(4).directory().join("etcd"),
-    );
-    let line = format!(
-        "--data-dir {} --listen-client-urls {url} --advertise-client-urls {url} --log-level fatal",
-        data.display()
-    );
-    // With this variable it ends with the scene.
-    let etcd = Call::new(scene.host(4).place(), etcd, line);
-    let mut etcd = etcd
-        .env("NETPIPE_STATE_DIR", scene.host(4).state_dir())
-        .spawn();
+    let url = "http://[fd00:4::2]:2379";
+    let mut etcd = scene.spawn_etcd(4, url);
     (1..=4).for_each(|number| drop(scene.does(number, &format!("kv get any --endpoints {url}"))));
     let store = format!("--kv {url} --kv-prefix /lab");
     let token = scene.init(&format!("{store} --advertise fd00:1::2 --port 4790"));
@@ -126,7 +113,7 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
     scene.join(1, &scene.token(""));
     all[1].reaches(&all[0]);
     scene.kill(4);
-    etcd.wait().unwrap();
+    etcd.wait();
     matrix(&all);
 }
 

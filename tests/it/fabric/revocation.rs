@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,9 +14,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use super::scene::{FAILOVER, Guest, Scene, matrix};
-use crate::checkout::provided;
+use crate::support::Run;
 use crate::support::poll::until_within;
-use crate::support::{Call, Run};
+use crate::support::server::Server;
 
 /// Whether a datagram gets from one container to another. No answer is needed, so routes back do not count.
 fn arrives(from: &Guest, to: &Guest) -> bool {
@@ -389,21 +388,9 @@ fn the_ca_waits_for_hosts_of_an_older_release_and_a_former_manager_counts() {
 }
 
 /// Starts an etcd with a password on h4, and a fabric of the other three hosts in it.
-fn in_etcd(scene: &Scene) -> Child {
-    let etcd = format!("{}/etcd", provided("NETPIPE_TEST_ETCD35"));
-    let (url, data) = (
-        "http://192.0.4.2:2379",
-        scene.host(4).directory().join("etcd"),
-    );
-    let line = format!(
-        "--data-dir {} --listen-client-urls {url} --advertise-client-urls {url} --log-level fatal --bcrypt-cost 4",
-        data.display()
-    );
-    // With this variable it ends with the scene.
-    let etcd = Call::new(scene.host(4).place(), etcd, line);
-    let etcd = etcd
-        .env("NETPIPE_STATE_DIR", scene.host(4).state_dir())
-        .spawn();
+fn in_etcd(scene: &Scene) -> Server {
+    let url = "http://192.0.4.2:2379";
+    let etcd = scene.spawn_etcd(4, url);
     for line in [
         "user add root:secret",
         "user grant-role root root",
@@ -485,7 +472,7 @@ fn a_removed_host_writes_nothing_to_an_external_etcd() {
         .status(0)
         .stdout_has("10.1.0.12");
     scene.kill(4);
-    etcd.wait().unwrap();
+    etcd.wait();
 }
 
 #[test]

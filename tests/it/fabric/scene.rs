@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::checkout;
 use crate::support::poll::until_within;
+use crate::support::server::{Etcd35, Server};
 use crate::support::wan::Wan;
 use crate::support::{Args, Call, Container, Host, Run};
 use crate::tenants::sockets::{Client, Protocol, Servers, twins};
@@ -164,6 +165,16 @@ impl Scene {
             let _ = kill(Pid::from_raw(agent.id().cast_signed()), signal);
             let _ = agent.wait();
         }
+    }
+
+    /// Starts an empty etcd on a host, and does not wait for it.
+    pub fn spawn_etcd(&self, number: usize, url: &str) -> Server {
+        let host = self.host(number);
+        let etcd = Server::new(Etcd35, url).within(host.place());
+        let mut etcd = etcd.options("--log-level fatal --bcrypt-cost 4");
+        // By this variable, `kill` finds it among the host's processes.
+        etcd.spawn_with(|command| command.env("NETPIPE_STATE_DIR", host.state_dir()));
+        etcd
     }
 
     /// The processes that were started with a host's state directory, in its namespace or in any other.

@@ -1,9 +1,9 @@
 //! Packets between namespaces, and who sees them.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 
-use crate::support::{Container, Host, stream};
+use crate::support::{Container, Host, Process, stream};
 
 /// A host with a NIC `nic0`, whose wire ends in a container `lan` as 10.0.0.1/24 and
 /// fd00::1/64 on `eth0`.
@@ -33,7 +33,7 @@ pub fn carries(one: (&Container, &str), other: (&Container, &str)) {
 
 /// A tcpdump in a container, ended with the test.
 pub struct Capture {
-    child: Child,
+    _process: Process,
     lines: BufReader<ChildStdout>,
 }
 
@@ -51,7 +51,10 @@ impl Capture {
         let listens = said.any(|line| line.unwrap().starts_with("listening on"));
         assert!(listens, "tcpdump does not listen");
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Self { child, lines }
+        Self {
+            _process: Process(child),
+            lines,
+        }
     }
 
     /// All frames up to the first that has this piece.
@@ -65,12 +68,5 @@ impl Capture {
             }
             seen.push(line);
         }
-    }
-}
-
-impl Drop for Capture {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

@@ -14,6 +14,7 @@ fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
             module.file_name().unwrap().display(),
         );
         let owners = [
+            format!("{parent}/lib.rs"),
             format!("{parent}/main.rs"),
             format!("{parent}/mod.rs"),
             format!("{parent}.rs"),
@@ -27,10 +28,10 @@ fn orphans<'a>(files: &'a Files, manifests: &str) -> Vec<&'a str> {
                 .iter()
                 .any(|directory| manifests.contains(&format!("path = \"{directory}{file}\"")))
     };
-    // The suites include the files at the top by `#[path]`.
+    // The suites would not compile without their library.
     let names = files.keys().map(String::as_str);
     names
-        .filter(|file| file.contains('/') && !is_named(file))
+        .filter(|file| *file != "support/lib.rs" && !is_named(file))
         .collect()
 }
 

@@ -2,9 +2,10 @@
 
 use std::fs;
 
-use super::{OWN, RELEASES, Scene};
+use super::Scene;
 use crate::dhcp::server::Talker;
 use crate::support::poll::{RECONNECT, until_within};
+use crate::support::server::{Etcd35, Netpipe, Program};
 
 const LAB: &str = "network add lab --bridge br0 --subnet 10.0.0.0/29";
 
@@ -22,13 +23,13 @@ impl Scene {
     }
 
     /// Starts the store anew: from the snapshot, or empty.
-    fn replace(&self, release: &str, has_backup: bool) {
+    fn replace(&self, release: Program, has_backup: bool) {
         self.stop();
         let (data, backup) = (self.file("etcd"), self.file("backup"));
         fs::remove_dir_all(&data).unwrap();
         let line = format!("snapshot restore {backup} --data-dir {data}");
         match (has_backup, release) {
-            (true, OWN) => drop(self.netpipe(1, format!("kv {line}")).status(0)),
+            (true, Netpipe) => drop(self.netpipe(1, format!("kv {line}")).status(0)),
             (true, _) => drop(self.etcdctl(&line)),
             (false, _) => {}
         }
@@ -53,7 +54,7 @@ impl Scene {
 
 #[test]
 fn each_host_gives_a_restored_store_its_records_back() {
-    for release in [OWN, RELEASES[1]] {
+    for release in [Netpipe, Etcd35] {
         let scene = Scene::new(release, 2);
         scene.netpipe(1, LAB).status(0);
         scene.attach(1, "old", 1);
@@ -100,7 +101,7 @@ fn each_host_gives_a_restored_store_its_records_back() {
 
 #[test]
 fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene
         .netpipe(2, "network add unused --subnet 10.5.0.0/24")
         .status(0);
@@ -120,7 +121,7 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
     scene.attach(2, "db", 2);
     scene.attach(1, "web", 3);
 
-    scene.replace(OWN, true);
+    scene.replace(Netpipe, true);
     host.container("new");
     scene
         .netpipe(1, "attach netns:new net:lab auto")
@@ -133,7 +134,7 @@ fn a_restore_spares_an_absent_host_and_what_the_journal_has_missed() {
 
 #[test]
 fn a_host_is_removed_and_returns_to_a_conflict() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene
         .netpipe(1, format!("{LAB} --range 10.0.0.1-10.0.0.2"))
         .status(0);
@@ -198,7 +199,7 @@ fn a_host_is_removed_and_returns_to_a_conflict() {
 
 #[test]
 fn a_clone_is_refused_and_a_reboot_is_not() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);
     let mut agent = Talker::start(scene.call(1, "agent --no-dns"));
@@ -236,7 +237,7 @@ fn a_clone_is_refused_and_a_reboot_is_not() {
 
 #[test]
 fn a_link_that_is_recorded_into_a_conflict_is_not_called_repaired() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene.netpipe(1, LAB).status(0);
     scene.attach(1, "web", 1);
     for kind in ["attachments", "addresses", "users"] {

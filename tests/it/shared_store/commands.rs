@@ -1,6 +1,7 @@
 //! The program as a whole on etcd: what it does elsewhere it does here.
 
 use super::{RELEASES, Scene};
+use crate::support::server::{Etcd34, Etcd35};
 
 #[test]
 fn everything_is_recorded_in_etcd_and_undone() {
@@ -60,7 +61,7 @@ fn everything_is_recorded_in_etcd_and_undone() {
 /// A crash half way is settled from what etcd has.
 #[test]
 fn what_a_crash_left_is_settled() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     host.container("web");
     let before = host.snapshot();
@@ -81,7 +82,7 @@ fn what_a_crash_left_is_settled() {
 
 #[test]
 fn a_store_that_does_not_answer_changes_nothing() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     scene.stop();
     let host = &scene.site(1).host;
     host.container("web");
@@ -105,7 +106,7 @@ fn a_store_that_does_not_answer_changes_nothing() {
 
 #[test]
 fn users_and_prefixes() {
-    let scene = Scene::new(RELEASES[0], 1);
+    let scene = Scene::new(Etcd34, 1);
     for line in [
         "user add root:top",
         "role add root",
@@ -193,7 +194,7 @@ fn options_that_do_not_fit_are_refused() {
 
 #[test]
 fn the_last_compose_project_of_any_host_removes_its_network() {
-    let scene = Scene::new(RELEASES[1], 2);
+    let scene = Scene::new(Etcd35, 2);
     let network = "--bridge=br-wan --subnet=10.70.0.0/24";
     let up = format!("compose --project-name=wan up --network=wan {network} net");
     let up = || [1, 2].map(|nth| scene.netpipe(nth, up.as_str()).status(0));

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{OWN, RELEASES, Scene};
+use super::{RELEASES, Scene};
 use crate::dhcp::server::Talker;
+use crate::support::server::{Etcd35, Netpipe};
 
 #[test]
 fn two_hosts_never_get_one_address() {
@@ -64,7 +65,7 @@ fn two_hosts_never_get_one_address() {
 
 #[test]
 fn bridges_of_one_name_are_kept_apart_by_their_networks() {
-    let scene = Scene::new(RELEASES[1], 2);
+    let scene = Scene::new(Etcd35, 2);
     for host in [1, 2] {
         scene.site(host).host.container("web");
         scene.site(host).host.container("db");
@@ -81,7 +82,7 @@ fn bridges_of_one_name_are_kept_apart_by_their_networks() {
 
 #[test]
 fn what_others_wrote_is_told_apart() {
-    let scene = Scene::new(RELEASES[1], 2);
+    let scene = Scene::new(Etcd35, 2);
     scene
         .netpipe(1, "network add lab --subnet 10.1.0.0/24 --bridge br0")
         .status(0);
@@ -119,7 +120,7 @@ fn what_others_wrote_is_told_apart() {
 
 #[test]
 fn all_hosts_know_the_same_names() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene.site(1).host.container("web");
     scene
         .netpipe(1, "attach netns:web br0 10.0.0.5/24")

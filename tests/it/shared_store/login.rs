@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::{RELEASES, Scene};
+use super::Scene;
 use crate::support::poll::until_within;
+use crate::support::server::Etcd34;
 use crate::support::{Args, Call};
 
 /// Long enough for a failing watch to be reported, on a busy machine.
@@ -16,7 +17,7 @@ fn as_user(scene: &Scene, number: usize, args: impl Args) -> Call<'_> {
 
 #[test]
 fn the_agent_reports_a_watch_that_fails_and_logs_in_again_after_a_restart() {
-    let mut scene = Scene::new(RELEASES[0], 2);
+    let mut scene = Scene::new(Etcd34, 2);
     // The gap between the two ranges has no record, but the agent's watch spans it.
     for line in [
         "user add root:secret",
@@ -42,8 +43,7 @@ fn the_agent_reports_a_watch_that_fails_and_logs_in_again_after_a_restart() {
     shows(&scene, |status| status.contains(r#""problems": []"#));
 
     scene.stop();
-    let place = scene.wan.hosts.last().unwrap().host.place();
-    *scene.etcd.get_mut() = Some(Call::new(place, &scene.program, &scene.line).spawn());
+    scene.etcd.get_mut().spawn();
     until_within(PATIENCE, "etcd does not answer", || {
         scene.try_etcdctl("--user root:secret get any").succeeded()
     });

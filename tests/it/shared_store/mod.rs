@@ -11,74 +11,48 @@ mod three_hosts;
 mod unreachable;
 
 use std::cell::RefCell;
-use std::path::PathBuf;
-use std::process::Child;
 
-use crate::checkout::{self, provided};
 use crate::support::poll::until;
+use crate::support::server::{Etcd34, Etcd35, Netpipe, Program, Server};
 use crate::support::wan::{Site, Wan};
 use crate::support::{Args, Call, Run};
 
 /// The least and the newest etcd that a store may be, and `netpipe kv serve`.
-const RELEASES: &[&str] = &["NETPIPE_TEST_ETCD34", "NETPIPE_TEST_ETCD35", OWN];
-const OWN: &str = "netpipe";
+const RELEASES: &[Program] = &[Etcd34, Etcd35, Netpipe];
 
 /// Hosts h1, h2… and one more, on which etcd runs.
 struct Scene {
-    etcd: RefCell<Option<Child>>,
+    etcd: RefCell<Server>,
     wan: Wan,
-    binaries: PathBuf,
-    /// The program of the store, and its options.
-    program: PathBuf,
-    line: String,
+    program: Program,
 }
 
 impl Scene {
-    fn new(release: &str, hosts: usize) -> Self {
-        let find = |release: &str| PathBuf::from(provided(release));
-        let (program, binaries, first) = match release {
-            OWN => {
-                let program = PathBuf::from(checkout::program());
-                (program, find("NETPIPE_TEST_ETCD35"), "kv serve --insecure")
-            }
-            release => (find(release).join("etcd"), find(release), ""),
-        };
+    fn new(program: Program, hosts: usize) -> Self {
         let wan = Wan::new(hosts + 1, 1500);
         let place = &wan.hosts[hosts];
         let url = format!("http://{}:2379", place.ip(false));
-        let directory = place.host.directory().join("etcd");
-        let directory = directory.display();
-        let line = format!(
-            "{first} --data-dir {directory} --listen-client-urls {url} \
-             --advertise-client-urls {url} --logger zap --log-level fatal"
-        );
-        let line = line.trim_start().to_owned();
-        let scene = Self {
-            etcd: RefCell::default(),
-            wan,
-            binaries,
-            program,
-            line,
-        };
+        let mut server = Server::new(program, &url)
+            .within(place.host.place())
+            .options("--logger zap --log-level fatal")
+            .options(if program == Netpipe { "--insecure" } else { "" });
+        server.data = place.host.directory().join("etcd");
+        let etcd = RefCell::new(server);
+        let scene = Self { etcd, wan, program };
         scene.start();
         scene
     }
 
     /// Starts the store, also with what it had before it was stopped.
     fn start(&self) {
-        let place = self.wan.hosts.last().unwrap().host.place();
-        let etcd = Call::new(place, &self.program, &self.line).spawn();
-        *self.etcd.borrow_mut() = Some(etcd);
+        self.etcd.borrow_mut().spawn();
         until("etcd does not answer", || {
             self.try_etcdctl("get any").succeeded()
         });
     }
 
     fn stop(&self) {
-        if let Some(mut etcd) = self.etcd.borrow_mut().take() {
-            let _ = etcd.kill();
-            let _ = etcd.wait();
-        }
+        self.etcd.borrow_mut().kill();
     }
 
     fn site(&self, number: usize) -> &Site {
@@ -105,7 +79,7 @@ impl Scene {
     fn try_etcdctl(&self, line: &str) -> Run {
         let host = &self.site(1).host;
         let words = format!("--endpoints {} {line}", self.url());
-        let call = Call::new(host.place(), self.binaries.join("etcdctl"), words);
+        let call = Call::new(host.place(), self.program.tool("etcdctl"), words);
         // A login checks a password's hash, for which the default of two seconds is too short on a busy machine.
         let call = call.envs([
             ("ETCDCTL_DIAL_TIMEOUT", "30s"),
@@ -127,11 +101,5 @@ impl Scene {
         all.filter(|key| !key.contains("/marks/") && !key.contains("/hosts/"))
             .map(ToOwned::to_owned)
             .collect()
-    }
-}
-
-impl Drop for Scene {
-    fn drop(&mut self) {
-        self.stop();
     }
 }

@@ -1,10 +1,11 @@
 //! The addresses of bridges, as other hosts of a store see them.
 
-use super::{OWN, Scene};
+use super::Scene;
+use crate::support::server::Netpipe;
 
 #[test]
 fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene.site(2).host.container("web");
     let add =
         |host, last: u8| scene.netpipe(host, format!("bridge add br0 --address 10.1.0.{last}/24"));
@@ -41,7 +42,7 @@ fn a_bridge_and_a_container_of_two_hosts_never_get_one_address() {
 
 #[test]
 fn the_first_upgraded_host_adds_the_entries_of_the_others() {
-    let scene = Scene::new(OWN, 2);
+    let scene = Scene::new(Netpipe, 2);
     scene
         .netpipe(1, "bridge add br0 --address 10.1.0.1/24")
         .status(0);

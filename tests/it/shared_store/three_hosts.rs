@@ -1,13 +1,12 @@
 //! The three hosts of docs/cluster.md are a cluster, and share a registry.
 
 use std::path::Path;
-use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crate::checkout;
 use crate::dhcp::server::Talker;
-use crate::support::Call;
 use crate::support::wan::Wan;
+use crate::support::{Call, Process};
 
 /// What the page has typed on host `number`, block by block.
 fn blocks(number: usize) -> Vec<String> {
@@ -35,18 +34,6 @@ fn here(block: &str, number: usize) -> String {
     }
     let text = text.replace("cd /etc/netpipe\n", "");
     text.replace("attach web", "attach netns:web")
-}
-
-/// Members that end with the value.
-struct Members(Vec<Child>);
-
-impl Drop for Members {
-    fn drop(&mut self) {
-        for member in &mut self.0 {
-            let _ = member.kill();
-            let _ = member.wait();
-        }
-    }
 }
 
 #[test]
@@ -80,7 +67,7 @@ fn three_hosts_share_a_registry_as_shown() {
         call(number, &blocks(number)[1]).run().status(0);
         call(number, "cd / && exec netpipe kv serve").spawn()
     };
-    let mut members = Members((1..=3).map(serve).collect());
+    let mut members = [1, 2, 3].map(serve).map(Process);
     // A reader has seen them start.
     let started = "until netpipe kv endpoint health >/dev/null 2>&1; do :; done";
     call(1, &format!("{started}\n{network}")).run().status(0);
@@ -96,7 +83,7 @@ fn three_hosts_share_a_registry_as_shown() {
 }
 
 fn who_is_there_is_known_without_a_member<'a>(
-    members: &mut Members,
+    members: &mut [Process],
     netpipe: &dyn Fn(usize, &str) -> Call<'a>,
 ) {
     let stays = Talker::start(netpipe(2, "agent"));
@@ -115,7 +102,7 @@ fn who_is_there_is_known_without_a_member<'a>(
         }
     };
     come_to_be(&["h2", "h3"]);
-    members.0[0].kill().unwrap();
+    members[0].0.kill().unwrap();
     come_to_be(&["h2", "h3"]);
     goes.kill();
     stays.awaits("host-left");

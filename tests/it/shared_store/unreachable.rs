@@ -4,12 +4,12 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use netpipe_store::{Kv, LocalKv};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 
-use super::{RELEASES, Scene};
+use super::Scene;
 use crate::dhcp::server::{NAK, REQUEST, Script, Talker, gives, good, option, prepare};
 use crate::support::poll::until;
+use crate::support::server::Etcd35;
 
 const MTU: &str = r#""mtu":1500"#;
 const OTHER_MTU: &str = r#""mtu":1400"#;
@@ -57,7 +57,7 @@ fn boot() -> String {
 
 #[test]
 fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.container("web");
     host.container("db");
@@ -101,7 +101,7 @@ fn a_rebooted_host_restores_its_links_and_tells_the_store_later() {
 /// Each command brings the copy only what has changed.
 #[test]
 fn the_copy_follows_every_kind_of_change() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     host.container("web");
     host.container("db");
@@ -138,7 +138,7 @@ fn the_copy_follows_every_kind_of_change() {
 
 #[test]
 fn what_somebody_changed_meanwhile_stays() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     for (name, number) in [("web", 5), ("db", 6)] {
         host.container(name);
@@ -167,7 +167,7 @@ fn what_somebody_changed_meanwhile_stays() {
 #[test]
 fn repairs_at_the_same_time_keep_each_others_changes() {
     const COUNT: usize = 8;
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let names: Vec<String> = (0..COUNT).map(|number| format!("c{number}")).collect();
     for (number, name) in names.iter().enumerate() {
@@ -197,7 +197,7 @@ fn repairs_at_the_same_time_keep_each_others_changes() {
 /// One that starts at boot may live for years.
 #[test]
 fn a_holder_that_started_without_the_store_returns_to_it() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let (_blue, srv) = prepare(&scene.site(1).host);
     let server = Script::start(&srv, gives([10, 9, 0, 70], good(8)));
     scene.netpipe(1, "attach netns:blue br0 dhcp").status(0);
@@ -221,7 +221,7 @@ fn a_holder_that_started_without_the_store_returns_to_it() {
 
 #[test]
 fn the_agent_tells_what_somebody_changed_meanwhile() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     scene.site(1).host.container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
@@ -237,7 +237,7 @@ fn the_agent_tells_what_somebody_changed_meanwhile() {
 /// A disk that was copied to another machine has the first one's records, whose links are there.
 #[test]
 fn only_a_whole_copy_of_this_machines_records_is_used() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
@@ -276,14 +276,14 @@ fn only_a_whole_copy_of_this_machines_records_is_used() {
 /// As a member does that has no majority: it takes connections.
 #[test]
 fn a_store_that_says_nothing_is_not_waited_for() {
-    let scene = Scene::new(RELEASES[1], 1);
+    let scene = Scene::new(Etcd35, 1);
     let host = &scene.site(1).host;
     let web = host.container("web");
     let line = "attach netns:web br0 10.0.0.5/24";
     scene.netpipe(1, line).status(0);
     web.sh("ip link del eth1");
-    let pid = scene.etcd.borrow().as_ref().unwrap().id();
-    let tell = |signal| kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+    let pid = scene.etcd.borrow().pid();
+    let tell = |signal| scene.etcd.borrow().signal(signal);
     tell(Signal::SIGSTOP);
     // On a busy machine, a thread may answer one more request before it stops.
     until("etcd still runs", || {

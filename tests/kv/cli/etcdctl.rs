@@ -2,8 +2,8 @@
 //! leave the same behind. So do etcdctl's own on netpipe's server.
 
 use super::pair::{on_each, without_times};
-use super::server::{Etcd, VERSIONS};
-use super::{kv, run};
+use super::{RELEASES, kv, run, serve};
+use crate::server::{Etcd35, NetpipeAsEtcd};
 
 #[test]
 fn keys() {
@@ -163,8 +163,8 @@ fn upkeep() {
 
 #[test]
 fn snapshots() {
-    for version in VERSIONS {
-        let etcd = Etcd::start(version);
+    for version in RELEASES {
+        let etcd = serve(version);
         for (number, value) in ["x", "y", "z"].into_iter().enumerate() {
             // Enough for the tree to have branches, and a value for pages to overflow.
             let lines = (0..60).map(|key| format!("put key/{number}/{key:04} {value}\n"));
@@ -189,7 +189,7 @@ fn snapshots() {
                     .filter(|line| !line.starts_with(['+', '┌', '├', '└']))
                     .collect::<Vec<_>>()
             });
-            assert_eq!(ours, theirs, "etcd {version}: {form}");
+            assert_eq!(ours, theirs, "{version:?}: {form}");
         }
         // What etcdctl restores is what was saved.
         let restored = etcd.directory().join("restored");
@@ -266,7 +266,7 @@ fn users_and_roles() {
             "user delete v",
         ]);
         pair.same(&["role delete t", "role delete t", "user get root"]);
-        if pair.version == "35" {
+        if pair.version == Etcd35 {
             pair.same(&["auth status", "auth status -w json"]);
         }
         pair.same(&[
@@ -294,7 +294,7 @@ fn users_and_roles() {
 
 #[test]
 fn the_newest_snapshots_are_kept_and_nothing_else_is_removed() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     let directory = tempfile::tempdir().unwrap();
     let own = directory.path().join("revision-2-before-upgrade.db");
     std::fs::write(&own, "").unwrap();
@@ -316,7 +316,7 @@ fn the_newest_snapshots_are_kept_and_nothing_else_is_removed() {
 
 #[test]
 fn the_backup_units_command_saves_a_snapshot() {
-    let etcd = Etcd::start(super::server::OWN);
+    let etcd = serve(NetpipeAsEtcd);
     let unit = include_str!("../../../crates/host/src/setup/netpipe-backup.service");
     let (_, line) = unit.split_once("ExecStart=/usr/bin/netpipe kv ").unwrap();
     let (words, _) = line.split_once(" /var/backups/netpipe").unwrap();

@@ -2,12 +2,12 @@
 
 use std::io::Read;
 
-use super::server::{Etcd, servers};
-use super::{Running, kv, run, stdout};
+use super::{RELEASES, Running, kv, run, serve, stdout, tag};
 use crate::checkout;
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program, Server};
 
 /// What a watch of each program prints.
-fn watched(etcd: &Etcd, args: &[&str], lines: usize) {
+fn watched(etcd: &Server, args: &[&str], lines: usize) {
     let mut theirs = Running::start(etcd.etcdctl().args(args));
     let mut ours = Running::start(kv(etcd.endpoint()).args(args));
     assert_eq!(ours.lines(lines), theirs.lines(lines), "{args:?}");
@@ -15,8 +15,8 @@ fn watched(etcd: &Etcd, args: &[&str], lines: usize) {
 
 #[test]
 fn a_watch_shows_what_etcdctls_shows() {
-    for version in servers() {
-        let etcd = Etcd::start(version);
+    for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
+        let etcd = serve(version);
         for line in [
             "put a 1", "put b 2", "put a 3", "del a", "put c 4", "put a 5",
         ] {
@@ -63,7 +63,7 @@ fn a_watch_shows_what_etcdctls_shows() {
 
 #[test]
 fn a_watch_ends_when_nobody_reads_it() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     stdout(kv(etcd.endpoint()).args(["put", "a", "1"]));
     let script = "set -o pipefail; \"$0\" kv watch a --rev 1 | head -n 3";
     let mut bash = std::process::Command::new("bash");
@@ -74,14 +74,14 @@ fn a_watch_ends_when_nobody_reads_it() {
     // One of the next changes finds nobody who reads: 128 and SIGPIPE's number.
     let status = (0..500).find_map(|number| {
         stdout(kv(etcd.endpoint()).args(["put", "a", &number.to_string()]));
-        watch.child.try_wait().unwrap()
+        watch.process.0.try_wait().unwrap()
     });
     assert_eq!(status.and_then(|status| status.code()), Some(141));
 }
 
 #[test]
 fn lines_of_stdin_are_watched_all_at_once() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     for line in ["put a 1", "put b 2"] {
         stdout(kv(etcd.endpoint()).args(super::words(line)));
     }
@@ -99,8 +99,8 @@ fn lines_of_stdin_are_watched_all_at_once() {
 #[test]
 fn a_watch_goes_on_at_another_member_and_misses_nothing() {
     // Two servers that know nothing of each other, with the same history.
-    let [first, second] = ["35", "35"].map(Etcd::start);
-    let put = |etcd: &Etcd, value: &str| {
+    let [first, second] = [Etcd35, Etcd35].map(serve);
+    let put = |etcd: &Server, value: &str| {
         stdout(kv(etcd.endpoint()).args(["put", "k", value]));
     };
     for etcd in [&first, &second] {
@@ -133,8 +133,8 @@ fn a_watch_goes_on_at_another_member_and_misses_nothing() {
 
 #[test]
 fn a_lock_has_one_holder_whichever_program_that_is() {
-    for version in servers() {
-        let etcd = Etcd::start(version);
+    for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
+        let etcd = serve(version);
         let ours = || kv(etcd.endpoint());
         let mut held = Running::start(ours().args(["lock", "l"]));
         let [key, value] = <[String; 2]>::try_from(held.lines(2)).unwrap();
@@ -168,7 +168,7 @@ fn a_lock_has_one_holder_whichever_program_that_is() {
 
 #[test]
 fn the_status_is_the_commands_whatever_becomes_of_the_server() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     let script = format!("kill -9 {}; exit 7", etcd.pid());
     let output = super::run(
         kv(etcd.endpoint()).args(["lock", "l", "sh", "-c", &script]),
@@ -180,7 +180,7 @@ fn the_status_is_the_commands_whatever_becomes_of_the_server() {
 }
 
 /// Waits until so many keys start with this.
-fn until_there_are(etcd: &Etcd, prefix: &str, count: usize) {
+fn until_there_are(etcd: &Server, prefix: &str, count: usize) {
     let args = ["get", prefix, "--prefix", "--count-only"];
     for _ in 0..500 {
         if stdout(kv(etcd.endpoint()).args(args)) == format!("{count}\n") {
@@ -192,8 +192,8 @@ fn until_there_are(etcd: &Etcd, prefix: &str, count: usize) {
 
 #[test]
 fn an_office_has_one_holder_and_observers_see_who() {
-    for version in servers() {
-        let etcd = Etcd::start(version);
+    for version in [Etcd34, Etcd35, NetpipeAsEtcd] {
+        let etcd = serve(version);
         let mut first = Running::start(kv(etcd.endpoint()).args(["elect", "e", "one"]));
         assert_eq!(first.lines(2)[1], "one");
         let mut listens = ["-l", "--listen"]
@@ -219,7 +219,7 @@ fn an_office_has_one_holder_and_observers_see_who() {
 
 #[test]
 fn a_lease_is_kept_alive_until_it_ends() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     let granted = stdout(kv(etcd.endpoint()).args(["lease", "grant", "2"]));
     let lease = granted.split(' ').nth(1).unwrap();
     let mut alive = Running::start(kv(etcd.endpoint()).args(["lease", "keep-alive", lease]));
@@ -237,7 +237,7 @@ fn a_lease_is_kept_alive_until_it_ends() {
 
 #[test]
 fn a_load_is_put_and_cleaned_away() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     let perf = [
         "check",
         "perf",
@@ -275,7 +275,7 @@ fn a_server_that_is_silent_is_left_after_a_time() {
 }
 
 /// What etcdctl prints of verbs that go on.
-fn lived(etcd: &Etcd, tool: &str) -> Vec<String> {
+fn lived(etcd: &Server, tool: Program) -> Vec<String> {
     let ctl = || etcd.etcdctl_of(tool);
     for line in ["put a 1", "put a 2", "del a"] {
         stdout(ctl().args(super::words(line)));
@@ -293,7 +293,7 @@ fn lived(etcd: &Etcd, tool: &str) -> Vec<String> {
     let lease = granted.split(' ').nth(1).unwrap();
     let renewed = Running::start(ctl().args(["lease", "keep-alive", lease])).lines(1);
     said.push(renewed[0].replace(lease, "LEASE"));
-    let mirror = Etcd::start("35");
+    let mirror = serve(Etcd35);
     let _copies = Running::start(ctl().args(["make-mirror", mirror.endpoint()]));
     stdout(ctl().args(["put", "m", "mirrored"]));
     until_there_are(&mirror, "m", 1);
@@ -309,12 +309,12 @@ fn lived(etcd: &Etcd, tool: &str) -> Vec<String> {
 
 #[test]
 fn etcdctl_cannot_tell_netpipe_from_etcd() {
-    for tool in super::server::VERSIONS {
+    for tool in RELEASES {
         let on = |version| {
-            let said = lived(&Etcd::start(version), tool).into_iter().enumerate();
+            let said = lived(&serve(version), tool).into_iter().enumerate();
             said.map(|(nth, text)| (nth.to_string(), text)).collect()
         };
-        let name = format!("etcdctl/live-{tool}");
-        crate::answers::assert_alike(&name, 14, || on("35"), || on(super::server::OWN));
+        let name = format!("etcdctl/live-{}", tag(tool));
+        crate::answers::assert_alike(&name, 14, || on(Etcd35), || on(NetpipeAsEtcd));
     }
 }

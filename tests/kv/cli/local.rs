@@ -4,9 +4,9 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use super::server::Etcd;
-use super::{fails, kv, on, run, words};
+use super::{fails, kv, on, run, serve, words};
 use crate::checkout;
+use crate::server::Etcd35;
 
 /// What a command printed, and whether it succeeded.
 fn outcome(command: &mut Command, stdin: &str) -> (bool, String) {
@@ -19,7 +19,7 @@ fn outcome(command: &mut Command, stdin: &str) -> (bool, String) {
 
 #[test]
 fn a_hosts_own_store_answers_as_a_server_does() {
-    let etcd = Etcd::start("35");
+    let etcd = serve(Etcd35);
     let host = TempDir::new().unwrap();
     // The store is there once something is in it, by `netpipe ip reserve` say.
     let mut made = Command::new(checkout::program());

@@ -3,9 +3,9 @@
 use std::io::{Write as _, read_to_string};
 use std::net::TcpStream;
 
-use super::server::Etcd;
-use super::{kv, run, stdout};
+use super::{kv, run, serve_at, stdout};
 use crate::poll::{RECONNECT, until_within};
+use crate::server::{Etcd35, free_port};
 
 /// Runs a command until it succeeds.
 fn until_done(endpoint: &str, args: &[&str]) -> String {
@@ -32,22 +32,21 @@ fn await_cluster_version(endpoint: &str) {
 
 #[test]
 fn a_member_joins_gets_its_vote_leads_and_goes() {
-    let [peer_a, peer_b, client_a, client_b] = [(); 4].map(|()| crate::free_port());
-    let peer = |port: u16| format!("http://127.0.0.1:{port}");
-    let client = |port: u16| format!("127.0.0.1:{port}");
-    let first = Etcd::member(
-        "35",
-        &client(client_a),
+    let [peer_a, peer_b, client_a, client_b] = [(); 4].map(|()| free_port());
+    let url_of = |port: u16| format!("http://127.0.0.1:{port}");
+    let first = serve_at(
+        Etcd35,
+        &url_of(client_a),
         &[
             ("ETCD_NAME", "a"),
-            ("ETCD_LISTEN_PEER_URLS", &peer(peer_a)),
-            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", &peer(peer_a)),
-            ("ETCD_INITIAL_CLUSTER", &format!("a={}", peer(peer_a))),
+            ("ETCD_LISTEN_PEER_URLS", &url_of(peer_a)),
+            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", &url_of(peer_a)),
+            ("ETCD_INITIAL_CLUSTER", &format!("a={}", url_of(peer_a))),
         ],
     );
     let endpoint = first.endpoint();
     await_cluster_version(endpoint);
-    let url = peer(peer_b);
+    let url = url_of(peer_b);
     let added = until_done(
         endpoint,
         &["member", "add", "b", "--peer-urls", &url, "--learner"],
@@ -68,7 +67,7 @@ fn a_member_joins_gets_its_vote_leads_and_goes() {
         .map(|(name, value)| (name.as_str(), value.as_str()))
         .collect();
     variables.push(("ETCD_LISTEN_PEER_URLS", &url));
-    let second = Etcd::member("35", &client(client_b), &variables);
+    let second = serve_at(Etcd35, &url_of(client_b), &variables);
     until_done(endpoint, &["member", "promote", &id]);
     let found = stdout(kv(endpoint).args(["member", "list", "--json"]));
     let found: serde_json::Value = serde_json::from_str(&found).unwrap();

@@ -7,16 +7,47 @@ mod members;
 mod pair;
 mod proxy;
 mod schemes;
-mod server;
 mod turns;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
-use std::thread;
+use std::process::{ChildStdout, Command, Output, Stdio};
 
-use crate::checkout;
+use crate::server::{ANY_PORT, Etcd34, Etcd35, Program, Server};
+use crate::{Process, checkout};
+
+const RELEASES: [Program; 2] = [Etcd34, Etcd35];
+
+/// A cluster of one, whose IDs are the same each time.
+const ALONE: &[(&str, &str)] = &[
+    ("ETCD_NAME", "a"),
+    ("ETCD_LISTEN_PEER_URLS", ANY_PORT),
+    ("ETCD_INITIAL_ADVERTISE_PEER_URLS", "http://127.0.0.1:1"),
+    ("ETCD_INITIAL_CLUSTER", "a=http://127.0.0.1:1"),
+];
+
+fn serve(program: Program) -> Server {
+    serve_at(program, ANY_PORT, ALONE)
+}
+
+/// Starts a member that learns its cluster from variables.
+fn serve_at(program: Program, url: &str, variables: &[(&str, &str)]) -> Server {
+    let quick = "--heartbeat-interval 20 --election-timeout 200 --bcrypt-cost 4";
+    let mut server = Server::new(program, url).options(quick);
+    server.spawn_with(|command| command.envs(variables.iter().copied()));
+    server.await_serving();
+    server
+}
+
+/// A program's part of the file names in `answers`.
+fn tag(program: Program) -> &'static str {
+    match program {
+        Etcd34 => "34",
+        Etcd35 => "35",
+        _ => "own",
+    }
+}
 
 /// The program, without the variables that the machine may have set.
 fn netpipe() -> Command {
@@ -78,7 +109,7 @@ fn fails(command: &mut Command, status: i32) -> String {
 
 /// A program that runs while the test goes on, killed with the value.
 struct Running {
-    child: Child,
+    process: Process,
     lines: BufReader<ChildStdout>,
 }
 
@@ -90,7 +121,8 @@ impl Running {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Self { child, lines }
+        let process = Process(child);
+        Self { process, lines }
     }
 
     /// Waits for so many lines.
@@ -104,13 +136,13 @@ impl Running {
     }
 
     fn write(&mut self, text: &str) {
-        let stdin = self.child.stdin.as_mut().unwrap();
+        let stdin = self.process.0.stdin.as_mut().unwrap();
         stdin.write_all(text.as_bytes()).unwrap();
         stdin.flush().unwrap();
     }
 
     fn signal(&self, name: &str) {
-        let id = self.child.id().to_string();
+        let id = self.process.0.id().to_string();
         let sent = Command::new("kill").args(["-s", name, &id]).status();
         assert!(sent.unwrap().success());
     }
@@ -119,22 +151,10 @@ impl Running {
     fn end(mut self) -> (i32, String) {
         let mut rest = String::new();
         std::io::Read::read_to_string(&mut self.lines, &mut rest).unwrap();
-        let status = self.child.wait().unwrap();
+        let status = self.process.0.wait().unwrap();
         let signal = std::os::unix::process::ExitStatusExt::signal(&status);
         (status.code().unwrap_or(128 + signal.unwrap_or(0)), rest)
     }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Has a thread read what nobody else does, so that the writer never waits.
-fn drain(pipe: impl std::io::Read + Send + 'static) {
-    thread::spawn(move || std::io::copy(&mut { pipe }, &mut std::io::sink()));
 }
 
 /// The arguments of a line; `''` is an empty one.

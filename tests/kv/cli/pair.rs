@@ -1,9 +1,9 @@
 //! Two servers that see the same: etcdctl asks the one, netpipe or another etcdctl the other. What the
 //! first prints is kept in files.
 
-use super::server::{Etcd, VERSIONS};
-use super::{kv, run, words};
+use super::{RELEASES, kv, run, serve, tag, words};
 use crate::answers::Answers;
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program, Server};
 
 /// The first line of what failed.
 const FAILED: &str = "failed";
@@ -11,13 +11,13 @@ const FAILED: &str = "failed";
 /// Two servers that have seen the same.
 pub struct Pair {
     /// Of the one that netpipe asks.
-    pub version: &'static str,
+    pub version: Program,
     /// What etcdctl prints of the other one, which runs only if that is not known.
     answers: Answers,
-    theirs: Option<Etcd>,
-    ours: Etcd,
+    theirs: Option<Server>,
+    ours: Server,
     /// The etcdctl that asks netpipe's server in the place of netpipe.
-    tool: Option<&'static str>,
+    tool: Option<Program>,
     /// The last lease that each granted.
     leases: [String; 2],
     /// The member that was added to each.
@@ -92,21 +92,16 @@ pub fn without_times(line: &str) -> String {
 }
 
 impl Pair {
-    fn start(
-        test: &str,
-        version: &'static str,
-        theirs: &'static str,
-        tool: Option<&'static str>,
-    ) -> Self {
+    fn start(test: &str, version: Program, theirs: Program, tool: Option<Program>) -> Self {
         // The newest etcdctl prints the same, whatever asks netpipe's server.
-        let older = tool.filter(|tool| *tool != "35");
-        let older = older.map_or(String::new(), |tool| format!("-etcdctl-{tool}"));
-        let answers = Answers::of(&format!("etcdctl/{test}-{version}{older}"));
+        let older = tool.filter(|tool| *tool != Etcd35);
+        let older = older.map_or(String::new(), |tool| format!("-etcdctl-{}", tag(tool)));
+        let answers = Answers::of(&format!("etcdctl/{test}-{}{older}", tag(version)));
         Self {
             version,
-            theirs: answers.are_missing().then(|| Etcd::start(theirs)),
+            theirs: answers.are_missing().then(|| serve(theirs)),
             answers,
-            ours: Etcd::start(version),
+            ours: serve(version),
             tool,
             leases: Default::default(),
             added: Default::default(),
@@ -116,14 +111,14 @@ impl Pair {
 
     /// Whether both servers are of one kind.
     pub fn alike(&self) -> bool {
-        VERSIONS.contains(&self.version)
+        RELEASES.contains(&self.version)
     }
 
     /// Runs a line on one of them: the outcome with what can be compared of stdout, and stderr.
     fn ask(&mut self, side: usize, line: &str, stdin: &str) -> (String, String) {
         let words_of_line = line.replace("LEASE", &self.leases[side]);
         let mut asks = match (side, self.tool, &self.theirs) {
-            (0, tool, Some(theirs)) => theirs.etcdctl_of(tool.unwrap_or("35")),
+            (0, tool, Some(theirs)) => theirs.etcdctl_of(tool.unwrap_or(Etcd35)),
             (_, Some(version), _) => self.ours.etcdctl_of(version),
             _ => kv(self.ours.endpoint()),
         };
@@ -168,7 +163,7 @@ impl Pair {
         let (shown, said) = self.ask(1, line, stdin);
         if shown != wanted {
             let difference = format!(
-                "etcd {}: {line}\n--- etcdctl: {wanted}\n--- netpipe: {shown}\n{said}",
+                "{:?}: {line}\n--- etcdctl: {wanted}\n--- netpipe: {shown}\n{said}",
                 self.version
             );
             self.differences.push(difference);
@@ -200,7 +195,7 @@ impl Pair {
         let etcd = &self.ours;
         let theirs = super::stdout(etcd.etcdctl().args(args));
         let ours = super::stdout(kv(etcd.endpoint()).args(args));
-        assert_eq!(ours, theirs, "etcd {}: {args:?}", self.version);
+        assert_eq!(ours, theirs, "{:?}: {args:?}", self.version);
     }
 
     /// Claims that both servers hold the same.
@@ -218,10 +213,10 @@ impl Pair {
 /// On each version, with two servers, all at the same time; and with netpipe's own server beside
 /// the newest etcd, where etcdctl asks both too.
 pub fn on_each(name: &str, test: impl Fn(&mut Pair) + Sync) {
-    let pairs = VERSIONS.map(|version| (version, version, None));
+    let pairs = RELEASES.map(|version| (version, version, None));
     let pairs = {
-        let tools = [None, Some("35"), Some("34")];
-        let own = tools.map(|tool| (super::server::OWN, "35", tool));
+        let tools = [None, Some(Etcd35), Some(Etcd34)];
+        let own = tools.map(|tool| (NetpipeAsEtcd, Etcd35, tool));
         pairs.into_iter().chain(own)
     };
     std::thread::scope(|scope| {

@@ -4,10 +4,10 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
-use super::server::{Etcd, OWN, server};
 use super::turns::{kv, on_three};
-use super::{Running, fails, netpipe, run, stdout, words};
-use crate::etcd::cluster::{Cluster, addresses};
+use super::{Running, fails, netpipe, run, serve, stdout, words};
+use crate::etcd::cluster::Cluster;
+use crate::server::{Etcd35, NetpipeAsEtcd, Program, Server, addresses};
 
 struct Proxy {
     _process: Running,
@@ -24,8 +24,8 @@ impl Proxy {
     }
 
     /// The proxy of a version of etcd, or netpipe's by that name.
-    fn as_etcd(version: &str, member: &Etcd, options: &str) -> Self {
-        let mut command = server(version);
+    fn as_etcd(version: Program, member: &Server, options: &str) -> Self {
+        let mut command = version.command(&[]);
         command.args(["grpc-proxy", "start"]).args(words(options));
         Self::with(&mut command, member.endpoint())
     }
@@ -35,7 +35,7 @@ impl Proxy {
         command.args(["--endpoints", endpoint, "--listen-addr"]);
         let mut process = Running::start(command.arg(address.to_string()));
         while TcpStream::connect(address).is_err() {
-            assert_eq!(process.child.try_wait().unwrap(), None);
+            assert_eq!(process.process.0.try_wait().unwrap(), None);
         }
         Self {
             _process: process,
@@ -117,7 +117,7 @@ fn locks_leases_and_json_pass_and_another_member_answers() {
         while stdout(kv().args(["get", "l/", "--prefix", "--count-only"])) != "2\n" {}
         cluster.members[0].kill();
         assert_eq!(stdout(kv().args(["get", "a", "--print-value-only"])), "1\n");
-        drop(holder.child.stdin.take());
+        drop(holder.process.0.stdin.take());
         assert_eq!(next.lines(1), ["mine"]);
         let answer = proxy.plain("POST", "/v3/kv/range", r#"{"key": "YQ=="}"#);
         assert!(answer.contains(r#""value":"MQ==""#), "{answer}");
@@ -158,8 +158,8 @@ fn each_client_has_its_own_rights() {
 }
 
 /// What clients of a namespace see, and then the keys of the whole store.
-fn within_a_namespace(version: &str) -> Vec<String> {
-    let member = Etcd::start("35");
+fn within_a_namespace(version: Program) -> Vec<String> {
+    let member = serve(Etcd35);
     let proxy = Proxy::as_etcd(version, &member, "--namespace shop/");
     let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
     let inside = |line: &str| stdout(kv(&proxy.url).args(words(line)));
@@ -185,8 +185,8 @@ fn within_a_namespace(version: &str) -> Vec<String> {
 
 #[test]
 fn a_namespace_is_that_of_etcds_proxy() {
-    let seen = within_a_namespace(OWN);
-    assert_eq!(seen, within_a_namespace("35"));
+    let seen = within_a_namespace(NetpipeAsEtcd);
+    assert_eq!(seen, within_a_namespace(Etcd35));
     assert_eq!(
         seen.last().unwrap(),
         "a\noutside\nshop/a\n3\nshop/c\n4\nz\noutside\n"
@@ -195,8 +195,8 @@ fn a_namespace_is_that_of_etcds_proxy() {
 
 #[test]
 fn locks_elections_leases_and_json_stay_in_the_namespace() {
-    let member = Etcd::start(OWN);
-    let proxy = Proxy::as_etcd(OWN, &member, "--namespace shop/");
+    let member = serve(NetpipeAsEtcd);
+    let proxy = Proxy::as_etcd(NetpipeAsEtcd, &member, "--namespace shop/");
     let outside = |line: &str| stdout(kv(member.endpoint()).args(words(line)));
     for line in ["lock l", "elect l me"] {
         let mut holder = Running::start(kv(&proxy.url).args(words(line)));
@@ -220,11 +220,12 @@ fn locks_elections_leases_and_json_stay_in_the_namespace() {
 
 #[test]
 fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
-    let member = Etcd::start("35");
-    let [own, theirs, third] = [(OWN, "a"), ("35", "b"), (OWN, "c")].map(|(version, name)| {
-        let options = "--resolver-prefix proxies --resolver-ttl 2 --advertise-client-url";
-        Proxy::as_etcd(version, &member, &format!("{options} {name}.test:1"))
-    });
+    let member = serve(Etcd35);
+    let [own, theirs, third] =
+        [(NetpipeAsEtcd, "a"), (Etcd35, "b"), (NetpipeAsEtcd, "c")].map(|(version, name)| {
+            let options = "--resolver-prefix proxies --resolver-ttl 2 --advertise-client-url";
+            Proxy::as_etcd(version, &member, &format!("{options} {name}.test:1"))
+        });
     let comes_to_list = |proxy: &Proxy, count| {
         let list = || stdout(kv(&proxy.url).args(["member", "list"]));
         while list().matches(".test:1").count() != count {
@@ -241,10 +242,10 @@ fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
 
 #[test]
 fn the_port_for_metrics_serves_no_keys() {
-    let member = Etcd::start(OWN);
+    let member = serve(NetpipeAsEtcd);
     let address = addresses(1)[0];
     let options = format!("--metrics-addr http://{address} --enable-pprof=true --auto-tls=false");
-    let mut proxy = Proxy::as_etcd(OWN, &member, &options);
+    let mut proxy = Proxy::as_etcd(NetpipeAsEtcd, &member, &options);
     stdout(kv(&proxy.url).args(["put", "a", "1"]));
     proxy.address = address;
     assert_eq!(proxy.figure("members"), 1);
@@ -256,8 +257,12 @@ fn the_port_for_metrics_serves_no_keys() {
 
 #[test]
 fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
-    let member = Etcd::start(OWN);
-    let proxy = Proxy::as_etcd(OWN, &member, "--namespace shop/ --max-send-bytes 1000");
+    let member = serve(NetpipeAsEtcd);
+    let proxy = Proxy::as_etcd(
+        NetpipeAsEtcd,
+        &member,
+        "--namespace shop/ --max-send-bytes 1000",
+    );
     let request = format!(r#"{{"create_request": {{"key": "{}"}}}}"#, "a".repeat(1600));
     let answer = proxy.plain("POST", "/v3/watch", &request);
     assert!(answer.contains("too large"), "{answer}");
@@ -265,10 +270,10 @@ fn a_watch_in_a_namespace_ends_with_a_request_that_is_too_long() {
 
 #[test]
 fn clients_get_only_the_versions_and_ciphers_that_are_named() {
-    let member = Etcd::start(OWN);
+    let member = serve(NetpipeAsEtcd);
     let data = tempfile::tempdir().unwrap();
     let tls = format!("--auto-tls --data-dir {}", data.path().display());
-    let start = |options: &str| Proxy::as_etcd(OWN, &member, &format!("{tls} {options}"));
+    let start = |options: &str| Proxy::as_etcd(NetpipeAsEtcd, &member, &format!("{tls} {options}"));
     let takes = |proxy: &Proxy, offer: &str| {
         let mut client = Command::new("openssl");
         client.args(["s_client", "-connect", &proxy.address.to_string()]);

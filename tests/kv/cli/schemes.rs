@@ -1,25 +1,17 @@
 //! Endpoints that are written as URLs. etcdctl 3.4 passes them on to the server as they are.
 
-use super::run;
-use super::server::{Etcd, OWN};
+use super::{ALONE, run, serve_at};
+use crate::server::{Etcd34, NetpipeAsEtcd, Program, free_port};
 
 /// What becomes of a command: whether it succeeds, and how what it prints begins.
 type Outcome = (String, bool, String);
 
 /// Asks a server of a version by its URL, with etcdctl 3.4.
-fn outcomes(version: &'static str) -> Vec<Outcome> {
-    let address = format!("127.0.0.1:{}", crate::free_port());
-    let peer = "http://127.0.0.1:1";
-    let variables = [
-        ("ETCD_NAME", "a"),
-        ("ETCD_LISTEN_PEER_URLS", "http://127.0.0.1:0"),
-        ("ETCD_INITIAL_ADVERTISE_PEER_URLS", peer),
-        ("ETCD_INITIAL_CLUSTER", &format!("a={peer}")),
-    ];
-    let etcd = Etcd::member(version, &address, &variables);
-    let url = format!("http://{address}");
+fn outcomes(version: Program) -> Vec<Outcome> {
+    let url = format!("http://127.0.0.1:{}", free_port());
+    let etcd = serve_at(version, &url, ALONE);
     let ctl = |line: &str| {
-        let mut command = etcd.etcdctl_of("34");
+        let mut command = etcd.etcdctl_of(Etcd34);
         let output = run(
             command.args(["--endpoints", &url]).args(line.split(' ')),
             "",
@@ -51,7 +43,7 @@ fn outcomes(version: &'static str) -> Vec<Outcome> {
 
 #[test]
 fn etcdctl_34_may_write_endpoints_with_a_scheme() {
-    let [theirs, ours] = ["34", OWN].map(outcomes);
+    let [theirs, ours] = [Etcd34, NetpipeAsEtcd].map(outcomes);
     assert_eq!(ours, theirs);
     assert!(ours.iter().all(|(_, done, _)| *done), "{ours:?}");
 }

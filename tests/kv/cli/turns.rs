@@ -6,7 +6,8 @@ use std::thread;
 
 use super::{Running, run, stdout};
 use crate::checkout;
-use crate::etcd::cluster::{Cluster, Release};
+use crate::etcd::cluster::Cluster;
+use crate::server::Program;
 
 /// The program on a cluster that may just be looking for another leader, on a busy machine.
 pub(super) fn kv(urls: &str) -> Command {
@@ -18,7 +19,7 @@ pub(super) fn kv(urls: &str) -> Command {
 /// Three members of each kind, at the same time.
 pub(super) fn on_three(test: impl Fn(Cluster) + Sync) {
     thread::scope(|scope| {
-        for release in Release::NEWEST {
+        for release in Program::NEWEST {
             let test = &test;
             scope.spawn(move || test(Cluster::start(*release, 3)));
         }

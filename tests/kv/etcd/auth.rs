@@ -5,8 +5,9 @@ use netpipe_store::etcd::{Access, Connection, EtcdKv, User};
 use netpipe_store::proto::etcdserverpb as pb;
 
 use super::cache::location;
-use super::cluster::{Cluster, Release};
+use super::cluster::Cluster;
 use crate::conformance::cache::Followed;
+use crate::server::Program;
 
 fn access(urls: &str, user: Option<(&str, &str)>) -> Access {
     let mut access = Access::parse(urls).unwrap();
@@ -40,7 +41,7 @@ async fn enable(connection: &Connection) {
 
 #[test]
 fn a_user_is_known_by_the_password() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let cluster = Cluster::start(release, 1);
         let urls = cluster.urls();
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -3,12 +3,13 @@
 use netpipe_store::etcd::Access;
 use netpipe_store::{Kv, Location};
 
-use super::cluster::{Cluster, Release};
+use super::cluster::Cluster;
 use super::proxy::{Mode, Proxy};
 use super::{open, unique};
 use crate::conformance::cache::{self, Followed};
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program};
 
-const ALL: [Release; 3] = [Release::V34, Release::V35, Release::Own];
+const ALL: [Program; 3] = [Etcd34, Etcd35, NetpipeAsEtcd];
 
 pub fn location(access: Access, prefix: &str) -> Location {
     Location::Shared {
@@ -41,7 +42,10 @@ fn the_cache_conforms_on_every_server() {
 fn a_cache_resumes_after_a_break_and_lists_again_after_a_compaction() {
     for release in ALL {
         let cluster = Cluster::start(release, 1);
-        let (store, proxy) = (open(&cluster.urls()), Proxy::to(cluster.members[0].address));
+        let (store, proxy) = (
+            open(&cluster.urls()),
+            Proxy::to(cluster.members[0].address()),
+        );
         store.put(b"a/1", b"1").unwrap();
         let followed = follow(&format!("http://{}", proxy.address));
 
@@ -61,7 +65,7 @@ fn a_cache_resumes_after_a_break_and_lists_again_after_a_compaction() {
 
 #[test]
 fn a_cache_goes_on_at_another_member_and_knows_when_there_is_no_leader() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let mut cluster = Cluster::start(release, 3);
         let followed = follow(&cluster.urls());
         cluster.members[0].kill();
@@ -82,8 +86,8 @@ fn a_cache_goes_on_at_another_member_and_knows_when_there_is_no_leader() {
 #[test]
 fn a_cache_lists_again_when_the_store_has_another_history() {
     for later in [0, 3] {
-        let mut first = Cluster::start(Release::Own, 1);
-        let second = Cluster::start(Release::Own, 1);
+        let mut first = Cluster::start(NetpipeAsEtcd, 1);
+        let second = Cluster::start(NetpipeAsEtcd, 1);
         open(&first.urls()).put(b"a/1", b"lost").unwrap();
         let store = open(&second.urls());
         for _ in 0..later {

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 use netpipe_store::etcd::{Access, EtcdKv};
 use netpipe_store::proto::etcdserverpb::StatusRequest;
 use netpipe_store::{Compare, Kv, Op, Txn};
+use nix::sys::signal::Signal;
 
-use super::cluster::{Cluster, Release};
+use super::cluster::Cluster;
+use crate::server::{Etcd34, Program};
 
 fn number(kv: &EtcdKv) -> (u64, i64) {
     let found = kv.get(b"counter").unwrap();
@@ -52,7 +54,7 @@ fn leader(cluster: &Cluster) -> usize {
 /// The connection is to the leader, which is killed: another has to be elected meanwhile.
 #[test]
 fn a_killed_member_is_not_missed() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let mut cluster = Cluster::start(release, 3);
         let leader = leader(&cluster);
         cluster.members.swap(0, leader);
@@ -73,12 +75,12 @@ fn a_killed_member_is_not_missed() {
 
 #[test]
 fn a_hung_member_is_left() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let cluster = Cluster::start(release, 3);
         // If it led, another must be elected while the next ones are asked.
         let kv = open(&cluster, Duration::from_secs(3));
         increment(&kv);
-        cluster.members[0].pause(true);
+        cluster.members[0].signal(Signal::SIGSTOP);
         let start = Instant::now();
         increment(&kv);
         assert!(
@@ -86,7 +88,7 @@ fn a_hung_member_is_left() {
             "{:?}",
             start.elapsed()
         );
-        cluster.members[0].pause(false);
+        cluster.members[0].signal(Signal::SIGCONT);
         assert_eq!(number(&kv).0, 2);
         assert_eq!(
             kv.get(b"counter").unwrap().unwrap().version,
@@ -99,7 +101,7 @@ fn a_hung_member_is_left() {
 /// A store that is away for a moment is waited for; for good, it is an error in bounded time.
 #[test]
 fn a_store_that_is_gone_is_told() {
-    let mut cluster = Cluster::start(Release::V34, 1);
+    let mut cluster = Cluster::start(Etcd34, 1);
     let kv = open(&cluster, Duration::from_millis(500));
     increment(&kv);
     cluster.members[0].kill();

@@ -10,9 +10,10 @@ use netpipe_store::{
 };
 use tokio::runtime::Builder;
 
-use super::cluster::{Cluster, Release};
+use super::cluster::Cluster;
 use super::open;
 use super::proxy::{Mode, Proxy};
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd, Program};
 
 /// A member, a way to it that loses things, and one that does not.
 struct Scene {
@@ -23,10 +24,10 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(release: Release) -> Self {
+    fn new(release: Program) -> Self {
         let cluster = Cluster::start(release, 1);
         Self {
-            proxy: Proxy::to(cluster.members[0].address),
+            proxy: Proxy::to(cluster.members[0].address()),
             direct: open(&cluster.urls()).within("p/"),
             cluster,
         }
@@ -101,7 +102,7 @@ fn swap() -> Txn {
 
 #[test]
 fn a_swap_without_an_answer_is_looked_up() {
-    for release in [Release::V34, Release::V35] {
+    for release in [Etcd34, Etcd35] {
         let scene = Scene::new(release);
         let done = scene.lose_answer(swap()).unwrap();
         let found = scene.direct.get(b"a").unwrap().unwrap();
@@ -116,7 +117,7 @@ fn a_swap_without_an_answer_is_looked_up() {
 
 #[test]
 fn a_write_without_an_answer_is_looked_up() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let scene = Scene::new(release);
         let done = scene.lose_answer(Txn::all([Op::put("a", "1")])).unwrap();
         assert!(done.succeeded && scene.version("a") == 1);
@@ -149,7 +150,7 @@ fn a_write_without_an_answer_is_looked_up() {
 
 #[test]
 fn a_deletion_without_an_answer_is_looked_up() {
-    let scene = Scene::new(Release::V35);
+    let scene = Scene::new(Etcd35);
     let revision = scene.direct.put(b"a", b"1").unwrap();
     let delete = Txn::when([Compare::mod_revision("a", revision)]).then([Op::delete("a")]);
     let done = scene.lose_answer(delete).unwrap();
@@ -161,7 +162,7 @@ fn a_deletion_without_an_answer_is_looked_up() {
 
 #[test]
 fn a_swap_that_was_lost_is_made() {
-    let scene = Scene::new(Release::V35);
+    let scene = Scene::new(Etcd35);
     let done = scene.lose_request(swap(), || ()).unwrap();
     assert!(done.succeeded && scene.version("a") == 1);
 }
@@ -169,7 +170,7 @@ fn a_swap_that_was_lost_is_made() {
 /// Another writes the very same while a swap is lost: that is not taken for one's own.
 #[test]
 fn anothers_equal_write_is_not_ones_own() {
-    let scene = Scene::new(Release::V35);
+    let scene = Scene::new(Etcd35);
     let other = || assert!(scene.direct.txn(&swap()).unwrap().succeeded);
     let done = scene.lose_request(swap(), other).unwrap();
     assert!(!done.succeeded, "two have it");
@@ -178,7 +179,7 @@ fn anothers_equal_write_is_not_ones_own() {
 
 #[test]
 fn a_blind_write_that_was_lost_is_made() {
-    let scene = Scene::new(Release::V35);
+    let scene = Scene::new(Etcd35);
     let blind = Txn::all([Op::put("a", "blind")]);
     let other = || assert!(scene.direct.put(b"a", b"other").is_ok());
     assert!(scene.lose_request(blind, other).unwrap().succeeded);
@@ -188,7 +189,7 @@ fn a_blind_write_that_was_lost_is_made() {
 /// A request that comes after its repeat was done and undone is not done as well.
 #[test]
 fn a_swap_that_comes_late_is_not_made_again() {
-    for release in [Release::V34, Release::V35, Release::Own] {
+    for release in [Etcd34, Etcd35, NetpipeAsEtcd] {
         let scene = Scene::new(release);
         let kv = scene.writer();
         scene.proxy.mode(Mode::Late);
@@ -210,7 +211,7 @@ fn a_swap_that_comes_late_is_not_made_again() {
 /// Between calls, nobody listens to the connection: one that ended in a pause is not sent on.
 #[test]
 fn a_connection_that_ended_in_a_pause_loses_nothing() {
-    let scene = Scene::new(Release::V35);
+    let scene = Scene::new(Etcd35);
     let kv = scene.writer();
     scene.proxy.cut();
     std::thread::sleep(Duration::from_millis(1100));
@@ -221,7 +222,7 @@ fn a_connection_that_ended_in_a_pause_loses_nothing() {
 /// Leases that were granted or revoked without an answer.
 #[test]
 fn a_lease_without_an_answer_is_found() {
-    for &release in Release::NEWEST {
+    for &release in Program::NEWEST {
         let scene = Scene::new(release);
         let kv = scene.writer();
         scene.proxy.mode(Mode::Mute);

@@ -14,8 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use netpipe_store::etcd::{Access, EtcdKv};
 use netpipe_store::{Kv, KvError, LeaseGrant};
 
-use cluster::{Cluster, Release};
+use cluster::Cluster;
 use rebased::Rebased;
+
+use crate::server::{Etcd34, Etcd35, NetpipeAsEtcd};
 
 /// Opens the store at these addresses.
 fn open(urls: &str) -> EtcdKv {
@@ -45,12 +47,12 @@ fn conforms_with(access: &Access) {
 
 #[test]
 fn the_store_conforms_on_etcd_3_4() {
-    conforms(&Cluster::start(Release::V34, 1));
+    conforms(&Cluster::start(Etcd34, 1));
 }
 
 #[test]
 fn the_store_conforms_on_etcd_3_5() {
-    let cluster = Cluster::start(Release::V35, 1);
+    let cluster = Cluster::start(Etcd35, 1);
     let kv = open(&cluster.urls());
     let granted = kv.lease_grant(60, 7).unwrap();
     let (id, ttl, revision) = (7, 60, 1);
@@ -62,24 +64,24 @@ fn the_store_conforms_on_etcd_3_5() {
 
 #[test]
 fn the_store_conforms_on_three_members_of_etcd_3_4() {
-    conforms(&Cluster::start(Release::V34, 3));
+    conforms(&Cluster::start(Etcd34, 3));
 }
 
 #[test]
 fn the_store_conforms_on_three_members_of_etcd_3_5() {
-    conforms(&Cluster::start(Release::V35, 3));
+    conforms(&Cluster::start(Etcd35, 3));
 }
 
 #[test]
 fn the_store_conforms_on_members_of_its_own() {
-    conforms(&Cluster::start(Release::Own, 1));
-    conforms(&Cluster::start(Release::Own, 3));
+    conforms(&Cluster::start(NetpipeAsEtcd, 1));
+    conforms(&Cluster::start(NetpipeAsEtcd, 3));
 }
 
 /// A call waits for its answer, within a runtime too, where one may not wait.
 #[test]
 fn it_is_called_within_a_runtime() {
-    let cluster = Cluster::start(Release::V35, 1);
+    let cluster = Cluster::start(Etcd35, 1);
     let urls = cluster.urls();
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     runtime.unwrap().block_on(async {
@@ -93,7 +95,7 @@ fn it_is_called_within_a_runtime() {
 /// Hosts that share a cluster, but not its keys.
 #[test]
 fn prefixes_keep_keys_apart() {
-    let cluster = Cluster::start(Release::V35, 1);
+    let cluster = Cluster::start(Etcd35, 1);
     let within = |prefix: &str| open(&cluster.urls()).within(prefix);
     let (one, other, whole) = (within("/a"), within("/b"), within(""));
     one.put(b"/k", b"1").unwrap();
@@ -114,7 +116,7 @@ fn prefixes_keep_keys_apart() {
 #[test]
 fn nobody_answers() {
     // A port that was free a moment ago, on an address of this test's own.
-    let cluster = Cluster::start(Release::V35, 1);
+    let cluster = Cluster::start(Etcd35, 1);
     let url = cluster.urls();
     drop(cluster);
     let error = EtcdKv::open(&Access::parse(&url).unwrap()).err().unwrap();

@@ -6,8 +6,9 @@ use netpipe_store::Kv;
 use netpipe_store::etcd::{Access, EtcdKv, Tls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
 
-use super::cluster::{Cluster, Release};
+use super::cluster::Cluster;
 use super::conforms_with;
+use crate::server::Etcd35;
 
 /// An authority, and what it signed.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
@@ -57,7 +58,7 @@ fn both_sides_show_certificates() {
         format!("--trusted-ca-file={}", ca.display()),
         "--client-cert-auth".to_owned(),
     ];
-    let cluster = Cluster::start_with(Release::V35, 1, "https", &options);
+    let cluster = Cluster::start_with(Etcd35, 1, "https", |_| options.to_vec());
     let (cert, key) = authority.sign(directory, "client");
     let tls = Tls {
         ca: Some(ca),

@@ -15,8 +15,8 @@ use pb::watch_request::RequestUnion;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::servers::{Etcd, Netpipe};
 use crate::answers::{Answer, assert_alike};
+use crate::server::{Etcd35, Netpipe, Server};
 
 /// What a server answered, call by call.
 struct Talk {
@@ -459,10 +459,6 @@ fn answer_alike(name: &str, flags: &[String]) {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(talk(port))
     };
-    let etcd = || {
-        let (_etcd, port) = Etcd::alone(flags);
-        talk(port)
-    };
-    let netpipe = || talk(Netpipe::alone("http", flags).port);
-    assert_alike(name, 300, etcd, netpipe);
+    let on = |program| talk(Server::with(program, flags).address().port());
+    assert_alike(name, 300, || on(Etcd35), || on(Netpipe));
 }

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
-use super::servers::{Etcd, etcdctl};
+use super::{etcdctl, pair_with_tls};
 use crate::checkout;
-use crate::free_port;
+use crate::server::{NetpipeAsEtcd, Program};
 
 fn make(directory: &Path, name: &str) -> [String; 2] {
     let key = KeyPair::generate().unwrap();
@@ -26,34 +26,17 @@ fn make(directory: &Path, name: &str) -> [String; 2] {
     })
 }
 
-type Start = fn(&[String]) -> Etcd;
-
-/// Two members that are reached with this certificate alone, and their ports for clients.
-fn cluster(start: Start, [cert, key]: &[String; 2]) -> [(Etcd, u16); 2] {
-    let peers = [free_port(), free_port()].map(|port| format!("https://127.0.0.1:{port}"));
-    let initial = format!("--initial-cluster=m0={},m1={}", peers[0], peers[1]);
-    let members = [0, 1].map(|number| {
-        let (port, peer) = (free_port(), &peers[number]);
-        let mut flags = vec![
-            format!("--name=m{number}"),
-            format!("--listen-client-urls=https://127.0.0.1:{port}"),
-            format!("--advertise-client-urls=https://127.0.0.1:{port}"),
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-            initial.clone(),
-        ];
-        for side in ["", "peer-"] {
-            flags.extend([
-                format!("--{side}cert-file={cert}"),
-                format!("--{side}key-file={key}"),
-                format!("--{side}trusted-ca-file={cert}"),
-                format!("--{side}client-cert-auth"),
-            ]);
-        }
-        (start(&flags), port)
+/// With these flags, clients and peers need this certificate.
+fn member_flags([cert, key]: &[String; 2]) -> Vec<String> {
+    let sides = ["", "peer-"].map(|side| {
+        [
+            format!("--{side}cert-file={cert}"),
+            format!("--{side}key-file={key}"),
+            format!("--{side}trusted-ca-file={cert}"),
+            format!("--{side}client-cert-auth"),
+        ]
     });
-    // They serve once they have agreed, so that peers have met.
-    members.map(|(member, port)| (member.wait(), port))
+    sides.concat()
 }
 
 /// Runs netpipe's own client.
@@ -67,9 +50,8 @@ fn one_certificate_is_enough_for_everything() {
     let directory = tempfile::tempdir().unwrap();
     let own = make(directory.path(), "own");
     let other = make(directory.path(), "other");
-    let servers: [(Start, bool); 2] = [(Etcd::start, false), (Etcd::netpipe, true)];
-    for (start, is_ours) in servers {
-        let [(_first, port), (second, other_port)] = cluster(start, &own);
+    for &program in Program::NEWEST {
+        let (mut members, [port, other_port]) = pair_with_tls(program, &member_flags(&own));
         let ask = |run: fn(&[&str]) -> std::process::Output, port, pair: &[String; 2], verb| {
             let flags = [
                 format!("--endpoints=https://127.0.0.1:{port}"),
@@ -89,8 +71,8 @@ fn one_certificate_is_enough_for_everything() {
             assert_eq!(got, (true, "b\n".to_owned()));
             assert!(!ask(client, other_port, &other, ["put", "a", "c"]).0);
         }
-        if is_ours {
-            let said = second.says("refused a connection from 127.0.0.1");
+        if program == NetpipeAsEtcd {
+            let said = members[1].await_line("refused a connection from 127.0.0.1");
             assert!(said.contains("invalid peer certificate"), "{said}");
         }
     }

@@ -10,8 +10,8 @@ use pb::kv_client::KvClient;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use super::servers::{Etcd, Netpipe};
 use crate::checkout;
+use crate::server::{Etcd35, Netpipe, Server};
 
 /// Makes a key with openssl, and its public half.
 fn make(directory: &Path, name: &str, words: &str) {
@@ -27,8 +27,8 @@ fn make(directory: &Path, name: &str, words: &str) {
     openssl(&format!("pkey -in {name} -pubout -out {name}.pub"));
 }
 
-async fn connect(port: u16) -> Channel {
-    let url = format!("http://127.0.0.1:{port}");
+async fn connect(server: &Server) -> Channel {
+    let url = server.client.clone();
     Channel::from_shared(url).unwrap().connect().await.unwrap()
 }
 
@@ -97,9 +97,9 @@ async fn members_of_both_take_each_others_tokens() {
     ] {
         let kind = format!("--auth-token=jwt,sign-method={method},ttl=1m");
         let both = format!("{kind},priv-key={}", file(key));
-        let (_etcd, port) = Etcd::alone(std::slice::from_ref(&both));
-        let netpipe = Netpipe::alone("http", &[both]);
-        let (theirs, ours) = (connect(port).await, connect(netpipe.port).await);
+        let etcd = Server::with(Etcd35, [&both]);
+        let netpipe = Server::with(Netpipe, [both]);
+        let (theirs, ours) = (connect(&etcd).await, connect(&netpipe).await);
         guard(&theirs).await;
         guard(&ours).await;
         for from in [&theirs, &ours] {
@@ -119,16 +119,15 @@ async fn members_of_both_take_each_others_tokens() {
         "--auth-token=jwt,sign-method=RS256,pub-key={}",
         file("rsa8.pub")
     );
-    let (_etcd, port) = Etcd::alone(std::slice::from_ref(&checks));
-    let checking = Netpipe::alone("http", &[checks]);
+    let etcd = Server::with(Etcd35, [&checks]);
+    let checking = Server::with(Netpipe, [checks]);
     let signs = format!(
         "--auth-token=jwt,sign-method=RS256,priv-key={},pub-key={}",
         file("rsa8"),
         file("rsa8.pub")
     );
-    let signing = Netpipe::alone("http", &[signs]);
-    let [theirs, ours, signing] =
-        [port, checking.port, signing.port].map(|port| async move { connect(port).await });
+    let signing = Server::with(Netpipe, [signs]);
+    let [theirs, ours, signing] = [&etcd, &checking, &signing].map(connect);
     let (theirs, ours, signing) = tokio::join!(theirs, ours, signing);
     for channel in [&theirs, &ours, &signing] {
         guard(channel).await;

@@ -8,9 +8,9 @@ use netpipe_member::tls::{Connector, Tls, TlsFiles};
 use netpipe_store::proto::etcdserverpb as pb;
 use pb::auth_client::AuthClient;
 
-use super::servers::{Etcd, Netpipe, etcdctl};
+use super::{etcdctl, pair_with_tls};
 use crate::checkout;
-use crate::free_port;
+use crate::server::{ANY_PORT, Etcd35, Netpipe, Server};
 
 fn make(directory: &Path, users: &[&str]) {
     let request = CertRequest {
@@ -21,6 +21,11 @@ fn make(directory: &Path, users: &[&str]) {
         force: false,
     };
     certs::make(&request).unwrap();
+}
+
+fn member_with_tls(flags: &[String]) -> Server {
+    let member = Server::new(Netpipe, "https://127.0.0.1:0").member("one", ANY_PORT);
+    member.options(flags).started()
 }
 
 /// Runs etcdctl with the certificate of that name; returns what it said, and whether it worked.
@@ -44,34 +49,18 @@ fn real_etcd_works_with_the_certificates() {
     let pki = pki.path();
     make(pki, &[]);
     let file = |file: &str| pki.join(file).to_str().unwrap().to_owned();
-    let ports = [free_port(), free_port()];
-    let peers = [free_port(), free_port()];
-    let members = [0, 1].map(|member| {
-        let (port, peer) = (ports[member], peers[member]);
-        let flags = [
-            format!("--name=m{member}"),
-            format!("--listen-client-urls=https://127.0.0.1:{port}"),
-            format!("--advertise-client-urls=https://127.0.0.1:{port}"),
-            format!("--listen-peer-urls=https://127.0.0.1:{peer}"),
-            format!("--initial-advertise-peer-urls=https://127.0.0.1:{peer}"),
-            format!(
-                "--initial-cluster=m0=https://127.0.0.1:{},m1=https://127.0.0.1:{}",
-                peers[0], peers[1]
-            ),
-            format!("--cert-file={}", file("server.crt")),
-            format!("--key-file={}", file("server.key")),
-            format!("--trusted-ca-file={}", file("ca.crt")),
-            "--client-cert-auth".into(),
-            format!("--peer-cert-file={}", file("peer.crt")),
-            format!("--peer-key-file={}", file("peer.key")),
-            format!("--peer-trusted-ca-file={}", file("ca.crt")),
-            "--peer-client-cert-auth".into(),
-            "--peer-cert-allowed-cn=netpipe-peer".into(),
-        ];
-        Etcd::start(&flags)
-    });
-    // They serve once they have agreed, so that peers have met.
-    let _members = members.map(Etcd::wait);
+    let flags = [
+        format!("--cert-file={}", file("server.crt")),
+        format!("--key-file={}", file("server.key")),
+        format!("--trusted-ca-file={}", file("ca.crt")),
+        "--client-cert-auth".into(),
+        format!("--peer-cert-file={}", file("peer.crt")),
+        format!("--peer-key-file={}", file("peer.key")),
+        format!("--peer-trusted-ca-file={}", file("ca.crt")),
+        "--peer-client-cert-auth".into(),
+        "--peer-cert-allowed-cn=netpipe-peer".into(),
+    ];
+    let (_members, ports) = pair_with_tls(Etcd35, &flags);
     let (good, text) = with_cert(pki, "client", ports[0], &["put", "key", "value"]);
     assert!(good, "{text}");
     let (good, text) = with_cert(pki, "client", ports[1], &["get", "key"]);
@@ -122,16 +111,13 @@ fn a_certificate_is_a_user() {
         ..TlsFiles::default()
     };
     let file = |flag: &str, file: &str| format!("--{flag}={}", pki.join(file).display());
-    let netpipe = Netpipe::alone(
-        "https",
-        &[
-            file("cert-file", "server.crt"),
-            file("key-file", "server.key"),
-            file("trusted-ca-file", "ca.crt"),
-            "--client-cert-auth".into(),
-        ],
-    );
-    let port = netpipe.port;
+    let netpipe = member_with_tls(&[
+        file("cert-file", "server.crt"),
+        file("key-file", "server.key"),
+        file("trusted-ca-file", "ca.crt"),
+        "--client-cert-auth".into(),
+    ]);
+    let port = netpipe.address().port();
     add_users(files("client"), port);
     let root = |command: &[&str]| with_cert(pki, "client", port, command);
     let alice = |command: &[&str]| with_cert(pki, "client-alice", port, command);
@@ -192,9 +178,9 @@ fn a_running_member_takes_new_certificates() {
         file("key-file", "server.key"),
         file("trusted-ca-file", "ca.crt"),
     ];
-    let netpipe = Netpipe::alone("https", &flags);
-    let put =
-        |directory: &Path| with_cert(directory, "client", netpipe.port, &["put", "key", "value"]);
+    let netpipe = member_with_tls(&flags);
+    let port = netpipe.address().port();
+    let put = |directory: &Path| with_cert(directory, "client", port, &["put", "key", "value"]);
     let (good, text) = put(pki);
     assert!(good, "{text}");
     // Everything anew, of another CA: the clients of the former are strangers now.

@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
-use super::servers::{Maker, Server};
+use crate::server::{Etcd35, Netpipe, Server};
 
 /// The answer to a request with these lines in its head: its status, what it says to the browser,
 /// and its body if it is in words.
@@ -31,10 +31,7 @@ fn pages_get_what_etcds_get() {
         "--cors=http://a.b:80,https://c.d:8443",
         "--host-whitelist=foo,::1",
     ];
-    let (ours, theirs) = (
-        Server::with(Maker::Netpipe, &flags),
-        Server::with(Maker::Etcd35, &flags),
-    );
+    let (ours, theirs) = (Server::with(Netpipe, flags), Server::with(Etcd35, flags));
     let mut statuses = std::collections::BTreeSet::new();
     for first in [
         "GET /health",
@@ -50,7 +47,8 @@ fn pages_get_what_etcds_get() {
             "Host: evil\r\nOrigin: http://a.b:80\r\n",
             "Host: evil\r\nContent-Type: application/grpc\r\n",
         ] {
-            let [ours, theirs] = [&ours, &theirs].map(|server| ask(&server.address, first, lines));
+            let [ours, theirs] =
+                [&ours, &theirs].map(|server| ask(server.endpoint(), first, lines));
             assert_eq!(ours, theirs, "{first} {lines}");
             statuses.insert(ours.0);
         }
@@ -61,16 +59,16 @@ fn pages_get_what_etcds_get() {
 #[test]
 fn no_page_uses_a_store_unless_it_was_allowed() {
     let lines = "Host: foo\r\nOrigin: http://a.b\r\n";
-    let told = |maker, flags: &[&str]| {
-        let server = Server::with(maker, flags);
-        ask(&server.address, "GET /health", lines).1
+    let told = |program, flags: &[&str]| {
+        let server = Server::with(program, flags);
+        ask(server.endpoint(), "GET /health", lines).1
     };
-    let all = told(Maker::Etcd35, &[]);
+    let all = told(Etcd35, &[]);
     assert_eq!(all.len(), 3);
-    assert_eq!(told(Maker::Netpipe, &["--cors=*"]), all);
-    assert!(told(Maker::Netpipe, &[]).is_empty());
-    let server = Server::start(Maker::Netpipe);
+    assert_eq!(told(Netpipe, &["--cors=*"]), all);
+    assert!(told(Netpipe, &[]).is_empty());
+    let server = Server::start(Netpipe);
     let put = "POST /v3/kv/put";
-    assert_eq!(ask(&server.address, put, lines).0, "403");
-    assert_eq!(ask(&server.address, put, "Host: foo\r\n").0, "200");
+    assert_eq!(ask(server.endpoint(), put, lines).0, "403");
+    assert_eq!(ask(server.endpoint(), put, "Host: foo\r\n").0, "200");
 }

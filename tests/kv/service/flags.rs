@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::servers::{Maker, Server};
+use crate::server::{Etcd35, Netpipe, Program, Server};
 
 const FLAGS: [&str; 4] = [
     "--max-txn-ops=1024",
@@ -52,9 +52,9 @@ fn told<T>(answer: Result<T, Status>) -> String {
     }
 }
 
-async fn answers(maker: Maker) -> Vec<String> {
-    let server = Server::with(maker, &FLAGS);
-    let url = format!("http://{}", server.address);
+async fn answers(program: Program) -> Vec<String> {
+    let server = Server::with(program, FLAGS);
+    let url = server.client.clone();
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone());
     let mut answers = Vec::new();
@@ -86,9 +86,9 @@ async fn answers(maker: Maker) -> Vec<String> {
 }
 
 /// What a server says when its quota is used up, and what it then still does.
-async fn filled(maker: Maker) -> Vec<String> {
-    let server = Server::with(maker, &["--quota-backend-bytes=8000000"]);
-    let url = format!("http://{}", server.address);
+async fn filled(program: Program) -> Vec<String> {
+    let server = Server::with(program, ["--quota-backend-bytes=8000000"]);
+    let url = server.client.clone();
     let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
     let mut kv = KvClient::new(channel.clone());
     let refused = loop {
@@ -111,17 +111,17 @@ async fn filled(maker: Maker) -> Vec<String> {
 
 #[tokio::test]
 async fn a_full_store_says_so_and_still_deletes() {
-    let (ours, theirs) = tokio::join!(filled(Maker::Netpipe), filled(Maker::Etcd35));
+    let (ours, theirs) = tokio::join!(filled(Netpipe), filled(Etcd35));
     assert_eq!(ours, theirs);
     assert_eq!(ours.last().unwrap(), "Nospace");
 }
 
 #[tokio::test]
 async fn an_idle_watch_hears_how_far_it_is() {
-    for maker in [Maker::Netpipe, Maker::Etcd35] {
+    for program in [Netpipe, Etcd35] {
         let flag = "--experimental-watch-progress-notify-interval=200ms";
-        let server = Server::with(maker, &[flag]);
-        let url = format!("http://{}", server.address);
+        let server = Server::with(program, [flag]);
+        let url = server.client.clone();
         let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
         let create = pb::WatchCreateRequest {
             key: "k".into(),
@@ -147,7 +147,7 @@ async fn an_idle_watch_hears_how_far_it_is() {
 
 #[tokio::test]
 async fn limits_are_those_that_were_asked_for() {
-    let (ours, theirs) = tokio::join!(answers(Maker::Netpipe), answers(Maker::Etcd35));
+    let (ours, theirs) = tokio::join!(answers(Netpipe), answers(Etcd35));
     assert_eq!(ours, theirs);
     assert_eq!(ours[1], "done");
     assert!(ours.contains(&"TTL 8".to_owned()), "{ours:?}");

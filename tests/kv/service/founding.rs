@@ -2,34 +2,23 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use super::servers::{Maker, Server, binaries};
-use crate::checkout;
-use crate::etcd::cluster::addresses;
 use crate::poll::{RECONNECT, until_within};
+use crate::server::{Etcd35, Netpipe, Server, addresses};
+use crate::{Process, checkout};
 
-/// A program that ends with the value.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// The start of a command line whose program has this file as its resolv.conf.
+fn resolver_prefix(file: &Path) -> Vec<String> {
+    let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
+    let file = file.to_str().unwrap();
+    Vec::from(["unshare", "--mount", "sh", "-c", script, file].map(String::from))
 }
 
-/// A program in a namespace whose resolver is told by this file; without one, in this test's.
-fn with_resolver(file: Option<&Path>, program: &Path) -> Command {
-    let Some(file) = file else {
-        return Command::new(program);
-    };
-    let mut command = Command::new("unshare");
-    let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
-    command
-        .args(["--mount", "sh", "-c", script])
-        .arg(file)
-        .arg(program);
+fn with_resolver(file: &Path, program: &Path) -> Command {
+    let prefix = resolver_prefix(file);
+    let mut command = Command::new(&prefix[0]);
+    command.args(&prefix[1..]).arg(program);
     command
 }
 
@@ -44,29 +33,21 @@ fn member(
     (client, peer): (SocketAddr, SocketAddr),
     host: &str,
     how: &[&str],
-) -> Running {
+) -> Server {
     let name = format!("m{}", peer.port());
     let scheme = if how.contains(&"--cert-file") {
         "https"
     } else {
         "http"
     };
-    let child = with_resolver(resolver, netpipe())
-        .args(["kv", "serve", "--name", &name, "--insecure"])
-        .args(["--listen-client", &format!("{scheme}://{client}")])
-        .args(["--listen-peer", &format!("{scheme}://{peer}")])
-        .args([
-            "--advertise-peer",
-            &format!("{scheme}://{host}:{}", peer.port()),
-        ])
-        .arg("--data-dir")
-        .arg(data.join(&name))
-        .args(how)
-        .current_dir(data)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .spawn();
-    Running(child.unwrap())
+    let advertised = format!("{scheme}://{host}:{}", peer.port());
+    let mut member = Server::new(Netpipe, &format!("{scheme}://{client}"))
+        .member(&name, &format!("{scheme}://{peer}"))
+        .options(["--insecure", "--advertise-peer", &advertised]);
+    member.data = data.join(name);
+    member.prefix = resolver.map(resolver_prefix).unwrap_or_default();
+    member.spawn_with(|command| command.args(how).current_dir(data));
+    member
 }
 
 /// Waits until a command succeeds; returns what it printed.
@@ -89,11 +70,11 @@ fn names(listed: &str) -> usize {
 
 #[test]
 fn members_find_each_other_at_another_store() {
-    for maker in [Maker::Netpipe, Maker::Etcd35] {
-        let known = Server::start(maker);
+    for program in [Netpipe, Etcd35] {
+        let known = Server::start(program);
         let told = Command::new(netpipe())
             .args(["kv", "discovery", "new", "--size", "3", "--endpoints"])
-            .arg(format!("http://{}", known.address))
+            .arg(&known.client)
             .output()
             .unwrap();
         let url = String::from_utf8(told.stdout).unwrap();
@@ -118,7 +99,7 @@ fn members_find_each_other_at_another_store() {
         while names(&until_done(list)) < 3 {}
         // The cluster has begun: one more is refused, and those that are in it start again without the store.
         let mut late = member(data.path(), None, place(3), &ip, &how);
-        assert_eq!(late.0.wait().unwrap().code(), Some(3));
+        assert_eq!(late.wait().code(), Some(3));
         drop((known, members));
         let _members = [0, 1].map(|number| member(data.path(), None, place(number), &ip, &how));
         assert_eq!(names(&until_done(list)), 3);
@@ -126,7 +107,7 @@ fn members_find_each_other_at_another_store() {
 }
 
 /// A DNS server with three ports for each of two services, and the file that names it to a resolver.
-fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Running, PathBuf) {
+fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Process, PathBuf) {
     let ip = all[0].ip();
     let resolver = data.join("resolv.conf");
     std::fs::write(&resolver, format!("nameserver {ip}\n")).unwrap();
@@ -150,7 +131,7 @@ fn dns(data: &Path, all: &[SocketAddr], services: [&str; 2]) -> (Running, PathBu
             ));
         }
     }
-    (Running(dns.stdin(Stdio::null()).spawn().unwrap()), resolver)
+    (Process(dns.stdin(Stdio::null()).spawn().unwrap()), resolver)
 }
 
 #[test]
@@ -170,16 +151,13 @@ fn members_and_clients_find_each_other_in_the_dns() {
         member(data.path(), Some(&resolver), place(number), &host, &how)
     });
     let list = || {
-        let mut list = with_resolver(Some(&resolver), netpipe());
+        let mut list = with_resolver(&resolver, netpipe());
         list.args(["kv", "member", "list", "--json", "--kv", "srv:lab.test"]);
         list
     };
     while names(&until_done(list)) < 3 {}
-    for program in [
-        netpipe().to_owned(),
-        binaries(Maker::Etcd35).join("etcdctl"),
-    ] {
-        let mut put = with_resolver(Some(&resolver), &program);
+    for program in [netpipe().to_owned(), PathBuf::from(Etcd35.tool("etcdctl"))] {
+        let mut put = with_resolver(&resolver, &program);
         if program == netpipe() {
             put.arg("kv");
         }
@@ -198,7 +176,10 @@ const CLIENT_TLS: &str = "--cacert tls/ca.crt --cert tls/client.crt --key tls/cl
 
 /// A line of `netpipe kv` in the directory that has the certificates.
 fn kv(data: &Path, resolver: Option<&Path>, line: &str) -> Command {
-    let mut command = with_resolver(resolver, netpipe());
+    let mut command = match resolver {
+        Some(file) => with_resolver(file, netpipe()),
+        None => Command::new(netpipe()),
+    };
     command.current_dir(data).arg("kv").args(line.split(' '));
     command
 }
@@ -231,7 +212,7 @@ fn members_in_the_dns_need_certificates_for_the_domain() {
     until_done(|| kv(&format!("{certs} --host lab.test --force")));
     assert_eq!(until_done(|| kv(&put)), "OK\n");
     let etcdctl = || {
-        let mut command = with_resolver(Some(&resolver), &binaries(Maker::Etcd35).join("etcdctl"));
+        let mut command = with_resolver(&resolver, Etcd35.tool("etcdctl").as_ref());
         command.current_dir(data).args(put.split(' '));
         command
     };
@@ -264,7 +245,7 @@ fn members_find_each_other_at_a_store_with_tls() {
         CLIENT_TLS.replace("--", "--discovery-")
     );
     let mut wary = start(1, &how.replace("tls/ca", "other/ca"));
-    assert_eq!(wary.0.wait().unwrap().code(), Some(1));
+    assert_eq!(wary.wait().code(), Some(1));
     let _members = [1, 2].map(|nth| start(nth, &how));
     while names(&kv(format!("member list --json {}", at(1)))) < 2 {}
 }

@@ -8,14 +8,14 @@ use netpipe_store::Kv as _;
 use netpipe_store::etcd::{Access, EtcdKv};
 
 use super::plain::ask;
-use super::servers::{Maker, Server, binaries};
 use crate::checkout;
-use crate::etcd::cluster::{Cluster, Release};
+use crate::etcd::cluster::Cluster;
+use crate::server::{Etcd35, Netpipe, Program, Server};
 
 #[test]
 fn the_smallest_quota_counts_for_all() {
-    for release in Release::NEWEST {
-        let cluster = Cluster::start_each(*release, 3, |member| match member {
+    for release in Program::NEWEST {
+        let cluster = Cluster::start_with(*release, 3, "http", |member| match member {
             0 => vec!["--quota-backend-bytes=8000000".into()],
             _ => Vec::new(),
         });
@@ -31,11 +31,11 @@ fn the_smallest_quota_counts_for_all() {
 #[test]
 fn a_stream_that_is_refused_has_the_status_of_that() {
     let body = r#"{"ID":"1"}"#;
-    let told = Release::NEWEST.iter().map(|release| {
+    let told = Program::NEWEST.iter().map(|release| {
         let mut cluster = Cluster::start(*release, 3);
         cluster.members[1].kill();
         cluster.members[2].kill();
-        let address = cluster.members[0].address.to_string();
+        let address = cluster.members[0].address().to_string();
         // One that led does so for another moment.
         let end = Instant::now() + Duration::from_secs(60);
         loop {
@@ -56,7 +56,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
     let path = directory.path().join("kv.sock");
     let url = format!("unix://{}", path.display());
     let listen = format!("--listen-client=http://127.0.0.1:0,{url}");
-    let _server = Server::with(Maker::Netpipe, &[&listen]);
+    let _server = Server::with(Netpipe, [&listen]);
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "it is root's");
     let put = |command: &mut Command| {
@@ -66,7 +66,7 @@ fn a_socket_is_one_of_the_places_to_listen_at() {
     };
     let mut ours = Command::new(checkout::program());
     assert!(put(ours.arg("kv")).unwrap().success());
-    let mut theirs = Command::new(binaries(Maker::Etcd35).join("etcdctl"));
+    let mut theirs = Etcd35.etcdctl();
     assert!(put(&mut theirs).unwrap().success());
 }
 

@@ -7,7 +7,6 @@ mod flags;
 mod founding;
 mod members;
 mod plain;
-mod servers;
 mod snapshots;
 mod streams;
 mod unary;

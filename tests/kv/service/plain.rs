@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use super::servers::{Maker, Server};
+use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
 
 /// An answer.
 #[derive(Debug, PartialEq, Eq)]
@@ -59,24 +59,27 @@ fn unchunked(mut rest: &str) -> String {
 
 /// A server that has settled which version its cluster has, which etcd's does a moment after it
 /// serves.
-fn settled(maker: Maker) -> Server {
-    let server = Server::start(maker);
+fn settled(program: Program) -> Server {
+    let server = Server::start(program);
     let end = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    while ask(&server.address, "GET", "/version", "")
+    while ask(server.endpoint(), "GET", "/version", "")
         .body
         .contains("not_decided")
-        || !ask(&server.address, "GET", "/metrics", "")
+        || !ask(server.endpoint(), "GET", "/metrics", "")
             .body
             .contains("etcd_cluster_version{")
     {
-        assert!(std::time::Instant::now() < end, "{maker:?} does not settle");
+        assert!(
+            std::time::Instant::now() < end,
+            "{program:?} does not settle"
+        );
     }
     server
 }
 
 #[test]
 fn health_and_version_are_those_of_etcd() {
-    let (ours, theirs) = (settled(Maker::Netpipe), settled(Maker::Etcd35));
+    let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
     for (method, path) in [
         ("GET", "/health"),
         ("GET", "/health?serializable=true"),
@@ -90,7 +93,8 @@ fn health_and_version_are_those_of_etcd() {
         ("GET", "/readyz/nothing"),
         ("GET", "/nothing"),
     ] {
-        let [ours, theirs] = [&ours, &theirs].map(|server| ask(&server.address, method, path, ""));
+        let [ours, theirs] =
+            [&ours, &theirs].map(|server| ask(server.endpoint(), method, path, ""));
         assert_eq!(ours, theirs, "{method} {path}");
     }
 }
@@ -98,9 +102,9 @@ fn health_and_version_are_those_of_etcd() {
 /// What monitoring of etcd looks at is there, under its names.
 #[test]
 fn metrics_have_the_names_of_etcds() {
-    let (ours, theirs) = (settled(Maker::Netpipe), settled(Maker::Etcd35));
+    let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
     let kinds = |server: &Server| -> std::collections::BTreeMap<String, String> {
-        let text = ask(&server.address, "GET", "/metrics", "").body;
+        let text = ask(server.endpoint(), "GET", "/metrics", "").body;
         let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         let kinds = kinds.filter_map(|line| line.split_once(' '));
         kinds
@@ -151,9 +155,9 @@ fn first_line(address: &str, path: &str, body: &str) -> serde_json::Value {
 
 #[test]
 fn streams_of_the_gateway_are_those_of_etcd() {
-    let (ours, theirs) = (settled(Maker::Netpipe), settled(Maker::Etcd35));
+    let (ours, theirs) = (settled(Netpipe), settled(Etcd35));
     let said = [&ours, &theirs].map(|server| {
-        let address = &server.address;
+        let address = server.endpoint();
         // `office`, `one`, and the key `a`.
         let campaign = r#"{"name":"b2ZmaWNl","value":"b25l"}"#;
         let won = ask(address, "POST", "/v3/election/campaign", campaign);
@@ -171,11 +175,11 @@ fn streams_of_the_gateway_are_those_of_etcd() {
     });
     assert_eq!(said[0], said[1]);
     assert_eq!(said[0].0, "b25l");
-    let older = Server::start(Maker::Etcd34);
+    let older = Server::start(Etcd34);
     for version in ["v3", "v3beta", "v3alpha", "v4"] {
         let path = format!("/{version}/kv/range");
         let [ours, theirs] = [&ours, &older]
-            .map(|server| ask(&server.address, "POST", &path, r#"{"key":"YQ=="}"#).status);
+            .map(|server| ask(server.endpoint(), "POST", &path, r#"{"key":"YQ=="}"#).status);
         assert_eq!(ours, theirs, "{path}");
     }
 }
@@ -183,7 +187,7 @@ fn streams_of_the_gateway_are_those_of_etcd() {
 /// etcd 3.5 makes these changes too, but says of each that it timed out.
 #[test]
 fn a_downgrade_is_noted_until_it_is_cancelled() {
-    let server = Server::start(Maker::Netpipe);
+    let server = Server::start(Netpipe);
     let enable = r#"{"action":"ENABLE","version":"3.4.0"}"#;
     let cancel = r#"{"action":"CANCEL"}"#;
     for (body, said) in [
@@ -196,7 +200,7 @@ fn a_downgrade_is_noted_until_it_is_cancelled() {
         (cancel, r#""version":"3.5.0""#),
         (cancel, "no inflight downgrade job"),
     ] {
-        let answer = ask(&server.address, "POST", "/v3/maintenance/downgrade", body);
+        let answer = ask(server.endpoint(), "POST", "/v3/maintenance/downgrade", body);
         assert!(answer.body.contains(said), "{body}: {answer:?}");
     }
 }

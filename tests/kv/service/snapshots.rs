@@ -8,16 +8,16 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::servers::{Maker, Server, binaries};
 use crate::checkout;
+use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
 
 const PEER: &str = "http://127.0.0.1:1";
 const CLUSTER: &str = "a=http://127.0.0.1:1";
 
 /// Runs etcdctl, which has to succeed; what it printed.
-fn etcdctl(maker: Maker, args: &[&str], stdin: &str) -> String {
-    let mut child = Command::new(binaries(maker).join("etcdctl"))
-        .env("ETCDCTL_API", "3")
+fn etcdctl(program: Program, args: &[&str], stdin: &str) -> String {
+    let mut child = program
+        .etcdctl()
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -31,18 +31,18 @@ fn etcdctl(maker: Maker, args: &[&str], stdin: &str) -> String {
         .write_all(stdin.as_bytes())
         .unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "{maker:?} {args:?}: {output:?}");
+    assert!(output.status.success(), "{program:?} {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// Asks a server, as root once there are users.
 fn ask(server: &Server, line: &str) -> String {
-    let endpoint = format!("--endpoints={}", server.address);
+    let endpoint = format!("--endpoints={}", server.endpoint());
     let args: Vec<_> = [endpoint.as_str()]
         .into_iter()
         .chain(line.split(' '))
         .collect();
-    etcdctl(Maker::Etcd35, &args, "")
+    etcdctl(Etcd35, &args, "")
 }
 
 fn json(server: &Server, line: &str) -> Value {
@@ -53,13 +53,13 @@ fn json(server: &Server, line: &str) -> Value {
 fn fill(server: &Server) -> (i64, String) {
     let granted = ask(server, "lease grant 1000");
     let lease = granted.split(' ').nth(1).unwrap().to_owned();
-    let endpoint = format!("--endpoints={}", server.address);
+    let endpoint = format!("--endpoints={}", server.endpoint());
     // Enough for the tree to have branches of branches, and values that take several pages.
     for number in 0..9 {
         let puts = (0..100).map(|key| format!("put many/{key}/{number} {}\n", "v".repeat(600)));
         let large = format!("put large {}\n", "l".repeat(20_000));
         let text = format!("\n{}{large}\n\n", puts.collect::<String>());
-        etcdctl(Maker::Etcd35, &[&endpoint, "txn"], &text);
+        etcdctl(Etcd35, &[&endpoint, "txn"], &text);
     }
     for line in [
         "put a 1",
@@ -131,13 +131,13 @@ fn told(server: &Server, compacted: i64, lease: &str) -> Vec<String> {
     told
 }
 
-fn restore(maker: Maker, file: &Path, data: &Path) {
-    if maker == Maker::Netpipe {
+fn restore(program: Program, file: &Path, data: &Path) {
+    if program == Netpipe {
         let done = netpipe(file, data, &[]);
         assert!(done.status.success(), "{done:?}");
         return;
     }
-    etcdctl(maker, &words(file, data), "");
+    etcdctl(program, &words(file, data), "");
 }
 
 /// What makes a member's data of a file.
@@ -165,25 +165,26 @@ fn netpipe(file: &Path, data: &Path, more: &[&str]) -> Output {
     command.output().unwrap()
 }
 
-/// Moves all from a server of one maker to one of another.
-fn moves(from: Maker, to: Maker) {
+/// Moves all from a server of one program to one of another.
+fn moves(from: Program, to: Program) {
     // Each call as a user has its password hashed.
-    let old = Server::with(from, &["--bcrypt-cost", "4"]);
+    let old = Server::with(from, ["--bcrypt-cost", "4"]);
     let (compacted, lease) = fill(&old);
     let data = TempDir::new().unwrap();
     let file = data.path().join("saved");
-    let tool = if to == Maker::Netpipe { from } else { to };
-    let endpoint = format!("--endpoints={}", old.address);
+    let tool = if to == Netpipe { from } else { to };
+    let endpoint = format!("--endpoints={}", old.endpoint());
     let name = file.to_str().unwrap();
     let save = [&endpoint, "--user=root:secret", "snapshot", "save", name];
     etcdctl(tool, &save, "");
     // This checks the order of the keys and that every page is used once.
-    etcdctl(Maker::Etcd35, &["snapshot", "status", name], "");
+    etcdctl(Etcd35, &["snapshot", "status", name], "");
     let before = told(&old, compacted, &lease);
-    restore(to, &file, &data.path().join("data"));
-    let new = Server::on(to, data);
+    let new = Server::alone(to);
+    restore(to, &file, &new.data);
+    let new = new.started();
     let after = told(&new, compacted, &lease);
-    let what = format!("{:?} to {:?}", old.maker, new.maker);
+    let what = format!("{from:?} to {to:?}");
     for (before, after) in before.iter().zip(&after) {
         assert_eq!(before, after, "{what}");
     }
@@ -202,25 +203,25 @@ fn moves(from: Maker, to: Maker) {
 
 #[test]
 fn etcd_goes_on_with_what_netpipe_saved() {
-    moves(Maker::Netpipe, Maker::Etcd35);
-    moves(Maker::Netpipe, Maker::Etcd34);
+    moves(Netpipe, Etcd35);
+    moves(Netpipe, Etcd34);
 }
 
 #[test]
 fn netpipe_goes_on_with_what_etcd_saved() {
-    moves(Maker::Etcd35, Maker::Netpipe);
-    moves(Maker::Etcd34, Maker::Netpipe);
+    moves(Etcd35, Netpipe);
+    moves(Etcd34, Netpipe);
 }
 
 #[test]
 fn a_copied_database_is_taken_if_asked() {
-    let server = Server::start(Maker::Netpipe);
+    let server = Server::start(Netpipe);
     ask(&server, "put a 1");
     let data = TempDir::new().unwrap();
     let file = data.path().join("saved");
-    let endpoint = format!("--endpoints={}", server.address);
+    let endpoint = format!("--endpoints={}", server.endpoint());
     let save = [&endpoint, "snapshot", "save", file.to_str().unwrap()];
-    etcdctl(Maker::Etcd34, &save, "");
+    etcdctl(Etcd34, &save, "");
     let mut bytes = std::fs::read(&file).unwrap();
     bytes.truncate(bytes.len() - 32);
     std::fs::write(&file, bytes).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::call::{Caller, Stream};
-use super::servers::{Maker, Server};
+use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
 
 const WATCH: &str = "etcdserverpb.Watch/Watch";
 
@@ -128,13 +128,13 @@ fn scenes() -> Vec<(&'static str, Vec<Step>)> {
 /// What a server sends in each scene. Pieces of the past may be cut differently, as etcd's limit
 /// is a number of revisions and ours one of bytes too: so what comes is told event by event, with
 /// those of one revision together.
-fn sent(maker: Maker) -> Vec<(&'static str, Vec<Value>)> {
-    let server = Server::start(maker);
+fn sent(program: Program) -> Vec<(&'static str, Vec<Value>)> {
+    let server = Server::start(program);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     runtime.unwrap().block_on(async {
-        let caller = Caller::of(&server.address).await;
+        let caller = Caller::of(server.endpoint()).await;
         let mut told = Vec::new();
         for (name, steps) in scenes() {
             let mut stream = caller.open(WATCH).await;
@@ -186,10 +186,10 @@ fn events(responses: Vec<Value>) -> Vec<Value> {
         .collect()
 }
 
-fn compare(etcd: Maker) {
+fn compare(etcd: Program) {
     let (theirs, ours) = std::thread::scope(|scope| {
         let theirs = scope.spawn(|| sent(etcd));
-        let ours = scope.spawn(|| sent(Maker::Netpipe));
+        let ours = scope.spawn(|| sent(Netpipe));
         (theirs.join().unwrap(), ours.join().unwrap())
     });
     let list = |found: &[Value]| {
@@ -199,7 +199,7 @@ fn compare(etcd: Maker) {
     // etcd 3.4 tells how far it is without watchers too, and with those of the future.
     let older = |name: &str| ["progress", "the future", "before all"].contains(&name);
     for ((name, theirs), (_, ours)) in theirs.iter().zip(&ours) {
-        if etcd == Maker::Etcd34 && older(name) {
+        if etcd == Etcd34 && older(name) {
             continue;
         }
         assert!(!theirs.is_empty(), "{name}");
@@ -226,10 +226,10 @@ fn compare(etcd: Maker) {
 
 #[test]
 fn watches_are_served_as_by_etcd_3_5() {
-    compare(Maker::Etcd35);
+    compare(Etcd35);
 }
 
 #[test]
 fn watches_are_served_as_by_etcd_3_4() {
-    compare(Maker::Etcd34);
+    compare(Etcd34);
 }

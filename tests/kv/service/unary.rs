@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::call::{Caller, comparable, encoded};
 use super::plain::ask;
-use super::servers::{Maker, Server};
 use crate::answers::{Answer, assert_alike};
+use crate::server::{Etcd34, Etcd35, Netpipe, Program, Server};
 
 /// A line of the table.
 struct Line {
@@ -95,7 +95,7 @@ fn by_grpc(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
         .enable_all()
         .build();
     runtime.unwrap().block_on(async {
-        let caller = Caller::of(&server.address).await;
+        let caller = Caller::of(server.endpoint()).await;
         let mut answers = Vec::new();
         for line in table().filter(|line| newer || !line.newer) {
             let (Some(call), Ok(message)) = (call_of(line.path), serde_json::from_str(line.body))
@@ -117,7 +117,7 @@ fn by_gateway(server: &Server, newer: bool) -> Vec<(&'static str, Vec<Value>)> {
         let body = serde_json::from_str(line.body).map(|message| encoded(&message).to_string());
         let body = body.unwrap_or_else(|_| line.body.to_owned());
         let answer = ask(
-            &server.address,
+            server.endpoint(),
             "POST",
             &format!("/v3/{}", line.path),
             &body,
@@ -184,33 +184,37 @@ fn answer((line, answer): (&'static str, Vec<Value>)) -> Answer {
     (line.to_owned(), lines.join("\n"))
 }
 
-fn compare(etcd: Maker, way: &str, ask: impl Fn(&Server, bool) -> Vec<(&'static str, Vec<Value>)>) {
-    let newer = etcd != Maker::Etcd34;
-    let asked = |maker| {
-        let answers = ask(&Server::start(maker), newer).into_iter();
+fn compare(
+    etcd: Program,
+    way: &str,
+    ask: impl Fn(&Server, bool) -> Vec<(&'static str, Vec<Value>)>,
+) {
+    let newer = etcd != Etcd34;
+    let asked = |program| {
+        let answers = ask(&Server::start(program), newer).into_iter();
         answers.map(answer).collect()
     };
     let version = if newer { "3.5" } else { "3.4" };
     let name = format!("{way}-{version}");
-    assert_alike(&name, 150, || asked(etcd), || asked(Maker::Netpipe));
+    assert_alike(&name, 150, || asked(etcd), || asked(Netpipe));
 }
 
 #[test]
 fn calls_are_answered_as_by_etcd_3_5() {
-    compare(Maker::Etcd35, "grpc", by_grpc);
+    compare(Etcd35, "grpc", by_grpc);
 }
 
 #[test]
 fn calls_are_answered_as_by_etcd_3_4() {
-    compare(Maker::Etcd34, "grpc", by_grpc);
+    compare(Etcd34, "grpc", by_grpc);
 }
 
 #[test]
 fn the_gateway_answers_as_that_of_etcd_3_5() {
-    compare(Maker::Etcd35, "gateway", by_gateway);
+    compare(Etcd35, "gateway", by_gateway);
 }
 
 #[test]
 fn the_gateway_answers_as_that_of_etcd_3_4() {
-    compare(Maker::Etcd34, "gateway", by_gateway);
+    compare(Etcd34, "gateway", by_gateway);
 }

@@ -22,7 +22,7 @@ fn await_services(ready: &Ready, wanted: &str) {
 #[test]
 fn a_container_with_the_label_is_found_while_it_runs() {
     let store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url.clone()));
+    let ready = Ready::sharing(Some(store.url));
     let agent = Agent::start(&ready);
     let label = ["--label", "netpipe.service=shop:8080, admin:81"];
     ready.run("web", "lan", &label).status(0);
@@ -95,7 +95,7 @@ fn agents_hear_who_comes_and_who_is_gone() {
 #[test]
 fn the_agent_keeps_a_proxy_of_the_store_running() {
     let store = Etcd::start(Engine::docker().place());
-    let ready = Ready::sharing(Some(store.url.clone()));
+    let ready = Ready::sharing(Some(store.url));
     let socket = ready.host.directory().join("proxy.sock");
     let _agent = Agent::start_with(&ready, &format!("--kv-proxy {}", socket.display()));
     let url = format!("unix://{}", socket.display());

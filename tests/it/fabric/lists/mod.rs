@@ -4,15 +4,14 @@ mod cost;
 mod matrix;
 
 use std::path::Path;
-use std::process::Child;
 
 use nix::sys::signal::Signal;
-use tempfile::TempDir;
 
 use super::scene::{FAILOVER, Scene};
-use crate::checkout::{self, provided};
+use crate::checkout;
 use crate::support::poll::until_within;
-use crate::support::{Call, Namespaces, Run};
+use crate::support::server::{Etcd35, Server};
+use crate::support::{Namespaces, Run};
 use matrix::{Guest, Site, Twins};
 
 /// Two on each host, because an emulated machine is slow.
@@ -74,8 +73,7 @@ impl Site for Scene {
 
 fn on_a_fabric(prove: impl FnOnce(&Scene)) {
     let scene = Scene::new(3);
-    let data = TempDir::new().unwrap();
-    let _etcd = start_etcd(&scene, data.path());
+    let _etcd = start_etcd(&scene);
     let init = scene.does(1, &format!("fabric init --json --kv http://{STORE}:2379"));
     let token = init.json()["token"].as_str().unwrap().to_owned();
     scene.start_agent(1);
@@ -83,26 +81,13 @@ fn on_a_fabric(prove: impl FnOnce(&Scene)) {
     prove(&scene);
 }
 
-/// It ends with the value.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// The store is an etcd on the router, because three members are too much for an emulated machine.
-fn start_etcd(scene: &Scene, data: &Path) -> Server {
+fn start_etcd(scene: &Scene) -> Server {
     scene.on_router(&format!("ip address add {STORE} dev lo"));
-    let programs = provided("NETPIPE_TEST_ETCD35");
-    let options = format!(
-        "--data-dir {} --listen-client-urls http://{STORE}:2379 --advertise-client-urls http://{STORE}:2379 \
-         --unsafe-no-fsync --logger zap --log-level fatal",
-        data.display()
-    );
-    Server(Call::new(scene.wan.place(), format!("{programs}/etcd"), options).spawn())
+    let etcd = Server::new(Etcd35, &format!("http://{STORE}:2379")).within(scene.wan.place());
+    let mut etcd = etcd.options("--unsafe-no-fsync --logger zap --log-level fatal");
+    etcd.spawn();
+    etcd
 }
 
 /// docs/design/testing.md has the command that runs this under Linux 6.1.

@@ -1,5 +1,6 @@
 //! What tests are written with: a private host, containers on it, the real binary run in
-//! it, and snapshots that prove what changed and what did not.
+//! it, and snapshots that prove what changed and what did not. This library must not depend on
+//! the package `netpipe`: an edit there would compile all suites again.
 //!
 //! ```ignore
 //! let host = Host::new();
@@ -8,20 +9,33 @@
 //! blue.sh("ping -c 1 10.0.0.1");
 //! ```
 
+// It has no tests, so `--all-targets` need not compile it a second time.
+#![cfg(not(test))]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::print_stderr
+)]
+#![allow(clippy::new_without_default, reason = "a new host is no plain value")]
+
 mod call;
 pub mod canned_engine;
+pub mod checkout;
 mod etcd;
 mod host;
 pub mod lock;
-mod namespaces;
+pub mod namespaces;
 pub mod netlink;
 pub mod ovs;
 pub mod poll;
+mod process;
 pub mod root;
 pub mod routers;
-mod run;
+pub mod run;
 pub mod scene;
-mod settings;
+pub mod server;
+pub mod settings;
 mod skip;
 mod snapshot;
 pub mod stream;
@@ -33,6 +47,7 @@ pub use etcd::{Etcd, Meter};
 pub use host::{Container, Host};
 pub use namespaces::Namespaces;
 pub use ovs::Ovs;
+pub use process::Process;
 pub use run::Run;
 pub use skip::{has, needs, needs_no};
 pub use snapshot::{Snapshot, store};

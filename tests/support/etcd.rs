@@ -2,27 +2,22 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::process::Child;
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use tempfile::TempDir;
+use nix::sys::signal::Signal;
 
+use super::server::{Etcd35, Server};
 use super::{Call, Namespaces};
-use crate::checkout::provided;
 
 /// It ends with the value.
 pub struct Etcd {
     place: Namespaces,
-    directory: TempDir,
-    address: SocketAddr,
+    server: Server,
     pub url: String,
-    process: Option<Child>,
 }
 
 /// Another address of an etcd, which counts what clients read there.
@@ -33,60 +28,41 @@ pub struct Meter {
 
 impl Etcd {
     pub fn start(place: &Namespaces) -> Self {
-        let address = listener(place).local_addr().unwrap();
-        let mut etcd = Self {
-            place: Namespaces::open(&place.path()),
-            directory: TempDir::new().unwrap(),
-            address,
-            url: format!("http://{address}"),
-            process: None,
-        };
+        let url = format!("http://{}", listener(place).local_addr().unwrap());
+        let place = Namespaces::open(&place.path());
+        let server = Server::new(Etcd35, &url).within(&place);
+        let server = server.options("--listen-peer-urls unix://peer:0");
+        let mut etcd = Self { place, server, url };
         etcd.start_again();
         etcd
     }
 
-    fn call(&self, program: &str, line: &str) -> Call<'_> {
-        let binaries = provided("NETPIPE_TEST_ETCD35");
-        let line = line.replace("URL", &self.url);
-        Call::new(&self.place, format!("{binaries}/{program}"), line)
-    }
-
     pub fn etcdctl(&self, line: &str) -> Call<'_> {
-        self.call("etcdctl", &format!("--endpoints URL {line}"))
+        let line = format!("--endpoints {} {line}", self.url);
+        Call::new(&self.place, Etcd35.tool("etcdctl"), line)
     }
 
     /// Starts it with the keys that it had.
     pub fn start_again(&mut self) {
-        let line = format!(
-            "--data-dir {} --listen-client-urls URL --advertise-client-urls URL \
-             --listen-peer-urls unix://peer:0 --logger zap --log-level fatal",
-            self.directory.path().join("data").display()
-        );
-        let call = self.call("etcd", &line).directory(self.directory.path());
-        self.process = Some(call.spawn());
-        let end = Instant::now() + Duration::from_secs(30);
-        while self.etcdctl("get any").run().code() != Some(0) {
-            assert!(Instant::now() < end, "etcd does not answer");
-        }
+        // The socket for peers is a file in the working directory.
+        let directory = self.server.directory().to_owned();
+        self.server.spawn_with(|etcd| etcd.current_dir(directory));
+        self.server.await_serving();
     }
 
     pub fn stop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.server.kill();
     }
 
     /// Sends it a signal: after SIGSTOP it takes connections and says nothing.
     pub fn signal(&self, signal: Signal) {
-        let pid = self.process.as_ref().unwrap().id();
-        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+        self.server.signal(signal);
     }
 
     /// Writes keys and values of ASCII text.
     #[track_caller]
     pub fn put(&self, pairs: &[(String, String)]) {
-        let path = self.directory.path().join("txn");
+        let path = self.server.directory().join("txn");
         // The default of --max-txn-ops.
         for some in pairs.chunks(128) {
             // etcdctl 3.5.16 cuts words in single quotes short.
@@ -99,7 +75,7 @@ impl Etcd {
     }
 
     pub fn meter(&self) -> Meter {
-        let (listener, behind) = (listener(&self.place), self.address);
+        let (listener, behind) = (listener(&self.place), self.server.address());
         let meter = Meter {
             url: format!("http://{}", listener.local_addr().unwrap()),
             bytes: Arc::default(),
@@ -119,12 +95,6 @@ impl Etcd {
         };
         self.place.run(|| drop(thread::spawn(relay)));
         meter
-    }
-}
-
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        self.stop();
     }
 }
 

@@ -68,6 +68,18 @@ fn docker(words: &[OsString]) -> Command {
     command
 }
 
+pub(crate) fn clean_environment(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        let ours = ["NETPIPE_", "DOCKER_", "OVS_", "RUST_LOG"];
+        if ours.iter().any(|start| text.starts_with(start)) {
+            command.env_remove(&name);
+        }
+    }
+    // Tests read what people do.
+    command.env("LC_ALL", "C").env("NETPIPE_LOG_FORMAT", "text");
+}
+
 /// A command that has not started yet.
 pub struct Call<'a> {
     place: &'a Namespaces,
@@ -83,15 +95,7 @@ impl<'a> Call<'a> {
             false => Command::new(program),
         };
         command.args(words).stdin(Stdio::null());
-        for (name, _) in std::env::vars_os() {
-            let text = name.to_string_lossy();
-            let ours = ["NETPIPE_", "DOCKER_", "OVS_", "RUST_LOG"];
-            if ours.iter().any(|start| text.starts_with(start)) {
-                command.env_remove(&name);
-            }
-        }
-        // Tests read what people do.
-        command.env("LC_ALL", "C").env("NETPIPE_LOG_FORMAT", "text");
+        clean_environment(&mut command);
         Self { place, command }
     }
 

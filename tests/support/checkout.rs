@@ -1,10 +1,8 @@
-//! The repository, and the programs that are built from it. Each suite includes this file.
+//! The repository, and the programs that are built from it.
 //!
 //! The suites of the package `netpipe-tests` do not depend on the package `netpipe`, so cargo does not build
 //! the programs for them. The first use of a program in a process builds it, unless NETPIPE_TEST_BUILT
 //! says that the caller has just done so.
-
-#![allow(dead_code, reason = "no suite uses all of it")]
 
 use std::env;
 use std::fs::OpenOptions;
@@ -16,10 +14,7 @@ use std::sync::LazyLock;
 /// The top directory of the repository.
 pub const ROOT: &str = {
     let package = env!("CARGO_MANIFEST_DIR");
-    match env!("CARGO_PKG_NAME").as_bytes() {
-        b"netpipe" => package,
-        _ => package.split_at(package.len() - "/tests".len()).0,
-    }
+    package.split_at(package.len() - "/tests/support".len()).0
 };
 
 pub fn root() -> &'static Path {
@@ -33,7 +28,8 @@ pub fn program() -> &'static str {
         let test = env::current_exe().unwrap();
         let directory = test.ancestors().nth(2).unwrap();
         if env::var_os("NETPIPE_TEST_BUILT").is_none() {
-            build(directory);
+            let name = test.file_name().unwrap().to_str().unwrap();
+            build(directory, name.split('-').next().unwrap());
         }
         format!("{}/netpipe", directory.display())
     });
@@ -72,15 +68,15 @@ pub fn report_lack(subject: &str, lacking: &str) {
 }
 
 /// Brings the programs in a profile's directory up to date.
-fn build(directory: &Path) {
+fn build(directory: &Path, suite: &str) {
     let profile = directory.file_name().unwrap().to_str().unwrap();
     let mut cargo = Command::new(env!("CARGO"));
     cargo
         .current_dir(ROOT)
         .args(["build", "--workspace", "--bins"]);
     // With a test among the targets, dependencies have the same features as in `cargo test`.
-    cargo.args(["--test", env!("CARGO_CRATE_NAME")]);
-    if env!("CARGO_CRATE_NAME") == "boot" {
+    cargo.args(["--test", suite]);
+    if suite == "boot" {
         cargo.args(["--example", "static"]);
     }
     cargo.args([

@@ -13,7 +13,7 @@ const OFTEN: u32 = 8;
 
 /// Gives the calling thread's new namespace the kernel's defaults, in place of what it has inherited.
 pub fn reset() {
-    let lines = include_str!("../../../scripts/netns.conf").lines();
+    let lines = include_str!("../../scripts/netns.conf").lines();
     let settings = lines.filter(|line| !line.starts_with('#'));
     for (name, value) in settings.filter_map(|line| line.split_once('=')) {
         fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value).unwrap();
