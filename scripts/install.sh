@@ -42,7 +42,10 @@ unpack() {
     *) die "netpipe needs Linux on amd64 or arm64, and this is $(uname -sm)" ;;
   esac
   checksum=$(echo "$checksums" | grep -F " $archive") || die "this release has no $archive"
-  if [ "$1" ]; then cp -- "$1" "$stage/$archive"; else download; fi
+  # At an upgrade, the manual's `netpipe-*` also matches the archives of earlier releases.
+  for file; do [ "${file##*/}" != "$archive" ] || set -- "$file"; done
+  [ $# -le 1 ] || die "none of these files is $archive"
+  if [ "${1-}" ]; then cp -- "$1" "$stage/$archive"; else download; fi
   (cd "$stage" && echo "$checksum" | sha256sum -c - >/dev/null 2>&1) ||
     die "${1:-$archive} has a wrong checksum: this host needs the complete $archive"
   tar -xzof "$stage/$archive" -C "$stage" || die "cannot unpack $archive in $bin"
@@ -80,6 +83,16 @@ restore() {
   done
 }
 
+report() {
+  say "$("$bin/netpipe" --version </dev/null) is installed in $bin"
+  # shellcheck disable=SC3013 # dash and BusyBox have -ef.
+  if ! found=$(command -v netpipe); then
+    say "warning: $bin is not in PATH: add it (for sudo, to secure_path), or run $bin/netpipe"
+  elif [ ! "$found" -ef "$bin/netpipe" ]; then
+    say "warning: the command 'netpipe' runs another copy: remove $found"
+  fi
+}
+
 finish() {
   # Neither a second signal nor a closed terminal may stop the rollback.
   trap '' HUP INT QUIT TERM PIPE
@@ -90,7 +103,7 @@ finish() {
   [ $step != upgrade ] || set_up >/dev/null 2>&1 || say "the earlier 'netpipe setup' fails too: see 'netpipe doctor'"
   [ $step = check ] || rm -f "$lock"
   case $step in
-    complete) ;;
+    complete) report ;;
     first-setup) say "netpipe is in $bin, but is not set up: correct the error above, and run 'netpipe setup'" ;;
     *) say "nothing was installed$([ ! -e "$bin/netpipe" ] || echo ', and this host keeps its earlier programs')" ;;
   esac
@@ -98,7 +111,9 @@ finish() {
 }
 
 main() {
-  case $#${1-} in 0 | 1[!-]*) ;; *) die "usage: install.sh [ARCHIVE | DIRECTORY]" ;; esac
+  for word; do
+    case $#:$word in 1:[!-]* | *:[!-]*.tar.gz) ;; *) die "usage: install.sh [ARCHIVE | DIRECTORY]" ;; esac
+  done
   [ "$(id -u)" = 0 ] || die "run this script as root, for example with sudo"
   ! dpkg-query -S /usr/bin/netpipe >/dev/null 2>&1 ||
     die "netpipe is installed as a Debian package: install the new package${address:+ from $address}"
@@ -109,7 +124,7 @@ main() {
   step=prepare
   rm -rf "$stage"
   mkdir -p "$stage/bin" "$stage/earlier" || die "cannot write to $bin"
-  if [ -d "${1-}" ]; then copy "$1"; else unpack "${1-}"; fi
+  if [ -d "${1-}" ]; then copy "$1"; else unpack "$@"; fi
   if [ -e "$bin/netpipe" ]; then next=upgrade; else next=first-setup; fi
   replace
   step=$next
