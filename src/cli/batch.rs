@@ -53,15 +53,12 @@ impl Run for Batch {
 
 impl Batch {
     fn read(&self) -> Result<String> {
-        let name = self.file.display();
-        let cannot = || format!("cannot read `{name}`");
-        let bytes = topology::read(&self.file, LONGEST).or_failed(cannot)?;
+        let bytes = topology::read(&self.file, LONGEST).or_cannot("read", &self.file)?;
         if bytes.len() as u64 > LONGEST {
-            return Err(Error::usage(format!(
-                "`{name}` is longer than {LONGEST} bytes"
-            )));
+            let why = format!("`{}` is longer than {LONGEST} bytes", self.file.display());
+            return Err(Error::usage(why));
         }
-        std::io::read_to_string(bytes.as_slice()).or_failed(cannot)
+        String::from_utf8(bytes).or_cannot("read", &self.file)
     }
 }
 

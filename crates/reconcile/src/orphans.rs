@@ -12,7 +12,7 @@ use netpipe_context::locks::TargetLock;
 use netpipe_context::undo::done;
 use netpipe_context::{Context, links};
 use netpipe_exec::Executor;
-use netpipe_host::bridge::host_bridge;
+use netpipe_host::bridge::{host_bridge, owner};
 use netpipe_host::tunnel;
 use netpipe_plan::nic_step::NicStep;
 use netpipe_plan::{Nic, PhysStep, Side, Step};
@@ -209,7 +209,8 @@ impl<'a> MarkedLink<'a> {
             return Ok(false);
         };
         let (name, mac, mark) = (self.name.clone(), None, self.mark.to_owned());
-        self.delete_by(netlink, &Step::DelUnusedBridge { name, mac, mark })
+        let is_deleted = self.delete_by(netlink, &Step::DelUnusedBridge { name, mac, mark })?;
+        owner::forget_automatic(self.ctx, self.name).map(|()| is_deleted)
     }
 
     fn delete_unused_vlan(&self, netlink: &mut NetlinkSocket) -> Result<bool> {

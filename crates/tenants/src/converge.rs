@@ -409,7 +409,11 @@ fn gateways(
         Some(name) => router(name)? | nat()?,
     };
     uplinks::release(ctx, &served)?;
-    leg::leave_bridges(ctx, gone).map(|()| changed)
+    leg::leave_bridges(ctx, gone)?;
+    for bridge in gone.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
+        netpipe_host::bridge::owner::forget_automatic(ctx, bridge)?;
+    }
+    Ok(changed)
 }
 
 /// Converges the host's NAT with all published ports.

@@ -184,3 +184,33 @@ fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
     host.netpipe("check --repair").status(0);
     assert_eq!(vlans(host, "eth1"), "20");
 }
+
+#[test]
+fn the_vlans_of_an_automatic_bridge_go_with_it() {
+    if !needs("vlan_filtering") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let _web = host.container("web");
+    for (add, remove) in [
+        (
+            "tunnel add vxlan vx --remote 192.0.2.2 --vni 7 --bridge br1",
+            "tunnel del vx",
+        ),
+        (
+            "attach netns:web br1 10.0.0.1/24 --vlan 10",
+            "detach netns:web",
+        ),
+        (
+            "network add lan --tenant acme --bridge br1 --vlan 20 --subnet 10.2.0.0/24",
+            "network del lan",
+        ),
+    ] {
+        for command in [add, "vlan add br1 br1 10", remove, add, "check --repair"] {
+            host.netpipe(command).status(0);
+        }
+        assert!(!vlans(host, "br1").contains("10"), "{remove}");
+        host.netpipe(remove).status(0);
+    }
+}

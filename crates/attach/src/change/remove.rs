@@ -10,7 +10,7 @@ use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::collected;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, Leftover, fault};
-use netpipe_host::bridge::{filtering, host_bridge};
+use netpipe_host::bridge::{filtering, host_bridge, owner};
 use netpipe_host::dns::guard;
 use netpipe_plan::kind::ovs as plan;
 use netpipe_plan::{Side, Step, lease, port_security, teardown};
@@ -169,8 +169,13 @@ fn leave_host(
             // Attachments of another host name or store still need the rules.
             rules.clear();
         }
+        // A bridge that a reboot has removed keeps its VLANs.
+        let was_there = links::find(host, &record.link)?.is_some();
         let steps = teardown::last_user(record, rules);
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_all(&steps));
+        if was_there && !record.restoring {
+            owner::forget_automatic(ctx, &record.link)?;
+        }
     }
     if failed.is_empty() && record.nic.is_some() {
         let steps = leaving(ctx, host, record)?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::admin::Admin;
 use crate::ca;
-use netpipe_base::{Context as _, Result, create_private_dir, now};
+use netpipe_base::{Context as _, Result, create_private_dir, file, now};
 use netpipe_context::Remote;
 use netpipe_context::records::membership::{self, Membership};
 use netpipe_registry::fabric::Hosts;
@@ -93,8 +93,7 @@ fn outdated(all: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
 }
 
 fn remove(all: &[PathBuf]) -> Result<()> {
-    all.iter()
-        .try_for_each(|path| std::fs::remove_file(path).or_cannot("remove", path))
+    all.iter().try_for_each(|path| file::remove(path))
 }
 
 #[cfg(test)]

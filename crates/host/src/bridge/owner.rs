@@ -137,6 +137,15 @@ pub fn forget(ctx: &Context, name: &IfName) -> Result<bool> {
     without(ctx, name, || Ok(()))
 }
 
+/// Drops the recorded VLANs of an automatic bridge that went with its last user, so that no later one inherits them.
+pub fn forget_automatic(ctx: &Context, name: &IfName) -> Result<()> {
+    let record = of(ctx, name)?.filter(|it| !it.owns_bridge());
+    if record.is_some() && links::find(&mut ctx.host_netlink()?, name)?.is_none() {
+        forget(ctx, name)?;
+    }
+    Ok(())
+}
+
 /// Points the claims of the Compose services that made a bridge at its new link. This takes no lock
 /// of Compose's, which would come before all others: any process that changes such a record
 /// meanwhile has looked at the bridge.

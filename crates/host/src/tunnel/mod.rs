@@ -236,7 +236,9 @@ pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
         let Some(record) = ctx.registry()?.tunnel(name)? else {
             return Ok(false);
         };
-        lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record).map(|()| true)
+        lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record)?;
+        let forget = |it| bridge::owner::forget_automatic(ctx, it);
+        record.bridge.iter().try_for_each(forget).map(|()| true)
     })
 }
 

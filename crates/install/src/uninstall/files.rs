@@ -38,21 +38,18 @@ pub(super) fn remove(state_dir: &Path, journals: &[PathBuf], warn: &dyn Fn(&str)
         keep(state_dir, "it may contain files that are not netpipe's");
         return Ok(());
     }
-    let cannot = |path: &Path| format!("cannot remove `{}`", path.display());
-    for entry in fs::read_dir(state_dir)
-        .or_failed(|| cannot(state_dir))?
-        .flatten()
-    {
+    let entries = fs::read_dir(state_dir).or_cannot("remove", state_dir)?;
+    for entry in entries.flatten() {
         let path = entry.path();
-        let about = entry.metadata().or_failed(|| cannot(&path))?;
+        let about = entry.metadata().or_cannot("remove", &path)?;
         if !about.is_dir() {
-            fs::remove_file(&path).or_failed(|| cannot(&path))?;
+            fs::remove_file(&path).or_cannot("remove", &path)?;
         } else if about.dev() != own.dev() {
             keep(&path, "it is a mount point");
         } else if has_members_data(&path) {
             keep(&path, "it has the data of a member");
         } else {
-            fs::remove_dir_all(&path).or_failed(|| cannot(&path))?;
+            fs::remove_dir_all(&path).or_cannot("remove", &path)?;
         }
     }
     // It may be a mount point, or a link to one.

@@ -12,8 +12,7 @@ use super::image::{Image, Position};
 use super::snapshot::PARTIAL;
 use super::state::Loaded;
 use super::{FILE_NAME, database};
-use netpipe_base::Error;
-use netpipe_base::file::sync_dir;
+use netpipe_base::{Context as _, Error, file};
 use netpipe_store::bolt::Bolt;
 use netpipe_store::state::Tables;
 use netpipe_store::{KvError, LocalKv, Result, Revision};
@@ -96,15 +95,10 @@ fn make(
         .hint("specify another data directory, or move this one away"));
     }
     let partial = dir.join(format!("{PARTIAL}made"));
-    let failed = |cause: io::Error| {
-        Error::failed(format!("cannot create the state in {}", dir.display())).because(cause)
-    };
-    if partial.exists() {
-        std::fs::remove_file(&partial).map_err(failed)?;
-    }
+    file::remove(&partial)?;
     Image::fill(&partial, None, position, |txn| Ok((fill(txn)?, false)))?;
     let image = Image::open(&partial, &Arc::default())?;
     Loaded::new(&Arc::new(image).view()?)?;
-    std::fs::rename(&partial, &path).map_err(failed)?;
-    sync_dir(dir).map_err(failed)
+    std::fs::rename(&partial, &path).or_cannot("create", &path)?;
+    file::sync_dir(dir).or_cannot("create", &path)
 }

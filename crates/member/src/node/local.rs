@@ -13,7 +13,7 @@ use super::identity::{Identity, Lock};
 use super::{place, recover};
 use crate::config::{Bootstrap, Config};
 use crate::machine::{self, Machine, MachineOptions};
-use netpipe_base::file::sync_dir;
+use netpipe_base::file::{self, sync_dir};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_store::local::FILE_NAME;
 use netpipe_store::local::taken::{NOTE, was_taken};
@@ -42,11 +42,8 @@ pub(super) fn take_over(config: &Config, identity: &Identity) -> Result<()> {
     if !store.exists() {
         return Ok(());
     }
-    let state = config.data_dir.join(machine::FILE_NAME);
-    if state.exists() {
-        // Made by a start that was cut off before the member was one.
-        fs::remove_file(&state).or_failed(failed)?;
-    }
+    // Made by a start that was cut off before the member was one.
+    file::remove(&config.data_dir.join(machine::FILE_NAME))?;
     let store = LocalKv::open(&taken)?;
     machine::import_local(
         &store,
@@ -115,9 +112,7 @@ pub async fn give_back(state_dir: &Path, data_dir: &Path) -> Result<()> {
             )),
         );
     }
-    if back.exists() {
-        fs::remove_dir_all(&back).or_failed(failed)?;
-    }
+    file::optional(fs::remove_dir_all(&back)).or_failed(failed)?;
     fs::create_dir_all(&back).or_failed(failed)?;
     machine::export_local(data_dir, &back)?;
     fs::rename(back.join(FILE_NAME), &here)
@@ -147,8 +142,6 @@ async fn checkpoint(data_dir: &Path, failed: impl Fn() -> String) -> Result<()> 
 fn put_aside(data_dir: &Path) -> std::io::Result<()> {
     place::drop_log(data_dir);
     let old = data_dir.with_extension("old");
-    if old.exists() {
-        fs::remove_dir_all(&old)?;
-    }
+    file::optional(fs::remove_dir_all(&old))?;
     fs::rename(data_dir, &old)
 }
