@@ -155,7 +155,7 @@ fn a_running_agent_follows_the_settings_and_outlasts_a_mistake() {
     fs::write(file(&host), format!("\u{feff}{text}")).unwrap();
     store_of_agent(&host, &two.url);
     assert_eq!(pid(), before);
-    let starts = agent.told("restarting", "the settings have changed");
+    let starts = agent.told("warning", "the settings have changed");
     assert_eq!(starts.len(), 2, "{starts:?}");
 }
 
