@@ -18,7 +18,7 @@ struct Proxy {
 impl Proxy {
     /// One that is told of the first member alone.
     fn start(cluster: &Cluster) -> Self {
-        let proxy = Self::with(netpipe().arg("proxy"), &cluster.url(0));
+        let proxy = Self::with(netpipe().arg("proxy"), &cluster.url(0), addresses(1)[0]);
         while proxy.figure("members") < 3 {}
         proxy
     }
@@ -27,11 +27,15 @@ impl Proxy {
     fn as_etcd(version: Program, member: &Server, options: &str) -> Self {
         let mut command = version.command(&[]);
         command.args(["grpc-proxy", "start"]).args(words(options));
-        Self::with(&mut command, member.endpoint())
+        let address = addresses(1)[0];
+        if version == Etcd35 {
+            // etcd's proxy exits after five seconds if it cannot reach the address that it advertises.
+            command.args(["--advertise-client-url", &address.to_string()]);
+        }
+        Self::with(&mut command, member.endpoint(), address)
     }
 
-    fn with(command: &mut Command, endpoint: &str) -> Self {
-        let address = addresses(1)[0];
+    fn with(command: &mut Command, endpoint: &str, address: SocketAddr) -> Self {
         command.args(["--endpoints", endpoint, "--listen-addr"]);
         let mut process = Running::start(command.arg(address.to_string()));
         while TcpStream::connect(address).is_err() {
@@ -221,14 +225,17 @@ fn locks_elections_leases_and_json_stay_in_the_namespace() {
 #[test]
 fn proxies_of_etcd_and_netpipe_list_each_other_while_they_run() {
     let member = serve(Etcd35);
-    let [own, theirs, third] =
-        [(NetpipeAsEtcd, "a"), (Etcd35, "b"), (NetpipeAsEtcd, "c")].map(|(version, name)| {
-            let options = "--resolver-prefix proxies --resolver-ttl 2 --advertise-client-url";
-            Proxy::as_etcd(version, &member, &format!("{options} {name}.test:1"))
-        });
+    let options = "--resolver-prefix proxies --resolver-ttl 2";
+    let theirs = Proxy::as_etcd(Etcd35, &member, options);
+    let [own, third] = ["a", "c"].map(|name| {
+        let options = format!("{options} --advertise-client-url {name}.test:1");
+        Proxy::as_etcd(NetpipeAsEtcd, &member, &options)
+    });
+    let address = theirs.address.to_string();
+    let proxies = |list: &str| list.matches(".test:1").count() + list.matches(&address).count();
     let comes_to_list = |proxy: &Proxy, count| {
         let list = || stdout(kv(&proxy.url).args(["member", "list"]));
-        while list().matches(".test:1").count() != count {
+        while proxies(&list()) != count {
             std::thread::sleep(std::time::Duration::from_millis(100));
         }
     };
