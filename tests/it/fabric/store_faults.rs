@@ -69,7 +69,12 @@ fn a_stopped_agent_a_firewall_and_a_managers_clock_need_no_restore() {
 fn all_is_well_right_after_the_restore_of_a_damaged_log() {
     let scene = Scene::joined(2, 2, "");
     scene.tenant(1, "acme", "");
-    until_within(FAILOVER, "a daily backup", || !daily(&scene, 1).is_empty());
+    // The day's first backup is older than the join, and a restore waits only for the hosts in its backup.
+    let has_h2 = |path| fs::read_to_string(path).is_ok_and(|it| it.contains("192.0.2.2"));
+    until_within(FAILOVER, "a daily backup", || {
+        let mut all = daily(&scene, 1);
+        all.pop().is_some_and(has_h2) && all.is_empty()
+    });
     damage(&scene, 1, "log/0000000001.log");
     scene.start_agent(1);
     let remedy = find_remedy(&scene, 1, "store-damaged");

@@ -88,7 +88,7 @@ fn of_cadvisor() {
     );
     web.client("start");
     let cadvisor = format!(
-        "-port 9281 -listen_ip 127.0.0.1 -docker {} -housekeeping_interval 1s -logtostderr",
+        "-port 9281 -listen_ip 127.0.0.1 -docker {} -docker_only -housekeeping_interval 1s -logtostderr",
         engine.url
     );
     let _cadvisor = Talker::start(host.call_as(program("cadvisor"), cadvisor));
@@ -96,7 +96,8 @@ fn of_cadvisor() {
     let agent = Talker::start(agent.env("NETPIPE_ENGINE", &engine.url));
     agent.awaits("connected: ");
     let config = host.directory().join("prometheus.yml");
-    let text = "global: {scrape_interval: 1s}
+    // The interval is also the limit of a scrape, and cAdvisor is slow on a busy machine.
+    let text = "global: {scrape_interval: 3s}
 scrape_configs:
   - {job_name: cadvisor, static_configs: [{targets: ['127.0.0.1:9281']}]}
   - {job_name: netpipe, static_configs: [{targets: ['127.0.0.1:9282']}]}
