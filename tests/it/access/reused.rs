@@ -121,15 +121,15 @@ fn a_full_disk_stops_neither_the_start_nor_the_block() {
     let (scene, all) = scene();
     scene.stop_agent(2, Signal::SIGTERM);
     let saved = scene.host(1).state_dir().join("fabric/blocked.json");
-    let new = saved.with_added_extension("new");
-    std::os::unix::fs::symlink("/dev/full", &new).unwrap();
+    let sh = |line: &str| scene.host(1).sh(&format!("f={}; {line}", saved.display()));
+    // A mount point cannot be replaced, so each write of this file fails.
+    sh("echo {} >$f && mount --bind $f $f");
     scene.does(1, "detach netns:shop-6");
     scene.does(1, "detach netns:shop-7");
     scene.does(1, &format!("attach netns:shop-7 {AT_SIX}"));
     scene.netpipe(1, "check --repair");
     inherits_nothing(&all);
-    assert!(!saved.exists());
-    std::fs::remove_file(new).unwrap();
+    assert_eq!(sh("cat $f && umount $f && rm $f").trim(), "{}");
     scene.start_agent(2);
     catches_up(&scene, &all);
     assert!(saved.exists());
