@@ -187,7 +187,7 @@ fn the_advice_for_unrecorded_vlans_lasts_and_no_other_port_inherits_them() {
 
 #[test]
 fn the_vlans_of_an_automatic_bridge_go_with_it() {
-    if !needs("vlan_filtering") {
+    if !needs("vlan_filtering") || !needs("nftables") {
         return;
     }
     let wan = Wan::new(1, 1500);
