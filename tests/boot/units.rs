@@ -43,12 +43,12 @@ fn only_real_warnings_have_their_priority(machine: &Machine) {
     machine.until(&log("4..4 | grep '^warning: .*docker network rm taken'"));
     machine.sh("netpipe network del taken; docker network rm taken");
 
-    machine.sh("! systemd-run -q --wait netpipe agent pause nothing");
+    machine.sh("! systemd-run --collect -q --wait netpipe agent pause nothing");
     machine.until(&log(
         "3..3 | grep -A 1 '^error: .*nothing' | grep '^hint: '",
     ));
     // It inherits JOURNAL_STREAM, but writes to a file.
-    machine.sh("! systemd-run -q --wait sh -c 'netpipe agent pause nothing 2>/run/said'");
+    machine.sh("! systemd-run --collect -q --wait sh -c 'netpipe agent pause nothing 2>/run/said'");
     machine.sh("grep '^error: ' /run/said");
 }
 
