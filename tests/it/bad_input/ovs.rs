@@ -306,7 +306,7 @@ const SOCKETS: &[Row] = &[
         "older",
         older,
         "unknown column: datapath_types\\u{7}",
-        "it may be older than Open vSwitch 2.7",
+        "it may be older than Open vSwitch 2.4",
         SOON,
     ),
 ];

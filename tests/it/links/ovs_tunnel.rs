@@ -192,6 +192,32 @@ fn a_bridge_stays_while_a_container_or_a_tunnel_uses_it() {
 }
 
 #[test]
+fn only_a_mesh_needs_the_protected_ports_of_version_2_7() {
+    let host = lone();
+    host.container("blue");
+    host.netpipe("bridge add ovs0").status(0);
+    // Today's daemon cannot use the old schema, so the database itself reports changes as applied, and numbers ports.
+    host.switch_runs(false);
+    host.vsctl("set Open_vSwitch . cur_cfg=1000");
+    host.sh(&format!(
+        r#"cd {} && jq 'del(.cksum, .tables.Port.columns.protected) | .tables.Interface.columns.ofport.type = "integer"' \
+           /usr/share/openvswitch/vswitch.ovsschema >old && ovsdb-client convert unix:$PWD/db.sock old"#,
+        host.ovs_rundir().unwrap().display()
+    ));
+    let before = host.snapshot();
+    let add = "tunnel add gre gre1 --key 7 --remote 192.0.2.2 --bridge ovs0";
+    host.netpipe(format!("{add} --remote 192.0.2.3"))
+        .status(1)
+        .stderr_has("protected");
+    before.assert_same(&host.snapshot());
+    host.netpipe(add).status(0);
+    host.netpipe("attach netns:blue ovs0 10.0.0.5/24").status(0);
+    host.vsctl("set Interface gre1 options:key=8");
+    host.netpipe("check --repair").status(0);
+    assert_eq!(host.vsctl("get Interface gre1 options:key"), "\"7\"\n");
+}
+
+#[test]
 fn a_container_that_sends_too_large_packets_is_told_of() {
     let host = lone();
     host.container("blue");

@@ -38,6 +38,7 @@ pub struct NewPort {
     pub options: BTreeMap<String, String>,
     /// Its VLANs; none for a port that carries all, tagged as they are.
     pub vlan: Option<PortVlan>,
+    /// Written only where it is used, because the column is new in Open vSwitch 2.7.
     pub protected: bool,
     pub mark: String,
 }
@@ -88,9 +89,11 @@ impl NewPort {
         let mut row = json!({
             "name": name,
             "interfaces": value::named("interface"),
-            "protected": self.protected,
             "external_ids": marked(&self.mark),
         });
+        if self.protected {
+            row["protected"] = json!(true);
+        }
         vlan::write(self.vlan.as_ref(), &mut row);
         let by_name = json!([["name", "==", bridge]]);
         let insert = json!([["ports", "insert", value::from_set([value::named("port")])]]);
@@ -142,7 +145,10 @@ pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
 pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result<()> {
     let name = port.name.as_str();
     let updates = |to: &NewPort| {
-        let mut row = json!({ "protected": to.protected });
+        let mut row = json!({});
+        if port.protected || before.protected {
+            row["protected"] = json!(to.protected);
+        }
         if port.vlan != before.vlan {
             for column in ["tag", "trunks", "vlan_mode"] {
                 row[column] = value::from_set([]);

@@ -108,7 +108,6 @@ pub struct Facts {
 
 const BRIDGE: &str = "_uuid name datapath_type external_ids stp_enable";
 const PORTS: &str = "_uuid name datapath_type external_ids stp_enable ports";
-const PORT: &str = "_uuid name tag trunks vlan_mode protected external_ids interfaces";
 const INTERFACE: &str = "_uuid name type options external_ids error ofport";
 
 /// The kinds of interface that lead to another host (ovs-vswitchd.conf.db(5)).
@@ -143,7 +142,7 @@ pub fn bridges(client: &mut Client) -> Result<Vec<Bridge>> {
         client,
         &[
             select("Bridge", &json!([]), PORTS),
-            select("Port", &json!([]), PORT),
+            select_ports(&json!([])),
             select("Interface", &json!([]), INTERFACE),
         ],
     )?;
@@ -170,7 +169,7 @@ pub fn port_of(client: &mut Client, name: &str) -> Result<Option<(String, Port)>
     let answers = ask(
         client,
         &[
-            select("Port", &by_name, PORT),
+            select_ports(&by_name),
             select("Interface", &by_name, INTERFACE),
         ],
     )?;
@@ -205,11 +204,16 @@ fn select(table: &str, condition: &Value, columns: &str) -> Value {
     json!({ "op": "select", "table": table, "where": condition, "columns": columns })
 }
 
+/// Asks for all columns, because a server before 2.7 refuses a request that names `protected`.
+fn select_ports(condition: &Value) -> Value {
+    json!({ "op": "select", "table": "Port", "where": condition })
+}
+
 fn ask(client: &mut Client, operations: &[Value]) -> Result<Vec<Value>> {
     client.transact(operations)?.map_err(|refusal| {
         Error::failed(format!("cannot read the database at `{}`", client.remote()))
             .because(refusal)
-            .hint("it may be older than Open vSwitch 2.7, or belong to another program")
+            .hint("it may be older than Open vSwitch 2.4, or belong to another program")
     })
 }
 
