@@ -40,6 +40,9 @@ const STRANGERS: Duration = Duration::from_millis(50);
 /// The minimum interval of reads of the local copy for known clients.
 const COPY: Duration = Duration::from_millis(200);
 
+/// The minimum interval of checks for an outage. Each opens a file, which is too slow for every query.
+const OUTAGE_CHECK: Duration = Duration::from_millis(10);
+
 pub struct CurrentNames {
     names: Arc<RwLock<Known>>,
     pub cache: RecordCache,
@@ -48,6 +51,7 @@ pub struct CurrentNames {
     synced: Arc<Mutex<Option<Instant>>>,
     /// When the local copy was last read; `None` while all names come from the cache.
     copied: Mutex<Option<Instant>>,
+    outage_checked: Mutex<Instant>,
 }
 
 /// The names, and this host's records, which come from the cache or from the local copy.
@@ -277,6 +281,7 @@ impl CurrentNames {
             settings,
             synced: Arc::default(),
             copied: Mutex::default(),
+            outage_checked: Instant::now().into(),
         }
     }
 
@@ -320,11 +325,12 @@ impl CurrentNames {
 
     async fn read_copy(&self, age: Duration) {
         let asked = Instant::now();
-        let Settings {
-            remote, state_dir, ..
-        } = &self.settings;
-        self.cache
-            .set_silent(remote.as_ref().is_some_and(|it| it.has_outage(state_dir)));
+        if let Some(remote) = &self.settings.remote
+            && *self.outage_checked.lock().await + age.min(OUTAGE_CHECK) <= asked
+        {
+            *self.outage_checked.lock().await = asked;
+            (self.cache).set_silent(remote.has_outage(&self.settings.state_dir));
+        }
         let mut copied = self.copied.lock().await;
         if self.cache.is_current() && !self.cache.is_silent() {
             if copied.take().is_some() {
