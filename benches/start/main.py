@@ -25,6 +25,7 @@ MOST_MEMORY = 15  # MB of an agent
 # The agent's thread that looked at the port ends 10 s after that.
 CALM = 28
 IDLE = 20  # seconds
+PULSES = 4 * IDLE // 5  # the watchdog's pulse, every 5 s, takes up to four wake-ups
 
 
 def medians(samples: dict[str, list[float]]) -> list[float]:
@@ -113,7 +114,7 @@ def agents(sites: Sequence[Site], rounds: int) -> Result:
         f"without the hook, the agent makes the link {beside(restart, 'ms', SOON)} after the start",
         f"a deleted link is back after {beside(repair, 'ms', LONGEST_REPAIR)}",
         f"an idle agent with {rounds + 2} attachments: {beside(memory, 'MB', MOST_MEMORY)}, "
-        f"woken {beside(woken, 'times', 0)} in {IDLE} s",
+        f"woken {beside(woken, 'times', PULSES)} in {IDLE} s",
     ]
     return lines, [
         goal("ms until a deleted link is back", repair[0], "≤", LONGEST_REPAIR),
