@@ -11,8 +11,8 @@ use netpipe_context::{Context, HostOptions, Purpose};
 use netpipe_fabric::no_fabric;
 use netpipe_host::setup::Places;
 use netpipe_observe::fabric::{Role, Status, settled_status, status};
-use netpipe_observe::finding::{Finding, FindingId};
-use netpipe_observe::health::{Extent, Health};
+use netpipe_observe::finding::{Code, Finding, FindingId};
+use netpipe_observe::health::{Ages, Extent, Health};
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::host;
 use netpipe_sys::capability;
@@ -92,7 +92,7 @@ impl FabricMonitor<'_> {
         &self,
         timeout: Duration,
         steady: Duration,
-        look: impl Fn(&Context) -> Result<T>,
+        mut look: impl FnMut(&Context) -> Result<T>,
     ) -> Result<T> {
         let (deadline, mut since) = (self.interrupt.deadline(timeout, INTERVAL), None);
         loop {
@@ -114,21 +114,21 @@ impl FabricMonitor<'_> {
             let host = found.hosts.iter().find(|host| host.name == name);
             let host =
                 host.filter(|it| it.agent == Some(true) && it.probe.is_some_and(|it| it.small));
-            host.map(|host| host.address).ok_or_else(|| {
-                let is_its = |it: &&Finding| it.host.as_deref() == Some(name);
-                let fault = found.faults.iter().find(is_its);
-                let unknown = || Error::failed("it does not appear in `netpipe fabric status`");
-                fault
-                    .or(found.faults.first())
-                    .map_or_else(unknown, error_of)
-            })
+            let is_its = |it: &&Finding| it.host.as_deref() == Some(name);
+            let fault = found.faults.iter().find(is_its).or(found.faults.first());
+            let unknown = || Error::failed("it does not appear in `netpipe fabric status`");
+            let error = fault.map_or_else(unknown, error_of);
+            host.map(|host| host.address).ok_or(error)
         })
     }
 
     /// Waits until a host's agent has this version, the fabric has no fault, and neither that host nor a service has
-    /// a problem other than the `known` ones.
+    /// a problem other than the `known` ones. Discovery lacks each starting container briefly, which does not count.
     pub fn await_upgraded(&self, name: &str, known: &[FindingId], timeout: Duration) -> Result<()> {
+        let mut watch = None;
         let healthy = self.wait(timeout, STEADY, |ctx| {
+            // A problem that counts starts the watch anew, because it may have hidden an unlisted container.
+            let (began, mut ages) = watch.take().unwrap_or((Instant::now(), Ages::default()));
             let health = Health::judge(ctx, &Places::of_host(), Extent::Full);
             let (mut new, mut known) = (health.findings, known.to_vec());
             new.retain(|it| it.host.as_ref().is_none_or(|host| host == name) || it.subject == name);
@@ -138,22 +138,21 @@ impl FabricMonitor<'_> {
                 one.is_problem() && nth.map(|it| known.remove(it)).is_none()
             });
             let faults = health.fabric.ok_or_else(no_fabric)??.faults;
-            if let Some(problem) = faults.first().or(new.first()) {
-                return Err(error_of(problem));
-            }
-            match host::agents(ctx.records.kv()?)?.get(name) {
-                Some(agent) if agent.release == VERSION => Ok(()),
-                _ => Err(Error::failed(format!(
-                    "no agent of version {VERSION} runs there"
-                ))),
-            }
+            let other = (new.iter()).find(|it| it.code != Some(Code::DiscoveryIncomplete));
+            let refuse = |problem: Option<&Finding>| problem.map(error_of).map_or(Ok(()), Err);
+            refuse(faults.first().or(other))?;
+            let is_undecided = ages.note_look(&mut new, began.elapsed()).is_some();
+            let problem = new.iter().find(|it| it.is_problem());
+            watch = (is_undecided || problem.is_none()).then_some((began, ages));
+            refuse(problem)?;
+            let agent = host::agents(ctx.records.kv()?)?.remove(name);
+            let missing = Error::failed(format!("no agent of version {VERSION} runs there"));
+            agent.filter(|it| it.release == VERSION).ok_or(missing)
         });
-        healthy.map_err(|error| match error.kind() {
+        let seconds = timeout.as_secs();
+        healthy.map(drop).map_err(|error| match error.kind() {
             Kind::Interrupted(_) => error,
-            _ => error.while_doing(&format!(
-                "it is not healthy after {} seconds",
-                timeout.as_secs()
-            )),
+            _ => error.while_doing(&format!("it is not healthy after {seconds} seconds")),
         })
     }
 }

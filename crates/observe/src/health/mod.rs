@@ -21,6 +21,7 @@ mod this_host;
 mod tunnels;
 mod uplinks;
 
+pub use lasting::Ages;
 pub use others::answer;
 pub use this_host::Extent;
 
@@ -117,7 +118,7 @@ impl Health {
     /// Looks again until a problem has lasted long enough to count, or all have passed. Each look replaces `ctx`, which
     /// remembers what it has read.
     pub fn confirm(mut self, ctx: &mut Context, extent: Extent) -> Result<Self> {
-        let (began, mut ages) = (Instant::now(), lasting::Ages::default());
+        let (began, mut ages) = (Instant::now(), Ages::default());
         while let Some(pause) = ages.note_look(&mut self.findings, began.elapsed()) {
             ctx.interrupt.pause(pause)?;
             *ctx = (ctx.settings).context(Purpose::Report, ctx.interrupt.clone())?;
