@@ -22,7 +22,7 @@ pub const LONGEST_LOSS: Duration = Duration::from_secs(10);
 /// The rolling update of the manual, for a project with three replicas.
 pub const UPDATE: &str = "\
 old=$(docker compose ps -q api)
-docker compose up -d --no-recreate --scale api=6 --wait
+docker compose up -d --no-deps --no-recreate --scale api=6 --wait
 docker stop $old && docker rm $old";
 
 /// One replica is enough for a host. It listens only after a second, so it must get no request before it is healthy.
@@ -120,7 +120,6 @@ impl Scene {
 
     fn update(&self) {
         self.loses_nothing("a rolling update", &[1, 2, 3], |_| {
-            assert!(include_str!("../../../docs/services.md").contains(UPDATE));
             let update = UPDATE.replace("api=6", "api=2");
             for host in &self.hosts[..2] {
                 host.sh(&format!("cd /service; echo IMAGE=apps:2 >.env\n{update}"));
@@ -206,4 +205,9 @@ fn an_update_a_drain_and_a_reboot_lose_no_request_and_a_power_cut_only_ten_secon
     }
     scene.hosts[1].sh("ufw status | grep -x 'Status: active'
         iptables -S FORWARD | grep -x -e '-P FORWARD DROP'; iptables -S FORWARD | grep DOCKER");
+}
+
+#[test]
+fn the_manual_has_the_tested_update() {
+    assert!(include_str!("../../../docs/services.md").contains(UPDATE));
 }
