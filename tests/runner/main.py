@@ -95,6 +95,9 @@ def report(options: argparse.Namespace) -> None:
 def main() -> None:
     # The tests end with the PID namespace that scripts/test has made.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
+    # Under nohup, the tests would inherit an ignored signal. A handler is not inherited.
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--results", type=Path, required=True, help="the table of results")
     commands = parser.add_subparsers(required=True)
