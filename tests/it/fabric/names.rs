@@ -47,4 +47,9 @@ fn a_name_loses_the_replicas_of_a_lost_host() {
         .host(2)
         .sh("ip route del blackhole 192.0.1.2 && ip route del blackhole fd00:1::2");
     finds(&first, both);
+
+    // The DNS server of h2 follows the store again.
+    let _third = scene.host(1).container("app3");
+    scene.does(1, "attach netns:app3 net:acme 10.1.0.13/24 --alias app");
+    finds(&second, &format!("{both} 10.1.0.13"));
 }
