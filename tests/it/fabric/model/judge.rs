@@ -111,8 +111,8 @@ pub fn always(state: &State, arrivals: &Arrivals) -> Verdict {
         .filter(|it| (it.port == CLOSED || is_proven(it)) && !is_allowed(it));
     unless(GUARDED, leaks.map(told))?;
     let strays = arrivals.iter().filter(is_proven).filter(|it| {
-        let is_for_service =
-            it.from.name == services::OUTSIDE || services::ADDRESSES.contains(&it.at);
+        let is_for_service = it.from.name == services::OUTSIDE
+            || services::ADDRESSES.contains(&it.at) && !state.displaced.contains(&it.to.tenant);
         is_for_service && !services::is_backend(it.to.name, network(it.to, services::ADDRESSES[0]))
     });
     unless(INHERITED, strays.map(told))?;

@@ -29,6 +29,11 @@ pub fn is_backend(name: Name, network: Network) -> bool {
     network.number == 1 && !name.is_multiple_of(4)
 }
 
+pub fn has_backend(state: &State, tenant: char) -> bool {
+    let mut all = state.promised();
+    all.any(|(name, it)| it.network.tenant == tenant && is_backend(name, it.network))
+}
+
 /// The port on every host of a tenant's service.
 pub fn port(tenant: char) -> u16 {
     7000 + u16::try_from(tenant).unwrap()
@@ -43,13 +48,15 @@ pub fn of_container(name: Name, network: Network) -> String {
     }
 }
 
-/// For each tenant that has had a backend, one container on each host, and the outside at each member.
+/// For each tenant that has had a backend, one container on each host, and the outside at each member. A service
+/// whose addresses are unknown is only called from the outside.
 pub fn senders(state: &State, addresses: &Addresses) -> Vec<Tag> {
     let mut all = Vec::<Tag>::new();
     for &tenant in &state.served {
         for host in state.members() {
             let mut guests = judge::keepers(state, addresses).into_iter();
             let guest = guests.find(|(_, it)| (it.host, it.network.tenant) == (host, tenant));
+            let guest = guest.filter(|_| !state.displaced.contains(&tenant));
             let names = guest.map(|(name, _)| name).into_iter().chain([OUTSIDE]);
             all.extend(names.map(|name| Tag { name, tenant, host }));
         }
@@ -96,8 +103,7 @@ pub fn spread(state: &State, addresses: &Addresses, arrivals: &Arrivals) -> Verd
 
 /// Judges the IPv4 addresses that a container gets for its service's name, if the tenant has a backend.
 pub fn name(state: &State, asker: Tag, answer: impl FnOnce() -> Option<Vec<IpAddr>>) -> Verdict {
-    let mut all = state.promised();
-    if !all.any(|(name, it)| it.network.tenant == asker.tenant && is_backend(name, it.network)) {
+    if !has_backend(state, asker.tenant) {
         return Ok(());
     }
     let (answer, Tag { name, host, .. }) = (answer(), asker);
@@ -110,6 +116,8 @@ pub fn name(state: &State, asker: Tag, answer: impl FnOnce() -> Option<Vec<IpAdd
 mod tests {
     use super::super::judge::Arrival;
     use super::super::judge::tests::{after, rule};
+    use super::super::state::Ended;
+    use super::super::step::Plan;
     use super::*;
 
     /// The verdict if each sender reaches these backends at each address. Container N is on host N.
@@ -144,6 +152,22 @@ mod tests {
         ] {
             assert_eq!(verdict(steps, right), "none", "{steps}");
             assert_eq!(verdict(steps, wrong), SPREAD, "{steps}");
+        }
+    }
+
+    #[test]
+    fn a_container_gets_the_highest_address_only_after_a_recovery_and_before_the_service() {
+        let attach = Plan::parse("members 3: attach h1 c3 a1 auto").steps[0].action;
+        for (steps, is_excused) in [
+            ("detach c1; detach c2; recover h1; heal", true),
+            ("detach c1; detach c2; heal", false),
+            ("recover h1; heal", false),
+        ] {
+            let (mut state, mut addresses) = after(steps);
+            addresses.insert(3, ADDRESSES.into());
+            state.learn(attach, Ended::Done, &addresses);
+            let names = BTreeSet::from_iter(senders(&state, &addresses).iter().map(|it| it.name));
+            assert_eq!(names == [OUTSIDE].into(), is_excused, "{steps}");
         }
     }
 

@@ -76,10 +76,14 @@ pub struct State {
     pub guests: BTreeMap<Name, Guest>,
     /// The tenants that may have got a service.
     pub served: BTreeSet<char>,
+    /// The tenants whose service may not have [`services::ADDRESSES`], because a container has got them first.
+    pub displaced: BTreeSet<char>,
     /// The faults since the last healing. Those of etcd have host 0.
     faults: BTreeSet<(Verb, usize)>,
     /// Whether the store may have lost writes since the last healing, and so have given an address out again.
     pub may_have_forgotten: bool,
+    /// Whether it may ever have. From then on, `auto` takes the highest free address while an agent is missing.
+    has_lost_writes: bool,
     /// Whether there is a backup whose CA the hosts still trust.
     pub has_backup: bool,
     /// The hosts that the backup has.
@@ -110,8 +114,10 @@ impl State {
             hosts: (1..=hosts).map(|it| (it, machine(it))).collect(),
             guests: BTreeMap::new(),
             served: BTreeSet::new(),
+            displaced: BTreeSet::new(),
             faults: BTreeSet::new(),
             may_have_forgotten: false,
+            has_lost_writes: false,
             has_backup: false,
             backed_up: Vec::new(),
             time: 0,
@@ -278,10 +284,8 @@ impl State {
     pub fn learn(&mut self, action: Action, ended: Ended, addresses: &Addresses) {
         self.time += 1;
         let of = |name| addresses.get(&name).cloned().unwrap_or_default();
-        if let Action::Attach(_, name, network, _) = action
-            && services::is_backend(name, network)
-        {
-            self.served.insert(network.tenant);
+        if let Action::Attach(_, name, network, _) = action {
+            self.learn_service(name, network, &of(name));
         }
         match (action, ended) {
             (Action::Attach(_, name, ..), Ended::Refused | Ended::Failed)
@@ -337,9 +341,23 @@ impl State {
         }
     }
 
+    /// Notes what a new container with these addresses means for its tenant's service.
+    fn learn_service(&mut self, name: Name, network: Network, ips: &BTreeSet<IpAddr>) {
+        if services::is_backend(name, network) {
+            self.served.insert(network.tenant);
+        }
+        if self.has_lost_writes
+            && ips.contains(&services::ADDRESSES[0])
+            && !services::has_backend(self, network.tenant)
+        {
+            self.displaced.insert(network.tenant);
+        }
+    }
+
     /// The store may have lost writes.
     fn forget(&mut self) {
         self.may_have_forgotten = true;
+        self.has_lost_writes = true;
         for machine in self.hosts.values_mut() {
             machine.is_drain_in_doubt |= machine.was_ever_drained;
         }
