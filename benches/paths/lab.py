@@ -151,7 +151,7 @@ class Lab:
     def netpipe(self, number: int, program: str, build: str) -> None:
         host = self.boot(number, program)
         host.run("netpipe setup")
-        for nth, name in enumerate(("shop", "twin", "guarded", "balanced"), 1):
+        for nth, name in enumerate(("shop", "twin", "guarded", "balanced", "admin"), 1):
             host.add_tenant(name, nth)
         self.single.append((host, host.add_tenant))
         ways = host.plain_ways("shop", build, 8080)
@@ -165,6 +165,9 @@ class Lab:
         near = host.start("balanced", "near", "-l netpipe.service=api")
         address = host.service("api")
         ways.append(Way(ONE_HOST, f"{build}, a service", client, near, address, base=build))
+        # These containers keep Docker's NAT rules for DNS, and so track their connections.
+        client, near = (host.start("admin", it, "--cap-add NET_ADMIN") for it in ("client", "near"))
+        ways.append(Way(ONE_HOST, f"{build}, NET_ADMIN", client, near, near.addresses, base=build))
         self.ways[number] = ways
 
     def fabric(self, number: int, program: str, build: str) -> None:
