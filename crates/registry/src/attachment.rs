@@ -132,6 +132,9 @@ pub struct AttachmentRecord {
     /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
+    /// Whether the user chose the MTU, which otherwise follows the bridge; earlier releases did not say.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub own_mtu: Option<bool>,
     /// The network its addresses belong to, unless they are not registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
@@ -286,6 +289,7 @@ impl AttachmentRecord {
             host_ifname: None,
             host_mac: None,
             asked_mtu: None,
+            own_mtu: Some(request.mtu.is_some()),
             network: None,
             tenant: None,
             router_port: None,
