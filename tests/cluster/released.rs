@@ -128,3 +128,13 @@ async fn data_of_0ed9fc3d() {
 async fn a_snapshot_of_0ed9fc3d() {
     snapshot_is_restored("0ed9fc3d").await;
 }
+
+#[tokio::test]
+async fn data_of_0a6f5ee0() {
+    data_opens("0a6f5ee0").await;
+}
+
+#[tokio::test]
+async fn a_snapshot_of_0a6f5ee0() {
+    snapshot_is_restored("0a6f5ee0").await;
+}

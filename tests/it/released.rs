@@ -1,7 +1,7 @@
 //! What released builds stored opens whole: each folder of `tests/released` has the state
 //! directory of a host, and what the build of that commit said of it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -51,6 +51,11 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         state.display(),
         folder.display()
     ));
+    assert_output(&host, &folder, lists);
+}
+
+/// Claims that the host prints what the files in the folder have.
+fn assert_output(host: &Host, folder: &Path, lists: &[&str]) {
     let said = |file: &str| std::fs::read_to_string(folder.join(file)).unwrap();
     for command in lists {
         let mut now = host.netpipe(format!("{command} --json")).status(0).json();
@@ -113,7 +118,7 @@ fn state_of_da17702c() {
 }
 
 #[test]
-fn state_of_0012020a_and_0ed9fc3d() {
+fn state_of_0012020a_and_later() {
     let bridges = ["br0 --address 10.0.0.1/24 --mtu 1400", "br-port", "br9"];
     let lists = [
         "list",
@@ -125,6 +130,18 @@ fn state_of_0012020a_and_0ed9fc3d() {
     ];
     assert_whole("0012020a", &bridges, &lists);
     assert_whole("0ed9fc3d", &bridges, &lists);
+    assert_whole("0a6f5ee0", &bridges, &lists);
+}
+
+#[test]
+fn trunks_and_a_gre_mesh_of_0a6f5ee0() {
+    let host = Host::new();
+    host.sh(&format!(
+        "tar -xJf {}/vlans.tar.xz -C {}",
+        folder("0a6f5ee0").display(),
+        host.directory().display()
+    ));
+    assert_output(&host, host.directory(), &["list"]);
 }
 
 #[test]

@@ -24,7 +24,9 @@ fn every_released_option_is_still_taken() {
     // The program reads `netpipe service` as `netpipe kv service`.
     let kv = command.find_subcommand("kv").unwrap();
     options(kv.find_subcommand("service").unwrap(), "service", &mut now);
-    for commit in ["3004e55", "47bf2135", "da17702c", "0012020a", "0ed9fc3d"] {
+    for commit in [
+        "3004e55", "47bf2135", "da17702c", "0012020a", "0ed9fc3d", "0a6f5ee0",
+    ] {
         let file = format!("{}/tests/released/{commit}/options.txt", checkout::ROOT);
         let then = std::fs::read_to_string(file).unwrap();
         let then = then.lines().skip(1);
