@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::json;
 
 use super::view::{AttachmentView, view};
-use super::{Run, dhcp, typed};
+use super::{Run, dhcp, exact, typed};
 use netpipe_attach::attach::{self, Change, Outcome};
 use netpipe_attach::check;
 use netpipe_attach::dhcp::hold as holding;
@@ -14,6 +15,7 @@ use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::{Context, Origin, Purpose};
 use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg, commas};
+use netpipe_topology::apply::ExactObject;
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -25,12 +27,16 @@ const USUAL_WAIT: &str = "60";
 /// nothing, and repeating it with an additional address adds that address. A different --in, --out
 /// or --service updates the access list or the services in place. If you omit these options, the
 /// lists and services stay unchanged.
+///
+/// To change or remove any setting, write the whole command as it should be, and add --exact. That
+/// changes the container's only attachment, its only attachment on LINK, or the one that -i names.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
   netpipe attach web br0 10.0.0.5/24
   netpipe attach web br0 10.0.0.5/24@10.0.0.1 fd00::5/64
   netpipe attach -i eth1 web br0 10.0.0.7/24
+  netpipe attach web br0 10.0.20.5/24 --vlan 20 --exact
   netpipe attach --subnet 10.0.0.0/24 web br0 auto
   netpipe attach --reserved web net:lamp 10.50.0.9/24
   netpipe attach db net:shop --in '5432 from api' --out none
@@ -102,6 +108,10 @@ pub struct Attach {
     #[arg(long, value_name = "WHERE", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "foreground", hide_possible_values = true)]
     hold: Option<dhcp::Manner>,
+    /// Change an existing attachment to match this command, and remove the settings that the command
+    /// omits
+    #[arg(long)]
+    exact: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -125,11 +135,17 @@ impl Run for Attach {
         let wait = self.wait.map(Duration::from_secs);
         let dry_run = self.dry_run;
         let hold = self.hold;
+        let is_exact = self.exact;
         let request = self.request(ctx)?;
         let ctx = &ctx.for_origin(Origin::Typed(typed::of_process));
         if hold.is_some() && !request.wants_lease() {
             return Err(Error::usage("--hold needs an address with a lease")
                 .hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
+        }
+
+        if dry_run && is_exact {
+            let object = ExactObject::for_attachment(ctx, request, wait)?;
+            return exact::print_preview(ctx, &object, out);
         }
         if dry_run {
             let commands = attach::dry_run(ctx, &request, wait)?;
@@ -137,9 +153,16 @@ impl Run for Attach {
             warn_of_repair(ctx, &request);
             return out.commands(Ok(commands));
         }
-        let outcome = attach::attach(ctx, &request, wait)?;
-        out.json(&Report::from(&outcome));
-        line(&outcome, out);
+
+        let outcome = if is_exact {
+            apply_attachment(ctx, ExactObject::for_attachment(ctx, request, wait)?, out)?
+        } else {
+            let outcome = attach::attach(ctx, &request, wait)?;
+            out.json(&Report::from(&outcome));
+            line(&outcome, out);
+            outcome
+        };
+
         match hold {
             Some(manner) => {
                 ctx.warnings().iter().for_each(|warning| out.warn(warning));
@@ -161,6 +184,7 @@ impl Attach {
     pub fn special(&self) -> Option<&'static str> {
         let given = [
             ("--dry-run", self.dry_run),
+            ("--exact", self.exact),
             ("--wait", self.wait.is_some()),
             ("--hold", self.hold.is_some()),
         ];
@@ -182,6 +206,20 @@ impl Attach {
         }
         Ok(request)
     }
+}
+
+fn apply_attachment(ctx: &Context, object: ExactObject, out: &Output) -> Result<Outcome> {
+    let result = object.apply(ctx)?;
+    let outcome = result.attachment.ok_or_else(|| {
+        Error::conflict("another command has attached the container meanwhile").hint("try again")
+    })?;
+
+    let mut view = json!(Report::from(&outcome));
+    view["changes"] = json!(result.differences);
+    out.json(&view);
+    line(&outcome, out);
+    exact::print_differences(&result.differences, out);
+    Ok(outcome)
 }
 
 pub fn line(outcome: &Outcome, out: &Output) {

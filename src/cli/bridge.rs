@@ -5,9 +5,9 @@ use ipnetwork::IpNetwork;
 use serde::Serialize;
 use serde_json::json;
 
-use super::Run;
 use super::port::Port;
 use super::view::view;
+use super::{Run, exact};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
@@ -18,11 +18,12 @@ use netpipe_spec::{
     commas, is_ovs_name, shown,
 };
 use netpipe_sys::ovsdb;
+use netpipe_topology::apply::ExactObject;
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
 pub enum Bridge {
-    /// Create a persistent bridge
+    /// Create or change a persistent bridge
     #[command(visible_alias = "create")]
     Add(Add),
     /// Remove a bridge that netpipe created; the interfaces that were its ports stay on the host
@@ -48,6 +49,7 @@ pub struct Name {
 #[command(after_long_help = "\
 Examples:
   netpipe bridge add br0 --address 10.0.0.1/24
+  netpipe bridge add br0 --address 10.0.0.2/24 --stp --exact
   netpipe bridge add lan --mtu 9000 --port eth0
   netpipe bridge add lan --vlan-filtering --port eth0
   netpipe bridge add ovs0
@@ -85,6 +87,10 @@ pub struct Add {
     /// A host interface to add as a port; repeatable
     #[arg(long = "port", value_name = "IF")]
     ports: Vec<IfName>,
+    /// Change an existing bridge to match this command, and remove the settings that the command
+    /// omits
+    #[arg(long)]
+    exact: bool,
     /// Print the equivalent iproute2 or ovs-vsctl commands and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -233,6 +239,17 @@ impl Add {
             datapath: self.datapath,
             compose: false,
         };
+        if self.exact {
+            let name = wanted.name.clone();
+            let object = ExactObject::for_bridge(ctx, wanted)?;
+            if self.dry_run {
+                return exact::print_preview(ctx, &object, out);
+            }
+            let view = json!({ "name": name });
+            exact::print_result(&object.apply(ctx)?, view, &format!("bridge {name}"), out);
+            return Ok(());
+        }
+
         if self.dry_run {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }

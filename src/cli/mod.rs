@@ -17,6 +17,7 @@ mod direct_route;
 mod dns;
 mod doctor;
 mod drain;
+mod exact;
 mod exec;
 mod export;
 #[cfg(feature = "cluster")]

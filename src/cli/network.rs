@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use super::view::view;
-use super::{Run, ip};
+use super::{Run, exact, ip};
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, columns};
@@ -20,18 +20,22 @@ use netpipe_spec::{
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
+use netpipe_topology::apply::{Action, ExactObject};
 
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
 pub enum Network {
-    /// Create a network, add IPv6 to it, or change its access lists or its exit
+    /// Create or change a network
     ///
     /// With --tenant or --nat, netpipe also creates the network's gateway. Without --tenant,
     /// --bridge and --subnet, the network belongs to a tenant with the same name. Such a network is
     /// isolated, has outbound access (NAT), published ports and DNS, and is ready for `docker run
     /// --network NAME`.
     ///
-    /// For an existing network, --in and --out change the default access lists while containers are
+    /// To change a network, write the whole command as it should be, and add --exact. The network's
+    /// containers follow, on all hosts.
+    ///
+    /// Without --exact, --in and --out change the default access lists while containers are
     /// running, and --exit changes the exit of the network's tenant. You do not need to repeat the
     /// other options. A list or an exit that you do not specify stays unchanged.
     ///
@@ -70,6 +74,7 @@ Examples:
   netpipe network add lab --subnet 10.1.0.0/24 --gateway 10.1.0.1
   netpipe network add lab --subnet 10.1.0.0/24 --range 10.1.0.10-10.1.0.99 \\
       --exclude 10.1.0.50
+  netpipe network add lab --subnet 10.1.0.0/23 --gateway 10.1.0.1 --exact
   netpipe network add acme --bridge br0 --vlan 10 --subnet 10.0.0.0/24")]
 pub struct Add {
     /// The name of the network; an attachment that specifies no network uses the network named
@@ -144,6 +149,13 @@ pub struct Add {
     /// Remove the tenant's exit
     #[arg(long, conflicts_with = "exit")]
     no_exit: bool,
+    /// Change an existing network to match this command, and remove the settings that the command
+    /// omits
+    #[arg(long)]
+    exact: bool,
+    /// Print what --exact would change, and change nothing
+    #[arg(long, requires = "exact")]
+    dry_run: bool,
 }
 
 view! {
@@ -156,7 +168,11 @@ view! {
 
 impl Run for Network {
     fn purpose(&self) -> Purpose {
-        Purpose::read_if(matches!(self, Self::List | Self::Show(_)))
+        Purpose::read_if(match self {
+            Self::List | Self::Show(_) => true,
+            Self::Add(add) => add.dry_run,
+            Self::Del(_) => false,
+        })
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -298,14 +314,28 @@ impl Add {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let request = self.request()?;
+        let mut request = self.request()?;
         let auto_vlan = request.auto_vlan;
-        let (made, updated) = match self.change(ctx, &request)? {
-            Some(updated) => (false, updated),
-            None => (self.add(ctx, request, out)?, false),
+        let mut differences = Vec::new();
+        let action = if self.exact {
+            request.spec.tenant = self.tenant()?;
+            let object = ExactObject::for_network(ctx, self.name.clone(), request)?;
+            if self.dry_run {
+                return exact::print_preview(ctx, &object, out);
+            }
+            let result = object.apply(ctx)?;
+            differences = result.differences;
+            result.action
+        } else if let Some(is_updated) = self.change(ctx, &request)? {
+            is_updated.then_some(Action::Change)
+        } else {
+            self.add(ctx, request, out)?.then_some(Action::Add)
         };
+        let made = action == Some(Action::Add);
+        let updated = action == Some(Action::Change);
+
         let spec = network::find(ctx, &self.name)?;
-        if spec.as_ref().is_some_and(NetworkSpec::is_served) {
+        if updated || spec.as_ref().is_some_and(NetworkSpec::is_served) {
             kept::follow(ctx, std::slice::from_ref(&self.name));
         }
         let word = match (made, updated) {
@@ -332,7 +362,11 @@ impl Add {
         if updated {
             shown["updated"] = true.into();
         }
+        if self.exact {
+            shown["changes"] = json!(differences);
+        }
         out.both(&shown, &line);
+        exact::print_differences(&differences, out);
         Ok(())
     }
 }

@@ -137,9 +137,10 @@ mod tests {
     #[test]
     fn every_option_has_its_key() {
         // Options of the command, not properties of the object.
-        const NOT: [&str; 9] = [
+        const NOT: [&str; 10] = [
             "help",
             "dry-run",
+            "exact",
             "hold",
             "background",
             "detach",

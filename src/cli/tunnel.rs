@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use ipnetwork::IpNetwork;
 use serde_json::json;
 
-use super::Run;
 use super::view::view;
+use super::{Run, exact};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
@@ -17,6 +17,7 @@ use netpipe_spec::{
     Encap, IfName, Mac, StaticAddress, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanEdits,
     VlanId, commas,
 };
+use netpipe_topology::apply::ExactObject;
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
 ///
@@ -91,11 +92,11 @@ impl Run for Tunnel {
     }
 }
 
-/// Create a tunnel to one or several other hosts
+/// Create or change a tunnel to one or several other hosts
 ///
 /// Create the same tunnel on every host, with a --remote for each of the others. Repeat the command
-/// to add hosts or trunk VLANs. The tunnel stays until you remove it; `netpipe check --repair`
-/// restores it after a reboot.
+/// to add hosts or trunk VLANs, or with --exact to change or remove any setting. The tunnel stays
+/// until you remove it; `netpipe check --repair` restores it after a reboot.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Kinds:
@@ -115,6 +116,9 @@ Examples:
   # three hosts, and two tenants with a VLAN each
   netpipe tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.3 --key 7 \\
       --bridge br0 --trunk 10,20
+  # the third host has a new address
+  netpipe tunnel add gretap wan --remote 192.0.2.2 --remote 192.0.2.4 --key 7 \\
+      --bridge br0 --trunk 10,20 --exact
   # two tenants, each with a key and a VLAN
   netpipe tunnel add gretap acme --remote 192.0.2.2 --key 7001 --bridge br0 --vlan 10
   netpipe tunnel add gretap emca --remote 192.0.2.2 --key 7002 --bridge br0 --vlan 20")]
@@ -145,6 +149,10 @@ pub struct Add {
     #[arg(long = "route", value_name = "SUBNET", value_parser = by(netpipe_spec::destination))]
     #[arg(value_delimiter = ',')]
     routes: Vec<IpNetwork>,
+    /// Change an existing tunnel to match this command, and remove the settings that the command
+    /// omits
+    #[arg(long)]
+    exact: bool,
     /// Print the equivalent iproute2 commands and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -162,6 +170,19 @@ impl Add {
             routes: self.routes,
             ..self.ends.spec(self.kind, self.name)
         };
+        if self.exact {
+            let name = spec.name.clone();
+            let object = ExactObject::for_tunnel(ctx, spec)?;
+            if dry_run {
+                return exact::print_preview(ctx, &object, out);
+            }
+            let result = object.apply(ctx)?;
+            let view = json!(View::from(&tunnel::show(ctx, &name)?));
+            let what = format!("tunnel {name}, MTU {}", view["mtu"]);
+            exact::print_result(&result, view, &what, out);
+            return Ok(());
+        }
+
         if dry_run {
             return out.commands(tunnel::preview(ctx, &spec, false));
         }

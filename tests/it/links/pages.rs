@@ -28,6 +28,7 @@ features! {
     access: "docs/access.md" "iptables",
     attach_ovs: "docs/attach.md" "ovs",
     attach_veth: "docs/attach.md" "veth",
+    changes: "docs/changes.md" "bridge",
     cni: "docs/cni.md" "bridge",
     compose: "docs/compose.md" "bridge",
     dhcp: "docs/dhcp.md" "bridge",

@@ -7,6 +7,7 @@
 
 mod assess;
 mod bridges;
+mod exact;
 mod host;
 mod links;
 mod networks;
@@ -21,6 +22,7 @@ mod vlans;
 
 use std::time::Duration;
 
+pub use exact::{ExactObject, ExactPreview, ExactResult};
 use netpipe_attach::attach::Outcome;
 use netpipe_attach::attach::batch::signal;
 use netpipe_base::{Error, Result};
@@ -34,10 +36,19 @@ use survey::Survey;
 pub enum Prune {
     #[default]
     No,
+    /// Keep them, but remove the settings that the listed objects omit, whoever owns those objects.
+    Settings,
     /// Remove those that belong to the file's topology.
     Own,
     /// Remove all that netpipe created on this host, also by single commands.
     All,
+}
+
+impl Prune {
+    /// Whether objects that the topology does not list may be removed.
+    fn removes_objects(self) -> bool {
+        matches!(self, Self::Own | Self::All)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -203,8 +214,11 @@ pub fn apply(
     }
     survey.leaving.clone_from(&leaving.networks);
     let later = host::make(&survey, &mut report);
-    if !report.changes.is_empty() {
-        survey.networks = ctx.registry()?.network_records()?;
+    if !report.changes.is_empty() && !topology.attachments.is_empty() {
+        // Attachments may have followed their networks, bridges and tunnels.
+        let current = Survey::read(ctx, topology, options)?;
+        survey.networks = current.networks;
+        survey.attachments = current.attachments;
     }
     survey.are_networks_made = true;
     let mut plans = assess::attachments(&survey, &mut report);

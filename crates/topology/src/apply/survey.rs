@@ -76,7 +76,7 @@ impl<'a> Survey<'a> {
                 None => Numbers::default(),
             },
             // Open vSwitch may hang, so it is asked only if its tunnels matter.
-            tunnels: match topology.tunnels.is_empty() && options.prune == Prune::No {
+            tunnels: match topology.tunnels.is_empty() && !options.prune.removes_objects() {
                 true => registry.tunnels()?,
                 false => netpipe_host::tunnel::records(ctx)?,
             },
@@ -130,7 +130,7 @@ impl<'a> Survey<'a> {
     /// Whether applying the file may take an address from its holder.
     pub fn may_free(&self, held: &AddressRecord) -> bool {
         let Some(owner) = &held.owner else {
-            return held.holder.is_some() && self.options.prune != Prune::No;
+            return held.holder.is_some() && self.options.prune.removes_objects();
         };
         if self.detached.contains(owner) {
             return true;
@@ -142,8 +142,11 @@ impl<'a> Survey<'a> {
     /// Whether an object's extra properties are pruned. `own` means that it belongs to this
     /// topology.
     pub fn prunes(&self, own: bool) -> bool {
-        let prune = self.options.prune;
-        prune == Prune::All || (prune == Prune::Own && own)
+        match self.options.prune {
+            Prune::No => false,
+            Prune::Own => own,
+            Prune::Settings | Prune::All => true,
+        }
     }
 
     /// Whether an object belongs to the topology being applied.

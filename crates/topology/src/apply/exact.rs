@@ -1,0 +1,208 @@
+//! `--exact`: applies one object as a topology of its own, and prunes only that object's settings.
+
+use std::time::Duration;
+
+use super::{Action, Change, Fate, Options, Prune, Settled, apply, plan, settle};
+use netpipe_attach::attach::{self, Outcome, compare};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_host::bridge::NewBridge;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::topology::{AttachmentItem, BridgeItem, NetworkItem, PortItem, Spot, TunnelItem};
+use netpipe_spec::{
+    Attachment, LinkArg, MacSpec, Mtu, NetworkName, NetworkRequest, Topology, TunnelSpec, listed,
+};
+
+const OPTIONS: Options = Options {
+    prune: Prune::Settings,
+    replace: true,
+    wait: None,
+};
+
+/// One object, with all the settings that it is to have.
+#[derive(Debug)]
+pub struct ExactObject {
+    topology: Settled,
+    /// For an attachment that exists, its record.
+    record: Option<AttachmentRecord>,
+}
+
+/// What `--exact` has done.
+#[derive(Debug)]
+pub struct ExactResult {
+    /// None if the object was as requested already.
+    pub action: Option<Action>,
+    /// How the object differed from the request.
+    pub differences: Vec<String>,
+    pub attachment: Option<Outcome>,
+}
+
+/// What `--exact` would do.
+#[derive(Debug, Default)]
+pub struct ExactPreview {
+    pub differences: Vec<String>,
+    pub commands: Vec<String>,
+}
+
+impl ExactObject {
+    pub fn for_network(ctx: &Context, name: NetworkName, request: NetworkRequest) -> Result<Self> {
+        let mut topology = Topology::default();
+        topology.networks.push(NetworkItem {
+            spot: Spot::default(),
+            name,
+            request: request.validated()?,
+        });
+        Self::new(ctx, topology, None)
+    }
+
+    pub fn for_bridge(ctx: &Context, bridge: NewBridge) -> Result<Self> {
+        let ports = bridge.ports.into_iter().map(|name| PortItem {
+            name,
+            take: None,
+            confirm: None,
+        });
+
+        let mut topology = Topology::default();
+        topology.bridges.push(BridgeItem {
+            spot: Spot::default(),
+            name: bridge.name,
+            ovs: bridge.ovs,
+            datapath: bridge.datapath,
+            addresses: bridge.addresses,
+            mtu: bridge.mtu.map(Mtu),
+            mac: bridge.mac.map(MacSpec),
+            stp: bridge.stp,
+            vlans: bridge.vlans,
+            ports: ports.collect(),
+        });
+        Self::new(ctx, topology, None)
+    }
+
+    pub fn for_tunnel(ctx: &Context, spec: TunnelSpec) -> Result<Self> {
+        let mut topology = Topology::default();
+        topology.tunnels.push(TunnelItem {
+            spot: Spot::default(),
+            spec: spec.validated()?,
+        });
+        Self::new(ctx, topology, None)
+    }
+
+    pub fn for_attachment(
+        ctx: &Context,
+        mut request: Attachment,
+        wait: Option<Duration>,
+    ) -> Result<Self> {
+        let place = ctx.place(&request.target, wait)?;
+        let records = ctx.registry()?.of_target(&place.target)?;
+        let record = select_attachment(&request, &records)?;
+
+        if let Some(record) = record {
+            ctx.origin.may_change(record)?;
+            request.ifname = Some(record.owner.ifname.clone());
+            // `attach` has no options for shaping, so omitting them cannot mean to remove it.
+            let shaped = compare::keep_lasting(&request, record);
+            request.shape = shaped.shape;
+            request.peer = shaped.peer;
+        }
+
+        let mut topology = Topology::default();
+        topology.attachments.push(AttachmentItem {
+            spot: Spot::default(),
+            path: request.target.to_string(),
+            link: LinkArg::Link(request.link.clone()),
+            request,
+            is_host_word: false,
+            wait: wait.and_then(|wait| wait.as_secs().try_into().ok()),
+        });
+        Self::new(ctx, topology, record.cloned())
+    }
+
+    fn new(ctx: &Context, topology: Topology, record: Option<AttachmentRecord>) -> Result<Self> {
+        let topology = settle(ctx, topology, &OPTIONS)?.map_err(|problems| {
+            let first = problems.into_sorted().into_iter().next();
+            first.map_or_else(|| Error::usage("invalid options"), |problem| problem.error)
+        })?;
+        Ok(Self { topology, record })
+    }
+
+    /// Creates or changes the object. Unlike `apply`, it fails with the error of the change itself.
+    pub fn apply(self, ctx: &Context) -> Result<ExactResult> {
+        let mut report = apply(ctx, &self.topology, &OPTIONS, &|_, _| {})?;
+        let Some((change, fate)) = report.changes.pop() else {
+            // A signal may have ended the comparison.
+            ctx.interrupt.check()?;
+            let unchanged = |record| Outcome::new(attach::Change::Unchanged, record);
+            return Ok(ExactResult {
+                action: None,
+                differences: Vec::new(),
+                attachment: self.record.map(unchanged),
+            });
+        };
+
+        let attachment = match fate {
+            Fate::Done => None,
+            Fate::Attached(outcome) => Some(*outcome),
+            Fate::Failed(error) => return Err(error),
+            Fate::TakenBack | Fate::NotBegun => {
+                let not_started = || Error::failed("the change was not started");
+                return Err(report.signal.map_or_else(not_started, Error::interrupted));
+            }
+        };
+        if self.record.is_some_and(|record| record.at_start.is_some()) {
+            ctx.warn(
+                "the container's device or label defines this interface, and applies again at \
+                 its next start"
+                    .to_owned(),
+            );
+        }
+        Ok(ExactResult {
+            action: Some(change.action),
+            differences: change.reasons,
+            attachment,
+        })
+    }
+
+    pub fn preview(&self, ctx: &Context) -> Result<ExactPreview> {
+        let mut preview = ExactPreview::default();
+        for (Change { reasons, .. }, commands) in plan(ctx, &self.topology, &OPTIONS)?.changes {
+            preview.differences.extend(reasons);
+            preview.commands.extend(commands?);
+        }
+        Ok(preview)
+    }
+}
+
+/// The attachment that a request changes: the named one, the target's only one, or its only one on the
+/// requested link. None means a new attachment.
+fn select_attachment<'r>(
+    request: &Attachment,
+    records: &'r [AttachmentRecord],
+) -> Result<Option<&'r AttachmentRecord>> {
+    if let Some(ifname) = &request.ifname {
+        return Ok(records.iter().find(|record| record.owner.ifname == *ifname));
+    }
+
+    let on_link = Vec::from_iter(records.iter().filter(|record| is_on_link(request, record)));
+    // An engine's interface on another link is no more a candidate than Docker's own eth0.
+    let movable = Vec::from_iter(records.iter().filter(|it| it.engine_network.is_none()));
+    match (on_link.as_slice(), movable.as_slice()) {
+        ([only], _) | ([], [only]) => Ok(Some(only)),
+        ([], []) => Ok(None),
+        ([], several) | (several, _) => {
+            let names = several
+                .iter()
+                .map(|record| format!("{} in {}", record.owner.ifname, record.plug()));
+            let target = &request.target;
+            let why = format!("`{target}` has several attachments: {}", listed(names));
+            Err(Error::usage(why).hint("pass -i with the name of the interface to change or add"))
+        }
+    }
+}
+
+fn is_on_link(request: &Attachment, record: &AttachmentRecord) -> bool {
+    if request.peer.is_some() || record.peer.is_some() {
+        return request.plug() == record.plug();
+    }
+    let is_in_network = request.network.is_none() || request.network == record.network;
+    request.link.name == record.link && is_in_network
+}
