@@ -14,6 +14,7 @@
 
 mod access;
 mod bad_input;
+mod changes;
 mod commands;
 mod converge;
 mod dhcp;

@@ -1,0 +1,218 @@
+//! A host with the objects of a group, and the facts by which two such hosts are compared.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::sync::LazyLock;
+
+use regex_lite::Regex;
+use serde_json::{Value, json};
+
+use super::object::Object;
+use super::table::{Group, Service};
+use crate::dhcp::server::{self, Talker};
+use crate::support::{Call, Etcd, Host, Snapshot, routers, scene};
+
+#[derive(Debug, Clone, Copy)]
+pub enum Way {
+    /// Single commands, with `--exact` for a change.
+    Command,
+    /// `apply --prune`.
+    Apply,
+}
+
+/// Lines about the kernel and the records, each with the number of times that it occurs.
+pub type Facts = BTreeMap<String, usize>;
+
+const NICS: &str = "printf '%s\n' \
+    'link add eth0 address 02:00:00:00:01:00 up type veth peer name far0' 'link set far0 up' \
+    'link add nic1 address 02:00:00:00:01:01 up type veth peer name far1' 'link set far1 up' \
+    'link add nic2 address 02:00:00:00:01:02 up type veth peer name far2' 'link set far2 up' \
+    'address add 192.0.2.1/24 dev eth0' 'address add 192.0.2.9/24 dev eth0' \
+    'address add 2001:db8::1/64 dev eth0 nodad' 'route add default via 192.0.2.254' | ip -batch -";
+
+/// What a snapshot lacks: STP, the modes of macvlans, and the parameters and peers of tunnels.
+const LINK_DETAILS: &str = "{ ip -d link; nsenter --net=/run/netns/web ip -d link; } | \
+    grep -oE '^ +(vxlan|gre|gretap|macvlan) .*|stp_state .|isolated on' | grep -v 'remote any'; \
+    bridge fdb | grep ' dst .*permanent'; true";
+
+/// Names and MACs that derive from a namespace's cookie or the store's ID. The table's own MACs are in group 1.
+static RANDOM: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"(02:00:00(?::\w\w){3})|(?:\w\w:){5}\w\w|fe80:[\w:]+|[0-9a-f]{8,}|refcnt \d+")
+        .unwrap()
+});
+
+pub struct Machine<'a> {
+    group: &'a Group,
+    way: Way,
+    etcd: Option<Etcd>,
+    _dhcp: Option<Talker>,
+    host: Host,
+}
+
+impl<'a> Machine<'a> {
+    /// A host that has only what is not netpipe's.
+    fn new(group: &'a Group, way: Way) -> Self {
+        let host = Host::new();
+        for name in ["web", "db", "app"] {
+            host.container(name);
+        }
+        host.sh(NICS);
+
+        if group.service == Some(Service::OpenVswitch) {
+            host.start_ovs();
+        }
+        let etcd = (group.service == Some(Service::Etcd)).then(|| Etcd::start(host.place()));
+        let dhcp = (group.service == Some(Service::Dhcp)).then(|| {
+            let (_, server) = server::prepare(&host);
+            // With one address, the next client gets a lease only if the last one was released.
+            server::dnsmasq(&host, &server, "--dhcp-range=10.9.0.50,10.9.0.50,1h")
+        });
+        if !group.shell.is_empty() {
+            host.sh(group.shell);
+        }
+        Self {
+            group,
+            way,
+            etcd,
+            _dhcp: dhcp,
+            host,
+        }
+    }
+
+    /// A fresh host whose subject has these options.
+    pub fn with_objects(group: &'a Group, way: Way, options: &str) -> Result<Self, String> {
+        let machine = Self::new(group, way);
+        for line in group.commands {
+            machine.call(line).run().succeeded()?;
+        }
+        match way {
+            Way::Apply => machine.change(options).run().succeeded()?,
+            Way::Command => {
+                for object in group.list_objects(options) {
+                    machine.call(&object.into_command()).run().succeeded()?;
+                }
+            }
+        }
+        Ok(machine)
+    }
+
+    pub fn call(&self, line: &str) -> Call<'_> {
+        let store = self.etcd.as_ref().map(|etcd| ("NETPIPE_KV", &etcd.url));
+        self.host.call(line).envs(store)
+    }
+
+    pub fn change(&self, options: &str) -> Call<'_> {
+        self.change_with_flags(options, "")
+    }
+
+    pub fn preview(&self, options: &str) -> Call<'_> {
+        self.change_with_flags(options, "--dry-run")
+    }
+
+    fn change_with_flags(&self, options: &str, flags: &str) -> Call<'_> {
+        match self.way {
+            Way::Command => {
+                let line = Object::parse(self.group.subject, options).into_command();
+                self.call(&format!("{line} --exact {flags}"))
+            }
+            Way::Apply => {
+                let mut file = json!({"version": 1, "name": "site"});
+                for object in self.group.list_objects(options) {
+                    object.add_to_file(&mut file);
+                }
+                let call = self.call(&format!("apply --prune -f - {flags}"));
+                call.input(&file.to_string())
+            }
+        }
+    }
+
+    pub fn expect_no_change(&self, options: &str) -> Result<(), String> {
+        let run = self.change_with_flags(options, "--json").run();
+        let report: Value = serde_json::from_str(&run.out).unwrap_or_default();
+        if report["changes"] == json!([]) {
+            return Ok(());
+        }
+        Err(format!(
+            "a repeat changes {} {}",
+            report["changes"], run.err
+        ))
+    }
+
+    /// This host after a reboot and a repair: the same records, and new namespaces.
+    pub fn reboot_copy(&self) -> Result<Self, String> {
+        let copy = Self::new(self.group, self.way);
+        let state = self.host.state_dir();
+        copy.host.sh(&format!(
+            "cp -a {} {}",
+            state.display(),
+            copy.host.directory().display()
+        ));
+
+        if let Some(etcd) = &copy.etcd {
+            let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
+            let dump = self.call("kv get --prefix /netpipe/").run().status(0).out;
+            let dump = dump.replace(boot.trim(), "11111111-2222-3333-4444-555555555555");
+            let lines = Vec::from_iter(dump.lines());
+            let pairs = lines.chunks(2).map(|pair| (pair[0].into(), pair[1].into()));
+            etcd.put(&Vec::from_iter(pairs));
+        } else {
+            scene::reboot(&copy.host);
+        }
+        copy.call("check --repair").run().succeeded()?;
+        Ok(copy)
+    }
+
+    pub fn read_facts(&self) -> Facts {
+        let kernel = routers::beside(self.host.kernel(), &self.host);
+        let mut lines = Snapshot::default().difference(&kernel);
+        lines.extend(self.host.sh(LINK_DETAILS).lines().map(str::to_owned));
+        let export = self.call("export --json").run().status(0).json();
+        add_leaves("export", &export, &mut lines);
+        let addresses = self.call("ip list").run().status(0).out;
+        lines.extend(addresses.lines().map(str::to_owned));
+
+        let mut facts = Facts::new();
+        for line in lines
+            .iter()
+            .filter(|line| !line.starts_with("export.name="))
+        {
+            *facts
+                .entry(RANDOM.replace_all(line, "$1").into())
+                .or_default() += 1;
+        }
+        facts
+    }
+
+    pub fn expect(&self, wanted: &Facts, moment: &str) -> Result<(), String> {
+        let found = self.read_facts();
+        if found == *wanted {
+            return Ok(());
+        }
+
+        let mut message = moment.to_owned();
+        for (word, one, other) in [("surplus", &found, wanted), ("missing", wanted, &found)] {
+            let more = one
+                .iter()
+                .filter(|(line, count)| other.get(*line) < Some(count));
+            message.extend(more.take(6).map(|(line, _)| format!("\n  {word} {line}")));
+        }
+        Err(message)
+    }
+}
+
+/// The order within a list is no fact.
+fn add_leaves(path: &str, value: &Value, lines: &mut Vec<String>) {
+    match value {
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                add_leaves(&format!("{path}.{key}"), field, lines);
+            }
+        }
+        Value::Array(items) => {
+            for item in items {
+                add_leaves(path, item, lines);
+            }
+        }
+        leaf => lines.push(format!("{path}={leaf}")),
+    }
+}
