@@ -62,6 +62,27 @@ is_guarded() {
   echo "acme-$1 cannot send from another address"
 }
 
+# start_pings: until no_ping_was_lost, each tenant's server on h1 pings that on h3.
+start_pings() {
+  local tenant
+  for tenant in acme emca; do
+    on h1 docker exec -d "site-$tenant-1" sh -c 'exec ping -i 0.05 10.0.0.3 >/pings'
+    retry inside h1 "$tenant" 'grep -q seq= /pings' >/dev/null
+  done
+}
+
+# The last request may still be on its way, so this looks for gaps among the answers.
+no_ping_was_lost() {
+  local tenant count
+  for tenant in acme emca; do
+    count=$(inside h1 "$tenant" 'grep -c seq= /pings')
+    retry inside h1 "$tenant" "grep -q seq=$((count + 2)) /pings" >/dev/null
+    inside h1 "$tenant" 'killall ping; grep -o "seq=[0-9]* " /pings' | cut -d = -f 2 | sort -n |
+      awk '$1 != NR - 1 {print "lost ping", NR - 1; exit 1}'
+    echo "$tenant has lost none of $count pings between h1 and h3"
+  done
+}
+
 say "Three hosts, each with Docker, Compose and a member of the shared store"
 for name in "${hosts[@]}"; do host "$name" "192.0.2.${name#h}/24"; done
 block docs/site.md 'h1# cp h1.env'
@@ -119,6 +140,22 @@ omits "$old" on h2 docker inspect -f '{{.Id}}' site-acme-1
 downloads_from h2
 is_isolated h2
 is_guarded h2
+
+say "A running container moves to the other tenant, and back"
+start_pings
+answered block docs/site.md 'h2# netpipe attach site-acme-1 net:emca'
+retry prints emca-h3 inside h2 acme 'timeout 5 wget -qO- 10.0.0.3'
+shows ' 0 packets received' inside h1 acme 'ping -c 1 -W 1 10.0.0.2 || true'
+answered on h2 netpipe attach site-acme-1 net:acme 10.0.0.2/24 --alias web-h2 --exact
+is_isolated h2
+
+say "h2 gets the address 192.0.2.4 for its tunnel"
+# The member of the store keeps the old address.
+on h2 ip address add 192.0.2.4/24 dev eth0
+answered block docs/site.md 'h2# netpipe tunnel add'
+for name in h1 h3; do omits 'remote 192\.0\.2\.2 ' on "$name" ip -d link >/dev/null; done
+downloads_from h2
+no_ping_was_lost
 
 say "h3 loses power, and boots again"
 power_cycle h3
