@@ -19,7 +19,10 @@ const LOG_FORMAT: &str = "systemctl show -P Environment netpipe-agent";
 /// A machine with today's package in /new.deb, on which the old one is installed.
 fn with_old_package() -> Machine {
     let program = Path::new(checkout::program()).with_file_name("examples/static");
-    assert!(program.exists(), "build it: scripts/cargo test --no-run");
+    assert!(
+        program.exists(),
+        "build it: scripts/cargo build --workspace --example static"
+    );
     let release = Release::of(program);
     release.sh(
         "readelf -h bin/netpipe | grep -q DYN; if ldd bin/netpipe | grep libc; then exit 1; fi",

@@ -23,8 +23,8 @@ from results import Result, Status
 SLOTS = 6 * min(len(os.sched_getaffinity(0)), 4) + 1
 
 
-def built_tests(messages: Path) -> list[Test]:
-    """The tests in the programs that cargo's JSON messages name, without the ignored ones."""
+def built_tests(messages: Path, plan: Plan) -> list[Test]:
+    """The tests in the programs that cargo's JSON messages name; ignored ones only by the plan."""
     tests = []
     # Cargo passes on what a procedural macro prints.
     lines = [line for line in messages.read_text().splitlines() if line.startswith("{")]
@@ -32,8 +32,10 @@ def built_tests(messages: Path) -> list[Test]:
         if message.get("executable") and message["profile"]["test"]:
             program, directory = message["executable"], Path(message["manifest_path"]).parent
             ignored = listed(program, "--ignored")
-            paths = [path for path in listed(program) if path not in ignored]
-            tests += [Test(message["target"]["name"], path, program, directory) for path in paths]
+            for path in listed(program):
+                test = Test(message["target"]["name"], path, program, directory)
+                if path not in ignored or test.name.startswith(plan.unignored):
+                    tests.append(test)
     return tests
 
 
@@ -43,7 +45,8 @@ def listed(program: str, *options: str) -> list[str]:
 
 
 def run(options: argparse.Namespace) -> None:
-    plan, tests = Plan.parse(options.plan.read_text()), built_tests(options.built)
+    plan = Plan.parse(options.plan.read_text())
+    tests = built_tests(options.built, plan)
     if unused := plan.unused([test.name for test in tests]):
         sys.exit(f"test: {options.plan} names tests that do not exist: {', '.join(unused)}")
     tests = [it for it in tests if any(part in it.name for part in options.filters or [""])]

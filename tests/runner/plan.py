@@ -22,6 +22,7 @@ class Plan:
     kinds: dict[str, Kind]  # likewise, in the order in which tests start
     seeded: tuple[str, ...]
     emulated: tuple[str, ...]
+    unignored: tuple[str, ...]
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -29,7 +30,8 @@ class Plan:
         sizes = {start: size for size, starts in table["size"].items() for start in starts}
         kinds = [Kind(**kind | {"tests": tuple(kind["tests"])}) for kind in table["kind"].values()]
         by_start = {start: kind for kind in kinds for start in kind.tests}
-        return cls(sizes, by_start, tuple(table["seeded"]), tuple(table["emulated"]))
+        lists = (tuple(table[key]) for key in ("seeded", "emulated", "unignored"))
+        return cls(sizes, by_start, *lists)
 
     def size(self, name: str) -> str:
         return self.sizes[closest(self.sizes, name)]
@@ -45,7 +47,7 @@ class Plan:
 
     def unused(self, names: list[str]) -> list[str]:
         """The entries that name no test, such as one that was renamed and would change its size."""
-        starts = {*self.sizes, *self.kinds, *self.seeded, *self.emulated}
+        starts = {*self.sizes, *self.kinds, *self.seeded, *self.emulated, *self.unignored}
         return sorted(it for it in starts if not any(name.startswith(it) for name in names))
 
 

@@ -46,7 +46,7 @@ def execute(test: Test, minutes: float) -> tuple[Result, str]:
     # Files, because a process that the test has left behind would keep a pipe open.
     with tempfile.TemporaryFile() as output, tempfile.NamedTemporaryFile("r") as lacks:
         process = subprocess.Popen(
-            [test.program, "--exact", test.path, "--nocapture"],
+            [test.program, "--exact", test.path, "--nocapture", "--include-ignored"],
             cwd=test.directory,
             env=os.environ | {"NETPIPE_TEST_SKIPS": lacks.name},
             stdin=subprocess.DEVNULL,

@@ -30,6 +30,7 @@ esac
 PLAN = """
 seeded = ["it::seeded"]
 emulated = []
+unignored = []
 size = {quick = [""], all = ["it::large"]}
 kind.short = {tests = ["it::hangs"], minutes = 0.001}
 kind.other = {tests = [""]}
@@ -73,6 +74,10 @@ class Runs(unittest.TestCase):
     def test_a_test_that_needs_the_emulator_is_left_out(self) -> None:
         plan = PLAN.replace("emulated = []", 'emulated = ["it::lacks_vlan"]')
         self.assert_run(run("passes vlan", "--strict", plan), 0, "1  in it::lacks_vlan")
+
+    def test_an_ignored_test_runs_if_the_plan_names_it(self) -> None:
+        plan = PLAN.replace("unignored = []", 'unignored = ["it::ignored"]')
+        self.assert_run(run("ignored", plan=plan), 1, "the reason", "0 passed, 1 failed")
 
     def test_a_test_for_a_smaller_kernel_neither_passes_nor_fails(self) -> None:
         counts = "1 passed, 0 failed, 1 skipped"

@@ -92,6 +92,7 @@ mod tests {
     use nix::unistd::sethostname;
 
     #[test]
+    #[ignore = "needs root; scripts/test runs it"]
     fn a_host_without_a_name_is_localhost() {
         // A name of this thread's own: it ends with the test.
         unshare(CloneFlags::CLONE_NEWUTS).unwrap();
