@@ -18,6 +18,7 @@ use netpipe_spec::{
     commas, is_ovs_name, shown,
 };
 use netpipe_sys::ovsdb;
+use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
 
 /// Create, remove and show Linux and Open vSwitch bridges
@@ -254,6 +255,7 @@ impl Add {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }
         let Added { made, changes } = bridge::add(ctx, &wanted)?;
+        claim_objects(ctx, &[SharedObject::Bridge(wanted.name.clone())])?;
         let name = &wanted.name;
         if changes.is_empty() {
             out.done_named("made", made, "bridge", name.as_str());

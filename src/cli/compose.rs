@@ -190,7 +190,7 @@ fn named(project: Option<ComposeName>) -> Result<ComposeName> {
 
 fn removal(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<String>> {
     Ok(match compose::find(ctx, project, service)? {
-        Some(record) => options::removal(&record, &compose::reserved(ctx, &record)?),
+        Some(record) => provider::removal_commands(ctx, &record)?,
         None => Vec::new(),
     })
 }

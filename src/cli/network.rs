@@ -20,6 +20,7 @@ use netpipe_spec::{
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
+use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::{Action, ExactObject};
 
 /// Create, list, show and remove networks
@@ -300,6 +301,9 @@ impl Add {
         let has_no_link = !request.spec.is_served() && request.spec.bridge.is_none();
         let subnets = commas(&request.spec.subnets);
         let is_new = network::add(ctx, &self.name, request)?;
+        if !is_new {
+            claim_objects(ctx, &[SharedObject::Network(self.name.clone())])?;
+        }
         // Attachments to a link use the network of its name.
         let name = self.name.as_str();
         let is_for_link =

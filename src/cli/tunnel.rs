@@ -17,6 +17,7 @@ use netpipe_spec::{
     Encap, IfName, Mac, StaticAddress, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanEdits,
     VlanId, commas,
 };
+use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
@@ -187,6 +188,7 @@ impl Add {
             return out.commands(tunnel::preview(ctx, &spec, false));
         }
         let added = tunnel::add(ctx, &spec)?;
+        claim_objects(ctx, &[SharedObject::Tunnel(spec.name.clone())])?;
         let listed = Listed {
             record: Some(added.record),
             found: None,

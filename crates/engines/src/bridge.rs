@@ -39,13 +39,18 @@ pub fn make(
 /// Removes the bridge after its last network, unless it is still in use. It was made with the
 /// addresses `own`.
 pub fn remove(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<()> {
+    if !is_in_use(ctx, name, own)? {
+        bridge::del(ctx, name, false)?;
+    }
+    Ok(())
+}
+
+/// Whether the bridge has ports, attachments, or other addresses than `own`.
+pub fn is_in_use(ctx: &Context, name: &IfName, own: &[IpNetwork]) -> Result<bool> {
     let found = bridge::find(ctx, name)?;
     // Someone may have given it an address since.
     let is_taken = found.is_some_and(|found| {
         !found.ports.is_empty() || found.addresses.iter().any(|held| !own.contains(&held.ip))
     });
-    match is_taken || ctx.is_link_used(name)? {
-        true => Ok(()),
-        false => bridge::del(ctx, name, false).map(drop),
-    }
+    Ok(is_taken || ctx.is_link_used(name)?)
 }

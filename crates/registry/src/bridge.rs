@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::host_address::{HostAddress, HostLink, Role};
 use crate::keys;
 use crate::record::VERSION;
+use crate::sharing::Sharing;
 use crate::single::Single;
 use netpipe_spec::{Datapath, IfName, Mac, TopologyName, VlanEdits, VlanProtocol};
 
@@ -16,6 +17,8 @@ pub struct BridgeRecord {
     pub name: IfName,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
+    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
+    pub sharing: Sharing,
     /// The properties with which a repair recreates it. Automatic and foreign bridges have none, and
     /// neither have the records in which earlier releases noted only a topology.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -70,6 +73,7 @@ impl BridgeRecord {
             host: host.to_owned(),
             name: name.clone(),
             topology: None,
+            sharing: Sharing::default(),
             made: None,
             port_vlans: Vec::new(),
         }

@@ -6,15 +6,14 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::as_read::{AsRead, Disk};
-use crate::networks::removal;
-use crate::record::{AddressRecord, State, decode, encode};
+use crate::record::{AddressRecord, State, encode};
 use crate::reservation::Seen;
 use crate::single::Single;
-use crate::{Registry, TRIES, keys, unchanged_since, was_faster};
+use crate::{Registry, keys, was_faster};
 use netpipe_base::Result;
 use netpipe_spec::{ComposeName, Encap, IfName, MARK, NetworkName, NetworkSpec};
 use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, KeyValue, Op, RangeRequest, Txn};
+use netpipe_store::{Compare, Op, Txn};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BridgeClaim {
@@ -149,46 +148,6 @@ impl Registry<'_> {
     /// The services of projects on this host; each unreadable record is an error of its own.
     pub fn each_compose(&self) -> Result<Vec<Result<ComposeRecord>>> {
         self.singles(&keys::compose(self.host))
-    }
-
-    /// Removes the network of a service that is leaving, if a service has created it and none of any host uses
-    /// it. Returns whether it did.
-    ///
-    /// # Errors
-    /// A conflict while an address is taken in it.
-    pub fn leave_network(&self, claim: &NetworkClaim) -> Result<bool> {
-        let (name, key) = (&claim.name, keys::network(&claim.name));
-        let uses = |pair: &KeyValue| match decode::<ComposeRecord>(&pair.key, &pair.value) {
-            Ok(one) => !one.leaving && one.network.is_some_and(|its| its.name == *name),
-            // Another host may have a newer netpipe.
-            Err(_) => String::from_utf8_lossy(&pair.value).contains(&format!("\"{name}\"")),
-        };
-        for _ in 0..TRIES {
-            let found = self.network_record(name)?;
-            let found = found.filter(|it| it.spec == claim.spec && (claim.made || it.compose));
-            let Some(mut network) = found else {
-                return Ok(false);
-            };
-            let read = AsRead::new(key.clone(), &network)?;
-            let services = self.kv.range(&RangeRequest::prefix(keys::all_compose()))?;
-            if !services.kvs.iter().any(uses) {
-                let mut txn = removal(&[name]);
-                let unused = unchanged_since(keys::all_compose(), services.revision);
-                txn.compares.push(unused);
-                if self.change(&[read], txn, Disk::Now)? {
-                    return Ok(true);
-                }
-                self.refuse_taken(&[name])?;
-            } else if network.compose {
-                return Ok(false);
-            } else {
-                // A host may not write another's records. The next round notices a user that left before the mark.
-                network.compose = true;
-                let mark = Txn::all([Op::put(key.clone(), encode(&network)?)]);
-                self.change(&[read], mark, Disk::Now)?;
-            }
-        }
-        Err(was_faster())
     }
 
     pub fn reservations_for(

@@ -60,6 +60,9 @@ pub struct DockerNetwork {
     /// The tunnel that was made for it, with which it goes.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tunnel: Option<IfName>,
+    /// Its tunnel, if that existed before.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub joined_tunnel: Option<IfName>,
     /// Whether it is being made or removed. If that is cut off, Docker forgets the network.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub unfinished: bool,

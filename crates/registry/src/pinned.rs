@@ -100,7 +100,8 @@ fn an_address_and_a_network() {
     pin::<NetworkRecord>(
         r#"{"version":1,"bridge":"br-shop","subnets":["10.20.0.0/24","fd20::/64"],
         "gateways":["10.20.0.1"],"ranges":["10.20.0.10-10.20.0.99"],
-        "exclude":["10.20.0.20-10.20.0.29"],"compose":true,"topology":"shop"}"#,
+        "exclude":["10.20.0.20-10.20.0.29"],"compose":true,"topology":"shop",
+        "sharing":{"permanent":true,"inherited":true,"topologies":["site"]}}"#,
     );
 }
 

@@ -9,6 +9,7 @@ pub use crate::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Sa
 pub use crate::engine_network::{EngineNetwork, EngineNetworkName};
 use crate::host_address::HostLink;
 pub use crate::lifecycle::State;
+use crate::sharing::Sharing;
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_spec::{IfName, MARK, NetworkName, NetworkSpec, StoreId, Target, TopologyName, shown};
 
@@ -188,11 +189,13 @@ pub struct NetworkRecord {
     /// Those of its gateways and excluded addresses that are there for networks of engines.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept_off: Vec<KeptOff>,
-    /// Whether the Compose service that created it has left it to those of other hosts. The last one removes it.
+    /// What earlier releases read and write instead of [`Sharing::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
+    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
+    pub sharing: Sharing,
 }
 
 /// A network's version follows from its contents, so that no writer can get it wrong.
@@ -214,6 +217,9 @@ fn with_version<S: Serializer>(spec: &NetworkSpec, out: S) -> Result<S::Ok, S::E
 impl NetworkRecord {
     /// The user of a network that CNI's `ipMasq` has asked for.
     pub const CNI: &str = "cni";
+
+    /// The placeholder user of a network whose Docker pools are gone while it is still in use.
+    pub const LEFT: &str = "left";
 
     /// The network in a key and its value; none for another key, or an unreadable value.
     pub fn at(key: &[u8], value: &[u8]) -> Option<(NetworkName, Self)> {

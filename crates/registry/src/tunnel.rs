@@ -10,6 +10,7 @@ use crate::as_read::{AsRead, Disk};
 use crate::host_address::{HostAddress, HostLink, Role};
 use crate::lifecycle::{Lifecycle, State};
 use crate::record::{encode, mark};
+use crate::sharing::Sharing;
 use crate::single::{Single, entries, read};
 use crate::{Registry, keys};
 use netpipe_base::{Error, Result};
@@ -78,6 +79,8 @@ pub struct TunnelRecord {
     pub removing: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
+    #[serde(skip_serializing_if = "Sharing::is_empty", default)]
+    pub sharing: Sharing,
 }
 
 impl TunnelRecord {

@@ -32,6 +32,8 @@ pub mod services;
 mod site;
 mod tables;
 pub mod transport;
+mod usage;
+pub mod users;
 
 pub use change::Plan;
 pub use converge::{Depth, Part, Scope, await_commands, converge, plan, plan_to};

@@ -5,8 +5,10 @@ pub mod options;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_registry::compose::{AddressKey, ComposeRecord};
 use netpipe_spec::{ComposeName, Segment, commas, variable_of};
 use netpipe_tenants::compose;
+use netpipe_tenants::users::SharedObject;
 
 /// One line for Compose.
 pub enum Message {
@@ -81,6 +83,22 @@ pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Resu
     let done = compose::down(ctx, project, service)?;
     let all = infos("removed", &done.removed).chain(infos("left", &done.left));
     Ok(all.chain(infos("goes later:", &done.stays)).collect())
+}
+
+/// The netpipe commands equivalent to `down`.
+pub fn removal_commands(ctx: &Context, record: &ComposeRecord) -> Result<Vec<String>> {
+    let mut commands = Vec::new();
+    for AddressKey { network, ip } in compose::reserved(ctx, record)? {
+        commands.push(format!("netpipe ip release {network} {ip}"));
+    }
+    for object in compose::removable_objects(ctx, record)? {
+        commands.push(match object {
+            SharedObject::Tunnel(name) => format!("netpipe tunnel del {name}"),
+            SharedObject::Network(name) => format!("netpipe network del {name}"),
+            SharedObject::Bridge(name) => format!("netpipe bridge del {name}"),
+        });
+    }
+    Ok(commands)
 }
 
 pub fn stop(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {

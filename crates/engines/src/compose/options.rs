@@ -7,7 +7,6 @@ use clap::builder::BoolishValueParser;
 use ipnetwork::IpNetwork;
 
 use netpipe_base::{Error, Result};
-use netpipe_registry::compose::{AddressKey, ComposeRecord};
 use netpipe_spec::options::by;
 use netpipe_spec::{
     AddressRange, Datapath, IfName, LinkSpec, Mtu, NetworkName, NetworkSpec, Reservation, Segment,
@@ -280,20 +279,4 @@ pub fn commands(segment: &Segment) -> Vec<String> {
         }
     }
     all
-}
-
-/// The netpipe commands equivalent to `down`.
-pub fn removal(record: &ComposeRecord, reserved: &[AddressKey]) -> Vec<String> {
-    let released = reserved.iter();
-    let released =
-        released.map(|AddressKey { network, ip }| format!("netpipe ip release {network} {ip}"));
-    let tunnel = record.tunnel.as_ref().filter(|claim| claim.made);
-    let network = record.network.as_ref().filter(|claim| claim.made);
-    let bridge = record.bridge.as_ref().filter(|claim| claim.made);
-    let all = [
-        tunnel.map(|claim| format!("netpipe tunnel del {}", claim.name)),
-        network.map(|claim| format!("netpipe network del {}", claim.name)),
-        bridge.map(|claim| format!("netpipe bridge del {}", claim.name)),
-    ];
-    released.chain(all.into_iter().flatten()).collect()
 }

@@ -14,6 +14,7 @@ use netpipe_attach::attach;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::networks::TENANT;
 use netpipe_context::{Context, Origin, links};
+use netpipe_host::bridge::{owner, repair};
 use netpipe_host::tunnel;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::record::VERSION;
@@ -23,6 +24,7 @@ use netpipe_spec::{
 };
 use netpipe_sys::lock::{self, Lock};
 use netpipe_tenants::ipam::{self, declared, network};
+use netpipe_tenants::users::{self, ObjectUser, SharedObject, UserQuery};
 
 /// A new network. Docker's first question about it has the options alone.
 #[derive(Deserialize)]
@@ -161,21 +163,26 @@ fn make(
     args: &AttachArgs,
     tunnel: Option<TunnelSpec>,
 ) -> Result<()> {
-    // A network owns, and later removes, what is missing now or was created for another Docker network.
-    let others = ctx.registry()?.docker_networks()?;
+    let _lock = users::lock_users(ctx)?;
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
-        let is_shared = |other: &DockerNetwork| other.bridge.as_ref() == Some(name);
+        // Somebody else's bridge does not become the network's because a reboot has removed it.
+        repair::revive(ctx, name)?;
         let is_missing = links::find(&mut ctx.host_netlink()?, name)?.is_none();
-        network.bridge = (is_missing || others.iter().any(is_shared)).then(|| name.clone());
+        network.bridge = is_missing.then(|| name.clone());
     }
     if let Some(TunnelSpec { name, .. }) = &tunnel {
-        let is_shared = |other: &DockerNetwork| other.tunnel.as_ref() == Some(name);
-        let existing = tunnel::list(ctx)?;
-        let is_missing = existing.iter().all(|other| other.name() != name.as_str());
-        network.tunnel = (is_missing || others.iter().any(is_shared)).then(|| name.clone());
+        if tunnel::list(ctx)?
+            .iter()
+            .any(|other| other.name() == name.as_str())
+        {
+            network.joined_tunnel = Some(name.clone());
+        } else {
+            network.tunnel = Some(name.clone());
+        }
     }
+
     records::write_network(ctx, &network)?;
     if let Some(name) = &network.bridge {
         bridge::make(ctx, name, &args.options, &network.bridge_addresses)?;
@@ -249,6 +256,7 @@ impl NewNetwork {
             prefix: wanted.prefix,
             on_link: wanted.on_link,
             tunnel: None,
+            joined_tunnel: None,
             unfinished: false,
             declaration: None,
         }
@@ -326,7 +334,7 @@ fn check_served(
     Ok(())
 }
 
-/// `DeleteNetwork`: removes the bridge and the tunnel unless another network uses them, and then the
+/// `DeleteNetwork`: removes the bridge and the tunnel unless they have other users, and then the
 /// record. The caller holds the [`lock()`].
 pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     let mut network = match records::network(ctx, id) {
@@ -335,26 +343,17 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     };
     network.unfinished = true;
     records::write_network(ctx, &network)?;
-    let mut others = ctx.registry()?.docker_networks()?;
-    others.retain(|other| !other.unfinished);
-    // An object that someone else has replaced or uses stays.
-    let unless_taken = |removed: Result<()>| match removed {
-        Err(error) if error.kind() == Kind::Conflict => {
-            ctx.warn(format!("cannot remove all of a Docker network: {error}"));
-            Ok(())
+
+    for (object, is_creator) in users::objects_of_docker_network(ctx, &network)? {
+        match release(ctx, &network, &object, is_creator) {
+            // An object that someone else has replaced or attached to stays.
+            Err(error) if error.kind() == Kind::Conflict => {
+                ctx.warn(format!("cannot remove all of a Docker network: {error}"));
+            }
+            released => released?,
         }
-        removed => removed,
-    };
-    if let Some(name) = &network.tunnel
-        && !others.iter().any(|other| other.tunnel == network.tunnel)
-    {
-        unless_taken(tunnel::del(ctx, name).map(drop))?;
     }
-    if let Some(name) = &network.bridge
-        && !others.iter().any(|other| other.bridge == network.bridge)
-    {
-        unless_taken(bridge::remove(ctx, name, &network.bridge_addresses))?;
-    }
+
     if let Some((name, declaration)) = network.declared_name().zip(network.declaration.as_ref()) {
         // Stopped containers have kept these addresses.
         holder::free_all(ctx, &name, &declaration.tokens)?;
@@ -362,6 +361,43 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     ctx.registry()?.forget(&network)?;
     if network.declaration.is_some() {
         declared::remove_unused(ctx)?;
+    }
+    Ok(())
+}
+
+fn release(
+    ctx: &Context,
+    network: &DockerNetwork,
+    object: &SharedObject,
+    is_creator: bool,
+) -> Result<()> {
+    let _lock = users::lock_users(ctx)?;
+    let user = ObjectUser::Driver(network.id.clone());
+    let is_last = || {
+        Ok::<_, Error>(
+            UserQuery::new(ctx)
+                .usage_of(object)?
+                .ends_with(&user, is_creator),
+        )
+    };
+
+    let stays = match object {
+        SharedObject::Bridge(name) if is_last()? => {
+            let made = owner::of(ctx, name)?.and_then(|record| record.made);
+            match made.filter(|_| !is_creator) {
+                Some(made) => !made.ovs && bridge::is_in_use(ctx, name, &made.addresses)?,
+                None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,
+            }
+        }
+        // `declared::remove_unused` removes a tenant's network, once stopped containers have left it too.
+        SharedObject::Network(name) if network.declaration.is_some() => {
+            let record = ctx.registry()?.network_record(name)?;
+            record.is_none_or(|record| record.sharing.topologies.is_empty())
+        }
+        _ => false,
+    };
+    if !stays {
+        users::release_object(ctx, object, &user, is_creator)?;
     }
     Ok(())
 }

@@ -13,20 +13,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::options::{FOR_DHCP, no_dhcp};
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::setup;
 use netpipe_registry::TRIES;
 use netpipe_registry::docker::UNNAMED;
 use netpipe_registry::record::{KeptOff, NetworkRecord};
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, VlanId, check_host_address, overlap, shown};
 use netpipe_tenants::ipam::{self, in_subnet, network};
+use netpipe_tenants::users::{ObjectUser, SharedObject, release_object};
 
 /// The placeholder user of a network that was just added.
 const NEW: &str = "new";
-
-/// The placeholder user of a network whose pools are gone while it still has addresses in use.
-const LEFT: &str = "left";
 
 /// A Docker network's address space and subnet, which Docker passes back as the pool id.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,7 +133,7 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
         // Only a network that was registered for Docker has users.
         change(ctx, &network, |NetworkRecord { users, .. }| {
             if !users.is_empty() {
-                users.retain(|user| user != NEW && user != LEFT);
+                users.retain(|user| user != NEW && user != NetworkRecord::LEFT);
                 users.push(token.clone());
             }
         })?;
@@ -269,7 +266,7 @@ impl Pool {
             let had_users = !users.is_empty();
             users.retain(|user| *user != self.token);
             if had_users && users.is_empty() {
-                users.push(LEFT.into());
+                users.push(NetworkRecord::LEFT.into());
             }
         })?;
         remove_unused(ctx)
@@ -308,8 +305,17 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
         return Ok(());
     };
     for (name, record) in registry.network_records()? {
-        if record.users == [LEFT] && registry.drop_network(&name, &record)? {
-            setup::refresh(ctx);
+        if record.users == [NetworkRecord::LEFT] {
+            // The store's transactions order the users of a network, so this needs no lock.
+            match release_object(
+                ctx,
+                &SharedObject::Network(name),
+                &ObjectUser::Pool(NetworkRecord::LEFT.into()),
+                false,
+            ) {
+                Err(error) if error.kind() != Kind::Conflict => return Err(error),
+                _ => {}
+            }
         }
     }
     Ok(())

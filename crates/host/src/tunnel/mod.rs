@@ -355,6 +355,7 @@ fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecor
         peers: Vec::new(),
         removing: false,
         topology: None,
+        sharing: Default::default(),
     })
 }
 

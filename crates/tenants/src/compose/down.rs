@@ -1,11 +1,11 @@
 //! Removes the objects of a Compose service.
 
 use super::is_its_own;
-use netpipe_base::{Error, Kind, Result};
+use crate::users::{SharedObject, UserQuery, release_object};
+use netpipe_base::{Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
 use netpipe_host::bridge::{self, NewBridge, owner};
-use netpipe_host::{setup, tunnel as tunnels};
 use netpipe_registry::compose::{BridgeClaim, ComposeRecord, NetworkClaim, TunnelClaim};
 use netpipe_registry::record::Owner;
 
@@ -48,12 +48,12 @@ pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
     addresses(ctx, record, &mut outcome)?;
     // Remove a port before its bridge.
     if let Some(claim) = &record.tunnel
-        && remove_tunnel(ctx, claim, &others, &mut outcome)?
+        && remove_tunnel(ctx, record, claim, &others, &mut outcome)?
     {
         left.tunnel = None;
     }
     if let Some(claim) = &record.network
-        && remove_network(ctx, claim, &others, &mut outcome)?
+        && remove_network(ctx, record, claim, &others, &mut outcome)?
     {
         left.network = None;
     }
@@ -157,27 +157,29 @@ fn addresses(ctx: &Context, record: &ComposeRecord, outcome: &mut Down) -> Resul
 /// Removes a tunnel. Returns whether the claim can be dropped.
 fn remove_tunnel(
     ctx: &Context,
+    record: &ComposeRecord,
     claim: &TunnelClaim,
     others: &[ComposeRecord],
     outcome: &mut Down,
 ) -> Result<bool> {
     let name = &claim.name;
-    if !claim.made || is_used(others, tunnel_of, name.as_str()) {
+    if is_used(others, tunnel_of, name.as_str()) {
         return Ok(true);
     }
     let known = ctx.registry()?.tunnel(name)?;
-    if let (Some(known), Some(encap)) = (known, &claim.encap)
-        && known.encap != *encap
-    {
-        // The tunnel was replaced by another of the same name.
-        return Ok(true);
-    }
-    outcome.note(format!("tunnel {name}"), tunnels::del(ctx, name))
+    let is_replaced = known
+        .zip(claim.encap.as_ref())
+        .is_some_and(|(known, encap)| known.encap != *encap);
+
+    let object = SharedObject::Tunnel(name.clone());
+    let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
+    outcome.note(object.to_string(), gone)
 }
 
 /// Unregisters a network. Returns whether the claim can be dropped.
 fn remove_network(
     ctx: &Context,
+    record: &ComposeRecord,
     claim: &NetworkClaim,
     others: &[ComposeRecord],
     outcome: &mut Down,
@@ -186,16 +188,14 @@ fn remove_network(
     if is_used(others, network_of, name.as_str()) {
         return Ok(true);
     }
-    let gone = match ctx.records.current()? {
-        Some(registry) => registry.leave_network(claim),
-        None => Err(Error::conflict(format!(
-            "another host may use network `{name}`, and the store does not answer"
-        ))),
-    };
-    if matches!(gone, Ok(true)) {
-        setup::refresh(ctx);
-    }
-    outcome.note(format!("network {name}"), gone)
+    // A Docker pool adds its gateway and exclusions to a network.
+    let known = ctx.registry()?.network_record(name)?;
+    let is_replaced =
+        known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
+
+    let object = SharedObject::Network(name.clone());
+    let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
+    outcome.note(object.to_string(), gone)
 }
 
 /// Removes a bridge, or only the addresses that no other service wants. Returns whether the claim
@@ -210,23 +210,32 @@ fn remove_bridge(
     let name = &claim.name;
     let is_user = |one: &&ComposeRecord| bridge_of(one) == Some(name.as_str());
     let users: Vec<_> = others.iter().filter(is_user).collect();
+    let object = SharedObject::Bridge(name.clone());
+    let usage = UserQuery::new(ctx).usage_of(&object)?;
+
     // No repair may make a missing bridge between the look and the end of its record.
     let lock = ctx.lock_bridge(name)?;
-    let Some(found) = super::bridge(ctx, claim)? else {
-        if claim.made && users.is_empty() {
-            // Keep a repair from recreating it.
-            owner::forget(ctx, name)?;
+    let found = super::bridge(ctx, claim)?;
+    if found.is_none() && usage.ends_with(&record.into(), claim.made) {
+        return owner::forget(ctx, name).map(|_| true);
+    }
+    drop(lock);
+
+    if !users.is_empty() {
+        // Only services record which addresses they need.
+        if let Some(found) =
+            found.filter(|_| usage.users_besides(&record.into()).len() == users.len())
+        {
+            remove_addresses(ctx, record, claim, &users, &found)?;
         }
         return Ok(true);
+    }
+
+    let is_creator = match &found {
+        Some(found) => is_its_own(ctx, record, claim, found)?,
+        None => claim.made,
     };
-    drop(lock);
-    if !users.is_empty() {
-        return remove_addresses(ctx, record, claim, &users, &found).map(|()| true);
-    }
-    if !is_its_own(ctx, record, claim, &found)? {
-        return Ok(true);
-    }
-    if !claim.ovs && !found.stays {
+    if is_creator && !claim.ovs && found.is_some_and(|found| !found.stays) {
         // `up` was killed before marking the bridge, or an attachment created it. Finish it as `up`
         // would.
         let wanted = NewBridge {
@@ -235,7 +244,7 @@ fn remove_bridge(
         };
         bridge::add(ctx, &wanted)?;
     }
-    let gone = bridge::del(ctx, name, claim.ovs);
+    let gone = release_object(ctx, &object, &record.into(), is_creator);
     outcome.note(format!("bridge {name}"), gone)
 }
 

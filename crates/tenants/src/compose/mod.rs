@@ -6,7 +6,7 @@
 //! those to another user; the last one removes them. If an object is still in use then, usually by
 //! attachments, the record stays as `leaving` until the last detach or `gc` removes both.
 //!
-//! A network may have users on other hosts too: see `Registry::leave_network`.
+//! Objects may have other users than this host's services: see [`crate::users`].
 //!
 //! One lock per host covers all of this, so services that Compose starts in parallel see each
 //! other's complete records.
@@ -17,6 +17,7 @@ mod up;
 pub use down::Down;
 pub use up::Up;
 
+use crate::users::{self, SharedObject, UserQuery, lock_users};
 use netpipe_base::{Error, Result};
 use netpipe_context::messages::while_doing;
 use netpipe_context::{Context, links};
@@ -26,7 +27,6 @@ use netpipe_registry::keys;
 use netpipe_registry::record::{OWN_BRIDGE, State};
 use netpipe_registry::single::Single as _;
 use netpipe_spec::{ComposeName, IfName, Segment};
-use netpipe_sys::lock::{self, Lock};
 
 /// Creates the objects that a service requests, or those that are missing.
 ///
@@ -40,7 +40,7 @@ pub fn up(
     wanted: &Segment,
 ) -> Result<Up> {
     while_doing(&format!("cannot bring up `{project}/{service}`"), || {
-        let _lock = take_lock(ctx)?;
+        let _lock = lock_users(ctx)?;
         let known = known(ctx, project, service)?;
         // A running service keeps the link names with which it came up.
         let wanted = match &known {
@@ -71,7 +71,7 @@ fn with_link_names(ctx: &Context, mut wanted: Segment) -> Result<Segment> {
 /// A part could not be removed. The same command continues from there.
 pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Down> {
     while_doing(&format!("cannot take down `{project}/{service}`"), || {
-        let _lock = take_lock(ctx)?;
+        let _lock = lock_users(ctx)?;
         let Some(record) = known(ctx, project, service)? else {
             return Ok(Down::default());
         };
@@ -101,6 +101,18 @@ pub fn reserved(ctx: &Context, record: &ComposeRecord) -> Result<Vec<AddressKey>
     Ok(all.iter().map(key).collect())
 }
 
+/// The objects that [`down()`] would remove.
+pub fn removable_objects(ctx: &Context, record: &ComposeRecord) -> Result<Vec<SharedObject>> {
+    let mut query = UserQuery::new(ctx);
+    let mut objects = Vec::new();
+    for (object, made) in users::objects_of_service(record) {
+        if query.usage_of(&object)?.ends_with(&record.into(), made) {
+            objects.push(object);
+        }
+    }
+    Ok(objects)
+}
+
 /// The services of projects on this host, with a warning for each unreadable record.
 pub fn list(ctx: &Context) -> Result<Vec<ComposeRecord>> {
     let mut all = Vec::new();
@@ -126,7 +138,7 @@ pub fn remove_unused(ctx: &Context) -> Result<()> {
 /// Removes what a service that is down, or a command that was killed, has left and nothing uses.
 /// Returns whether all of it is gone now.
 pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
-    let _lock = take_lock(ctx)?;
+    let _lock = lock_users(ctx)?;
     let Some(record) = ctx.registry()?.single::<ComposeRecord>(&seen.key())? else {
         return Ok(false);
     };
@@ -135,10 +147,6 @@ pub fn prune(ctx: &Context, seen: &ComposeRecord) -> Result<bool> {
     }
     let left = down::leaving(ctx, &record)?;
     Ok(down::down(&ctx.uninterruptible(), &left)?.stays.is_empty())
-}
-
-fn take_lock(ctx: &Context) -> Result<Lock> {
-    lock::take(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
 /// A service's record; an error if it belongs to another network namespace of this host.

@@ -186,6 +186,14 @@ fn bridge_claim(
     asked: &SegmentBridge,
 ) -> Result<BridgeClaim> {
     let name = &asked.link.name;
+    // Somebody else's bridge does not become the service's because a reboot has removed it.
+    let was_made = known
+        .and_then(|known| known.bridge.as_ref())
+        .is_some_and(|claim| claim.made);
+    if !was_made {
+        bridge::repair::revive(ctx, name)?;
+    }
+
     let ovs = match asked.link.kind {
         None if super::is_there(ctx, name)? => ovs_bridge::has(ctx, name)?,
         _ => asked.is_ovs(),

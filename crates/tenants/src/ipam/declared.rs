@@ -4,6 +4,8 @@
 //! removing a host's records is all that a host's removal has to do.
 
 use super::{network, register};
+use crate::usage::query::UserQuery;
+use crate::usage::rules::SharedObject;
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_host::setup;
@@ -122,17 +124,27 @@ fn counts(ctx: &Context, user: &str) -> Result<bool> {
 /// The networks that have neither a user nor an address left, but for those of services.
 pub fn unused(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let (registry, mut unused) = (ctx.registry()?, Vec::new());
+    let mut query = UserQuery::new(ctx);
     'networks: for (name, record) in registry.each_network()? {
-        let Some(record) = record.ok().filter(NetworkRecord::is_declared) else {
+        let Some(record) = record
+            .ok()
+            .filter(|record| record.is_declared() || record.sharing.inherited)
+        else {
             continue;
         };
+        // A listed user saves reading the records of all hosts.
         for user in &record.users {
             if counts(ctx, user)? {
                 continue 'networks;
             }
         }
         let taken = registry.taken(Some(&name))?;
-        if taken.iter().all(|(.., held)| held.service().is_some()) {
+        if taken.iter().all(|(.., held)| held.service().is_some())
+            && query
+                .usage_of(&SharedObject::Network(name.clone()))?
+                .users()
+                .is_empty()
+        {
             unused.push((name, record));
         }
     }

@@ -47,6 +47,7 @@ pub fn add_for(
         kept_off: Vec::new(),
         compose: false,
         topology: ctx.origin.topology().cloned(),
+        sharing: Default::default(),
     };
     let admit = |spec: &NetworkSpec| {
         if let Some((tenant, wanted)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {

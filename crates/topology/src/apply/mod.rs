@@ -16,6 +16,7 @@ mod prune;
 mod repairs;
 mod run;
 mod settle;
+mod shared;
 mod survey;
 mod tunnels;
 mod vlans;
@@ -214,6 +215,7 @@ pub fn apply(
     }
     survey.leaving.clone_from(&leaving.networks);
     let later = host::make(&survey, &mut report);
+    shared::claim_existing(&survey, &mut report);
     if !report.changes.is_empty() && !topology.attachments.is_empty() {
         // Attachments may have followed their networks, bridges and tunnels.
         let current = Survey::read(ctx, topology, options)?;

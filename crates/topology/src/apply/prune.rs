@@ -3,17 +3,18 @@
 use super::assess::{by_target, pair};
 use super::links::resolved;
 use super::survey::Survey;
-use super::{Action, Change, Planned, Prune, Report, Sort};
+use super::{Action, Change, Planned, Prune, Report, Sort, shared};
 use netpipe_attach::detach::{self, Which, preview};
 use netpipe_attach::stray;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, ovs_bridge, ovs_owner, port};
+use netpipe_host::bridge::{ovs_bridge, ovs_owner, port};
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::vlan;
 use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, Owner};
 use netpipe_spec::{IfName, NetworkName, Target, TopologyName, VlanEdits};
-use netpipe_tenants::ipam::network;
+use netpipe_tenants::compose;
+use netpipe_tenants::users::{self, ObjectUser, RecordedUsers, SharedObject, UserQuery};
 
 #[derive(Debug, Default)]
 pub(super) struct Leaving {
@@ -26,6 +27,10 @@ pub(super) struct Leaving {
     /// Those of the networks that are served, each with whether nothing stays in it. They hold subnets and VLANs,
     /// and have links in their bridges.
     served: Vec<(NetworkName, bool)>,
+    /// The objects that stay for other users.
+    shared: Vec<(SharedObject, Change)>,
+    /// The topology that releases the objects. None if they are removed whoever uses them.
+    user: Option<TopologyName>,
 }
 
 impl Leaving {
@@ -48,12 +53,15 @@ impl Leaving {
 
 pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
     let topology = survey.topology;
-    if survey.options.prune == Prune::No {
+    if matches!(survey.options.prune, Prune::No | Prune::Settings) {
         return Ok(Leaving::default());
     }
     let all = survey.options.prune == Prune::All;
     let is_meant = |of: Option<&TopologyName>| all || survey.is_own(of);
+    let dropped = shared::find_dropped(survey)?;
     let mut leaving = Leaving {
+        shared: dropped.shared,
+        user: survey.ctx.origin.topology().filter(|_| !all).cloned(),
         attachments: attachments(survey, &is_meant),
         ..Leaving::default()
     };
@@ -61,12 +69,13 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
         topology.bridges.iter().any(|one| one.name == *name)
             || topology.tunnels.iter().any(|one| one.spec.name == *name)
     };
-    let tunnels = survey.tunnels.iter();
-    let tunnels = tunnels.filter(|record| is_meant(record.topology.as_ref()));
-    leaving.tunnels = tunnels.map(|record| record.name.clone()).collect();
-    let noted = survey.bridges.iter();
-    let noted = noted.filter(|note| note.owns_bridge() && is_meant(note.topology.as_ref()));
-    leaving.bridges = noted.map(|note| note.name.clone()).collect();
+    for object in dropped.unused {
+        match object {
+            SharedObject::Tunnel(name) => leaving.tunnels.push(name),
+            SharedObject::Bridge(name) => leaving.bridges.push(name),
+            SharedObject::Network(name) => leaving.networks.push(name),
+        }
+    }
     if all {
         leaving.add_unrecorded(survey)?;
     }
@@ -94,11 +103,6 @@ pub(super) fn leaving(survey: &Survey<'_>) -> Result<Leaving> {
         names.sort();
         names.dedup();
     }
-    let networks = survey.networks.iter();
-    let networks = networks.filter(|(name, record)| {
-        is_meant(record.topology.as_ref()) && topology.networks.iter().all(|one| one.name != *name)
-    });
-    leaving.networks = networks.map(|(name, _)| name.clone()).collect();
     let is_served =
         |name: &&NetworkName| survey.network(name).is_some_and(|it| it.spec.is_served());
     let served = leaving.networks.iter().filter(is_served);
@@ -209,10 +213,10 @@ impl Leaving {
             note_all(records.iter().map(attachment_change), done, report);
         }
         for name in &self.tunnels {
-            let done = ctx.unless_stopped(|| tunnels::del(ctx, name));
-            report.note(removal(Sort::Tunnel, name), done.map(drop));
+            let done = ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Tunnel(name.clone())));
+            report.note(removal(Sort::Tunnel, name), done);
         }
-        remove_networks(ctx, self.served(true), report);
+        self.remove_networks(ctx, self.served(true), report);
     }
 
     /// Removes bridges and networks.
@@ -220,16 +224,70 @@ impl Leaving {
         if report.signal.is_some() {
             return;
         }
-        remove_networks(ctx, self.served(false), report);
+        self.remove_networks(ctx, self.served(false), report);
         for (bridge, port) in &self.vlans {
             let done = ctx.unless_stopped(|| remove_vlans(ctx, bridge, port, false));
             report.note(removal(Sort::Vlan, port), done.map(drop));
         }
         for name in &self.bridges {
-            let done = ctx.unless_stopped(|| remove_bridge(ctx, name));
+            let done = ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Bridge(name.clone())));
             report.note(removal(Sort::Bridge, name), done);
         }
-        remove_networks(ctx, self.plain(), report);
+        self.remove_networks(ctx, self.plain(), report);
+        for (object, change) in &self.shared {
+            report.note(
+                change.clone(),
+                ctx.unless_stopped(|| self.release(ctx, object).map(drop)),
+            );
+        }
+
+        // A project that is down may have waited for a tunnel to leave its bridge.
+        if !(self.tunnels.is_empty() && self.shared.is_empty())
+            && let Err(error) = compose::remove_unused(ctx)
+        {
+            ctx.warn(format!("{error}; `netpipe gc` tries again"));
+        }
+    }
+
+    fn remove_networks<'n>(
+        &self,
+        ctx: &Context,
+        names: impl Iterator<Item = &'n NetworkName>,
+        report: &mut Report,
+    ) {
+        for name in names {
+            let done =
+                ctx.unless_stopped(|| self.remove(ctx, &SharedObject::Network(name.clone())));
+            report.note(removal(Sort::Network, name), done);
+        }
+    }
+
+    fn remove(&self, ctx: &Context, object: &SharedObject) -> Result<()> {
+        if self.release(ctx, object)? {
+            return Ok(());
+        }
+        Err(Error::conflict(format!(
+            "{object} has just got another user, so it stays"
+        )))
+    }
+
+    /// Returns whether the topology was the object's last user.
+    fn release(&self, ctx: &Context, object: &SharedObject) -> Result<bool> {
+        let Some(user) = self.user.clone().map(ObjectUser::Topology) else {
+            prepare_removal(ctx, object)?;
+            return users::remove_object(ctx, object).map(|_| true);
+        };
+
+        let _lock = users::lock_users(ctx)?;
+        let usage = UserQuery::new(ctx).usage_of(object)?;
+        // The survey also knows the owners of tunnels that earlier releases did not record.
+        let is_owner =
+            usage.recorded.owner == self.user || usage.recorded == RecordedUsers::default();
+        let is_last = usage.ends_with(&user, is_owner);
+        if is_last {
+            prepare_removal(ctx, object)?;
+        }
+        users::release_object(ctx, object, &user, is_owner).map(|_| is_last)
     }
 
     /// The removals as commands: those before new objects are created, and those after.
@@ -259,21 +317,16 @@ impl Leaving {
             )
         });
         let late = self.served(false).map(network).chain(vlans).chain(bridges);
-        (early, late.chain(self.plain().map(network)).collect())
-    }
-}
-
-fn remove_networks<'n>(
-    ctx: &Context,
-    names: impl Iterator<Item = &'n NetworkName>,
-    report: &mut Report,
-) {
-    for name in names {
-        let done = ctx.unless_stopped(|| {
-            stray::refuse_in(ctx, |other, _| other == name)?;
-            network::del(ctx, name)
-        });
-        report.note(removal(Sort::Network, name), done.map(drop));
+        let shared = self
+            .shared
+            .iter()
+            .map(|(_, change)| (change.clone(), Ok(Vec::new())));
+        (
+            early,
+            late.chain(self.plain().map(network))
+                .chain(shared)
+                .collect(),
+        )
     }
 }
 
@@ -299,11 +352,17 @@ fn remove_vlans(
     vlan::replace(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
-fn remove_bridge(ctx: &Context, name: &IfName) -> Result<()> {
-    for record in port::records_of(ctx, name)? {
-        port::del(ctx, name, &record.nic)?;
+fn prepare_removal(ctx: &Context, object: &SharedObject) -> Result<()> {
+    match object {
+        SharedObject::Network(name) => stray::refuse_in(ctx, |other, _| other == name)?,
+        SharedObject::Bridge(name) => {
+            for record in port::records_of(ctx, name)? {
+                port::del(ctx, name, &record.nic)?;
+            }
+        }
+        SharedObject::Tunnel(_) => {}
     }
-    bridge::del(ctx, name, ovs_bridge::has(ctx, name)?).map(drop)
+    Ok(())
 }
 
 fn bridge_commands(ctx: &Context, name: &IfName) -> Result<Vec<String>> {

@@ -93,6 +93,7 @@ fn named(name: NetworkName, spec: NetworkSpec) -> Named {
         kept_off: Vec::new(),
         compose: false,
         topology: None,
+        sharing: Default::default(),
     };
     (name, record)
 }

@@ -1,0 +1,169 @@
+//! Commands, topologies, Compose services and Docker networks can all ask for the same network, bridge or tunnel.
+//! It stays until the last of them has released it; after a command, until a command removes it.
+
+pub use crate::usage::query::{UserQuery, objects_of_docker_network, objects_of_service};
+pub use crate::usage::rules::{ObjectUsage, ObjectUser, RecordedUsers, SharedObject};
+
+use crate::ipam::network;
+use crate::usage::query::SharedRecord;
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_host::bridge::{self, ovs_bridge};
+use netpipe_host::{setup, tunnel};
+use netpipe_registry::TRIES;
+use netpipe_sys::lock::{self, Lock};
+
+/// Keeps this host's users from coming and going. It comes before the locks of targets, tunnels and bridges.
+pub fn lock_users(ctx: &Context) -> Result<Lock> {
+    // The Compose provider of earlier releases takes it under this name.
+    lock::take(&ctx.state_dir, "compose", "all", &ctx.interrupt)
+}
+
+/// Records that the context's topology, or else a command, needs these objects, whoever has created them.
+pub fn claim_objects(ctx: &Context, objects: &[SharedObject]) -> Result<()> {
+    let topology = ctx.origin.topology();
+    let mut query = UserQuery::new(ctx);
+
+    for object in objects {
+        let Some(record) = SharedRecord::find(ctx, object)? else {
+            continue;
+        };
+        let usage = query.usage_with(object, Some(&record))?;
+        if usage.after_claim(topology) == usage.recorded {
+            continue;
+        }
+
+        // The bridge comes first, because a repeat after a crash stops at a tunnel that is already claimed.
+        if let SharedRecord::Tunnel(tunnel) = &record
+            && let Some(bridge) = &tunnel.bridge
+        {
+            claim_objects(ctx, &[SharedObject::Bridge(bridge.clone())])?;
+        }
+        let _lock = lock_users(ctx)?;
+        record_claim(ctx, object)?;
+    }
+    Ok(())
+}
+
+fn record_claim(ctx: &Context, object: &SharedObject) -> Result<()> {
+    for _ in 0..TRIES {
+        let Some(record) = SharedRecord::find(ctx, object)? else {
+            break;
+        };
+        let usage = UserQuery::new(ctx).usage_with(object, Some(&record))?;
+        if write_users(ctx, &record, usage.after_claim(ctx.origin.topology()))? {
+            return Ok(());
+        }
+    }
+    Err(changed_meanwhile(object))
+}
+
+/// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::ends_with) that user. Returns
+/// whether it did. The caller holds [`lock_users`], and has marked a service or Docker network as leaving.
+///
+/// # Errors
+/// A conflict if attachments, ports or addresses keep it from being removed.
+pub fn release_object(
+    ctx: &Context,
+    object: &SharedObject,
+    user: &ObjectUser,
+    is_creator: bool,
+) -> Result<bool> {
+    if let SharedObject::Network(name) = object
+        && ctx.records.current()?.is_none()
+    {
+        return Err(Error::conflict(format!(
+            "another host may use network `{name}`, and the store does not answer"
+        )));
+    }
+
+    for _ in 0..TRIES {
+        let record = SharedRecord::find(ctx, object)?;
+        let recorded = record.as_ref().map(SharedRecord::users).unwrap_or_default();
+        if !is_creator && recorded.sharing.is_empty() {
+            return Ok(false);
+        }
+        let mut query = UserQuery::new(ctx);
+        let usage = query.usage_with(object, record.as_ref())?;
+
+        if !usage.ends_with(user, is_creator) {
+            let after = usage.after_release(user, is_creator);
+            let Some(record) = record.filter(|_| after != recorded) else {
+                return Ok(false);
+            };
+            // The next round notices a user on another host that left before this write.
+            write_users(ctx, &record, after)?;
+            continue;
+        }
+
+        match (object, record, query.of_all_hosts) {
+            (_, Some(SharedRecord::Network(name, record)), Some(seen))
+                if !record.spec.is_served() =>
+            {
+                if ctx.registry()?.drop_unused_network(&name, &record, &seen)? {
+                    setup::refresh(ctx);
+                    return Ok(true);
+                }
+            }
+            (SharedObject::Network(_), None, _) => return Ok(false),
+            _ => return remove_object(ctx, object),
+        }
+    }
+    Err(changed_meanwhile(object))
+}
+
+/// Removes an object whoever has asked for it, and returns whether it existed.
+pub fn remove_object(ctx: &Context, object: &SharedObject) -> Result<bool> {
+    match object {
+        SharedObject::Network(name) => network::del(ctx, name),
+        SharedObject::Tunnel(name) => tunnel::del(ctx, name),
+        SharedObject::Bridge(name) => bridge::del(ctx, name, ovs_bridge::has(ctx, name)?),
+    }
+}
+
+/// Returns false if the record is no longer as it was read.
+fn write_users(ctx: &Context, record: &SharedRecord, users: RecordedUsers) -> Result<bool> {
+    let registry = ctx.registry()?;
+    match record {
+        SharedRecord::Network(name, before) => {
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            // This makes a Compose service of an earlier release remove the network, whoever else uses it.
+            after.compose = after.sharing.inherited
+                && !after.sharing.permanent
+                && after.sharing.topologies.is_empty()
+                && after.topology.is_none();
+
+            // Docker gets a copy of a network only if it has not declared it.
+            let needs_copy =
+                after.is_declared() && (after.sharing.permanent || after.topology.is_some());
+            if needs_copy {
+                after.users.clear();
+            }
+            let is_written = registry.swap_network_users(name, before, &after)?;
+            if needs_copy {
+                setup::refresh(ctx);
+            }
+            Ok(is_written)
+        }
+        SharedRecord::Bridge(before) => {
+            let _lock = ctx.lock_bridge(&before.name)?;
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            registry.swap_users(&**before, &after)
+        }
+        SharedRecord::Tunnel(before) => {
+            let _lock = ctx.lock_tunnel(&before.name)?;
+            let mut after = before.clone();
+            after.topology = users.owner;
+            after.sharing = users.sharing;
+            registry.swap_users(&**before, &after)
+        }
+    }
+}
+
+fn changed_meanwhile(object: &SharedObject) -> Error {
+    Error::failed(format!("another process has changed or removed {object}")).hint("try again")
+}
