@@ -1,12 +1,12 @@
 //! What released builds stored opens whole: each folder of `tests/released` has the state
 //! directory of a host, and what the build of that commit said of it.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 
 use crate::checkout;
-use crate::support::Host;
+use crate::support::{Host, needs};
 
 /// Takes out what the kernel says of links, which are gone by now.
 fn without_kernel(value: &mut Value) {
@@ -51,11 +51,6 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
         state.display(),
         folder.display()
     ));
-    assert_output(&host, &folder, lists);
-}
-
-/// Claims that the host prints what the files in the folder have.
-fn assert_output(host: &Host, folder: &Path, lists: &[&str]) {
     let said = |file: &str| std::fs::read_to_string(folder.join(file)).unwrap();
     for command in lists {
         let mut now = host.netpipe(format!("{command} --json")).status(0).json();
@@ -134,14 +129,30 @@ fn state_of_0012020a_and_later() {
 }
 
 #[test]
-fn trunks_and_a_gre_mesh_of_0a6f5ee0() {
+fn trunks_and_a_gre_mesh_of_0a6f5ee0_are_restored() {
+    if !needs("gretap") || !needs("vlan_filtering") {
+        return;
+    }
     let host = Host::new();
     host.sh(&format!(
         "tar -xJf {}/vlans.tar.xz -C {}",
         folder("0a6f5ee0").display(),
         host.directory().display()
     ));
-    assert_output(&host, host.directory(), &["list"]);
+    let said = |file: &str| std::fs::read_to_string(host.directory().join(file)).unwrap();
+    host.netpipe(["kv", "get", "--prefix", "", "-w", "json"])
+        .status(0)
+        .stdout(&said("kv.json"));
+
+    host.container("web");
+    host.sh(
+        "ip link add eth0 up type veth peer name far0; ip link set far0 up; \
+        ip address add 192.0.2.1/24 dev eth0; ip link add trunk0 up type veth peer name far1",
+    );
+    host.netpipe("check --repair").status(0);
+    host.netpipe("export")
+        .status(0)
+        .stdout(&said("export.yaml"));
 }
 
 #[test]

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::sync::LazyLock;
 
-use regex_lite::Regex;
 use serde_json::{Value, json};
 
 use super::object::Object;
@@ -34,12 +32,6 @@ const NICS: &str = "printf '%s\n' \
 const LINK_DETAILS: &str = "{ ip -d link; nsenter --net=/run/netns/web ip -d link; } | \
     grep -oE '^ +(vxlan|gre|gretap|macvlan) .*|stp_state .|isolated on' | grep -v 'remote any'; \
     bridge fdb | grep ' dst .*permanent'; true";
-
-/// Names and MACs that derive from a namespace's cookie or the store's ID. The table's own MACs are in group 1.
-static RANDOM: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"(02:00:00(?::\w\w){3})|(?:\w\w:){5}\w\w|fe80:[\w:]+|[0-9a-f]{8,}|refcnt \d+")
-        .unwrap()
-});
 
 pub struct Machine<'a> {
     group: &'a Group,
@@ -176,9 +168,7 @@ impl<'a> Machine<'a> {
             .iter()
             .filter(|line| !line.starts_with("export.name="))
         {
-            *facts
-                .entry(RANDOM.replace_all(line, "$1").into())
-                .or_default() += 1;
+            *facts.entry(remove_random_parts(line)).or_default() += 1;
         }
         facts
     }
@@ -215,4 +205,28 @@ fn add_leaves(path: &str, value: &Value, lines: &mut Vec<String>) {
         }
         leaf => lines.push(format!("{path}={leaf}")),
     }
+}
+
+/// Removes the names, MACs and link-local addresses that derive from a namespace's cookie or the store's ID.
+fn remove_random_parts(line: &str) -> String {
+    let bytes = line.as_bytes();
+    let mut kept = line.to_owned();
+    let mut end = bytes.len();
+    while end > 0 {
+        let mut start = end;
+        while start > 0 && matches!(bytes[start - 1], b'0'..=b'9' | b'a'..=b'f' | b':') {
+            start -= 1;
+        }
+        if end - start >= 8 && is_random(line[start..end].trim_matches(':')) {
+            kept.replace_range(start..end, "");
+        }
+        end = start.saturating_sub(1);
+    }
+    kept
+}
+
+fn is_random(digits: &str) -> bool {
+    let is_mac = digits.len() == 17 && digits.matches(':').count() == 5;
+    let is_from_table = digits.starts_with("02:00:00:00:");
+    !digits.contains(':') || digits.starts_with("fe80:") || (is_mac && !is_from_table)
 }
