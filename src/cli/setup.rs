@@ -8,13 +8,15 @@ use serde_json::json;
 use netpipe_base::{Error, Result};
 use netpipe_console::Global;
 use netpipe_console::output::Output;
-use netpipe_context::Context;
+use netpipe_context::records::Records;
 use netpipe_context::settings_file::MemberSettings;
+use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::kept;
 use netpipe_host::setup::manual::{self, Manual, SHELLS};
 use netpipe_host::setup::{self, Change, Places, Plan, Runtime, Step, runtime, systemd};
 use netpipe_install::uninstall::Uninstall;
 use netpipe_sys::signal::Interrupt;
+use netpipe_tenants::Scope;
 
 /// Set up this host: install the settings, container engine hooks and systemd units
 ///
@@ -27,7 +29,8 @@ use netpipe_sys::signal::Interrupt;
 /// before the engines start. netpipe-agent repairs the host's networks automatically, and starts
 /// netpipe-dns. netpipe-drain drains the host before a shutdown.
 ///
-/// You can run the command again at any time. Settings that you do not specify stay unchanged.
+/// You can run the command again at any time. Settings that you do not specify stay unchanged. If
+/// --kv names another store, the host's records come along; a conflict there changes nothing.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Older engines:
@@ -134,6 +137,7 @@ impl Setup {
         let steps = || plan.steps.iter().chain(&manual);
         out.json(&steps().collect::<Vec<_>>());
         steps().for_each(|step| self.tell(out, step));
+        self.finish_move(&plan, out);
         if !units.is_empty() {
             let state = if self.undo { "stopped" } else { "running" };
             out.line(&format!("{state}: {}", units.join(" ")));
@@ -164,6 +168,32 @@ impl Setup {
             });
         }
         Ok(())
+    }
+
+    fn finish_move(&self, plan: &Plan, out: &Output) {
+        let Some(count) = plan.count_moving_records() else {
+            return;
+        };
+        if self.dry_run {
+            return out.line(&format!(
+                "to move: this host's records ({count}), to the new store"
+            ));
+        }
+        out.line(&format!(
+            "moved: this host's records ({count}), to the new store"
+        ));
+
+        // Tenants may have other numbers in the new store.
+        let records = Records::open(plan.ctx.records.config().clone(), Purpose::Claim);
+        let ctx = plan.ctx.with_records(records, Interrupt::default());
+        let followed = netpipe_tenants::converge(&ctx, Scope::Host);
+        ctx.records.refresh_copy(&followed);
+        ctx.warnings().iter().for_each(|text| out.warn(text));
+        if let Err(error) = followed {
+            out.warn(&format!(
+                "the host did not follow: {error}; run `netpipe check --repair`"
+            ));
+        }
     }
 
     /// `--undo --all`

@@ -3,19 +3,22 @@
 use std::sync::Mutex;
 
 use crate::admin::{Admin, TRIES, too_many_conflicts};
-use crate::merge::{merge, restricted_network};
-use crate::services;
 use crate::tls::wrong_clock;
 use crate::wire::{Application, Hello};
 use netpipe_base::{Error, Result};
+use netpipe_host::transfer::import::{ImportLog, import_records, read_counterparts};
+use netpipe_host::transfer::merge::{merge, restricted_network};
+use netpipe_host::transfer::services;
 use netpipe_plan::router::names::MOST_HOSTS;
 use netpipe_registry::fabric::{self, Hosts, NodeRecord, TokenRecord, VtepRecord};
-use netpipe_registry::own::{self, Pairs};
+use netpipe_registry::own::Pairs;
 use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_registry::{Registry, keys, restored, unchanged_since};
 use netpipe_spec::{Hex32, is_name, shown};
-use netpipe_store::state::MAX_TXN_OPS;
-use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Revision, Txn, prefix_end};
+use netpipe_store::{Compare, Kv as _, Op, RangeRequest, Txn};
+
+/// How conflicts name the store.
+const FABRIC: &str = "the fabric";
 
 /// The allowed clock skew between two hosts, in seconds.
 pub const MAX_SKEW: u64 = 5 * 60;
@@ -32,8 +35,7 @@ pub struct Applicant<'a> {
 pub struct Admitted {
     pub number: u16,
     is_new: bool,
-    /// The keys that were written, with their previous values.
-    before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    imported: ImportLog,
 }
 
 fn check_token(token: Option<&TokenRecord>, claimed_end: u64, now: u64) -> Result<()> {
@@ -136,9 +138,8 @@ impl Admin {
             .map(|(key, value)| (key.clone().into(), value.clone().into()))
             .collect();
         // Report conflicts before anything changes.
-        let stored = self.stored(&own)?.1.into_iter();
-        let stored: Pairs = stored.map(|(key, entry)| (key, entry.1)).collect();
-        merge(applicant.name, &own, &stored)?;
+        let stored = read_counterparts(&self.kv, &own)?;
+        merge(applicant.name, &own, &stored, FABRIC)?;
         if let Some(network) =
             restricted_network(&stored).filter(|_| !application.vtep.knows_lists())
         {
@@ -149,9 +150,15 @@ impl Admin {
         }
         self.refuse_services(applicant, &application.vtep, &own)?;
         let mut admitted = self.register(applicant, &application.vtep)?;
-        let done = self
-            .grant(applicant.name, applicant.key)
-            .and_then(|()| self.import_records(applicant.name, &own, &mut admitted));
+        let done = self.grant(applicant.name, applicant.key).and_then(|()| {
+            import_records(
+                &self.kv,
+                applicant.name,
+                &own,
+                FABRIC,
+                &mut admitted.imported,
+            )
+        });
         let Err(error) = done else {
             return Ok(admitted);
         };
@@ -222,11 +229,10 @@ impl Admin {
                 }
             }
             if self.kv.txn(&txn)?.succeeded {
-                let (is_new, before) = (known.is_none(), Vec::new());
                 return Ok(Admitted {
                     number,
-                    is_new,
-                    before,
+                    is_new: known.is_none(),
+                    imported: ImportLog::default(),
                 });
             }
         }
@@ -247,70 +253,13 @@ impl Admin {
         Ok(())
     }
 
-    /// Reads all networks and the keys in `own`. Also returns the revision at which the networks were read.
-    fn stored(&self, own: &Pairs) -> Result<(Revision, Stored)> {
-        let networks = self.kv.range(&RangeRequest::prefix(keys::networks()))?;
-        let own = own::get_all(&self.kv, &Vec::from_iter(own.keys().cloned()))?;
-        let all = own.into_iter().chain(networks.kvs);
-        let all = all.map(|pair| (pair.key, (pair.mod_revision, pair.value)));
-        Ok((networks.revision, all.collect()))
-    }
-
-    /// Writes the host's records in batches, networks first. A batch succeeds only if the inputs of the merge have
-    /// not changed.
-    fn import_records(&self, host: &str, own: &Pairs, admitted: &mut Admitted) -> Result<()> {
-        'again: for _ in 0..TRIES {
-            let (mut revision, stored) = self.stored(own)?;
-            let values = stored
-                .iter()
-                .map(|(key, (_, value))| (key.clone(), value.clone()));
-            let mut all = Vec::from_iter(merge(host, own, &values.collect())?);
-            all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
-            for part in netpipe_store::batches(&all, MAX_TXN_OPS / 2, |(_, value)| value.len()) {
-                // Renumbering may give an index entry a new key, which was not read.
-                let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
-                let as_read = shared.map(|(key, _)| {
-                    Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
-                });
-                let txn = Txn::when(as_read.chain([unchanged_since(keys::networks(), revision)]));
-                let puts = part.iter().cloned().map(|(key, value)| Op::put(key, value));
-                let done = self.kv.txn(&txn.then(puts))?;
-                if !done.succeeded {
-                    continue 'again;
-                }
-                revision = done.revision;
-                for (key, _) in part {
-                    let before = stored.get(key).map(|entry| entry.1.clone());
-                    admitted.before.push((key.clone(), before));
-                }
-            }
-            return Ok(());
-        }
-        Err(too_many_conflicts())
-    }
-
     /// Rolls an admission back. Records that the host already had in an external etcd stay.
     pub(super) fn roll_back(&self, applicant: &Applicant<'_>, admitted: &Admitted) -> Result<()> {
         let free = |registry: &Registry<'_>| {
-            if self.has_members
-                || !admitted.before.is_empty()
-                    && admitted.before.iter().all(|entry| entry.1.is_none())
-            {
+            if self.has_members || admitted.imported.has_only_new_keys() {
                 self.retire(registry, applicant.name)?;
             }
-            for (key, value) in admitted.before.iter().rev() {
-                let op = value.as_ref().map_or_else(
-                    || Op::delete(key.clone()),
-                    |value| Op::put(key.clone(), value.clone()),
-                );
-                // Another host may have an address in a new network by now.
-                let network = keys::parse_network(key).filter(|_| value.is_none());
-                let unused = network.map(|name| keys::addresses(&name));
-                let unused =
-                    unused.map(|prefix| Compare::missing(prefix.clone()).over(prefix_end(&prefix)));
-                self.kv.txn(&Txn::when(unused).then([op]))?;
-            }
-            Ok(())
+            admitted.imported.undo(&self.kv)
         };
         // The host may try again with the same key.
         self.deregister(applicant.name, free)?;
@@ -322,8 +271,6 @@ impl Admin {
         })
     }
 }
-
-type Stored = std::collections::BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::merge::is_imported;
 use crate::{listener, pki, process, underlay};
 use netpipe_base::{Context as _, Error, Kind, Result};
 use netpipe_context::records::membership::{self, File, Fixed, Membership};
@@ -14,6 +13,7 @@ use netpipe_context::{Context, HostOptions, Purpose, agent, settings_file};
 use netpipe_exec::{fault, overlay};
 use netpipe_host::firewall;
 use netpipe_host::setup::{self, Places, Plan, systemd};
+use netpipe_host::transfer::merge::is_imported;
 use netpipe_registry::fabric::{FabricRecord, Hosts, NodeRecord, VtepRecord};
 use netpipe_registry::record::VERSION;
 use netpipe_registry::{host, keys};

@@ -19,9 +19,9 @@ use netpipe_tenants::mesh;
 
 /// Refuses to give a manager of release 0.2.0 the records that its hosts would not know.
 fn refuse_older_manager(records: &Pairs) -> Result<()> {
-    let what = if let Some(network) = crate::merge::restricted_network(records) {
+    let what = if let Some(network) = netpipe_host::transfer::merge::restricted_network(records) {
         format!("network `{network}` has default access lists or an exit")
-    } else if let Some(service) = crate::services::first(records.keys()) {
+    } else if let Some(service) = netpipe_host::transfer::services::first(records.keys()) {
         format!("this host has the service `{service}`")
     } else {
         return Ok(());

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::admin::{self, Admin, change_in};
 use crate::backup::daily;
 use crate::enter::{Host, await_store};
-use crate::merge::is_imported;
 use crate::wire::{self, Request};
-use crate::{member, process, services};
+use crate::{member, process};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::records::membership::{File, Membership, SWITCH};
 use netpipe_context::{Context, EMBEDDED, HostOptions, Purpose, agent};
 use netpipe_exec::fault;
+use netpipe_host::transfer::select::keep_own_records;
 use netpipe_registry::fabric::{Hosts, VtepRecord};
 use netpipe_registry::own::Pairs;
-use netpipe_registry::record::{AddressRecord, VERSION, decode, encode};
+use netpipe_registry::record::{VERSION, decode, encode};
 use netpipe_registry::{keys, restore};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Kv as _, LocalKv, Op, Txn};
@@ -301,31 +301,7 @@ fn save_locally(host: &Host<'_>, mut pairs: Pairs, all_networks: bool) -> Result
     let (kv, name) = (LocalKv::open(host.state_dir())?, &host.alone.host);
     let before = kv.prefix(&keys::all())?;
     let before = BTreeSet::from_iter(before.into_iter().map(|pair| pair.key));
-    let holder = |key: &[u8], value: &[u8]| {
-        decode::<AddressRecord>(key, value)
-            .ok()
-            .filter(|_| keys::parse_address(key).is_some())
-    };
-    let of_services = services::keep_own(&mut pairs, all_networks)?;
-    let own = pairs
-        .iter()
-        .filter(|(key, value)| holder(key, value).is_some_and(|address| address.involves(name)));
-    let used: BTreeSet<_> = own
-        .filter_map(|(key, _)| Some(keys::network(&keys::parse_address(key)?.0)))
-        .chain(of_services)
-        .collect();
-    let stays =
-        |network: &Vec<u8>| all_networks || used.contains(network) || before.contains(network);
-    pairs.retain(
-        |key, value| match (keys::parse_address(key), holder(key, value)) {
-            (Some((network, _)), Some(held)) if held.host().is_none() => {
-                stays(&keys::network(&network)) || before.contains(key)
-            }
-            (Some(_), held) => held.is_some_and(|address| address.involves(name)),
-            _ if keys::parse_network(key).is_some() => stays(key),
-            _ => is_imported(name, key),
-        },
-    );
+    keep_own_records(&mut pairs, name, all_networks, &before)?;
     let gone = before.iter().filter(|key| !pairs.contains_key(*key));
     let mut ops = Vec::from_iter(gone.cloned().map(Op::delete));
     ops.extend(pairs.into_iter().map(|(key, value)| Op::put(key, value)));

@@ -12,6 +12,7 @@ pub mod manager;
 pub mod netns;
 pub mod setup;
 mod subnets;
+pub mod transfer;
 pub mod tunnel;
 pub mod unshared;
 pub mod vlan;

@@ -139,6 +139,11 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
     kinds.map(|kind| key([kind, host, ""]))
 }
 
+/// Says that a host has taken its records to another store, so that those written before are outdated.
+pub fn moved(host: &str) -> Vec<u8> {
+    key(["moved", host])
+}
+
 /// The prefixes that the agent of a host keeps in memory.
 pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
     let shared = [all_addresses(), agents(), networks(), of_fabric(), marks()];

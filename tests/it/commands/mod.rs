@@ -39,6 +39,7 @@ mod routes;
 mod segments;
 mod setup;
 mod source_routes;
+mod store_move;
 mod stores;
 mod value_formats;
 mod wait;

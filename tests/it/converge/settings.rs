@@ -103,19 +103,6 @@ fn a_host_that_has_used_a_shared_store_begins_no_second_registry() {
 }
 
 #[test]
-fn setup_warns_of_attachments_that_the_new_store_lacks() {
-    let host = Host::new();
-    let etcd = Etcd::start(host.place());
-    host.container("web");
-    setup(&host, "").status(0);
-    make(&host, &["attach netns:web br0 10.0.0.5/24"]);
-    let moved = setup(&host, &format!("--kv {}", etcd.url)).status(0);
-    moved.stderr_has("the new store lacks this host's attachments");
-    setup(&host, "--kv embedded").status(0).stderr("");
-    host.netpipe("list").status(0).stdout_has("10.0.0.5");
-}
-
-#[test]
 fn a_store_that_does_not_answer_is_not_saved() {
     let host = Host::new();
     setup(&host, "--kv http://127.0.0.1:9").status(1);

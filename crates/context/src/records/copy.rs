@@ -283,6 +283,12 @@ impl HostCopy {
 }
 
 impl Records {
+    /// Removes the copy of a shared store that the host has left.
+    pub fn discard_copy(&self) -> Result<()> {
+        let _lock = lock_copy(&self.config.state_dir)?;
+        remove_all(&self.config.state_dir.join(DIRECTORY))
+    }
+
     /// Ends the host's membership of a fabric, and removes the copy unless the settings name its store too.
     /// Writers of the copy take the same lock, so none makes it again.
     pub fn end_membership(&self) -> Result<()> {

@@ -262,6 +262,14 @@ impl Records {
         )
     }
 
+    /// Empties the journal, whose positions mean nothing in the store that the host is moving to.
+    pub fn discard_journal(&self) {
+        if let Ok(journal) = Journal::create(&self.journal_path()) {
+            let _lock = journal.lock();
+            journal.discard();
+        }
+    }
+
     fn detector(&self, journal: io::Result<Journal>) -> Result<Option<LossDetector>> {
         let Ok(journal) = journal else {
             return Ok(None);

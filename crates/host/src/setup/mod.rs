@@ -12,6 +12,7 @@ pub mod runtime;
 mod settings;
 mod snapshot;
 mod stand_in;
+mod store_move;
 pub mod systemd;
 pub mod units;
 

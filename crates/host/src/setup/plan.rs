@@ -6,6 +6,7 @@ use std::process::Command;
 
 use super::files::{missing_above, read, remove, replace};
 use super::podman::Podman;
+use super::store_move::{StoreMove, open_former_store};
 use super::systemd::{self, Unit};
 use super::units::{self, AGENT, BOOT, DNS, MEMBER, UNITS};
 use super::{
@@ -16,6 +17,7 @@ use netpipe_base::{Error, Kind, Result};
 use netpipe_containers::endpoint;
 use netpipe_context::settings_file::{self, MemberSettings, SettingsFile};
 use netpipe_context::{Context, HostOptions, Purpose, Settings, agent};
+use netpipe_registry::host;
 use netpipe_spec::{NetworkName, shown};
 use netpipe_store::local::taken::was_taken;
 use netpipe_sys::signal::Interrupt;
@@ -31,6 +33,7 @@ pub struct Plan {
     pub has_networks: bool,
     /// The units that must start again because their settings change.
     outdated: Vec<&'static str>,
+    store_move: Option<StoreMove>,
 }
 
 impl Plan {
@@ -48,32 +51,23 @@ impl Plan {
         options.engine = (given.engine.clone().or(chosen)).or(file.options.engine.clone());
         options.remote.refuse_password()?;
         let dropped = dropped(given, &options, &file.options)?;
-        let ctx = options.checked()?.context(Purpose::Report, interrupt)?;
-        ctx.require_kernel()?;
+        let (ctx, former) = open_stores(&mut options, &file, &places, interrupt)?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
                 dropped.join(", ")
             ));
         }
-        // A shared store knows the host by this name, whatever the kernel calls it later. An image is
-        // for many hosts.
-        if !ctx.records.config().saves_host_name && (places.is_host || options.state_dir.is_some())
-        {
-            options.host_name = Some(ctx.host.clone());
-        }
         let has_member = member.is_some() || file.member.is_some();
         let is_known = has_member || options.remote.is_same(&file.options.remote);
-        let networks = networks(&ctx, &places, is_known)?;
-        let has_networks = !networks.is_empty() && !ctx.records.is_offline();
-        if !options.remote.is_same(&file.options.remote) && leaves_records(&ctx, &file.options) {
-            ctx.warn(
-                "the new store lacks this host's attachments and networks: their addresses may be given \
-                 out again, and `netpipe gc` would remove their links. Go back with the former --kv \
-                 (`embedded` for the host's own store), detach the containers, and then change the store"
-.into(),
-            );
+        let mut networks = networks(&ctx, &places, is_known)?;
+        let store_move = former.map(|former| StoreMove::prepare(&ctx, former, &file, member));
+        let store_move = store_move.transpose()?.flatten();
+        if let Some(store_move) = &store_move {
+            store_move.update_networks(&mut networks);
         }
+        let has_networks = !networks.is_empty() && !ctx.records.is_offline();
+
         // Below another root, the state directory leads to the settings.
         let state_dir = options.state_dir.iter().filter(|_| !places.is_host);
         let words = state_dir.flat_map(|it| ["--state-dir".into(), it.display().to_string()]);
@@ -117,6 +111,7 @@ impl Plan {
             has_member,
             has_networks,
             outdated,
+            store_move,
         })
     }
 
@@ -165,6 +160,7 @@ impl Plan {
             has_member: true,
             has_networks: false,
             outdated: Vec::new(),
+            store_move: None,
         })
     }
 
@@ -182,6 +178,11 @@ impl Plan {
         Ok(plan)
     }
 
+    /// The number of records that the host takes to a new store, if it moves.
+    pub fn count_moving_records(&self) -> Option<usize> {
+        self.store_move.as_ref().map(StoreMove::count_records)
+    }
+
     /// Runs all steps, and with `starts` has systemd start or stop the units, which it returns. A
     /// failure rolls all of it back.
     pub fn run(&self, starts: bool) -> Result<Vec<&'static str>> {
@@ -191,7 +192,10 @@ impl Plan {
         if is_host && !self.is_undo && agent::has_builtin_dns(state_dir) {
             fallbacks.hold_for_upgrade();
         }
-        let units = self.run_steps(starts, had_dns)?;
+        let units = match &self.store_move {
+            Some(store_move) => store_move.run(&self.ctx, || self.run_steps(starts, had_dns))?,
+            None => self.run_steps(starts, had_dns)?,
+        };
         if self.is_undo && agent::process(state_dir).is_none() {
             self.retire_dns(false);
         } else if starts
@@ -346,15 +350,38 @@ fn dropped(given: &HostOptions, new: &HostOptions, old: &HostOptions) -> Result<
     }
 }
 
-/// Whether the host has attachments in the store of its former settings, and none in the new one.
-fn leaves_records(ctx: &Context, before: &HostOptions) -> bool {
-    let has_any =
-        |ctx: &Context| Ok::<_, Error>(!ctx.registry()?.attachments()?.records.is_empty());
-    let former = || {
-        let settings = before.checked()?;
-        has_any(&settings.context(Purpose::Report, ctx.interrupt.clone())?)
-    };
-    has_any(ctx).is_ok_and(|has| !has) && former().unwrap_or(false)
+/// The host with its new store, and with the former one if that differs. Adds the host's name to the options.
+fn open_stores(
+    options: &mut HostOptions,
+    file: &SettingsFile,
+    places: &Places,
+    interrupt: Interrupt,
+) -> Result<(Context, Option<Context>)> {
+    let mut ctx = options
+        .checked()?
+        .context(Purpose::Report, interrupt.clone())?;
+    ctx.require_kernel()?;
+    // An image is for many hosts, so it gets neither this one's name nor its records.
+    if !places.is_host && options.state_dir.is_none() {
+        return Ok((ctx, None));
+    }
+
+    // Records and links keep the host's name, whatever the kernel calls it later.
+    let former = open_former_store(&ctx, options, file);
+    if let Some(former) = former.as_ref().filter(|_| options.host_name.is_none())
+        && former
+            .records
+            .kv()
+            .and_then(host::names)
+            .is_ok_and(|names| names.contains(&former.host))
+    {
+        options.host_name = Some(former.host.clone());
+        ctx = options.checked()?.context(Purpose::Report, interrupt)?;
+    }
+    if !ctx.records.config().saves_host_name {
+        options.host_name = Some(ctx.host.clone());
+    }
+    Ok((ctx, former))
 }
 
 fn in_file(error: Error, path: &Path) -> Error {

@@ -1,4 +1,4 @@
-//! The services that a host brings into a fabric, and those that it takes along when it leaves. No I/O.
+//! The services that a host brings into another store, and those that it takes along when it leaves. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -10,36 +10,41 @@ use netpipe_registry::service::{FabricPort, FabricPorts, ServiceId, ServiceRecor
 use netpipe_spec::{ServiceName, listed};
 
 /// The name of the first service among these keys.
-pub(super) fn first<'k>(all: impl IntoIterator<Item = &'k Vec<u8>>) -> Option<ServiceName> {
+pub fn first<'k>(all: impl IntoIterator<Item = &'k Vec<u8>>) -> Option<ServiceName> {
     let mut all = all.into_iter();
     all.find_map(|key| Some(keys::parse_service(key)?.1))
 }
 
-/// The value to import for a key about services that the fabric has too. Services of one tenant and name become one
+/// The value to import for a key about services that `place` has too. Services of one tenant and name become one
 /// if they have the same addresses, and the ports of both are joined. Each difference is added to `conflicts`.
 pub(super) fn merged(
     key: &[u8],
     own: &[u8],
     stored: &[u8],
+    place: &str,
     conflicts: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
     if let Some((tenant, name)) = keys::parse_service(key) {
         let own: ServiceRecord = decode(key, own)?;
         let other: ServiceRecord = decode(key, stored)?;
         if own != other {
-            let place =
+            let describe =
                 |it: &ServiceRecord| format!("{} of `{}`", listed(&it.addresses), it.network);
             conflicts.push(format!(
-                "service `{name}` of tenant `{tenant}` has {} here, and {} in the fabric; remove its \
+                "service `{name}` of tenant `{tenant}` has {} here, and {} in {place}; remove its \
                  backends here, and run `netpipe gc`",
-                place(&own),
-                place(&other)
+                describe(&own),
+                describe(&other)
             ));
         }
     } else if key == keys::fabric_ports() {
         let mut all: FabricPorts = decode(key, stored)?;
         for port in decode::<FabricPorts>(key, own)?.ports {
-            conflicts.extend(all.ports.iter().find_map(|other| clash(&port, other)));
+            conflicts.extend(
+                all.ports
+                    .iter()
+                    .find_map(|other| clash(&port, other, place)),
+            );
             if !all.ports.contains(&port) {
                 all.ports.push(port);
             }
@@ -50,14 +55,14 @@ pub(super) fn merged(
 }
 
 /// Describes the conflict if two services want the same port on every host.
-fn clash(own: &FabricPort, other: &FabricPort) -> Option<String> {
+fn clash(own: &FabricPort, other: &FabricPort, place: &str) -> Option<String> {
     let port = own.ports.start().max(other.ports.start());
     let is_shared = own.ports.contains(port) && other.ports.contains(port);
     let [here, there] =
         [own, other].map(|it| format!("service `{}` of tenant `{}`", it.service, it.tenant));
     (is_shared && own.protocol == other.protocol && here != there).then(|| {
         let protocol = own.protocol;
-        format!("port {port}/{protocol}: {here} has it here, and {there} in the fabric")
+        format!("port {port}/{protocol}: {here} has it here, and {there} in {place}")
     })
 }
 
@@ -127,11 +132,19 @@ mod tests {
             &key,
             &ports("api:443:443 web:80:80"),
             &stored,
+            "the fabric",
             &mut conflicts,
         );
         assert_eq!(both.unwrap(), ports("api:443:443 ftp:20:21 web:80:80"));
         assert!(conflicts.is_empty());
-        merged(&key, &ports("ssh:21:22"), &stored, &mut conflicts).unwrap();
+        merged(
+            &key,
+            &ports("ssh:21:22"),
+            &stored,
+            "the fabric",
+            &mut conflicts,
+        )
+        .unwrap();
         assert!(conflicts[0].starts_with("port 21/tcp: service `ssh`"));
     }
 }

@@ -1,8 +1,8 @@
-//! Merges a joining host's records into those of a fabric. No I/O.
+//! Merges a host's records into those of another store. No I/O.
 
 use std::collections::BTreeMap;
 
-use crate::services;
+use super::services;
 use netpipe_base::{Error, Result};
 use netpipe_plan::router::{choose, renumber};
 use netpipe_registry::keys;
@@ -16,7 +16,7 @@ const MAX_LISTED: usize = 20;
 
 type Networks = Vec<(NetworkName, NetworkRecord)>;
 
-/// Whether a key of the host's local store is imported into the fabric. The index of agents, for example, is not.
+/// Whether a key of the host's local store moves with the host. The index of agents, for example, is not.
 pub fn is_imported(host: &str, key: &[u8]) -> bool {
     let shared = [keys::networks(), keys::all_addresses()];
     shared
@@ -39,19 +39,20 @@ pub fn restricted_network(pairs: &Pairs) -> Option<NetworkName> {
     all.find_map(|(name, record)| record.spec.is_restricted().then_some(name))
 }
 
-/// The pairs to write to import the host's `own` records. `stored` has the fabric's networks and its values for the
+/// The pairs to write to import the host's `own` records. `stored` has the destination's networks and its values for the
 /// host's keys. Tenants with the same name are merged; other tenants may be renumbered.
 ///
 /// # Errors
-/// A conflict that lists each network, service, port and address on which the host and the fabric differ.
-pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
+/// A conflict that lists each network, service, port and address on which the two differ. It calls the destination
+/// `place`, such as "the fabric".
+pub fn merge(host: &str, own: &Pairs, stored: &Pairs, place: &str) -> Result<Pairs> {
     let (mut all, mut conflicts) = (networks(stored), Vec::new());
     let spent = stored.get_key_value(&keys::numbers());
     let spent = spent.map(|(key, value)| decode::<Numbers>(key, value));
     let (numbers, mut changed) = (spent.transpose()?.unwrap_or_default(), BTreeMap::new());
     for (name, record) in networks(own) {
         let before = record.router;
-        match add_network(&mut all, &name, record, &numbers) {
+        match add_network(&mut all, &name, record, &numbers, place) {
             Ok(after) => changed.extend(before.zip(after)),
             Err(error) => conflicts.push(format!("network `{name}`: {error}")),
         }
@@ -80,11 +81,11 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
         }
         let existing = stored.get(key);
         if let Some(existing) = existing.filter(|_| key.starts_with(&keys::of_services())) {
-            let both = services::merged(key, value, existing, &mut conflicts)?;
+            let both = services::merged(key, value, existing, place, &mut conflicts)?;
             written.extend((both != *existing).then(|| (key.clone(), both)));
             continue;
         }
-        conflicts.extend(existing.and_then(|it| address_conflict(host, key, value, it)));
+        conflicts.extend(existing.and_then(|it| address_conflict(host, key, value, it, place)));
         let (key, value) = renumber::renumbered(key, value, &changed)?;
         if stored.get(&key) != Some(&value) {
             written.insert(key, value);
@@ -96,8 +97,8 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
             conflicts.truncate(MAX_LISTED);
             conflicts
                 .extend((count > MAX_LISTED).then(|| format!("and {} more", count - MAX_LISTED)));
-            Err(Error::conflict(format!("this host's records conflict with the fabric's:\n  {}", conflicts.join("\n  ")))
-                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and join again")
+            Err(Error::conflict(format!("this host's records conflict with {place}'s:\n  {}", conflicts.join("\n  ")))
+                .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and try again")
 .hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
         }
     }
@@ -109,10 +110,13 @@ fn add_network(
     name: &NetworkName,
     mut record: NetworkRecord,
     numbers: &Numbers,
+    place: &str,
 ) -> Result<Option<u16>> {
     if let Some((_, existing)) = all.iter_mut().find(|(other, _)| other == name) {
         if existing.spec != record.spec {
-            return Err(Error::conflict("the fabric has another one of this name"));
+            return Err(Error::conflict(format!(
+                "{place} has another one of this name"
+            )));
         }
         // A network without users was added explicitly, and must not be removed with its last user.
         if record.users.is_empty() && existing.is_declared() {
@@ -126,6 +130,12 @@ fn add_network(
             .kept_off
             .retain(|entry| !existing.kept_off.contains(entry));
         existing.kept_off.extend(record.kept_off);
+        existing.sharing.permanent |= record.sharing.permanent;
+        for topology in record.sharing.topologies {
+            if !existing.sharing.topologies.contains(&topology) {
+                existing.sharing.topologies.push(topology);
+            }
+        }
         return Ok(existing.router);
     }
     let is_sibling = |other: &NetworkRecord| other.spec.tenant == record.spec.tenant;
@@ -133,7 +143,9 @@ fn add_network(
         .iter()
         .any(|(_, other)| is_sibling(other) && other.spec.exit != record.spec.exit)
     {
-        return Err(Error::conflict("its tenant has another exit in the fabric"));
+        return Err(Error::conflict(format!(
+            "its tenant has another exit in {place}"
+        )));
     }
     choose::refuse_clash(
         &record.spec,
@@ -146,8 +158,14 @@ fn add_network(
     Ok(all.last().and_then(|(_, network)| network.router))
 }
 
-/// Describes the conflict if `key` is an address that has another holder in the fabric.
-fn address_conflict(host: &str, key: &[u8], own: &[u8], existing: &[u8]) -> Option<String> {
+/// Describes the conflict if `key` is an address that has another holder in the destination.
+fn address_conflict(
+    host: &str,
+    key: &[u8],
+    own: &[u8],
+    existing: &[u8],
+    place: &str,
+) -> Option<String> {
     let (network, ip) = keys::parse_address(key).filter(|_| own != existing)?;
     let described = |value| {
         decode(key, value).map_or(
@@ -160,7 +178,7 @@ fn address_conflict(host: &str, key: &[u8], own: &[u8], existing: &[u8]) -> Opti
     });
     (!is_own).then(|| {
         format!(
-            "{ip} of `{network}`: {} has it here, and {} in the fabric",
+            "{ip} of `{network}`: {} has it here, and {} in {place}",
             described(own),
             described(existing)
         )
@@ -172,6 +190,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn merge(host: &str, own: &Pairs, stored: &Pairs) -> Result<Pairs> {
+        super::merge(host, own, stored, "the fabric")
+    }
 
     fn pairs(all: &[(&str, serde_json::Value)]) -> Pairs {
         let pair = |(key, value): &(&str, serde_json::Value)| {

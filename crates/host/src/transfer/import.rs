@@ -1,0 +1,110 @@
+//! Writes a host's records into another store, and takes them out again after a failure.
+
+use std::collections::BTreeMap;
+
+use super::merge::merge;
+use netpipe_base::{Error, Result};
+use netpipe_registry::own::{self, Pairs};
+use netpipe_registry::{TRIES, keys, unchanged_since};
+use netpipe_store::state::MAX_TXN_OPS;
+use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_end};
+
+type VersionedPairs = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
+
+/// The keys that an import has changed, with their previous values.
+#[derive(Default)]
+pub struct ImportLog {
+    before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+}
+
+impl ImportLog {
+    pub fn has_only_new_keys(&self) -> bool {
+        !self.before.is_empty() && self.before.iter().all(|(_, value)| value.is_none())
+    }
+
+    /// Deletes a key unless it has changed since it was read.
+    pub(crate) fn delete_key(&mut self, kv: &dyn Kv, pair: &KeyValue) -> Result<()> {
+        let unchanged = Txn::when([Compare::mod_revision(pair.key.clone(), pair.mod_revision)]);
+        if kv
+            .txn_later(&unchanged.then([Op::delete(pair.key.clone())]))?
+            .succeeded
+        {
+            self.before
+                .push((pair.key.clone(), Some(pair.value.clone())));
+        }
+        Ok(())
+    }
+
+    pub fn undo(&self, kv: &dyn Kv) -> Result<()> {
+        for (key, value) in self.before.iter().rev() {
+            let op = value.as_ref().map_or_else(
+                || Op::delete(key.clone()),
+                |value| Op::put(key.clone(), value.clone()),
+            );
+            // Another host may have an address in a new network by now.
+            let network = keys::parse_network(key).filter(|_| value.is_none());
+            let unused = network.map(|name| keys::addresses(&name));
+            let unused =
+                unused.map(|prefix| Compare::missing(prefix.clone()).over(prefix_end(&prefix)));
+            kv.txn(&Txn::when(unused).then([op]))?;
+        }
+        Ok(())
+    }
+}
+
+/// What [`merge`] needs to know of the destination.
+pub fn read_counterparts(kv: &dyn Kv, own: &Pairs) -> Result<Pairs> {
+    let (_, stored) = read_versions(kv, own)?;
+    Ok(stored
+        .into_iter()
+        .map(|(key, (_, value))| (key, value))
+        .collect())
+}
+
+/// Reads all networks and the keys in `own`. Also returns the revision at which the networks were read.
+fn read_versions(kv: &dyn Kv, own: &Pairs) -> Result<(Revision, VersionedPairs)> {
+    let networks = kv.range(&RangeRequest::prefix(keys::networks()))?;
+    let own = own::get_all(kv, &Vec::from_iter(own.keys().cloned()))?;
+    let all = own.into_iter().chain(networks.kvs);
+    let all = all.map(|pair| (pair.key, (pair.mod_revision, pair.value)));
+    Ok((networks.revision, all.collect()))
+}
+
+/// Writes the host's records in batches, networks first. A batch succeeds only if the inputs of the merge have
+/// not changed.
+pub fn import_records(
+    kv: &dyn Kv,
+    host: &str,
+    own: &Pairs,
+    place: &str,
+    log: &mut ImportLog,
+) -> Result<()> {
+    'again: for _ in 0..TRIES {
+        let (mut revision, stored) = read_versions(kv, own)?;
+        let values = stored
+            .iter()
+            .map(|(key, (_, value))| (key.clone(), value.clone()));
+        let mut all = Vec::from_iter(merge(host, own, &values.collect(), place)?);
+        all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
+        for part in netpipe_store::batches(&all, MAX_TXN_OPS / 2, |(_, value)| value.len()) {
+            // Renumbering may give an index entry a new key, which was not read.
+            let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
+            let as_read = shared.map(|(key, _)| {
+                Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
+            });
+            let txn = Txn::when(as_read.chain([unchanged_since(keys::networks(), revision)]));
+            let puts = part.iter().cloned().map(|(key, value)| Op::put(key, value));
+            let done = kv.txn(&txn.then(puts))?;
+            if !done.succeeded {
+                continue 'again;
+            }
+            revision = done.revision;
+            for (key, _) in part {
+                let before = stored.get(key).map(|entry| entry.1.clone());
+                log.before.push((key.clone(), before));
+            }
+        }
+        return Ok(());
+    }
+    Err(Error::failed("other hosts keep changing the store").hint("try again"))
+}

@@ -1,0 +1,168 @@
+//! `setup --kv` takes the host's records to the new store.
+
+use crate::support::{Etcd, Host, Run};
+
+fn setup_line(host: &Host, store: &str) -> String {
+    format!("setup --root {} --kv {store}", host.directory().display())
+}
+
+fn move_to(host: &Host, store: &str) -> Run {
+    host.netpipe(setup_line(host, store))
+}
+
+fn host_in_use() -> Host {
+    let host = Host::new();
+    host.container("web");
+    for line in [
+        "bridge add br0 --address 10.0.0.254/24",
+        "network add lan --bridge br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254 --default-route",
+        "network add idle --bridge br1 --subnet 10.1.0.0/24",
+        "ip reserve lan 10.0.0.9",
+        "attach netns:web net:lan --no-announce",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    host
+}
+
+fn list_records(host: &Host) -> [String; 3] {
+    ["network list", "ip list", "list"].map(|line| host.netpipe(line).status(0).stderr("").out)
+}
+
+fn run_on_other_host(host: &Host, etcd: &Etcd, line: &str) -> Run {
+    let state = host.directory().join("other/state");
+    host.netpipe(format!(
+        "{line} --kv {} --host-name h2 --state-dir {}",
+        etcd.url,
+        state.display()
+    ))
+    .status(0)
+}
+
+fn dump_store(etcd: &Etcd) -> String {
+    etcd.etcdctl("get /netpipe --prefix").run().status(0).out
+}
+
+#[test]
+fn records_follow_the_host_and_removed_ones_do_not_return() {
+    let host = host_in_use();
+    let [one, two] = [(); 2].map(|()| Etcd::start(host.place()));
+
+    for (store, next_change) in [
+        (one.url.as_str(), "ip reserve lan 10.0.0.10"),
+        (&two.url, "network del idle"),
+        (
+            &format!("{} --kv-prefix /lab", two.url),
+            "ip release lan 10.0.0.9",
+        ),
+        ("embedded", "detach netns:web"),
+    ] {
+        let records = list_records(&host);
+        let kernel = host.kernel();
+        move_to(&host, store)
+            .status(0)
+            .stderr("")
+            .stdout_has("moved: ");
+
+        assert_eq!(list_records(&host), records, "{store}");
+        host.netpipe("check").status(0);
+        host.netpipe("gc").status(0).stderr("");
+        kernel.assert_same(&host.kernel());
+        move_to(&host, store).status(0).stdout_lacks("moved: ");
+        host.netpipe(next_change).status(0);
+    }
+
+    move_to(&host, &one.url).status(0);
+    host.netpipe("ip list").status(0).stdout_lacks("web");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_conflict_or_a_dry_run_changes_nothing() {
+    let host = host_in_use();
+    let etcd = Etcd::start(host.place());
+    let before = host.snapshot();
+    move_to(&host, &format!("{} --dry-run", etcd.url))
+        .status(0)
+        .stdout_has("to move: ");
+    move_to(&host, &format!("{} --host-name h9", etcd.url))
+        .status(3)
+        .stderr_has("--host-name h1");
+    assert_eq!(dump_store(&etcd), "");
+
+    run_on_other_host(&host, &etcd, "network add lan --subnet 10.7.0.0/24");
+    let stored = dump_store(&etcd);
+    move_to(&host, &etcd.url)
+        .status(3)
+        .stderr_has("network `lan`: the new store has another")
+        .stderr_has("nothing was changed");
+    assert_eq!(dump_store(&etcd), stored);
+
+    // Such a member does not take the embedded store over.
+    let mut stopped = etcd;
+    stopped.stop();
+    move_to(
+        &host,
+        &format!("{} --member -- --data-dir data", stopped.url),
+    )
+    .status(1)
+    .stderr_has("start that store first");
+    assert!(!host.directory().join("etc").exists());
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn a_failed_move_is_undone_and_a_killed_one_can_be_repeated() {
+    let host = host_in_use();
+    let etcd = Etcd::start(host.place());
+    let records = list_records(&host);
+    let line = setup_line(&host, &etcd.url);
+
+    host.call(line.as_str()).fault("fail:1").run().status(1);
+    assert!(!dump_store(&etcd).contains("10.0.0."));
+    host.call(line.as_str()).fault("kill:1").run().killed();
+    assert_eq!(list_records(&host), records);
+
+    move_to(&host, &etcd.url).status(0);
+    assert_eq!(list_records(&host), records);
+}
+
+#[test]
+fn a_host_leaves_a_dead_store_with_its_local_copy() {
+    let host = host_in_use();
+    let mut etcd = Etcd::start(host.place());
+    move_to(&host, &etcd.url).status(0);
+    etcd.stop();
+
+    move_to(&host, "embedded")
+        .status(0)
+        .stderr_has("reserve them again");
+    host.netpipe("ip list lan").status(0).stdout_has("web");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
+    let host = Host::new();
+    let etcd = Etcd::start(host.place());
+    let stranger = r#"{"version":1,"tenant":"emca","router":1,"subnets":["10.8.0.0/24"],"gateways":["10.8.0.1"]}"#;
+    etcd.etcdctl("put /netpipe/v1/networks/blog")
+        .input(stranger)
+        .run()
+        .status(0);
+    let web = host.container("web");
+    host.container("db");
+    for line in [
+        "network add shop --tenant acme --subnet 10.5.0.0/24",
+        "attach netns:web net:shop",
+        "attach netns:db net:shop 10.5.0.9/24 --service sql",
+    ] {
+        host.netpipe(line).status(0);
+    }
+    let addresses = host.netpipe("ip list shop").out;
+
+    move_to(&host, &etcd.url).status(0);
+    host.netpipe("ip list shop").stdout(&addresses);
+    host.netpipe("check").status(0);
+    assert!(web.comes_to_reach("10.5.0.9"));
+}
