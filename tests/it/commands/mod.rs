@@ -38,6 +38,7 @@ mod reserved;
 mod routes;
 mod segments;
 mod setup;
+mod shared_objects;
 mod source_routes;
 mod store_move;
 mod stores;
