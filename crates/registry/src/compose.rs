@@ -65,6 +65,9 @@ pub struct ComposeRecord {
     pub host_cookie: u64,
     #[serde(default)]
     pub asked: Vec<String>,
+    /// The options that an unfinished `up` is changing it to.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub edit: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<BridgeClaim>,
     #[serde(skip_serializing_if = "Option::is_none", default)]

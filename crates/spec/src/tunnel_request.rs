@@ -13,7 +13,7 @@ use crate::{
 use netpipe_base::{Error, Result};
 
 /// Everything `netpipe tunnel add` was asked for, each part well-formed by itself.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelSpec {
     pub kind: TunnelKind,
     pub name: IfName,

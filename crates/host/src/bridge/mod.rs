@@ -32,7 +32,7 @@ use netpipe_sys::addr::Address;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewBridge {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,

@@ -145,6 +145,7 @@ fn claims(
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
         asked: wanted.asked.clone(),
+        edit: None,
         bridge: None,
         network: None,
         tunnel: None,
