@@ -5,7 +5,7 @@
 //! - for engines: `at_start` (the hook), `engine_network` with `engine_host` and `engine_nat` (the
 //!   plugins), and `multihomed` for both
 //! - the commands: `attach`, `detach`, `check`, `shape`; `stray` finds links without a record
-//! - `change`: create, repair, remove or recover one attachment in a locked target
+//! - `change`: create, update, repair, remove or recover one attachment in a locked target
 //! - `inspect` compares a record with the kernel; `dhcp` gets and renews leases
 //! - `access`, `services` and `publish` change a part of the record in place, through `amend`
 //! - `link`: names, steps, and the parts that depend on the kind of link

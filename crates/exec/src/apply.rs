@@ -151,6 +151,14 @@ impl<'a> Executor<'a> {
         written.map_err(|error| error.hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
     }
 
+    fn unsecure_port(&mut self, name: &IfName) -> Result<()> {
+        // An error means that the port has no such qdisc.
+        let _ = self.with_link(Side::Host, name, qdisc::delete_ingress)?;
+        PortTable(name)
+            .delete()
+            .or_failed(|| format!("cannot remove the port security of `{name}`"))
+    }
+
     /// Does one step; whether it changed anything, so that undo takes back no more than
     /// was done.
     pub(super) fn apply(&mut self, step: &Step) -> Result<bool> {
@@ -179,6 +187,7 @@ impl<'a> Executor<'a> {
             Step::AddRules(rules) => add_rules(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
             Step::SecurePort { port, .. } => self.secure(port).map(|()| true),
+            Step::UnsecurePort(port) => self.unsecure_port(&port.name).map(|()| true),
             // Its undo is needed even if there was no table yet.
             Step::DelUnusedPortTable(port) => PortTable(port)
                 .delete_unused(self.host)

@@ -70,6 +70,7 @@ impl Step {
             Self::AddRules(rules) => lines(rules),
             Self::DelRules(rules) => del_rules_commands(rules),
             Self::SecurePort { port, .. } => table_command("write", &port.name),
+            Self::UnsecurePort(port) => table_command("delete", &port.name),
             Self::DelUnusedPortTable(port) => table_command("delete any leftover of", port),
             Self::AwaitForwarding { port } => {
                 format!("# wait for state forwarding: bridge link show dev {port}")

@@ -25,6 +25,7 @@ pub mod step;
 pub mod teardown;
 pub mod tunnel;
 pub mod tunnel_step;
+pub mod update;
 pub mod veth_step;
 pub mod vlan_step;
 

@@ -154,3 +154,31 @@ pub fn forget(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
     gone.map(|rule| Step::Policy(PolicyStep::DelRule(rule)))
         .collect()
 }
+
+/// The steps that remove the routes and rules which only `before` has.
+pub fn plan_removals(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Vec<PolicyStep> {
+    let dev = &before.owner.ifname;
+    let link = inside.link(dev).map(|link| link.index);
+    let exists = |old: &TableRoute| {
+        inside.policy.routes.iter().any(|it| {
+            Some(it.route.link) == link && it.table == old.table && it.route.is_same_as(&old.route)
+        })
+    };
+    let kept = routes(after);
+    let mut steps = Vec::new();
+    for route in routes(before).into_iter().rev() {
+        if !kept.contains(&route) && exists(&route) {
+            let dev = dev.clone();
+            steps.push(PolicyStep::DelRoute { dev, route });
+        }
+    }
+
+    let [old, new] = [before, after].map(|it| rules(it, it.addresses.iter().map(IpNetwork::ip)));
+    let surplus = old.into_iter().filter(|rule| !new.contains(rule));
+    steps.extend(surplus.map(PolicyStep::DelRule));
+    steps
+}

@@ -133,12 +133,13 @@ pub(crate) fn open(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
 }
 
 /// The step that writes the port's table, unless it stays as `before`.
-pub fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
+pub(crate) fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
     let (port, before) = (SecuredPort::of(record)?, before.and_then(SecuredPort::of));
     (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
 }
 
 /// The step that follows the deletion of the port.
 pub fn forget(record: &AttachmentRecord) -> Option<Step> {
-    SecuredPort::of(record).map(|port| Step::DelUnusedPortTable(port.name))
+    let port = SecuredPort::of(record).or_else(|| SecuredPort::of(record.before_update()?));
+    port.map(|port| Step::DelUnusedPortTable(port.name))
 }

@@ -144,6 +144,8 @@ pub enum Step {
         port: SecuredPort,
         before: Option<SecuredPort>,
     },
+    /// Deletes the table of a port that stays.
+    UnsecurePort(SecuredPort),
     /// Deletes the table of a port that does not exist. It precedes a new port, and is its own inverse.
     DelUnusedPortTable(IfName),
     /// Waits until a port of the host forwards: with the spanning tree it listens and
@@ -266,6 +268,7 @@ impl Step {
                 port: before?,
                 before: Some(port),
             },
+            Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag {
                 name,

@@ -126,14 +126,13 @@ pub fn is_unused_vlan(vlan: &Link, mark: &str, links: &[Link], addresses: &[Addr
 }
 
 /// The steps that take back addresses a crash left behind on a link that stays.
-pub fn extension(record: &AttachmentRecord) -> Result<Vec<Step>> {
+pub fn extension(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
-    let mut steps = host_routes(record, &record.adding)?;
-    steps.extend(lease::take_back(record));
+    let mut steps = lease::take_back(record);
     steps.extend(policy_step::forget(record, &record.adding));
     let adding = record.adding.iter();
     steps.extend(adding.map(|ip| Step::del_address(Side::Target, dev, *ip)));
-    Ok(steps)
+    steps
 }
 
 /// The step that deletes the host's link which reaches containers on a NIC.

@@ -129,6 +129,9 @@ pub struct AttachmentRecord {
     pub host_mac: Option<Mac>,
     pub mac: Mac,
     pub mtu: u32,
+    /// Whether the user chose the MTU; earlier releases did not say.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub explicit_mtu: Option<bool>,
     /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
@@ -220,7 +223,7 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub detaching: bool,
     /// The previous attachment: it returns unless this one is completed, and holds its addresses
-    /// until then.
+    /// until then. In an active record, it is the state before an unfinished change in place.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
@@ -241,6 +244,7 @@ impl AttachmentRecord {
     pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
         Self {
             named: Some(request.ifname.is_some()),
+            explicit_mtu: Some(request.mtu.is_some()),
             link: request.link.name.clone(),
             vlan: request.port_vlan(),
             bridge_flags: request.bridge_flags.clone(),
@@ -430,6 +434,7 @@ impl AttachmentRecord {
     pub fn phase(&self) -> Phase {
         match self.state {
             _ if self.detaching => Phase::Leaving,
+            State::Active if self.replaces.is_some() => Phase::Updating,
             State::Active => Phase::Active,
             State::Pending if self.replaces.is_some() => Phase::Replacing,
             State::Pending if self.restoring => Phase::Restoring,
@@ -449,6 +454,13 @@ impl AttachmentRecord {
         active.detaching = false;
         active.replaces = None;
         active
+    }
+
+    /// The record before an unfinished change in place. The link may still have some of its settings.
+    pub fn before_update(&self) -> Option<&Self> {
+        self.replaces
+            .as_deref()
+            .filter(|_| self.state == State::Active)
     }
 
     pub fn state_word(&self) -> &'static str {

@@ -16,6 +16,8 @@ pub enum Phase {
     Pending,
     /// An attachment gets more addresses: a crash takes back those alone.
     Extending,
+    /// An attachment changes in place, and stays in use. Any command that finds it finishes that.
+    Updating,
     /// An attachment takes the place of another one, which comes back unless this is completed.
     Replacing,
     /// A repair makes it anew: a crash leaves the user's intent standing.

@@ -109,7 +109,10 @@ impl AttachmentRecord {
     pub fn is_listed(&self) -> bool {
         let is_ready = |it: &Listing| it.health == Health::Healthy && !it.container.is_too_large;
         self.listing.as_ref().is_some_and(is_ready)
-            && matches!(self.phase(), Phase::Active | Phase::Extending)
+            && matches!(
+                self.phase(),
+                Phase::Active | Phase::Extending | Phase::Updating
+            )
     }
 
     /// Whether its record has routers or proxies send it new connections.

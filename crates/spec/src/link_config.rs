@@ -263,7 +263,7 @@ impl LinkConfig {
 pub struct Diff {
     /// What contradicts the request or is missing, such as `its MTU is 1500, not 9000`.
     pub conflicts: Vec<String>,
-    /// What the attachment has beyond the request. Only `apply --prune` objects to these.
+    /// What the attachment has beyond the request. Only `--exact` and `apply --prune` object to these.
     pub extras: Vec<String>,
 }
 
@@ -351,11 +351,11 @@ impl Diff {
         }
     }
 
-    fn conflict(&mut self, applies: bool, message: &str) {
+    pub fn conflict(&mut self, applies: bool, message: &str) {
         self.conflicts.extend(applies.then(|| message.into()));
     }
 
-    fn extra(&mut self, applies: bool, message: &str) {
+    pub fn extra(&mut self, applies: bool, message: &str) {
         self.extras.extend(applies.then(|| message.into()));
     }
 

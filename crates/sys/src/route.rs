@@ -120,6 +120,16 @@ impl Route {
         })
     }
 
+    pub fn is_from_kernel(&self) -> bool {
+        self.protocol == u8::from(RouteProtocol::Kernel)
+    }
+
+    /// Compares what a user can specify of two routes.
+    pub fn is_same_as(&self, other: &Self) -> bool {
+        let key = |it: &Self| (it.destination, it.gateway, it.metric, it.sizes());
+        key(self) == key(other)
+    }
+
     pub fn is_default(&self) -> bool {
         self.destination.prefix() == 0
     }

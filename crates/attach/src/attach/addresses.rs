@@ -70,12 +70,10 @@ pub fn wanted_addresses(
     };
     let mut addresses = missing.addresses.clone();
     if let Some(name) = network.filter(|_| missing.auto) {
-        // The replaced attachment's addresses may be reused.
-        let own = record.replaces.as_ref().map(|_| &record.owner);
         let is_unprobed = record.kind == LinkKind::Ovs
             || record.vlan.is_some() && occupied::near(request, on).is_none();
         let unprobed = Segment::of(record).filter(|_| is_unprobed);
-        addresses.extend(choose(ctx, site, request, &wanted, name, own, unprobed)?);
+        addresses.extend(choose(ctx, site, request, &wanted, name, record, unprobed)?);
     }
     let replaced = record
         .replaces
@@ -116,12 +114,20 @@ fn choose(
     request: &Attachment,
     wanted: &Wanted<'_>,
     name: &NetworkName,
-    own: Option<&Owner>,
+    record: &AttachmentRecord,
     unprobed: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
     let registry = ctx.registry()?;
     let spec = wanted.networks.iter().find(|(known, _)| known == name);
-    let network = narrowed(spec.map(|(_, spec)| spec), request)?;
+    let mut network = narrowed(spec.map(|(_, spec)| spec), request)?;
+    let subnets = network.subnets.clone();
+    let kept = keep_addresses(request, record, &mut network);
+    if network.subnets.is_empty() && !kept.is_empty() {
+        return Ok(kept);
+    }
+
+    // The replaced attachment's addresses may be reused.
+    let own = record.replaces.as_ref().map(|_| &record.owner);
     let mut beside = wanted.spaces.to_vec();
     beside.retain(|space| space != name);
     let mut used = in_use(ctx, site, request, own)?;
@@ -134,7 +140,11 @@ fn choose(
         used: &used,
         own,
     };
-    let chosen = pool.choose(&registry, site.lost);
+    let chosen = pool.choose(&registry, site.lost).map(|new| {
+        let mut all = [kept, new].concat();
+        all.sort_by_key(|own| subnets.iter().position(|it| it.contains(own.ip())));
+        all
+    });
     if let Some(segment) = unprobed.filter(|_| chosen.is_ok()) {
         unshared::warn(ctx, &segment, &network);
     }
@@ -147,6 +157,40 @@ fn choose(
         Kind::Usage if network.subnets.is_empty() => suggest_subnet(site, request, name, error),
         _ => error,
     })
+}
+
+/// The addresses that `auto` takes over from the record's predecessor. Their subnets are removed from the pool.
+fn keep_addresses(
+    request: &Attachment,
+    record: &AttachmentRecord,
+    pool: &mut NetworkSpec,
+) -> Vec<IpNetwork> {
+    let before = record.replaces.as_deref().filter(|before| {
+        before.network == record.network && (before.auto || record.before_update().is_some())
+    });
+    let mut kept = Vec::new();
+    pool.subnets.retain(|subnet| {
+        let address = before
+            .and_then(|before| find_kept_address(request, before, *subnet))
+            .filter(|ip| !pool.gateways.contains(ip))
+            .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
+            .filter(|address| check_host_address(*address).is_ok());
+        kept.extend(address);
+        address.is_none()
+    });
+    kept
+}
+
+/// The address of an attachment that stands for `auto` in a subnet.
+pub(super) fn find_kept_address(
+    request: &Attachment,
+    record: &AttachmentRecord,
+    subnet: IpNetwork,
+) -> Option<IpAddr> {
+    let given = Vec::from_iter(request.given_ips().chain(request.all_gateways()));
+    let own = record.addresses.iter().map(IpNetwork::ip);
+    own.filter(|ip| subnet.contains(*ip) && !given.contains(ip) && !record.reserved.contains(ip))
+        .min()
 }
 
 /// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.

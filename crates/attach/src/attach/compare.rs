@@ -6,12 +6,12 @@ use netpipe_base::Error;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::place::canonical;
-use netpipe_spec::{Attachment, Diff, LinkKind, Lists, ServiceName};
+use netpipe_spec::{Attachment, Diff, LinkKind, Lists, ServiceName, overlap};
 
 /// The differences between a request and a record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// What only a new attachment can change: see [`Diff`].
+    /// What a plain repeat cannot change: see [`Diff`].
     pub conflicts: Vec<String>,
     /// What the attachment has beyond the request. It satisfies the request all the same.
     pub extras: Vec<String>,
@@ -133,7 +133,7 @@ fn updates(request: &Attachment, record: &AttachmentRecord) -> bool {
 }
 
 /// The recorded link and the requested one.
-fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
+pub(super) fn plugs(request: &Attachment, record: &AttachmentRecord) -> (String, String) {
     match (&record.peer, &request.peer) {
         (Some(peer), Some(_)) => {
             let plug = format!("{}:{}", LinkKind::Veth, peer.target);
@@ -156,7 +156,8 @@ pub fn satisfies(request: &Attachment, record: &AttachmentRecord) -> bool {
 
 /// The attachment that a request refers to. The first match counts: the named interface, a record that
 /// satisfies the request, one that differs only in prefix lengths or in port security, and one in the same
-/// network if the request only adds ports, aliases, access lists or services.
+/// network if the request only adds ports, aliases, access lists or services. With `--replace`, the last
+/// choice is the only one that is in the way.
 pub fn counterpart<'r>(
     request: &Attachment,
     records: &'r [AttachmentRecord],
@@ -188,19 +189,54 @@ pub fn counterpart<'r>(
         .or_else(resized)
         .or_else(secured)
         .or_else(offering)
+        .or_else(|| {
+            let may_replace = request.replace && request.at_start.is_none();
+            let mut all = records
+                .iter()
+                .filter(|it| may_replace && blocks_new_link(request, it));
+            let only = all.next().filter(|_| all.next().is_none())?;
+            Some((only, difference(request, only)))
+        })
+}
+
+/// Whether the requested addresses rule out a second interface beside this attachment.
+pub(super) fn blocks_new_link(request: &Attachment, record: &AttachmentRecord) -> bool {
+    let mut own = record.own_addresses();
+    if request
+        .given_ips()
+        .any(|ip| own.iter().any(|it| it.ip() == ip))
+    {
+        return true;
+    }
+    // A single address has no route to a subnet.
+    own.retain(|it| *it != IpNetwork::from(it.ip()));
+    if request.same_subnet || own.is_empty() {
+        return false;
+    }
+
+    let is_same_network = match &request.network {
+        Some(_) => request.network == record.network,
+        None => request.link.name == record.link && request.port_vlan() == record.vlan,
+    };
+    let is_same_pool = request.wants_auto()
+        && request.subnets.is_empty()
+        && (record.auto || request.network.is_some());
+    let is_same_server = request.asks_network(true) && record.leasing.asks_v4();
+    let given = request.static_addresses().map(|address| address.ip);
+    let mut subnets = given.chain(request.subnets.iter().copied());
+    is_same_network && (is_same_pool || is_same_server)
+        || subnets.any(|new| own.iter().any(|old| overlap(*old, new)))
 }
 
 pub fn conflict(record: &AttachmentRecord, difference: &Difference) -> Error {
     let what = difference.conflicts.join("; ");
-    let error = Error::conflict(format!(
-        "`{}` is attached already, and {what}",
-        record.owner.ifname
-    ));
+    let ifname = &record.owner.ifname;
+    let error = Error::conflict(format!("`{ifname}` is attached already, and {what}"))
+        .hint("pass --exact to change it; that also removes what this command omits");
     if difference.only_resizes() {
-        error.hint("pass --replace to attach it again")
-    } else {
-        error.hint("pass --replace to attach it again, or another --ifname")
+        return error;
     }
+    error.hint("to add an interface, pass another --ifname")
 }
 
 /// Copies the replaced attachment's access lists into a request that has none, so that a change of another

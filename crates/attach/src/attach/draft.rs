@@ -6,7 +6,7 @@ pub use super::segment::{Common, Segment};
 
 use super::addresses::{check_parts, outside, wanted_addresses};
 use super::compare::Difference;
-use super::{gateway, member, served};
+use super::{gateway, member, omitted, served};
 use crate::access::labels;
 use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::multihomed;
@@ -134,6 +134,68 @@ impl Draft {
             record.mac = default_mac(ctx, record.home.as_deref(), &record.owner)?;
         }
         nic::prepare(ctx, &mut site.host, &mut attach_point, &record)?;
+        health::begin(ctx, site.place, &mut record);
+        let draft = Self::join_network(ctx, site, request, record, records, attach_point, common)?;
+        Ok(Self { rules, ..draft })
+    }
+
+    /// Drafts the record, with its addresses, of an attachment that keeps its link and gets the request's settings.
+    pub(super) fn revise(
+        ctx: &Context,
+        site: &mut Site<'_>,
+        request: &Attachment,
+        before: &AttachmentRecord,
+        others: &[AttachmentRecord],
+        attach_point: AttachPoint,
+        common: &Common,
+    ) -> Result<Self> {
+        check_link(request, &attach_point)?;
+        let mut record = replace_settings(request, before);
+        record.topology = ctx.origin.topology().cloned();
+        if request.mtu.is_none() {
+            record.mtu = omitted::find_default_mtu(ctx, before)?;
+        }
+        if record.mtu != before.mtu {
+            record.asked_mtu = None;
+            if let AttachPoint::OnNic(nic) = &attach_point {
+                nic::check_nic(nic, record.mtu)?;
+            }
+        }
+        if before.backend.is_none() {
+            health::begin(ctx, site.place, &mut record);
+        }
+
+        record.replaces = Some(Box::new(before.clone()));
+        let mut draft =
+            Self::join_network(ctx, site, request, record, others, attach_point, common)?;
+        // The link keeps its port, and its rank among the target's default routes.
+        draft.record.router_port.clone_from(&before.router_port);
+        draft.yields &= before.metric.is_some() || before.gateways.is_empty();
+        draft.choose_addresses(ctx, site, request)?;
+        draft.record.replaces = None;
+        check_parts(&draft.record)?;
+        Ok(draft)
+    }
+
+    pub(super) fn warn_of_revision(&self, before: &AttachmentRecord) -> Vec<String> {
+        let mut added = self.record.addresses.clone();
+        added.retain(|address| !before.addresses.contains(address));
+        outside(
+            self.record.network.as_ref().zip(self.network.as_ref()),
+            &added,
+        )
+    }
+
+    /// Adds what the network gives to its members, and checks that it admits this one.
+    fn join_network(
+        ctx: &Context,
+        site: &Site<'_>,
+        request: &Attachment,
+        mut record: AttachmentRecord,
+        records: &[AttachmentRecord],
+        attach_point: AttachPoint,
+        common: &Common,
+    ) -> Result<Self> {
         let network = common.network(record.network.as_ref())?;
         let all = common.networks.iter().map(|(_, spec)| spec);
         if served::is_secured(ctx, &record, network.as_ref(), all) {
@@ -152,7 +214,6 @@ impl Draft {
         }
         access::admit::admit(ctx, &record.lists(), named)?;
         services::admit::admit(ctx, &record.service_names(), named)?;
-        health::begin(ctx, site.place, &mut record);
         Ok(Self {
             yields: yields(ctx, request, records, network.as_ref()),
             others: Vec::from_iter(records.iter().filter(|_| record.backend.is_some()).cloned()),
@@ -160,7 +221,7 @@ impl Draft {
             networks: Rc::clone(&common.networks),
             record,
             attach_point,
-            rules,
+            rules: Vec::new(),
         })
     }
 
@@ -274,6 +335,43 @@ impl Draft {
         }
         Ok(steps)
     }
+}
+
+/// A record with the request's values for all settings that can change in place, and without addresses.
+fn replace_settings(request: &Attachment, before: &AttachmentRecord) -> AttachmentRecord {
+    // A tunnel on the bridge may have lowered the requested MTU.
+    let mtu = request
+        .mtu
+        .map(|mtu| mtu.0)
+        .filter(|mtu| before.asked_mtu != Some(*mtu));
+    let mtu = mtu.unwrap_or(before.mtu);
+    let new = AttachmentRecord::new(request, before.owner.clone(), before.kind, before.mac, mtu);
+
+    let mut record = AttachmentRecord {
+        mtu,
+        explicit_mtu: new.explicit_mtu,
+        bridge_flags: new.bridge_flags,
+        port_security: new.port_security,
+        publish: new.publish,
+        aliases: new.aliases,
+        inbound: new.inbound,
+        outbound: new.outbound,
+        addresses: new.addresses,
+        reserved: new.reserved,
+        auto: new.auto,
+        same_subnet: new.same_subnet,
+        gateways: new.gateways,
+        default_route: new.default_route,
+        metric: new.metric,
+        routes: new.routes,
+        shape: new.shape,
+        announce: new.announce,
+        ..before.clone()
+    };
+    record.set_services(&request.services);
+    record.leasing.told = request.dhcp();
+    record.leasing.unprobed = request.no_probe;
+    record
 }
 
 /// Whether the network's default route must have a higher metric than one that another attachment needs.

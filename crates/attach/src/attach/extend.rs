@@ -9,7 +9,7 @@ use crate::link::{displaced, nic, nic_side, steps};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::site::Site;
-use netpipe_plan::{Step, kind, lease, policy_step, port_security};
+use netpipe_plan::{Step, kind, lease, policy_step, update};
 use netpipe_registry::record::{AttachmentRecord, State};
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{Attachment, LinkKind};
@@ -75,7 +75,7 @@ pub fn extension(
     let mut steps = steps::addressing_steps(&pending, &[], &added, &site.inside)?;
     // The attachment's routes exist already.
     steps.retain(|step| !matches!(step, Step::AddRoute(_) | Step::DelRoute(_)));
-    steps.splice(..0, port_security::secure(&pending, Some(record)));
+    steps.splice(..0, update::plan_host_side(Some(record), &pending)?);
     steps.extend(nic_side::routes_to(&mut site.host, &pending, &added)?);
     if let AttachPoint::Router(router) = &on {
         let is_new = |ip: &&IpNetwork| !record.addresses.iter().any(|own| own.contains(ip.ip()));
@@ -84,7 +84,7 @@ pub fn extension(
                 "`{}` has no routes for the subnet of {ip}",
                 record.owner.ifname
             ))
-            .hint("attach it again with all its addresses, and --replace"));
+            .hint("repeat the command with all its addresses and options, and --exact"));
         }
         steps.splice(..0, kind::routed::routes_to(&pending, router, &added)?);
     }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use super::compare::counterpart;
+use super::compare::{blocks_new_link, counterpart};
 use super::draft::{Common, Draft};
 use super::open::open;
 use super::{Change, Outcome};
@@ -331,18 +331,17 @@ pub fn foresee(inside: &mut Inside, record: &AttachmentRecord, steps: &[Step]) {
 /// Adds a hint to a conflict with another attachment's subnet: without `--ifname`, a request
 /// creates a new attachment instead of extending that one.
 fn suggest_ifname(error: Error, request: &Attachment, records: &[AttachmentRecord]) -> Error {
-    let near = records.iter().find(|record| {
-        let mut subnets = record.addresses.iter();
-        subnets.any(|subnet| {
-            request
-                .static_addresses()
-                .any(|wanted| subnet.contains(wanted.ip.ip()))
-        })
-    });
+    let near = records
+        .iter()
+        .find(|record| blocks_new_link(request, record));
     match near {
         Some(record) if error.kind() == Kind::Conflict && request.ifname.is_none() => {
             let ifname = &record.owner.ifname;
-            error.hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
+            error
+                .hint(format!("to add it to `{ifname}`, pass --ifname {ifname}"))
+                .hint(format!(
+                    "to make `{ifname}` match this command, pass --ifname {ifname} --exact"
+                ))
         }
         _ => error,
     }

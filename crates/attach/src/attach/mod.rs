@@ -4,10 +4,13 @@ pub mod addresses;
 pub mod batch;
 pub mod compare;
 pub mod draft;
+mod exact;
 mod extend;
 mod gateway;
 pub mod group;
+mod leftovers;
 pub mod member;
+pub mod omitted;
 pub mod open;
 pub mod pipework;
 mod preview;
@@ -17,6 +20,7 @@ pub mod served;
 #[cfg(test)]
 mod tests;
 
+pub use exact::{attach_exactly, preview_exactly};
 pub use preview::{dry_run, preview};
 pub use request::request;
 
@@ -33,10 +37,10 @@ use compare::{Difference, conflict, counterpart};
 use extend::extension;
 use group::{New, ReplacedRecord};
 use netpipe_base::{Error, Kind, Result};
-use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
 use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::Presence;
+use netpipe_context::{Context, Origin};
 use netpipe_host::address::neighbours;
 use netpipe_host::bridge::repair as bridge_upkeep;
 use netpipe_host::firewall;
@@ -83,6 +87,8 @@ pub struct Outcome {
     /// The replaced attachment's addresses that this one does not have.
     pub freed: Vec<IpNetwork>,
     pub warnings: Vec<String>,
+    /// The previous record, if the link has stayed and only its settings were replaced.
+    pub changed_in_place: Option<Box<AttachmentRecord>>,
 }
 
 impl Outcome {
@@ -92,6 +98,7 @@ impl Outcome {
             record,
             freed: Vec::new(),
             warnings: Vec::new(),
+            changed_in_place: None,
         }
     }
 
@@ -99,7 +106,7 @@ impl Outcome {
     /// already waited for it.
     pub fn outlives_holder(&self) -> bool {
         let is_held = self.change == Change::Repaired && self.record.leasing.held;
-        self.change.is_new_link() && !is_held
+        self.change.is_new_link() && !is_held && self.changed_in_place.is_none()
     }
 }
 
@@ -128,7 +135,8 @@ fn with_holder(ctx: &Context, request: &Attachment, plugged: Result<Outcome>) ->
     if outcome.record.is_host() {
         firewall::warn(ctx, |survey| survey.member(&outcome.record));
     }
-    let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced);
+    let is_new = matches!(outcome.change, Change::Repaired | Change::Replaced)
+        && outcome.changed_in_place.is_none();
     if outcome.record.leasing.held
         && let Err(error) = dhcp::hold::resume(ctx, &outcome.record.owner, is_new)
     {
@@ -145,27 +153,41 @@ fn plug(
     earlier: Option<&AttachmentRecord>,
 ) -> Result<Outcome> {
     in_target(ctx, request, wait, |mut site, request, records| {
-        let Some((record, difference)) = counterpart(request, records) else {
-            site.earlier = earlier.cloned().map(Box::new);
-            return fresh(ctx, &mut site, request, records, None);
-        };
-        if !difference.is_none() {
-            let allowed = ctx.origin.may_change(record);
-            allowed.map_err(|error| match difference.lists {
-                Some(_) => error.hint_instead(BY_LABEL),
-                None if difference.services.is_some() => error.hint_instead(BY_SERVICE_LABEL),
-                None => error,
-            })?;
+        site.earlier = earlier.cloned().map(Box::new);
+        let mut outcome = create_or_extend(ctx, site, request, records)?;
+        if matches!(ctx.origin, Origin::Typed(_)) {
+            let warning = leftovers::describe_leftovers(ctx, request, &outcome.record, records);
+            outcome.warnings.extend(warning);
         }
-        if difference.conflicts.is_empty() {
-            return in_place(ctx, &mut site, request, record, records, difference);
-        }
-        remove::recall_if_away(ctx, &mut site, request)?;
-        match request.replace {
-            true => replace(ctx, site, &in_place_of(request, record), record),
-            false => Err(conflict(record, &difference)),
-        }
+        Ok(outcome)
     })
+}
+
+fn create_or_extend(
+    ctx: &Context,
+    mut site: Site<'_>,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+) -> Result<Outcome> {
+    let Some((record, difference)) = counterpart(request, records) else {
+        return fresh(ctx, &mut site, request, records, None);
+    };
+    if !difference.is_none() {
+        let allowed = ctx.origin.may_change(record);
+        allowed.map_err(|error| match difference.lists {
+            Some(_) => error.hint_instead(BY_LABEL),
+            None if difference.services.is_some() => error.hint_instead(BY_SERVICE_LABEL),
+            None => error,
+        })?;
+    }
+    if difference.conflicts.is_empty() {
+        return in_place(ctx, &mut site, request, record, records, difference);
+    }
+    remove::recall_if_away(ctx, &mut site, request)?;
+    match request.replace {
+        true => replace(ctx, site, &in_place_of(request, record), record),
+        false => Err(conflict(record, &difference)),
+    }
 }
 
 /// The request that replaces an attachment, pinned to its interface.
@@ -229,12 +251,12 @@ fn mended(error: Error, did: bool, what: &str) -> Error {
 }
 
 /// Retries while other processes take the addresses that `auto` chose.
-fn until_free(
+fn until_free<T>(
     ctx: &Context,
     site: &mut Site<'_>,
     request: &Attachment,
-    mut attempt: impl FnMut(&mut Site<'_>) -> Result<Result<Outcome, Taken>>,
-) -> Result<Outcome> {
+    mut attempt: impl FnMut(&mut Site<'_>) -> Result<Result<T, Taken>>,
+) -> Result<T> {
     // No link is locked between attempts: freeing an address may need the same lock, and probes are
     // slow.
     while site.lost < TRIES {
@@ -425,7 +447,7 @@ fn replace(
         .is_empty()
     {
         true => error,
-        false => error.hint("a replacement keeps the access lists; to drop them, detach first"),
+        false => error.hint("to drop the access lists, omit them and pass --exact"),
     })?;
     services::admit::admit_in(ctx, &request.services, request.network.as_ref()).map_err(
         |error| match request.services == record.service_names() {

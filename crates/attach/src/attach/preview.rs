@@ -132,6 +132,7 @@ fn replacement(
     let mut draft = Draft::new(ctx, site, &anew, &others, segment, common)?;
     draft.record.host_ifname = keep.or(draft.record.host_ifname);
     draft.record.home = home.cloned().or(draft.record.home);
+    draft.record.replaces = Some(Box::new(record.clone()));
     let planned = draft.finish(ctx, site, &anew)?;
     services::admit::foresee_record(ctx, &planned.record, &common.networks)?;
     steps.extend(planned.steps);

@@ -5,3 +5,4 @@ pub mod remove;
 pub mod repair;
 pub mod resolver;
 pub mod transaction;
+pub mod update;

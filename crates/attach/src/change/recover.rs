@@ -1,6 +1,6 @@
 //! Crash recovery: completes or rolls back the records of operations whose process is gone.
 
-use super::{remove, transaction};
+use super::{remove, transaction, update};
 use crate::inspect::{self, drift, settings};
 use crate::link::{displaced, phys};
 use crate::publish;
@@ -10,7 +10,8 @@ use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::done;
 use netpipe_exec::Executor;
-use netpipe_plan::{Step, port_security, teardown};
+use netpipe_plan::update::plan_host_side;
+use netpipe_plan::{Step, teardown};
 use netpipe_registry::Taken;
 use netpipe_registry::lifecycle::Phase;
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
@@ -126,6 +127,9 @@ pub fn recover(
         // later repair creates the link, or gc finds the target gone.
         return transaction::finish(ctx, record).map(Recovered::Kept);
     }
+    if record.phase() == Phase::Updating {
+        return update::resume_update(ctx, place, record).map(Recovered::Completed);
+    }
     let Some(place) = place else {
         return roll_back(ctx, None, record);
     };
@@ -168,8 +172,8 @@ fn roll_back(
         }
         Phase::Extending => {
             let before = without_additions(record);
-            let mut steps = teardown::extension(record)?;
-            steps.extend(port_security::secure(&before, Some(record)));
+            let mut steps = teardown::extension(record);
+            steps.extend(plan_host_side(Some(record), &before)?);
             take_down(ctx, site, record, &before, &steps)?;
             Ok(Recovered::Shortened(before))
         }

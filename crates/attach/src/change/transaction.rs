@@ -291,7 +291,10 @@ impl<'a> Begun<'a> {
 
 /// Refuses an attachment whose served network was removed after it was planned. From its reservation on, its
 /// addresses keep the network. Returns the network of a tenant, or of published ports.
-fn confirm_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
+pub(super) fn confirm_network(
+    ctx: &Context,
+    record: &AttachmentRecord,
+) -> Result<Option<NetworkSpec>> {
     let is_served = record.tenant.is_some() || !record.publish.is_empty();
     let Some(name) = record.network.as_ref().filter(|_| is_served) else {
         return Ok(None);

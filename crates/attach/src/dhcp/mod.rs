@@ -20,7 +20,7 @@ use netpipe_context::targets::site::Site;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::with_leftover;
 use netpipe_exec::Executor;
-use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes, port_security};
+use netpipe_plan::{DhcpStep, Step, lease as plan, leased_routes, update};
 use netpipe_registry::lease::{Lease, LeaseKind};
 use netpipe_registry::record::{AttachmentRecord, Owner, State};
 use netpipe_resolve::{Inside, Place};
@@ -86,7 +86,7 @@ impl Change {
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);
         after.leasing.leases.sort_by_key(|lease| lease.kind);
-        steps.splice(..0, port_security::secure(&after, Some(record)));
+        steps.splice(..0, update::plan_host_side(Some(record), &after)?);
         // The replaced attachment holds its addresses until the replacement is complete.
         let replaced = record.replaces.iter();
         let replaced = replaced.flat_map(|before| before.all_addresses());

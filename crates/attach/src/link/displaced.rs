@@ -105,6 +105,14 @@ pub fn is_missed(record: &AttachmentRecord) -> bool {
 
 /// Restores what an attachment displaced, if the namespace is still the same.
 pub fn restore(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<Leftover> {
+    let mut failed = restore_saved(ctx, place, record)?;
+    if let Some(before) = record.before_update() {
+        failed.extend(restore_saved(ctx, place, before)?);
+    }
+    Ok(failed)
+}
+
+fn restore_saved(ctx: &Context, place: &Place, record: &AttachmentRecord) -> Result<Leftover> {
     let has_rules = record.routes.iter().any(|route| route.table.is_some());
     if record.saved == Saved::default() && !has_rules {
         return Ok(Leftover::new());

@@ -197,7 +197,7 @@ pub fn prepare(
     Ok(())
 }
 
-fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
+pub(crate) fn check_nic(nic: &Nic, mtu: u32) -> Result<()> {
     let (name, top) = (&nic.link.name, nic.top());
     if nic.link.hardware != libc::ARPHRD_ETHER {
         return Err(Error::usage(format!(

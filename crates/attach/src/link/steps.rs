@@ -143,6 +143,10 @@ pub fn foresee(inside: &mut Inside, steps: &[Step]) {
             } => foresee_address(inside, dev, *ip),
             Step::AddRoute(route) => inside.expect(&route.route, &route.dev),
             Step::Policy(PolicyStep::AddRoute { dev, route }) => inside.expect_in_table(route, dev),
+            Step::Policy(PolicyStep::DelRoute { route: gone, .. }) => {
+                let routes = &mut inside.policy.routes;
+                routes.retain(|it| it.table != gone.table || !it.route.is_same_as(&gone.route));
+            }
             Step::DelRoute(gone) => {
                 let link = inside.link(&gone.dev).map(|link| link.index);
                 inside.routes.retain(|route| {

@@ -40,7 +40,7 @@ impl State {
                 Self::Starting
             }
             _ if is_drained => Self::Drained,
-            (Health::Healthy, Phase::Active | Phase::Extending) => Self::Healthy,
+            (Health::Healthy, Phase::Active | Phase::Extending | Phase::Updating) => Self::Healthy,
         })
     }
 

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ipnetwork::IpNetwork;
+
 use super::links::resolved;
 use super::survey::Survey;
 use super::{Action, Change, Options, Prune, Report, Sort};
 use netpipe_attach::access::labels;
 use netpipe_attach::attach::compare::{self, Difference, difference};
-use netpipe_attach::attach::served;
+use netpipe_attach::attach::omitted;
 use netpipe_attach::check::Checker;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -30,7 +32,8 @@ pub(super) enum Verdict {
     Repair,
     /// Its record lacks something that a repeated attach adds or recovers.
     Mend,
-    Anew,
+    /// It gets exactly the settings of the request, in place if possible.
+    Replace,
     Reshape,
     /// Only its access lists or its services differ.
     Update,
@@ -114,7 +117,7 @@ fn item_of(
     };
     let (mut lists, mut services) = (None, None);
     match (&verdict, record) {
-        (Verdict::Anew, Some(record)) => {
+        (Verdict::Replace, Some(record)) => {
             if survey.options.prune == Prune::No {
                 request = compare::keep_lasting(&request, record);
             }
@@ -192,7 +195,7 @@ fn assess(
     let resolved: Vec<Result<Attachment>> = asked.collect();
     let name = place.as_ref().map_or(target, |place| &place.target);
     let records = survey.attachments.get(name).cloned().unwrap_or_default();
-    let pairs = pair(&resolved, &records);
+    let pairs = pair(survey, &resolved, &records);
     let entered = match &place {
         Ok(place) => checker.enter(place, &records),
         Err(_) => Ok(()),
@@ -247,9 +250,10 @@ fn change(
 }
 
 /// Matches each request with at most one record, and each record with at most one request. Requests
-/// that name an interface match first, then the others in order, and last those that differ in
-/// prefix length.
+/// that name an interface match first, then the others in order, then those that differ in
+/// prefix length, and last those that can take over the link of a record that would be pruned.
 pub(super) fn pair(
+    survey: &Survey<'_>,
     requests: &[Result<Attachment>],
     records: &[AttachmentRecord],
 ) -> Vec<Option<usize>> {
@@ -274,7 +278,55 @@ pub(super) fn pair(
             }
         }
     }
+
+    for (request, pair) in requests.iter().zip(&mut pairs) {
+        if let Ok(request) = request
+            && request.ifname.is_none()
+            && pair.is_none()
+        {
+            *pair = (0..records.len())
+                .find(|at| !taken[*at] && can_take_over(survey, request, &records[*at]));
+            if let Some(at) = *pair {
+                taken[at] = true;
+            }
+        }
+    }
     pairs
+}
+
+/// Whether a record that would be pruned can change into the request instead. Pruning comes first, so it still
+/// removes a record that is in the way of another attachment or of its network's change.
+fn can_take_over(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> bool {
+    if !survey.prunes(survey.is_own(record.topology.as_ref()))
+        || !may_replace(survey, request, record)
+    {
+        return false;
+    }
+
+    let mut freed = record.addresses.clone();
+    freed.retain(|own| request.static_addresses().all(|it| it.ip != *own));
+    let is_in_the_way = survey.topology.attachments.iter().any(|item| {
+        let is_sibling =
+            item.request.target == request.target && item.request.addresses != request.addresses;
+        let is_needed = |own: &IpNetwork| {
+            item.request
+                .given_ips()
+                .any(|ip| ip == own.ip() || is_sibling && own.contains(ip))
+        };
+        freed.iter().any(is_needed)
+    });
+
+    let keeps_network = record.network.as_ref().is_none_or(|name| {
+        let listed = survey.topology.networks.iter().find(|it| it.name == *name);
+        match (survey.network(name), listed) {
+            (Some(known), Some(listed)) => known.spec == listed.request.spec,
+            (Some(known), None) => !survey.prunes(survey.is_own(known.topology.as_ref())),
+            (None, listed) => listed.is_none(),
+        }
+    });
+    !is_in_the_way
+        && keeps_network
+        && omitted::can_keep_link(request, record, &survey.future_networks())
 }
 
 /// The error for recreating an attachment that does not belong to this topology.
@@ -289,7 +341,7 @@ fn anothers(record: &AttachmentRecord, conflicts: &[String]) -> Error {
         Some(other) => error.hint(format!("it belongs to the topology `{other}`")),
         None => error.hint("it does not belong to this topology"),
     };
-    error.hint("pass --replace to recreate it, or another ifname")
+    error.hint("pass --replace to change it, or another ifname")
 }
 
 fn lacks(found: &Difference) -> Vec<String> {
@@ -309,13 +361,13 @@ fn lacks(found: &Difference) -> Vec<String> {
 fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord) -> Difference {
     let mut found = difference(request, record);
     if survey.prunes(survey.is_own(record.topology.as_ref())) {
-        let network = record
-            .network
-            .as_ref()
-            .and_then(|name| survey.network(name));
-        let all = survey.networks.iter().map(|(_, known)| &known.spec);
-        let asked = served::as_asked(survey.ctx, record, network.map(|known| &known.spec), all);
-        found.conflicts.extend(difference(request, &asked).extras);
+        let networks = survey.network_specs();
+        found.conflicts.extend(omitted::describe_surplus(
+            survey.ctx, request, record, &networks,
+        ));
+        found
+            .conflicts
+            .extend(omitted::describe_ignored_options(request, record));
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.
     let moves = record.service_of_ports() != wanted_services(survey, request, record).first();
@@ -337,7 +389,7 @@ fn may_replace(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRec
     survey.is_own(record.topology.as_ref()) || survey.options.replace || request.replace
 }
 
-/// Whether the attachment will be made anew, as far as its record tells.
+/// Whether the attachment will get exactly the settings of the request, as far as its record tells.
 pub(super) fn is_remade(
     survey: &Survey<'_>,
     request: &Attachment,
@@ -358,20 +410,34 @@ fn judge(
         let reason = "it belongs to an earlier container".into();
         return Ok((Verdict::Mend, vec![reason]));
     }
+    let own = survey.is_own(record.topology.as_ref());
+    let is_exact = survey.prunes(own) && may_replace(survey, request, record);
     if record.is_unfinished() {
-        let reason = format!("it is {}", record.state_word());
-        return Ok((Verdict::Mend, vec![reason]));
+        let verdict = if is_exact {
+            Verdict::Replace
+        } else {
+            Verdict::Mend
+        };
+        return Ok((verdict, vec![format!("it is {}", record.state_word())]));
     }
     let found = differs(survey, request, record);
-    let own = survey.is_own(record.topology.as_ref());
     let mut relisted = record
         .lists()
         .differences(&wanted_lists(survey, request, record));
     let services = wanted_services(survey, request, record);
     relisted.extend(ServiceName::difference(&record.service_names(), &services));
-    if !found.conflicts.is_empty() {
+    // Addresses and services have routes that come and go with them.
+    let changes_routes = is_exact
+        && (found.adds_addresses() || services != record.service_names())
+        && omitted::can_keep_link(request, record, &survey.network_specs());
+    if !found.conflicts.is_empty() || changes_routes {
         if may_replace(survey, request, record) {
-            return Ok((Verdict::Anew, [found.conflicts, relisted].concat()));
+            let missing = lacks(&found);
+            relisted.extend(reshaped(request, record, survey.prunes(own)));
+            return Ok((
+                Verdict::Replace,
+                [found.conflicts, missing, relisted].concat(),
+            ));
         }
         return Err(anothers(record, &found.conflicts));
     }

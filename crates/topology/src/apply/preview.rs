@@ -158,13 +158,15 @@ impl<'a> Scene<'a> {
         }
         match item.verdict {
             Verdict::New if !request.reaches_out() => {}
-            Verdict::Anew => {
+            Verdict::Replace => {
                 request.replace = true;
                 let mut common = Common::of(survey.future_networks());
                 if let Some(segment) = foreseen(ctx, coming, &common, &request)? {
                     common.assume(&request, segment);
                 }
-                return attach::preview(ctx, &request, None, true, common);
+                return attach::preview_exactly(ctx, &request, common, |held| {
+                    survey.may_free(held)
+                });
             }
             Verdict::Repair | Verdict::Update => return Ok(Vec::new()),
             Verdict::Reshape => {

@@ -132,7 +132,10 @@ fn attachments(
         let records = survey.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
         let kept = match requests.iter().all(Result::is_ok) {
-            true => pair(&requests, records).into_iter().flatten().collect(),
+            true => pair(survey, &requests, records)
+                .into_iter()
+                .flatten()
+                .collect(),
             // An invalid request must not cause a removal.
             false => (0..records.len()).collect(),
         };

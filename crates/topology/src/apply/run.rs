@@ -7,7 +7,7 @@ use super::assess::{Item, TargetPlan, Verdict};
 use super::{Fate, Options, Report, repairs, signal};
 use netpipe_attach::attach::group::{self, Job, OPERATIONS};
 use netpipe_attach::attach::{self, Change, Outcome};
-use netpipe_attach::change::{recover, remove};
+use netpipe_attach::change::{recover, remove, update};
 use netpipe_attach::detach::{self, Which};
 use netpipe_attach::services::backend;
 use netpipe_attach::{access, publish, shape};
@@ -270,13 +270,13 @@ fn act(ctx: &Context, item: &Item, options: &Options, undos: &mut Vec<Undo>) -> 
         Verdict::New => attach::attach(ctx, request, options.wait)?,
         _ if item.services.is_some() => mend(ctx, item, options, undos)?,
         Verdict::Mend => mend(ctx, item, options, undos)?,
-        Verdict::Anew => {
+        Verdict::Replace => {
             let mut request = request.clone();
             request.replace = true;
             if let Some(record) = &item.record {
                 request.ifname = Some(record.owner.ifname.clone());
             }
-            attach::anew(ctx, &request, options.wait)?
+            attach::attach_exactly(ctx, &request, options.wait)?
         }
         Verdict::Repair => repair(ctx, recorded()?)?,
         Verdict::Reshape => Outcome::new(Change::Reshaped, recorded()?.clone()),
@@ -326,11 +326,11 @@ fn reshape(
     undos: &mut Vec<Undo>,
 ) -> Result<Outcome> {
     let made = [attach::Change::Attached, attach::Change::Replaced].contains(&outcome.change);
-    if made {
+    if made && outcome.changed_in_place.is_none() {
         return Ok(outcome);
     }
     let owner = outcome.record.owner.clone();
-    let is_asked = matches!(item.verdict, Verdict::Reshape);
+    let is_asked = matches!(item.verdict, Verdict::Reshape | Verdict::Replace);
     let wanted = item.request.shape;
     if outcome.record.shape != wanted && (wanted.is_some() || is_asked) {
         let before = outcome.record.shape;
@@ -367,6 +367,8 @@ pub(super) enum Undo {
     Detach(Target, IfName),
     Shorten(Box<AttachmentRecord>, Box<AttachmentRecord>),
     PutBack(Box<AttachmentRecord>),
+    /// Changes the link in place, back to this record.
+    Revert(Box<AttachmentRecord>),
     Reshape(Target, IfName, Option<Shape>),
     /// Restores the access lists of this record.
     Relist(Box<AttachmentRecord>),
@@ -379,6 +381,9 @@ pub(super) enum Undo {
 impl Undo {
     /// The undo for an outcome; none for a mere repair.
     pub fn of(outcome: &Outcome, before: Option<&AttachmentRecord>) -> Option<Self> {
+        if let Some(before) = &outcome.changed_in_place {
+            return Some(Self::Revert(before.clone()));
+        }
         let record = &outcome.record;
         match (outcome.change, before) {
             (Change::Attached, _) => Some(Self::Detach(
@@ -401,6 +406,14 @@ impl Undo {
             }
             Self::Shorten(before, after) => shorten(ctx, &before, &after),
             Self::PutBack(before) => put_back(ctx, &before),
+            Self::Revert(before) => update::edit_attachment(ctx, &before.owner, |record| {
+                // A lease may have been renewed meanwhile.
+                let leases = std::mem::take(&mut record.leasing.leases);
+                record.clone_from(&before);
+                record.leasing.leases = leases;
+                Ok(())
+            })
+            .map(drop),
             Self::Relist(before) => access::set(ctx, &before, before.lists(), |_| {}).map(drop),
             Self::Rejoin(before) => backend::restore(ctx, &before).map(drop),
             Self::Unclaim(new) => {
@@ -447,7 +460,7 @@ fn put_back(ctx: &Context, before: &AttachmentRecord) -> Result<()> {
     attach::put_back(ctx, &place, before)
 }
 
-/// Withdraws published ports from attachments that will be recreated, if others are to get them.
+/// Withdraws published ports from attachments that will be changed, if others are to get them.
 /// So ports can move between attachments in any order.
 pub(super) fn hand_over(ctx: &Context, plans: &mut [TargetPlan]) {
     let can_run = |plan: &TargetPlan| {
@@ -458,12 +471,17 @@ pub(super) fn hand_over(ctx: &Context, plans: &mut [TargetPlan]) {
         .iter()
         .filter(|plan| can_run(plan))
         .flat_map(|plan| &plan.items);
-    let wanted: Vec<Publish> = items
-        .flat_map(|item| item.request.publish.iter().copied())
+    let wanted: Vec<(String, Publish)> = items
+        .flat_map(|item| {
+            item.request
+                .publish
+                .iter()
+                .map(|port| (item.change.name.clone(), *port))
+        })
         .collect();
     let plans = plans.iter_mut().filter(|plan| can_run(plan));
     for item in plans.flat_map(|plan| &mut plan.items) {
-        let (Verdict::Anew, Some(record)) = (&item.verdict, &item.record) else {
+        let (Verdict::Replace, Some(record)) = (&item.verdict, &item.record) else {
             continue;
         };
         // The ports of one service are not those of another.
@@ -473,9 +491,9 @@ pub(super) fn hand_over(ctx: &Context, plans: &mut [TargetPlan]) {
         };
         let mut kept = record.publish.clone();
         kept.retain(|port| {
-            !wanted
-                .iter()
-                .any(|it| !own.contains(it) && it.clash(port).is_some())
+            !wanted.iter().any(|(name, it)| {
+                *name != item.change.name && !own.contains(it) && it.clash(port).is_some()
+            })
         });
         if kept.len() < record.publish.len() {
             match ctx.unless_stopped(|| publish::set(ctx, record, kept)) {

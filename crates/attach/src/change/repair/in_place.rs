@@ -8,7 +8,7 @@ use netpipe_context::targets::site::Site;
 use netpipe_host::bridge::host_bridge::accept_ra;
 use netpipe_plan::kind::bridge;
 use netpipe_plan::nic_step::NicStep;
-use netpipe_plan::{Side, Step, VlanStep, default_routes, port_security, shape, veth_step};
+use netpipe_plan::{Side, Step, VlanStep, default_routes, shape, update, veth_step};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_sys::route::DevRoute;
@@ -68,7 +68,6 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             wanted: (**should).clone(),
             before: (**is).clone(),
         })],
-        Drift::Unsecured(_) => Vec::from_iter(port_security::secure(record, None)),
         Drift::NoFlag(name, flag) => vec![Step::flag(name, *flag)],
         Drift::NoRule(rule) => vec![Step::AddRules(vec![(**rule).clone()])],
         Drift::NoBridge(name) => {
@@ -82,6 +81,7 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
             vec![shape::step(name, *wanted, root.ours())]
         }
         Drift::Down(_)
+        | Drift::Unsecured(_)
         | Drift::NoShim(_)
         | Drift::NoHostRoute(_)
         | Drift::NoAddress(_)
@@ -115,7 +115,9 @@ pub(crate) fn mending(
     inside: &Inside,
 ) -> Result<Vec<Step>> {
     let mend = |one| mend(record, host, inside, one);
-    let mut steps: Vec<_> = found.iter().flat_map(mend).collect();
+    let is_port_as_recorded = !found.iter().any(|one| matches!(one, Drift::Unsecured(_)));
+    let mut steps = update::plan_host_side(is_port_as_recorded.then_some(record), record)?;
+    steps.extend(found.iter().flat_map(mend));
     if let HostSide::Ovs(side) = host
         && found.iter().any(|one| matches!(one, Drift::Switch(_)))
     {

@@ -90,7 +90,17 @@ impl PortTable<'_> {
         let (Some(handle), None) = (self.handle()?, link::find(host, self.0.as_str())?) else {
             return Ok(());
         };
-        let (name, handle) = (self.name(), handle.to_be_bytes());
+        self.delete_by_handle(handle)
+    }
+
+    pub fn delete(&self) -> KernelResult<()> {
+        self.handle()?
+            .map_or(Ok(()), |handle| self.delete_by_handle(handle))
+    }
+
+    fn delete_by_handle(&self, handle: u64) -> KernelResult<()> {
+        let name = self.name();
+        let handle = handle.to_be_bytes();
         let mut batch = TableBatch::new(Layer::Netdev, &name);
         batch.push(NFT_MSG_DELTABLE, 0, |it| it.put(NFTA_TABLE_HANDLE, &handle));
         match batch.commit(&mut Nfnetlink::open_as(true)?) {

@@ -59,7 +59,7 @@ fn asked<'s>(survey: &'s Survey<'_>, problems: &mut Problems) -> Vec<Asked<'s>> 
             .map_or(target, |place| place.target);
         let records = survey.attachments.get(&name).map_or(&[][..], Vec::as_slice);
         let requests: Vec<_> = items.iter().map(|item| resolved(survey, item)).collect();
-        let pairs = pair(&requests, records);
+        let pairs = pair(survey, &requests, records);
         for ((request, at), item) in requests.into_iter().zip(pairs).zip(items) {
             let record = at.and_then(|at| records.get(at));
             match request {

@@ -1,0 +1,290 @@
+//! Compares an attachment with the defaults of the options that a request omits.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::addresses::find_kept_address;
+use super::compare::{difference, plugs};
+use super::served;
+use crate::link::{names, nic};
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_plan::kind::{self, USUAL_MTU};
+use netpipe_registry::bridge::BridgeRecord;
+use netpipe_registry::keys;
+use netpipe_registry::lease::LeaseKind;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::segment::Networks;
+use netpipe_resolve::host::{AttachPoint, Bridge};
+use netpipe_spec::{Attachment, Diff, LinkKind, NetworkName, NicMode};
+use netpipe_tenants::ipam::network;
+
+/// Describes what an attachment has beyond a request and its network, apart from access lists, services and shaping.
+pub fn describe_surplus(
+    ctx: &Context,
+    request: &Attachment,
+    record: &AttachmentRecord,
+    networks: &Networks,
+) -> Vec<String> {
+    let own = networks
+        .iter()
+        .find(|(name, _)| Some(name) == record.network.as_ref());
+    let own = own.map(|(_, spec)| spec);
+    let asked = served::as_asked(ctx, record, own, networks.iter().map(|(_, spec)| spec));
+    let mut diff = Diff {
+        extras: difference(request, &asked).extras,
+        ..Diff::default()
+    };
+
+    let subnets = match own {
+        Some(spec) if request.subnets.is_empty() => &spec.subnets,
+        _ => &request.subnets,
+    };
+    if request.wants_auto() && !subnets.is_empty() {
+        let kept = subnets
+            .iter()
+            .filter_map(|subnet| find_kept_address(request, record, *subnet));
+        let wanted: Vec<IpAddr> = request.given_ips().chain(kept).collect();
+        let surplus = record
+            .addresses
+            .iter()
+            .filter(|own| !wanted.contains(&own.ip()));
+        diff.extras
+            .extend(surplus.map(|own| format!("it has the address {own}")));
+    }
+    if request.wants_lease() {
+        if !request.default_route {
+            diff.surplus(
+                &request.all_gateways(),
+                &asked.gateways,
+                "it has a default route via {}",
+            );
+        }
+        let omits_default = !request.default_route && request.metric.is_none();
+        diff.extra(
+            asked.default_route && omits_default,
+            "it has a default route",
+        );
+        diff.extra(
+            asked.metric.is_some() && request.metric.is_none(),
+            "its default route has a metric",
+        );
+    }
+
+    // An error about the link is reported when the attachment is changed or repaired.
+    if request.mtu.is_none() && find_default_mtu(ctx, record).is_ok_and(|mtu| mtu != record.mtu) {
+        diff.extras.push(format!("it has the MTU {}", record.mtu));
+    }
+    let has = record.config();
+    diff.extra(
+        has.same_subnet && !request.same_subnet,
+        "it has --same-subnet",
+    );
+    diff.extra(
+        has.no_announce && !request.no_announce,
+        "it has --no-announce",
+    );
+    diff.extra(
+        has.dhcp_timeout.is_some() && request.dhcp_timeout.is_none(),
+        "it has a DHCP timeout",
+    );
+    diff.extras
+        .extend(describe_link_surplus(request, record, networks));
+    diff.extras
+}
+
+/// Describes the requested options that a plain repeat of `attach` does not compare.
+pub fn describe_ignored_options(request: &Attachment, record: &AttachmentRecord) -> Vec<String> {
+    let has = record.config();
+    let mut diff = Diff::default();
+    diff.conflict(
+        request.same_subnet && !has.same_subnet,
+        "it lacks --same-subnet",
+    );
+    diff.conflict(
+        request.no_announce && record.announce,
+        "it announces its addresses",
+    );
+    diff.conflict(
+        request.no_firewall && !has.no_firewall,
+        "it lacks --no-firewall",
+    );
+    diff.conflict(
+        request.no_port_security && record.port_security.is_none(),
+        "it is not exempt from port security",
+    );
+    diff.conflict(
+        request.dhcp_timeout.is_some() && request.dhcp_timeout != has.dhcp_timeout,
+        "it has another DHCP timeout",
+    );
+    for subnet in request.subnets.iter().filter(|_| record.auto) {
+        let is_in = |own: &IpNetwork| subnet.contains(own.ip()) && subnet.prefix() == own.prefix();
+        diff.conflict(
+            !record.addresses.iter().any(is_in),
+            &format!("it has no address of {subnet}"),
+        );
+    }
+    diff.conflicts
+}
+
+/// The omitted options whose defaults only a new link can have.
+fn describe_link_surplus(
+    request: &Attachment,
+    record: &AttachmentRecord,
+    networks: &Networks,
+) -> Vec<String> {
+    fn describe<T: std::fmt::Display, A>(
+        what: &str,
+        has: Option<T>,
+        asked: Option<A>,
+    ) -> Option<String> {
+        has.filter(|_| asked.is_none())
+            .map(|has| format!("it has the {what} {has}"))
+    }
+
+    let default_mac = record
+        .home
+        .as_ref()
+        .map_or_else(|| names::mac(&record.owner), |home| home.mac);
+    let has_own_mac = record.mac != default_mac && !record.shares_mac();
+    let peer = record.peer.as_ref();
+    let peer = peer.filter(|peer| peer.mac != names::mac(&peer.owner(&record.owner.host)));
+    let port = record
+        .host_ifname
+        .as_ref()
+        .filter(|name| !names::is_end(name.as_str()));
+    let mode = record
+        .mode()
+        .filter(|mode| Some(*mode) != NicMode::default_of(record.kind));
+    let told = &record.leasing.told;
+
+    // An attachment may be older than the registered network of its link.
+    let is_default = |name: &NetworkName| {
+        [networks, &[]].iter().any(|all| {
+            network::of_request(all, request, &record.link)
+                .ok()
+                .is_none_or(|it| it == *name)
+        })
+    };
+    let is_same_vlan = request.port_vlan() == record.vlan && request.link.name == record.link;
+    let network = record
+        .network
+        .as_ref()
+        .filter(|name| is_same_vlan && !is_default(name));
+
+    let all = [
+        describe(
+            "MAC",
+            has_own_mac.then_some(record.mac),
+            request.mac.as_ref(),
+        ),
+        describe(
+            "peer MAC",
+            peer.map(|peer| peer.mac),
+            request.peer_mac.as_ref(),
+        ),
+        describe("host interface", port, request.host_ifname.as_ref()),
+        describe("mode", mode, request.mode),
+        describe("mode", record.ipoib.mode, request.mode),
+        describe("partition", record.ipoib.pkey, request.pkey),
+        describe(
+            "DHCP client id",
+            told.client_id.as_ref(),
+            request.dhcp_client_id.as_ref(),
+        ),
+        describe(
+            "DHCP host name",
+            told.hostname.as_ref(),
+            request.dhcp_hostname.as_ref(),
+        ),
+        describe("network", network, request.network.as_ref()),
+        (!record.firewall && !request.no_firewall).then(|| "it has --no-firewall".into()),
+    ];
+    all.into_iter().flatten().collect()
+}
+
+/// Whether an attachment can become exactly as requested without a new link.
+pub fn can_keep_link(request: &Attachment, record: &AttachmentRecord, networks: &Networks) -> bool {
+    // Every option that is not copied here needs a new link, also one that is added later.
+    let mut changed = record.clone();
+    changed.mtu = request.mtu.map_or(record.mtu, |mtu| mtu.0);
+    changed.gateways = request.all_gateways();
+    changed.default_route = request.default_route;
+    changed.metric = request.metric;
+    changed.port_security = request.wants_port_security();
+    changed.routes.clone_from(&request.routes);
+    changed.publish.clone_from(&request.publish);
+    changed.aliases.clone_from(&request.aliases);
+    let mut diff = Diff::default();
+    diff.options(request, &changed.config());
+
+    let (has_link, link) = plugs(request, record);
+    let asks = Vec::from_iter(request.addresses.iter().filter_map(LeaseKind::of));
+    let leases = &record.leasing.asks;
+    let network = network::of_request(networks, request, &record.link).ok();
+    diff == Diff::default()
+        && has_link == link
+        && request.link.kind.is_none_or(|kind| kind == record.kind)
+        && (request.network.is_some() || request.no_register || network == record.network)
+        && request.no_firewall != record.firewall
+        && asks.len() == leases.len()
+        && asks.iter().all(|kind| leases.contains(kind))
+        && describe_link_surplus(request, record, networks).is_empty()
+}
+
+/// The MTU that an attachment would have without `--mtu`.
+pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
+    let may_be_explicit = record.mtu != USUAL_MTU && record.asked_mtu.is_none();
+    if !record.explicit_mtu.unwrap_or(may_be_explicit) {
+        return Ok(record.mtu);
+    }
+    if let Some(home) = &record.home {
+        return Ok(home.mtu);
+    }
+    if record.kind == LinkKind::Veth {
+        return Ok(USUAL_MTU);
+    }
+
+    let mut host = ctx.host_netlink()?;
+    let attach_point = nic::attach_point_of_record(ctx, &mut host, record)?;
+    let current = kind::mtu(&attach_point, None);
+    if current != record.mtu || !record.kind.has_host_end() {
+        return Ok(current);
+    }
+
+    // A bridge has the MTU of its smallest port, which may be this one (`br_mtu_auto_adjust` in net/bridge/br_if.c).
+    let registry = ctx.registry()?;
+    let bridge: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, &record.link))?;
+    let mut limits = Vec::from_iter(bridge.and_then(|it| it.made?.mtu));
+    let is_explicit = record.explicit_mtu.is_some();
+    match attach_point {
+        AttachPoint::Bridge(Bridge::Existing(bridge))
+            if is_explicit || kind::bridge::is_ours(&bridge) =>
+        {
+            // Other attachments may have inherited this one's MTU.
+            let mut ignored = vec![record.clone()];
+            if is_explicit && kind::bridge::is_ours(&bridge) {
+                ignored = registry.users_of(&record.link)?;
+            }
+            let ignored = Vec::from_iter(
+                ignored
+                    .iter()
+                    .flat_map(|it| &it.host_ifname)
+                    .map(|it| it.as_str()),
+            );
+            let mut ports = links::list(&mut host)?;
+            ports.retain(|it| {
+                it.master == Some(bridge.index) && !ignored.contains(&it.name.as_str())
+            });
+            limits.extend(ports.iter().map(|port| port.mtu));
+        }
+        AttachPoint::Ovs(_) if is_explicit => {
+            let mut tunnels = netpipe_host::tunnel::records(ctx)?;
+            tunnels.retain(|it| it.bridge.as_ref() == Some(&record.link));
+            limits.extend(tunnels.iter().map(|it| it.mtu.max(current)));
+        }
+        _ => return Ok(current),
+    }
+    Ok(limits.into_iter().min().unwrap_or(USUAL_MTU))
+}

@@ -1,0 +1,238 @@
+//! The whole plan that changes an existing link from one record to another, in the current state of its target.
+
+use ipnetwork::IpNetwork;
+
+use super::{displaced, nic_side, steps};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::targets::site::Site;
+use netpipe_plan::update::{self, RouterPortSteps};
+use netpipe_plan::{
+    DevRoute, PolicyStep, Side, Step, addressing, default_routes, policy_step, port_security,
+    shape, teardown,
+};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_resolve::Inside;
+use netpipe_resolve::host::AttachPoint;
+use netpipe_spec::Sysctl;
+
+const IPV6_OF_NEW_LINKS: &str = "net/ipv6/conf/default/disable_ipv6";
+
+#[derive(Debug, Default)]
+pub struct LinkUpdate {
+    /// The steps that precede the change of the access lists and published ports.
+    pub closing: Vec<Step>,
+    pub steps: Vec<Step>,
+    /// The target's other attachments that will have something else to restore, before and after.
+    pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
+}
+
+/// The sysctls whose values [`plan_update`] must know.
+pub fn list_sysctls(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Vec<String> {
+    let mut keys = addressing::settings_of(before, inside);
+    keys.extend(addressing::settings_of(after, inside));
+    keys.extend(displaced::settings(before));
+    keys.extend([after.owner.ifname.as_str(), "default"].map(update::format_promotion_key));
+    keys.sort();
+    keys.dedup();
+    keys
+}
+
+pub fn plan_update(
+    ctx: &Context,
+    site: &mut Site<'_>,
+    attach_point: &AttachPoint,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<LinkUpdate> {
+    if let AttachPoint::Ovs(bridge) = attach_point {
+        port_security::check_switch(after, bridge)?;
+    }
+    policy_step::refuse_clash(after, &site.inside)?;
+
+    let router = match (attach_point, &after.router_port) {
+        (AttachPoint::Router(router), Some(port)) => {
+            update::plan_router_port(before, after, port, router)
+        }
+        _ => RouterPortSteps::default(),
+    };
+    let mut plan = LinkUpdate {
+        closing: [
+            update::plan_host_side(Some(before), after)?,
+            router.before_lists,
+        ]
+        .concat(),
+        steps: router.after_lists,
+        heirs: Vec::new(),
+    };
+
+    // What a detach would restore for the settings that go.
+    let mut released = before.clone();
+    released.routes.clear();
+    released
+        .saved
+        .routes
+        .retain(|it| !after.saved.routes.contains(it));
+    released
+        .saved
+        .sysctls
+        .retain(|it| !after.saved.sysctls.contains(it));
+    let shared = displaced::shared_settings(ctx, &released)?;
+    let restoring = teardown::restore(&released, &shared, &site.inside);
+
+    let mut others = ctx.registry()?.all_of_target(&after.owner.target)?.records;
+    others.retain(|other| other.owner != after.owner);
+    for other in &mut others {
+        let heir = update_heir(other, &released, after);
+        if heir != *other {
+            plan.heirs
+                .push((std::mem::replace(other, heir.clone()), heir));
+        }
+    }
+
+    plan.steps
+        .extend(plan_link_settings(before, after, &site.inside)?);
+    plan.steps.extend(plan_addressing(
+        before,
+        after,
+        &others,
+        restoring,
+        &site.inside,
+    )?);
+    plan.steps
+        .extend(plan_end_of_ipv6(before, after, &site.inside));
+    plan.steps.extend(nic_side::routes_to(
+        &mut site.host,
+        after,
+        &after.addresses,
+    )?);
+    Ok(plan)
+}
+
+/// An attachment that has displaced a default route of this link will restore its successor, or else what that route
+/// had displaced.
+fn update_heir(
+    other: &AttachmentRecord,
+    released: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> AttachmentRecord {
+    let [old, new] = [released, after].map(update::list_default_routes);
+    let mut heir = other.clone();
+    heir.saved.sysctls = displaced::inherited(other, released).sysctls;
+    heir.saved.routes.clear();
+
+    for saved in &other.saved.routes {
+        let is_it = |route| saved.route.is_same_as(route);
+        if saved.dev != after.owner.ifname || !old.iter().any(is_it) || new.iter().any(is_it) {
+            heir.saved.routes.push(saved.clone());
+            continue;
+        }
+        let destination = saved.route.destination;
+        let successors = new.iter().filter(|it| it.metric == saved.route.metric);
+        let successors = successors.map(|route| DevRoute {
+            dev: saved.dev.clone(),
+            route: route.clone(),
+        });
+        let all = successors.chain(released.saved.routes.iter().cloned());
+        heir.saved
+            .routes
+            .extend(all.filter(|it| it.route.destination == destination));
+    }
+    heir
+}
+
+fn plan_link_settings(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let dev = &after.owner.ifname;
+    let mut steps = Vec::new();
+    let Some(link) = inside.link(dev) else {
+        return Ok(steps);
+    };
+
+    if before.mtu != after.mtu && link.mtu != after.inner_mtu() {
+        steps.push(Step::set_mtu(
+            Side::Target,
+            dev,
+            after.inner_mtu(),
+            link.mtu,
+        ));
+    }
+    let wanted = shape::wanted(after)?;
+    let current = inside.root(link.index).ours();
+    if (before.shape != after.shape || before.mtu != after.mtu) && !wanted.has_become(&current) {
+        steps.push(shape::step(dev, wanted, current));
+    }
+    Ok(steps)
+}
+
+fn plan_addressing(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    restoring: Vec<Step>,
+    inside: &Inside,
+) -> Result<Vec<Step>> {
+    let dev = &after.owner.ifname;
+    let index = inside.link(dev).map(|link| link.index);
+    let mut missing = after.addresses.clone();
+    missing.retain(|ip| {
+        !inside
+            .addresses
+            .iter()
+            .any(|it| Some(it.link) == index && it.ip == *ip)
+    });
+
+    let (old_rules, old_table_routes) = policy_step::plan_removals(before, after, inside)
+        .into_iter()
+        .map(Step::Policy)
+        .partition(|step| matches!(step, Step::Policy(PolicyStep::DelRule(_))));
+    let mut steps: Vec<Step> = old_table_routes;
+    let stale = update::find_stale_routes(before, after, inside);
+    steps.extend(stale.into_iter().map(Step::DelRoute));
+    steps.extend(restoring);
+    let mut inside = inside.clone();
+    steps::foresee(&mut inside, &steps);
+
+    let mut defaults = default_routes::in_effect(after, others);
+    defaults.retain(|default| {
+        let route = default.route(default_routes::metric(after));
+        !after.is_routed_by_docker() && !route.is_ok_and(|it| inside.has_route(dev, &it))
+    });
+    let mut routing = Vec::new();
+    for step in steps::addressing_steps(after, &defaults, &missing, &inside)? {
+        match &step {
+            Step::AddAddress { .. } => {}
+            Step::AddRoute(new) if inside.has_route(dev, &new.route) => {}
+            Step::SetSysctl { setting, .. } if after.sysctls.contains(setting) => {}
+            Step::SetSysctl { .. } => steps.push(step),
+            _ => routing.push(step),
+        }
+    }
+
+    steps.extend(update::plan_addresses(before, after, &missing, &inside));
+    steps.extend(routing);
+    steps.extend(old_rules);
+    Ok(steps)
+}
+
+/// Turns IPv6 off again on a link that had it only for its addresses.
+fn plan_end_of_ipv6(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Option<Step> {
+    let [had, has] = [before, after]
+        .map(|it| it.addresses.iter().any(IpNetwork::is_ipv6) || it.leasing.asks_v6());
+    let key = format!("net/ipv6/conf/{}/disable_ipv6", after.owner.ifname);
+    let default = inside.sysctls.get(IPV6_OF_NEW_LINKS)?;
+
+    let ends = had && !has && default != "0" && after.needs(&key).is_none();
+    ends.then(|| Step::set(Side::Target, Sysctl::new(key, default.clone()), "0"))
+}

@@ -1,0 +1,204 @@
+//! The steps that take an existing link from one record to another.
+//!
+//! They are right for any state between the two records. So the same plan finishes an interrupted change, and with the
+//! records swapped it undoes one.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::port_security::{self, SecuredPort};
+use crate::router::{Item, port_items};
+use crate::{DevRoute, RouterStep, Side, Step, Within, default_routes, teardown};
+use netpipe_base::Result;
+use netpipe_registry::record::{AttachmentRecord, Saved};
+use netpipe_resolve::Inside;
+use netpipe_resolve::router::Gateway;
+use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::route::Route;
+
+/// The host's steps for any change of a record. They precede those in the target. Without `before`, the port's filter
+/// is unknown, and is written again.
+pub fn plan_host_side(
+    before: Option<&AttachmentRecord>,
+    after: &AttachmentRecord,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::from_iter(port_security::secure(after, before));
+    let Some(before) = before else {
+        return Ok(steps);
+    };
+
+    if !after.has_port_security() {
+        steps.extend(SecuredPort::of(before).map(Step::UnsecurePort));
+    }
+    if let Some(port) = &after.host_ifname {
+        if before.mtu != after.mtu {
+            steps.push(Step::set_mtu(Side::Host, port, after.mtu, before.mtu));
+        }
+        for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
+            let on = after.bridge_flags.contains(&flag);
+            if flag.is_of_port() && on != before.bridge_flags.contains(&flag) {
+                let name = port.clone();
+                steps.push(Step::SetFlag { name, flag, on });
+            }
+        }
+    }
+    steps.extend(teardown::host_routes(
+        before,
+        &find_freed_addresses(before, after),
+    )?);
+    Ok(steps)
+}
+
+/// The fixed addresses that `after` does not have with any prefix length.
+pub fn find_freed_addresses(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpNetwork> {
+    let mut freed = before.addresses.clone();
+    freed.retain(|old| after.all_addresses().all(|new| new.ip() != old.ip()));
+    freed
+}
+
+/// The steps at a router's port, around the change of its access lists. So no address is reachable without its list.
+#[derive(Debug, Default)]
+pub struct RouterPortSteps {
+    pub before_lists: Vec<Step>,
+    pub after_lists: Vec<Step>,
+}
+
+pub fn plan_router_port(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    port: &IfName,
+    router: &Gateway,
+) -> RouterPortSteps {
+    let within = Within::Router(router.netns.clone());
+    let [old, new] = [before, after].map(|record| {
+        let addresses = record.routed_addresses();
+        let mut items = port_items(port, &addresses, &router.addresses, router.bridge.as_ref());
+        items.insert(Item::Mtu(port.clone(), record.mtu));
+        items
+    });
+
+    let mut steps = RouterPortSteps::default();
+    for item in &new - &old {
+        steps.after_lists.push(within.step(RouterStep::Add(item)));
+    }
+    for item in &old - &new {
+        let list = match item {
+            Item::Route(_) => &mut steps.before_lists,
+            Item::Address(..) => &mut steps.after_lists,
+            _ => continue,
+        };
+        list.push(within.step(RouterStep::Del(item)));
+    }
+    steps
+}
+
+/// The default routes that netpipe sets for a record.
+pub fn list_default_routes(record: &AttachmentRecord) -> Vec<Route> {
+    if record.is_routed_by_docker() {
+        return Vec::new();
+    }
+    let metrics = default_routes::metric(record);
+    let defaults = default_routes::recorded(record).into_iter();
+    defaults.flat_map(|it| it.route(metrics)).collect()
+}
+
+fn list_main_routes(record: &AttachmentRecord) -> Vec<Route> {
+    let in_main = record.routes.iter().filter(|spec| spec.table.is_none());
+    let routes = in_main.copied().map(Route::from);
+    routes.chain(list_default_routes(record)).collect()
+}
+
+/// The link's routes that must go before its old addresses do, those with a gateway first.
+///
+/// This includes the routes that the kernel would drop silently, so that an undo restores them. It also includes
+/// those whose gateway's subnet goes, so that the kernel checks them when they are added again.
+pub fn find_stale_routes(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    inside: &Inside,
+) -> Vec<DevRoute> {
+    let dev = &after.owner.ifname;
+    let index = inside.link(dev).map(|link| link.index);
+    let [old, new] = [before, after].map(list_main_routes);
+    let freed = find_freed_addresses(before, after);
+    let [had, has] = [before, after].map(AttachmentRecord::own_addresses);
+    let loses_all = |is: &dyn Fn(&IpNetwork) -> bool| had.iter().any(is) && !has.iter().any(is);
+    let loses_subnet = |gateway: IpAddr| loses_all(&|own| own.contains(gateway));
+
+    let is_stale = |route: &&Route| {
+        let is_in = |all: &[Route]| all.iter().any(|it| it.is_same_as(route));
+        is_in(&old) && !is_in(&new)
+            || route.gateway.is_some_and(loses_subnet)
+            || freed.iter().any(|own| Some(own.ip()) == route.source)
+            || route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4)
+    };
+    let own = inside
+        .routes
+        .iter()
+        .filter(|route| Some(route.link) == index && !route.is_from_kernel() && !route.multipath);
+    let mut stale = Vec::from_iter(own.filter(is_stale).map(|route| DevRoute {
+        dev: dev.clone(),
+        route: route.clone(),
+    }));
+    stale.sort_by_key(|it| it.route.gateway.is_none());
+    stale
+}
+
+/// The sysctl without which the kernel deletes all IPv4 addresses of a subnet with the first one (`__inet_del_ifa` in
+/// net/ipv4/devinet.c).
+pub fn format_promotion_key(dev: &str) -> String {
+    format!("net/ipv4/conf/{dev}/promote_secondaries")
+}
+
+/// Adds the `missing` addresses and then deletes the old ones, because a link without an address loses its routes.
+pub fn plan_addresses(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    missing: &[IpNetwork],
+    inside: &Inside,
+) -> Vec<Step> {
+    let dev = &after.owner.ifname;
+    let delete = |ip: &IpNetwork| Step::del_address(Side::Target, dev, *ip);
+    let old = before.addresses.iter();
+    let old = old.filter(|ip| !after.addresses.contains(ip));
+    // A link cannot have one IPv6 address with two prefix lengths.
+    let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
+        old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
+
+    let mut steps = Vec::from_iter(resized.iter().map(delete));
+    steps.extend(
+        missing
+            .iter()
+            .map(|ip| Step::add_address(Side::Target, dev, *ip)),
+    );
+    steps.extend(old.iter().map(delete));
+
+    let key = format_promotion_key(dev.as_str());
+    if old.iter().any(IpNetwork::is_ipv4) && inside.sysctls.get(&key).is_some_and(|it| it == "0") {
+        let promote = Step::set(Side::Target, Sysctl::new(key, "1"), "0");
+        steps.extend(promote.inverse());
+        steps.insert(0, promote);
+    }
+    steps
+}
+
+/// The part of what `before` has displaced in the target that `after` displaces too.
+pub fn keep_displaced(before: &AttachmentRecord, after: &AttachmentRecord) -> Saved {
+    let displaces = |record: &AttachmentRecord, other: &Route| {
+        list_default_routes(record).iter().any(|own| {
+            let wins = other.metric < own.metric && record.metric.is_none();
+            own.destination == other.destination && (wins || own.metric == other.metric)
+        })
+    };
+
+    let mut saved = before.saved.clone();
+    // A route that `before` does not displace has made way for that of a lease.
+    saved
+        .routes
+        .retain(|it| displaces(after, &it.route) || !displaces(before, &it.route));
+    saved
+        .sysctls
+        .retain(|it| after.needs(&it.key).is_some() || before.needs(&it.key).is_none());
+    saved
+}
