@@ -26,7 +26,7 @@ use netpipe_topology::apply::{self, Action, Change, Fate, Report, Sort};
 /// A `name` in the file marks the objects that belong to the topology. --prune removes only those
 /// objects. An object that differs from the file is replaced only if it belongs to the topology, or
 /// if you pass --replace. An attachment with an `ifname` is changed in place; a changed attachment
-/// without an `ifname` is treated as a new attachment.
+/// without an `ifname` is treated as a new attachment, unless --prune can keep its interface.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 File:

@@ -210,9 +210,14 @@ impl Attach {
 
 fn apply_attachment(ctx: &Context, object: ExactObject, out: &Output) -> Result<Outcome> {
     let result = object.apply(ctx)?;
-    let outcome = result.attachment.ok_or_else(|| {
+    let mut outcome = result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container meanwhile").hint("try again")
     })?;
+
+    // `apply` says `replaced` here, as it always has.
+    if outcome.change == Change::Replaced && outcome.changed_in_place.is_some() {
+        outcome.change = Change::Updated;
+    }
 
     let mut view = json!(Report::from(&outcome));
     view["changes"] = json!(result.differences);

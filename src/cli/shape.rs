@@ -15,7 +15,7 @@ use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg, commas};
 ///
 /// Each call replaces all previous shaping settings of the interface. netpipe records the settings,
 /// so `check` detects a change and `check --repair` restores them, even after the container
-/// restarts. `detach` removes the settings, and `attach --replace` keeps them. On a Docker, Podman
+/// restarts. `detach` removes the settings, and `attach --exact` keeps them. On a Docker, Podman
 /// or CNI network, the settings last until the container stops.
 ///
 /// Without options, netpipe shows the settings of the interface, of all interfaces of the target,

@@ -133,7 +133,7 @@ pub(crate) fn open(record: &AttachmentRecord) -> impl Iterator<Item = Step> {
 }
 
 /// The step that writes the port's table, unless it stays as `before`.
-pub(crate) fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
+pub fn secure(record: &AttachmentRecord, before: Option<&AttachmentRecord>) -> Option<Step> {
     let (port, before) = (SecuredPort::of(record)?, before.and_then(SecuredPort::of));
     (before.as_ref() != Some(&port)).then_some(Step::SecurePort { port, before })
 }

@@ -129,9 +129,6 @@ pub struct AttachmentRecord {
     pub host_mac: Option<Mac>,
     pub mac: Mac,
     pub mtu: u32,
-    /// Whether the user chose the MTU; earlier releases did not say.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub explicit_mtu: Option<bool>,
     /// The MTU that it was made with, if a tunnel on its bridge needs a smaller one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
@@ -244,7 +241,6 @@ impl AttachmentRecord {
     pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
         Self {
             named: Some(request.ifname.is_some()),
-            explicit_mtu: Some(request.mtu.is_some()),
             link: request.link.name.clone(),
             vlan: request.port_vlan(),
             bridge_flags: request.bridge_flags.clone(),

@@ -75,7 +75,7 @@ fn a_different_one_is_a_conflict_that_names_the_difference() {
             .stdout("")
             .stderr_has("`eth1` is attached already, and ")
             .stderr_has(difference)
-            .stderr_has("hint: pass --replace to attach it again, or another --ifname");
+            .stderr_has("hint: pass --exact to change it");
         before.assert_same(&host.snapshot());
     }
 }

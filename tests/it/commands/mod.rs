@@ -23,6 +23,7 @@ mod gc;
 pub mod gc_races;
 mod host_name;
 mod idempotent;
+mod in_place;
 mod iproute;
 mod ipv6;
 mod many_containers;

@@ -29,7 +29,7 @@ fn a_wrong_prefix_length_can_be_corrected() {
         host.netpipe(line.as_str())
             .status(3)
             .stderr_has("`eth1` is attached already, and it has 10.0.0.8 as /16, not /24")
-            .stderr_has("hint: pass --replace");
+            .stderr_has("hint: pass --exact");
         host.netpipe(format!("{line} --replace --dry-run"))
             .status(0)
             .stdout_has("ip address add 10.0.0.8/24 brd + dev eth1");

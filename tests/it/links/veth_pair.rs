@@ -332,7 +332,7 @@ fn a_wire_replaces_and_is_replaced() {
         .status(0);
     host.netpipe(format!("{WIRE} -i eth1"))
         .status(3)
-        .stderr_has("pass --replace");
+        .stderr_has("pass --exact");
     host.netpipe(format!("{WIRE} -i eth1 --replace")).status(0);
     is_connected(&blue, &red);
     let green = host.container("green");

@@ -299,7 +299,7 @@ fn list_tells_who_is_where() {
     host.netpipe("vlan add br0 blue0 10")
         .status(3)
         .stderr_has("the port belongs to the attachment `eth1` of `netns:blue`")
-        .stderr_has("--ifname eth1 --vlan N --replace");
+        .stderr_has("--ifname eth1 --vlan N --exact");
 }
 
 #[test]

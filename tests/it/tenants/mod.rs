@@ -8,6 +8,7 @@ mod changes;
 mod engines;
 mod exit;
 mod host_rules;
+mod in_place;
 mod limits;
 mod nat;
 mod ports;

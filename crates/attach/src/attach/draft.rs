@@ -13,7 +13,7 @@ use crate::multihomed;
 use crate::services::{health, offer};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::site::{Far, Site};
-use netpipe_context::{Context, links};
+use netpipe_context::{Context, Origin, links};
 use netpipe_host::bridge::filtering;
 use netpipe_host::manager;
 use netpipe_plan::{Step, default_routes, kind, policy_step};
@@ -151,7 +151,9 @@ impl Draft {
     ) -> Result<Self> {
         check_link(request, &attach_point)?;
         let mut record = replace_settings(request, before);
-        record.topology = ctx.origin.topology().cloned();
+        if !matches!(ctx.origin, Origin::Typed(_)) {
+            record.topology = ctx.origin.topology().cloned();
+        }
         if request.mtu.is_none() {
             record.mtu = omitted::find_default_mtu(ctx, before)?;
         }
@@ -349,7 +351,7 @@ fn replace_settings(request: &Attachment, before: &AttachmentRecord) -> Attachme
 
     let mut record = AttachmentRecord {
         mtu,
-        explicit_mtu: new.explicit_mtu,
+        own_mtu: new.own_mtu,
         bridge_flags: new.bridge_flags,
         port_security: new.port_security,
         publish: new.publish,

@@ -57,15 +57,29 @@ pub fn attach_exactly(
             }
         }
 
-        let mut request = request.clone();
-        if matches!(ctx.origin, Origin::Typed(_)) {
-            // The container's next start must recognise its link.
-            request.at_start.clone_from(&record.at_start);
-        }
-        remove::recall_if_away(ctx, &mut site, &request)?;
-        replace(ctx, site, &request, &record)
+        remove::recall_if_away(ctx, &mut site, request)?;
+        recreate_link(ctx, site, request, &record)
     });
     with_holder(ctx, request, result)
+}
+
+/// After a command, the new link still belongs to the topology or the container's label that has made the old one.
+fn recreate_link(
+    ctx: &Context,
+    site: Site<'_>,
+    request: &Attachment,
+    record: &AttachmentRecord,
+) -> Result<Outcome> {
+    if !matches!(ctx.origin, Origin::Typed(_)) {
+        return replace(ctx, site, request, record);
+    }
+    let mut request = request.clone();
+    request.at_start.clone_from(&record.at_start);
+    let origin = record
+        .topology
+        .clone()
+        .map_or_else(|| ctx.origin.clone(), Origin::Topology);
+    replace(&ctx.for_origin(origin), site, &request, record)
 }
 
 /// Returns none, with nothing changed, if the new record turns out to need a new link.

@@ -118,6 +118,10 @@ pub fn describe_ignored_options(request: &Attachment, record: &AttachmentRecord)
         request.dhcp_timeout.is_some() && request.dhcp_timeout != has.dhcp_timeout,
         "it has another DHCP timeout",
     );
+    diff.conflict(
+        !request.may_be_reserved().is_empty() && !has.reserved,
+        "it lacks --reserved",
+    );
     for subnet in request.subnets.iter().filter(|_| record.auto) {
         let is_in = |own: &IpNetwork| subnet.contains(own.ip()) && subnet.prefix() == own.prefix();
         diff.conflict(
@@ -149,6 +153,12 @@ fn describe_link_surplus(
         .map_or_else(|| names::mac(&record.owner), |home| home.mac);
     let has_own_mac = record.mac != default_mac && !record.shares_mac();
     let peer = record.peer.as_ref();
+    let far_end = peer.map(|peer| &peer.ifname).filter(|name| {
+        let stem = name
+            .as_str()
+            .trim_end_matches(|it: char| it.is_ascii_digit());
+        !matches!(stem, "eth" | "np")
+    });
     let peer = peer.filter(|peer| peer.mac != names::mac(&peer.owner(&record.owner.host)));
     let port = record
         .host_ifname
@@ -184,6 +194,7 @@ fn describe_link_surplus(
             peer.map(|peer| peer.mac),
             request.peer_mac.as_ref(),
         ),
+        describe("peer interface", far_end, request.peer_ifname.as_ref()),
         describe("host interface", port, request.host_ifname.as_ref()),
         describe("mode", mode, request.mode),
         describe("mode", record.ipoib.mode, request.mode),
@@ -236,7 +247,7 @@ pub fn can_keep_link(request: &Attachment, record: &AttachmentRecord, networks: 
 /// The MTU that an attachment would have without `--mtu`.
 pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     let may_be_explicit = record.mtu != USUAL_MTU && record.asked_mtu.is_none();
-    if !record.explicit_mtu.unwrap_or(may_be_explicit) {
+    if !record.own_mtu.unwrap_or(may_be_explicit) {
         return Ok(record.mtu);
     }
     if let Some(home) = &record.home {
@@ -257,7 +268,7 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
     let registry = ctx.registry()?;
     let bridge: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, &record.link))?;
     let mut limits = Vec::from_iter(bridge.and_then(|it| it.made?.mtu));
-    let is_explicit = record.explicit_mtu.is_some();
+    let is_explicit = record.own_mtu.is_some();
     match attach_point {
         AttachPoint::Bridge(Bridge::Existing(bridge))
             if is_explicit || kind::bridge::is_ours(&bridge) =>

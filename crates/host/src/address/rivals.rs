@@ -179,6 +179,8 @@ fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
     let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
     Err(match is_bound {
         true => error,
-        false => error.hint("if it is the router, attach it again with --reserved --replace"),
+        false => {
+            error.hint("if it is the router, repeat its `attach` command with --reserved --exact")
+        }
     })
 }

@@ -242,7 +242,7 @@ fn refuse_attachments(ctx: &Context, port: &IfName) -> Result<()> {
                 owner.ifname, owner.target
             ))
             .hint(format!(
-                "set its VLANs there: netpipe attach {} {link} … --ifname {} --vlan N --replace",
+                "repeat its command with the new VLAN: netpipe attach {} {link} … --ifname {} --vlan N --exact",
                 owner.target, owner.ifname
             )))
         }

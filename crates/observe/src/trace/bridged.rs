@@ -100,7 +100,7 @@ impl Walk<'_> {
             "`{name}` has a {kind} on `{}`, and the kernel passes nothing between that and the host",
             parent.name
         );
-        let hint = format!("attach `{name}` again, with --host-shim --replace");
+        let hint = format!("repeat the `attach` command of `{name}` with --host-shim --exact");
         Stop::new(&self.ctx.host, why, hint)
     }
 
@@ -164,7 +164,7 @@ impl Walk<'_> {
         let held: Vec<_> = held.map(|held| held.ip.to_string()).collect();
         let vlan = ours.pvid().map(|id| format!(" --vlan {id}"));
         let hint = format!(
-            "if they are meant to meet, move one: netpipe attach {name} {link} {}{} --ifname {} --replace",
+            "if they are meant to meet, move one, adding its other options: netpipe attach {name} {link} {}{} --ifname {} --exact",
             held.join(" "),
             vlan.unwrap_or_default(),
             inner.name
@@ -178,7 +178,7 @@ impl Walk<'_> {
         is_same.then(|| {
             let why = format!("`{}` and `{}` have the same MAC", self.from.name, to.name);
             let hint = format!(
-                "attach `{}` again, with another --mac and --replace",
+                "repeat the `attach` command of `{}` with another --mac and --exact",
                 to.name
             );
             Stop::new(&self.ctx.host, why, hint)

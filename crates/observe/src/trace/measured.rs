@@ -472,7 +472,7 @@ fn too_large(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
             format!("create its network again, with the MTU {less}")
         }
         Some(_) => format!(
-            "attach `{}` again, with --ifname {name} --mtu {less} --replace",
+            "repeat the `attach` command of `{}` with --ifname {name} --mtu {less} --exact",
             walk.from.name
         ),
         None => walk.from.within(&format!("ip link set {name} mtu {less}")),

@@ -182,7 +182,7 @@ impl Walk<'_> {
                 vlan.map_or_else(|| "frames without a VLAN".into(), |id| format!("VLAN {id}"));
             let hint = match vlan.filter(|id| id.get() != DEFAULT) {
                 Some(id) => format!("at both ends: netpipe vlan add {name} {port} {id}"),
-                None => format!("attach `{from}` again, with its --ifname, --vlan and --replace"),
+                None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
             };
             let what =
                 format!("no tunnel or uplink of `{name}` carries {lost}: `{port}` has {own}");

@@ -280,7 +280,7 @@ pub fn advise_mtu(record: &TunnelRecord, mtu: u32) -> String {
     let (host, option) = (&record.host, format!("--mtu {mtu}"));
     match record.ovs {
         true => {
-            format!("on `{host}`: repeat each `attach`, with its --ifname and {option} --replace")
+            format!("on `{host}`: repeat each `attach` command with {option} --exact")
         }
         false => advise_change(record, &option),
     }

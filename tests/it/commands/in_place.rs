@@ -1,0 +1,151 @@
+//! Changes of an attachment that keep its interface, and the warnings of commands that leave something behind.
+
+use crate::support::{Host, Run, scene};
+
+fn attach_web(host: &Host, arguments: &str) -> Run {
+    host.netpipe(format!("attach netns:web {arguments}"))
+}
+
+fn list_addresses(host: &Host) -> String {
+    host.sh("ip -n web -o address show scope global | awk '{print $4}' | xargs")
+        .trim()
+        .into()
+}
+
+fn read_ifindex(host: &Host) -> String {
+    host.sh("ip -n web -o link show eth1 | cut -d : -f 1,2")
+}
+
+#[test]
+fn an_address_can_be_corrected() {
+    let host = Host::new();
+    let web = host.container("web");
+    host.container("db");
+    attach_web(&host, "br0 10.0.0.5/24").status(0);
+    web.sh("ip route add 10.7.0.0/24 via 10.0.0.1");
+    let ifindex = read_ifindex(&host);
+
+    attach_web(&host, "br0 10.0.0.7/24")
+        .status(3)
+        .stderr_has("--exact");
+    attach_web(&host, "br0 10.0.0.7/24 -i eth1 --replace")
+        .status(0)
+        .stderr_has("it has the address 10.0.0.5/24")
+        .stderr_has("--exact");
+    assert_eq!(list_addresses(&host), "10.0.0.5/24 10.0.0.7/24");
+
+    attach_web(&host, "br0 10.0.0.7/24 --exact --dry-run")
+        .status(0)
+        .stdout_has("address del 10.0.0.5/24")
+        .stdout_lacks("link del");
+    attach_web(&host, "br0 10.0.0.7/24 --exact")
+        .status(0)
+        .stdout_has("updated: netns:web eth1 in br0 with 10.0.0.7/24, freed 10.0.0.5/24");
+    assert_eq!(list_addresses(&host), "10.0.0.7/24");
+    assert_eq!(read_ifindex(&host), ifindex);
+    web.try_sh("ip route")
+        .stdout_has("10.7.0.0/24 via 10.0.0.1");
+    host.netpipe("attach netns:db br0 10.0.0.5/24").status(0);
+
+    let before = host.snapshot();
+    attach_web(&host, "br0 10.0.0.5/24 --exact").status(3);
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn replace_changes_the_attachment_that_is_there() {
+    let host = Host::new();
+    let web = host.container("web");
+    attach_web(&host, "br0 10.0.0.5/24").status(0);
+    attach_web(&host, "br0 10.0.0.5/24 --mtu 1400 --replace").status(0);
+    web.try_sh("ip link show eth1").stdout_has("mtu 1400");
+
+    attach_web(&host, "br1 10.0.20.5/24 --exact").status(0);
+    assert_eq!(list_addresses(&host), "10.0.20.5/24");
+    attach_web(&host, "br1 10.0.20.5/24").status(0).stderr("");
+
+    attach_web(&host, "br2 10.0.30.5/24 --replace")
+        .status(0)
+        .stderr_has("`eth1` stays in br1 with 10.0.20.5/24")
+        .stderr_has("--exact");
+    attach_web(&host, "br3 10.0.40.5/24").status(0).stderr("");
+}
+
+#[test]
+fn auto_keeps_its_address_also_on_a_new_interface() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    host.netpipe("network add lan --bridge br0 --subnet 10.0.0.0/24")
+        .status(0);
+    host.netpipe("attach netns:db net:lan").status(0);
+    attach_web(&host, "net:lan").status(0);
+    host.netpipe("detach netns:db").status(0);
+    let address = list_addresses(&host);
+
+    attach_web(&host, "net:lan -i eth1 10.0.0.77/24").status(0);
+    for option in ["", "--mtu 1400", "--mac U:web", ""] {
+        attach_web(&host, &format!("net:lan --exact {option}")).status(0);
+        assert_eq!(list_addresses(&host), address, "{option}");
+    }
+}
+
+#[test]
+fn displaced_default_routes_come_back() {
+    let host = Host::new();
+    let web = host.container("web");
+    scene::uplink(&web);
+    let before = host.snapshot();
+
+    for (line, gateway) in [
+        ("attach netns:web br0 10.0.0.5/24", "192.168.7.1"),
+        (
+            "attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact",
+            "10.0.0.1",
+        ),
+        ("attach netns:web br0 10.0.0.5/24 --exact", "192.168.7.1"),
+        (
+            "attach netns:web br0 10.0.0.5/24@10.0.0.1 --exact",
+            "10.0.0.1",
+        ),
+        ("attach netns:web br1 10.1.0.5/24@10.1.0.1", "10.1.0.1"),
+        (
+            "attach netns:web br0 10.0.0.5/24@10.0.0.2 --exact",
+            "10.1.0.1",
+        ),
+        ("detach netns:web eth2", "10.0.0.2"),
+        ("attach netns:web br1 10.1.0.5/24@10.1.0.1", "10.1.0.1"),
+        ("attach netns:web br0 10.0.0.5/24 --exact", "10.1.0.1"),
+        ("detach netns:web eth2", "192.168.7.1"),
+    ] {
+        host.netpipe(line).status(0);
+        let found = web.sh("ip -4 route show default | cut -d ' ' -f 3");
+        assert_eq!(found.trim(), gateway, "{line}");
+        host.netpipe("check").status(0);
+    }
+    host.netpipe("detach netns:web").status(0);
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn apply_changes_in_place_and_undoes_that_if_the_next_interface_fails() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    host.netpipe("attach netns:db br1 10.1.0.6/24").status(0);
+    let apply = |attachments: &str| {
+        let file = format!("version: 1\nname: site\nattachments:\n  netns:web: [{attachments}]\n");
+        host.call("apply --prune -f -").input(&file).run()
+    };
+    apply("{link: br0, address: 10.0.0.5/24, route: 10.7.0.0/24}").status(0);
+    let ifindex = read_ifindex(&host);
+    let before = host.snapshot();
+
+    let changed = "{link: br0, address: 10.0.0.7/24, gateway: 10.0.0.1}";
+    apply(&format!("{changed}, {{link: br1, address: 10.1.0.6/24}}")).stderr_has("10.1.0.6");
+    before.assert_same(&host.snapshot());
+
+    apply(changed).status(0);
+    assert_eq!(list_addresses(&host), "10.0.0.7/24");
+    assert_eq!(read_ifindex(&host), ifindex);
+}

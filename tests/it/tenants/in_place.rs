@@ -1,0 +1,83 @@
+//! The traffic of a container whose attachment changes in place.
+
+use std::net::UdpSocket;
+use std::thread;
+use std::time::Duration;
+
+use super::site::{Site, published};
+
+const ATTACH: &str = "attach netns:web net:shop 10.1.0.5/24 fd00:10:1::5/64";
+const NETWORKS: [&str; 2] = ["--tenant acme", "--bridge br0 --nat"];
+
+#[test]
+fn a_published_port_can_be_closed() {
+    for network in NETWORKS {
+        let mut site = Site::new();
+        site.network("shop", "10.1.0.0", network);
+        let kept = published("8080:80");
+        site.attach(
+            "web",
+            "shop",
+            "10.1.0.5",
+            &format!("{kept} {}", published("9090:80")),
+        );
+
+        site.host
+            .netpipe(format!("{ATTACH} {kept} --replace"))
+            .status(0)
+            .stderr_has("it publishes 9090:80/tcp")
+            .stderr_has("--exact");
+        site.holds("far 192.168.7.2:9090 web");
+
+        site.host
+            .netpipe(format!("{ATTACH} {kept} --exact"))
+            .status(0);
+        site.holds("far 192.168.7.2:8080 web \n far 192.168.7.2:9090 -");
+    }
+}
+
+#[test]
+fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
+    for (network, special) in NETWORKS
+        .into_iter()
+        .zip(["--in any --out none", "--port-security"])
+    {
+        let mut site = Site::new();
+        site.network("shop", "10.1.0.0", network);
+        site.attach("web", "shop", "10.1.0.5", "-p 7007:7/udp");
+        let host = &site.host;
+        let [client, server] = ["far", "web"].map(|name| {
+            let socket = host
+                .known(name)
+                .place()
+                .run(|| UdpSocket::bind("0.0.0.0:7"))
+                .unwrap();
+            socket
+                .set_read_timeout(Some(Duration::from_secs(5)))
+                .unwrap();
+            socket
+        });
+
+        for options in [
+            "-p 9090:80 --alias www",
+            "10.1.0.9/24 fd00:10:1::9/64",
+            "--mtu 1400 --route 10.7.0.0/24,via=10.1.0.1",
+            special,
+            "",
+        ] {
+            let line = format!("{ATTACH} {options} -p 7007:7/udp --exact");
+            let mut command = host.call(line).spawn_piped();
+            // UDP does not retransmit, so one lost packet ends the exchange.
+            while command.try_wait().unwrap().is_none() {
+                client.send_to(b"?", "192.168.7.2:7007").unwrap();
+                let (_, peer) = server.recv_from(&mut [0]).expect(options);
+                server.send_to(b"!", peer).expect(options);
+                client.recv(&mut [0]).expect(options);
+                thread::yield_now();
+            }
+            let output = command.wait_with_output().unwrap();
+            assert!(output.stdout.starts_with(b"updated: "), "{output:?}");
+            host.netpipe("check").status(0);
+        }
+    }
+}
