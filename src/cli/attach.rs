@@ -14,7 +14,10 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::{Context, Origin, Purpose};
-use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg, commas};
+use netpipe_spec::{
+    AttachArgs, Attachment, LinkArg, LinkKind, LinkSpec, ServiceName, Target, TargetArg, commas,
+    is_ovs_name,
+};
 use netpipe_topology::apply::ExactObject;
 
 /// How long `--wait` waits without a number, in seconds.
@@ -67,6 +70,7 @@ LINK:
   veth:TARGET2      a veth pair to another container; `detach` of either end removes it
   ipoib:ib0         a child of an InfiniBand interface; tested without such hardware
   net:acme          a registered network: its tenant's router, or its bridge and VLAN
+  acme              the same, if the host has no link of that name
   dummy             an interface that is not connected to anything
 
 ADDRESS:
@@ -198,7 +202,8 @@ impl Attach {
             Some(_) => self.target.or_container(),
             None => ctx.meant(&self.target)?,
         };
-        let mut request = attach::request(ctx, target, self.args)?;
+        let args = resolve_network_name(ctx, self.args)?;
+        let mut request = attach::request(ctx, target, args)?;
         request.no_service = self.no_service;
         let is_container = is_word && request.target != Target::Host;
         if is_container && request.link.kind == Some(LinkKind::Routed) {
@@ -206,6 +211,29 @@ impl Attach {
         }
         Ok(request)
     }
+}
+
+/// Reads a bare LINK as `net:NAME` if it would fail as the name of a link. Only then is the store read.
+fn resolve_network_name(ctx: &Context, mut args: AttachArgs) -> Result<AttachArgs> {
+    let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
+        return Ok(args);
+    };
+    // Only a network needs no address.
+    if !args.addresses.is_empty() {
+        let is_created = name.as_str().starts_with("br") || is_ovs_name(name);
+        if is_created || ctx.has_link(name)? {
+            return Ok(args);
+        }
+    }
+
+    let name = name.as_str().parse()?;
+    if ctx.records.exist()
+        && let Some(network) = ctx.registry()?.network(&name)?
+        && (network.bridge.is_some() || network.is_routed())
+    {
+        args.link = LinkArg::Network(name);
+    }
+    Ok(args)
 }
 
 fn apply_attachment(ctx: &Context, object: ExactObject, out: &Output) -> Result<Outcome> {

@@ -160,7 +160,7 @@ impl Run for Compose {
             Command::Up(wanted) => {
                 let (project, segment) = (named(project)?, wanted.options.segment()?);
                 match wanted.service.dry_run {
-                    true => out.commands(Ok(options::commands(&segment))),
+                    true => out.commands(Ok(options::commands(&wanted.options, &segment))),
                     false => {
                         provider::up(ctx, &project, &wanted.service.service, &segment).map(send)
                     }

@@ -4,11 +4,12 @@ use clap::Args;
 
 use super::Run;
 use super::view::AttachmentView;
-use netpipe_attach::detach::{self, Which, preview};
+use netpipe_attach::detach::{self, Outcome, Which, preview, select};
 use netpipe_base::Result;
 use netpipe_console::output::Output;
+use netpipe_context::hints::spelling;
 use netpipe_context::{Context, Purpose};
-use netpipe_spec::{IfName, TargetArg, commas};
+use netpipe_spec::{ListedName, Target, TargetOrName, commas};
 
 /// Disconnect a container from a network
 ///
@@ -21,14 +22,17 @@ use netpipe_spec::{IfName, TargetArg, commas};
 Examples:
   netpipe detach web
   netpipe detach web eth1
+  netpipe detach web br0
+  netpipe detach 10.0.0.5
   netpipe detach web --all
   netpipe detach host")]
 pub struct Detach {
-    /// The container or other target, as in `netpipe attach`
-    target: TargetArg,
-    /// The interface in the container; required if it has several attachments
+    /// The container or other target, as in `netpipe attach`, or the address of an attachment
+    target: TargetOrName,
+    /// The interface in the container, or its link, network or address; required if the container
+    /// has several attachments
     #[arg(conflicts_with = "all")]
-    ifname: Option<IfName>,
+    ifname: Option<ListedName>,
     /// Disconnect all interfaces that netpipe created
     #[arg(long)]
     all: bool,
@@ -37,22 +41,77 @@ pub struct Detach {
     dry_run: bool,
 }
 
+/// What the arguments select.
+enum DetachScope {
+    Interfaces(Target, Which),
+    NoInterface(Target),
+    NoTarget(ListedName),
+}
+
+impl Detach {
+    fn select_attachments(&self, ctx: &Context) -> Result<DetachScope> {
+        let target = match &self.target {
+            TargetOrName::Target(arg) => ctx.meant(arg)?,
+            TargetOrName::Name(name) => {
+                let scope = self.select_by_name(ctx, name)?;
+                return Ok(scope.unwrap_or_else(|| DetachScope::NoTarget(name.clone())));
+            }
+        };
+        if let Some(name) = ctx.reinterpret_target(&target)?
+            && let Some(scope) = self.select_by_name(ctx, &name)?
+        {
+            return Ok(scope);
+        }
+
+        let which = match &self.ifname {
+            Some(name) => select::select_interface(ctx, &target, name)?.map(Which::Named),
+            None if self.all => Some(Which::All),
+            None => Some(Which::Only),
+        };
+        let Some(which) = which else {
+            spelling::refuse_typo(ctx, &target)?;
+            return Ok(DetachScope::NoInterface(target));
+        };
+        Ok(DetachScope::Interfaces(target, which))
+    }
+
+    fn select_by_name(&self, ctx: &Context, name: &ListedName) -> Result<Option<DetachScope>> {
+        let owner = select::select_owner(ctx, name, self.ifname.as_ref())?;
+        Ok(owner.map(|owner| {
+            let which = if self.all {
+                Which::All
+            } else {
+                Which::Named(owner.ifname)
+            };
+            DetachScope::Interfaces(owner.target, which)
+        }))
+    }
+}
+
 impl Run for Detach {
     fn purpose(&self) -> Purpose {
         Purpose::read_if(self.dry_run)
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let target = ctx.meant(&self.target)?;
-        let which = match self.ifname {
-            Some(ifname) => Which::Named(ifname),
-            None if self.all => Which::All,
-            None => Which::Only,
+        let (target, outcome) = match self.select_attachments(ctx)? {
+            DetachScope::Interfaces(target, which) if self.dry_run => {
+                return out.commands(preview::commands(ctx, &target, &which));
+            }
+            _ if self.dry_run => return out.commands(Ok(Vec::new())),
+            DetachScope::Interfaces(target, which) => {
+                (target.to_string(), detach::detach(ctx, &target, &which)?)
+            }
+            DetachScope::NoInterface(target) => {
+                let outcome = Outcome {
+                    removed: Vec::new(),
+                    others: detach::attached(ctx, &target)?,
+                };
+                (target.to_string(), outcome)
+            }
+            DetachScope::NoTarget(name) => (name.to_string(), Outcome::default()),
         };
-        if self.dry_run {
-            return out.commands(preview::commands(ctx, &target, &which));
-        }
-        let outcome = detach::detach(ctx, &target, &which)?;
+
         let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
         out.json(&serde_json::json!({ "removed": views }));
         for record in &outcome.removed {

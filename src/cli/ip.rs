@@ -103,7 +103,7 @@ impl Run for Ip {
                 out.both(&shown, &format!("released: {ip} of {network}"));
             }
             Self::List { network } => {
-                let taken = network::taken(ctx, network.as_ref())?;
+                let taken = list_addresses(ctx, network.as_ref())?;
                 let all: Vec<_> = taken.iter().map(View::from).collect();
                 out.json(&all);
                 table(&all, out);
@@ -111,6 +111,37 @@ impl Run for Ip {
         }
         Ok(())
     }
+}
+
+/// The registered addresses. The store has those of a veth pair under one end; here each end has its own.
+pub(super) fn list_addresses(
+    ctx: &Context,
+    network: Option<&NetworkName>,
+) -> Result<Vec<(NetworkName, IpAddr, AddressRecord)>> {
+    let mut taken = network::taken(ctx, network)?;
+    let registry = ctx.registry()?;
+    let near_ends = registry.list_veth_owners()?;
+
+    for (_, ip, held) in &mut taken {
+        if let Some(owner) = held.owner.as_mut().filter(|it| near_ends.contains(it))
+            && let Ok(Some(record)) = registry.attachment(owner)
+            && let Some(peer) = record.peer
+            && peer.addresses.iter().any(|address| address.ip() == *ip)
+        {
+            *owner = peer.owner(&record.owner.host);
+        }
+    }
+    Ok(taken)
+}
+
+/// The network of an address that is registered or is a gateway, and its owner in words.
+pub(super) fn find_owner(ctx: &Context, ip: IpAddr) -> Result<Option<(NetworkName, String)>> {
+    if let Some(found) = network::taken(ctx, None)?.iter().find(|it| it.1 == ip) {
+        return Ok(Some((found.0.clone(), owner(&View::from(found)))));
+    }
+    let mut networks = ctx.registry()?.readable_networks()?.into_iter();
+    let found = networks.find(|(_, spec)| spec.gateways.contains(&ip));
+    Ok(found.map(|(name, _)| (name, "the network's gateway".to_owned())))
 }
 
 pub(super) fn table(all: &[View<'_>], out: &Output) {

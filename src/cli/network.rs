@@ -1,9 +1,6 @@
 //! `netpipe network`
 
-use std::net::IpAddr;
-
 use clap::{Args, Subcommand};
-use ipnetwork::IpNetwork;
 use serde_json::json;
 
 use super::view::view;
@@ -13,10 +10,8 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, columns};
 use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::kept;
-use netpipe_spec::options::by;
 use netpipe_spec::{
-    AddressRange, Exit, IfName, Lists, NetworkName, NetworkRequest, NetworkSpec, TenantName,
-    VlanChoice, commas,
+    Lists, NetworkAddOptions, NetworkName, NetworkRequest, NetworkSpec, TenantName, commas,
 };
 use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
@@ -81,72 +76,14 @@ pub struct Add {
     /// The name of the network; an attachment that specifies no network uses the network named
     /// after its link
     name: NetworkName,
-    /// The tenant that owns the network; the tenant's router is the gateway, and connects the
-    /// tenant's networks to each other and to external networks
-    #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
-    /// Block traffic between this tenant network and external networks
-    #[arg(long)]
-    internal: bool,
-    /// Carry broadcast and multicast traffic on a tenant's network, across all hosts of a fabric
-    #[arg(long)]
-    layer2: bool,
-    /// Put the gateway on the bridge, with outbound access (NAT) and published ports
-    #[arg(long)]
-    nat: bool,
-    /// The bridge of the network [default for a tenant: none, each container is routed]
-    #[arg(long)]
-    bridge: Option<IfName>,
-    /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` chooses a free VLAN
-    #[arg(long, value_name = "N")]
-    vlan: Option<VlanChoice>,
-    /// Let containers send only from their own MAC and IP addresses, and never as a router or DHCP
-    /// server; requires --bridge
-    #[arg(long)]
-    port_security: bool,
-    /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
-    /// or --nat: a free subnet]
-    #[arg(long = "subnet", value_name = "SUBNET")]
-    #[arg(value_parser = by(netpipe_spec::subnet), value_delimiter = ',')]
-    subnets: Vec<IpNetwork>,
-    /// Add a free IPv6 subnet; requires --tenant or --nat
-    #[arg(long)]
-    ipv6: bool,
-    /// The gateway of a subnet, which --default-route uses and `auto` never assigns [default with
-    /// --tenant or --nat: the first address]; repeatable
-    #[arg(long = "gateway", value_name = "IP", value_parser = by(netpipe_spec::ip), value_delimiter = ',')]
-    gateways: Vec<IpAddr>,
-    /// Give every container a default route through the gateway [default with --tenant or --nat]
-    #[arg(long)]
-    default_route: bool,
-    /// A range of addresses that `auto` assigns, as FIRST-LAST [default: the whole subnet];
-    /// repeatable
-    #[arg(long = "range", value_name = "RANGE")]
-    #[arg(value_delimiter = ',')]
-    ranges: Vec<AddressRange>,
-    /// An address, or a range FIRST-LAST, that `auto` never assigns; repeatable
-    #[arg(long = "exclude", value_name = "RANGE")]
-    #[arg(value_delimiter = ',')]
-    exclude: Vec<AddressRange>,
-    /// The default inbound access list: the clients that may connect to containers without their
-    /// own list, such as 'proxy' [default: any]
-    #[arg(long = "in", value_name = "LIST")]
-    inbound: Option<netpipe_spec::InList>,
-    /// The default outbound access list: the destinations outside the tenant that containers
-    /// without their own list may connect to, such as 'internet' [default: any]
-    #[arg(long = "out", value_name = "LIST")]
-    outbound: Option<netpipe_spec::OutList>,
+    #[command(flatten)]
+    options: NetworkAddOptions,
     /// Remove the network's inbound access list
     #[arg(long, conflicts_with = "inbound")]
     no_in: bool,
     /// Remove the network's outbound access list
     #[arg(long, conflicts_with = "outbound")]
     no_out: bool,
-    /// The source address or interface for all outbound traffic of the tenant; if the exit is
-    /// unavailable, that traffic is blocked. Repeatable for addresses, such as one per address
-    /// family or per host
-    #[arg(long, value_name = "ADDRESS|LINK")]
-    exit: Vec<Exit>,
     /// Remove the tenant's exit
     #[arg(long, conflicts_with = "exit")]
     no_exit: bool,
@@ -201,7 +138,7 @@ impl Run for Network {
                     Error::not_found(format!("there is no network `{name}`"))
                         .hint("see `netpipe network list`")
                 })?;
-                let taken = network::taken(ctx, Some(&name))?;
+                let taken = ip::list_addresses(ctx, Some(&name))?;
                 let addresses: Vec<_> = taken.iter().map(ip::View::from).collect();
                 let network = (name, spec);
                 let view = View::from(&network);
@@ -231,10 +168,10 @@ impl Run for Network {
 
 impl Add {
     fn tenant(&self) -> Result<Option<TenantName>> {
-        if self.tenant.is_some() || self.nat || !self.subnets.is_empty() {
-            return Ok(self.tenant.clone());
+        if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
+            return Ok(self.options.tenant.clone());
         }
-        if self.bridge.is_some() {
+        if self.options.bridge.is_some() {
             let error = Error::usage("a network on a bridge needs --subnet");
             return Err(error
                 .hint("specify a subnet, or pass --nat or --tenant to choose one automatically"));
@@ -244,38 +181,11 @@ impl Add {
             .map_err(|error| error.hint("or specify the network's tenant: --tenant NAME"))
     }
 
-    /// The request with only the given options.
-    fn request(&self) -> Result<NetworkRequest> {
-        let spec = NetworkSpec {
-            tenant: self.tenant.clone(),
-            default_route: self.default_route,
-            port_security: self.port_security,
-            bridge: self.bridge.clone(),
-            vlan: self.vlan.and_then(VlanChoice::id),
-            subnets: self.subnets.clone(),
-            gateways: self.gateways.clone(),
-            ranges: self.ranges.clone(),
-            exclude: self.exclude.clone(),
-            internal: self.internal,
-            layer2: self.layer2,
-            nat: self.nat,
-            inbound: self.inbound.clone(),
-            outbound: self.outbound.clone(),
-            exit: Exit::joined(self.exit.clone())?,
-        };
-        Ok(NetworkRequest {
-            spec,
-            auto_vlan: self.vlan == Some(VlanChoice::Auto),
-            ipv6: self.ipv6,
-            ipv4: false,
-        })
-    }
-
     /// Changes the defaults, the exit or IPv6 of an existing network, and returns whether it differs. Returns none if
     /// the command names none of them, or describes another network.
     fn change(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
         let removes = self.no_in || self.no_out || self.no_exit;
-        if !request.spec.is_restricted() && !removes && !self.ipv6 {
+        if !request.spec.is_restricted() && !removes && !self.options.ipv6 {
             return Ok(None);
         }
         let known = ctx.registry()?.network_record(&self.name)?;
@@ -289,7 +199,7 @@ impl Add {
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
         let lists = request.spec.lists().or(kept);
         let exit = request.spec.exit.clone().or(kept_exit);
-        defaults::set(ctx, &self.name, &known, lists, exit, self.ipv6).map(Some)
+        defaults::set(ctx, &self.name, &known, lists, exit, self.options.ipv6).map(Some)
     }
 
     /// Adds the network, and returns whether it is new.
@@ -318,7 +228,7 @@ impl Add {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut request = self.request()?;
+        let mut request = self.options.clone().into_request()?;
         let auto_vlan = request.auto_vlan;
         let mut differences = Vec::new();
         let action = if self.exact {

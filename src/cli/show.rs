@@ -2,31 +2,33 @@
 
 use clap::Args;
 
-use super::Run;
 use super::view::{Surroundings, shim_name, toned_state};
+use super::{Run, ip};
 use netpipe_attach::check::{self, Checked, Checker};
-use netpipe_base::{Result, now};
+use netpipe_base::{Error, Result, now};
 use netpipe_console::output::{Output, Tone};
+use netpipe_context::targets::listed::retain_named;
 use netpipe_context::{Context, Purpose};
 use netpipe_observe::list::link_of;
 use netpipe_registry::lease::FOREVER;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::NARROWED;
-use netpipe_spec::{IfName, TargetArg, commas, shown};
+use netpipe_spec::{ListedName, Target, TargetOrName, commas, shown};
 
 /// Show the details of a container's attachments, and any differences from the records
 ///
 /// The state is `active`. It is `pending` or `detaching` while a command changes the attachment, or
 /// after such a command was killed.
 ///
-/// A Compose service, an alias or a service shows all its containers, on all hosts. Only the
-/// containers of this host are compared with the records.
+/// A Compose service, an alias, a service, a network, a tenant or an address shows its containers on
+/// all hosts. A link or the host's end of a veth pair shows those of this host. Only the containers
+/// of this host are compared with the records.
 #[derive(Debug, Args)]
 pub struct Show {
-    /// The container or other target, as in `netpipe attach`
-    target: TargetArg,
-    /// Show only this interface
-    ifname: Option<IfName>,
+    /// The container or other target, as in `netpipe attach`, or another name that `netpipe ls` prints
+    target: TargetOrName,
+    /// Show only this interface, or those with this link, network or address
+    ifname: Option<ListedName>,
 }
 
 fn view(one: &Checked, around: &Surroundings) -> serde_json::Value {
@@ -40,33 +42,99 @@ impl Run for Show {
     const PURPOSE: Purpose = Purpose::Read;
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let target = ctx.meant(&self.target)?;
-        let mut called = ctx.all_called(&target)?;
-        if !called.is_empty() && ctx.place(&target, None).is_ok() {
-            // The name is that of a container here, whose record gets it a moment after the start.
-            called.retain(|it| it.owner.host == ctx.host && it.awaits_engine());
-        }
-        if let Some(ifname) = &self.ifname {
-            called.retain(|it| it.owner.ifname == *ifname);
-        }
-        let mut all = match called.is_empty() {
-            true => check::show(ctx, &target, self.ifname.as_ref())?,
-            false => Vec::new(),
+        let all = match &self.target {
+            TargetOrName::Target(arg) => self.find_by_target(ctx, &ctx.meant(arg)?)?,
+            TargetOrName::Name(name) => self.check_selected(ctx, name, find_by_name(ctx, name)?)?,
         };
-        let mut checker = Checker::new(ctx);
-        for record in called {
-            let drift = match record.owner.host == ctx.host {
-                true => checker.drift(&record)?,
-                false => Vec::new(),
-            };
-            all.push(Checked { record, drift });
-        }
+
         let around = Surroundings::read(ctx, all.iter().map(|one| &one.record))?;
         out.json(&Vec::from_iter(all.iter().map(|one| view(one, &around))));
         all.iter()
             .for_each(|one| print(one, &around, &ctx.host, out));
         Ok(())
     }
+}
+
+impl Show {
+    fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<Checked>> {
+        let mut called = ctx.all_called(target)?;
+        if !called.is_empty() && ctx.place(target, None).is_ok() {
+            // The name is that of a container here, whose record gets it a moment after the start.
+            called.retain(|it| it.owner.host == ctx.host && it.awaits_engine());
+        }
+        if called.is_empty()
+            && let Some(name) = ctx.reinterpret_target(target)?
+        {
+            called = find_by_name(ctx, &name)?;
+        }
+        if !called.is_empty() {
+            return self.check_selected(ctx, target, called);
+        }
+
+        let Some(name) = &self.ifname else {
+            return check::show(ctx, target, None);
+        };
+        let mut own = ctx.list_interfaces(target)?;
+        retain_named(&mut own, name);
+        match name.to_ifname() {
+            // This also reports a record that cannot be read.
+            Some(ifname) if own.iter().all(|it| it.owner.ifname == ifname) => {
+                check::show(ctx, target, Some(&ifname))
+            }
+            _ => self.check_selected(ctx, target, own),
+        }
+    }
+
+    /// Compares the attachments that the second argument selects with the kernel.
+    fn check_selected(
+        &self,
+        ctx: &Context,
+        subject: &dyn std::fmt::Display,
+        mut records: Vec<AttachmentRecord>,
+    ) -> Result<Vec<Checked>> {
+        let mut subject = format!("`{subject}`");
+        if let Some(name) = &self.ifname {
+            retain_named(&mut records, name);
+            subject += &format!(" `{name}`");
+        }
+        if records.is_empty() {
+            return Err(
+                Error::not_found(format!("nothing is attached to {subject}"))
+                    .hint("`netpipe list` shows all attachments"),
+            );
+        }
+
+        let mut checker = Checker::new(ctx);
+        let mut all = Vec::new();
+        for record in records {
+            let mut drift = Vec::new();
+            if record.owner.host == ctx.host {
+                // Only one end of a veth pair has a record, by which both ends are compared.
+                let other_end = match &record.peer {
+                    Some(peer) => ctx.registry()?.attachment(&peer.owner(&ctx.host))?,
+                    None => None,
+                };
+                drift = checker.drift(other_end.as_ref().unwrap_or(&record))?;
+            }
+            all.push(Checked { record, drift });
+        }
+        Ok(all)
+    }
+}
+
+/// The attachments that have a name. For an address that something else has, the error names the owner.
+fn find_by_name(ctx: &Context, name: &ListedName) -> Result<Vec<AttachmentRecord>> {
+    let mut found = ctx.find_listed_here(name)?;
+    found.extend(ctx.find_listed_elsewhere(name)?);
+
+    if found.is_empty()
+        && let Some(address) = name.to_ip()
+        && let Some((network, owner)) = ip::find_owner(ctx, address)?
+    {
+        let why = format!("{address} of `{network}` is taken, but not by an attachment: {owner}");
+        return Err(Error::not_found(why).hint("see `netpipe ip list` and `netpipe network list`"));
+    }
+    Ok(found)
 }
 
 fn leases(record: &AttachmentRecord, field: &dyn Fn(&str, String)) {

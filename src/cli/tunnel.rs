@@ -14,8 +14,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_host::tunnel::{self, Listed};
 use netpipe_spec::options::by;
 use netpipe_spec::{
-    Encap, IfName, Mac, StaticAddress, Trunk, TunnelKind, TunnelOptions, TunnelSpec, VlanEdits,
-    VlanId, commas,
+    Encap, IfName, Mac, Trunk, TunnelKind, TunnelLinkOptions, TunnelOptions, VlanId, commas,
 };
 use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
@@ -130,26 +129,8 @@ pub struct Add {
     name: IfName,
     #[command(flatten)]
     ends: TunnelOptions,
-    /// Add the tunnel as a port to this bridge; a missing bridge named br* or ovs* is created
-    #[arg(long, value_name = "BRIDGE")]
-    bridge: Option<IfName>,
-    /// The VLAN of the tunnel's bridge port, untagged in the tunnel
-    #[arg(long, value_name = "N")]
-    vlan: Option<VlanId>,
-    /// The VLANs that the tunnel carries with tags, such as 10,20-29 or 10,20,native=1
-    #[arg(long, value_name = "LIST", conflicts_with = "vlan")]
-    trunk: Option<Trunk>,
-    /// vxlan: do not learn MACs from received frames
-    #[arg(long)]
-    no_learning: bool,
-    /// An address of this host on the tunnel; not with --bridge; repeatable
-    #[arg(long = "address", value_name = "ADDRESS")]
-    #[arg(value_delimiter = ',')]
-    addresses: Vec<StaticAddress>,
-    /// gre: a subnet behind the other host; repeatable
-    #[arg(long = "route", value_name = "SUBNET", value_parser = by(netpipe_spec::destination))]
-    #[arg(value_delimiter = ',')]
-    routes: Vec<IpNetwork>,
+    #[command(flatten)]
+    link: TunnelLinkOptions,
     /// Change an existing tunnel to match this command, and remove the settings that the command
     /// omits
     #[arg(long)]
@@ -162,15 +143,7 @@ pub struct Add {
 impl Add {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let dry_run = self.dry_run;
-        let spec = TunnelSpec {
-            learning: !self.no_learning,
-            bridge: self.bridge,
-            vlan: self.vlan,
-            vlans: VlanEdits::of_trunk(self.trunk),
-            addresses: self.addresses,
-            routes: self.routes,
-            ..self.ends.spec(self.kind, self.name)
-        };
+        let spec = self.link.add_to(self.ends.spec(self.kind, self.name));
         if self.exact {
             let name = spec.name.clone();
             let object = ExactObject::for_tunnel(ctx, spec)?;

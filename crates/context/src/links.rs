@@ -94,6 +94,15 @@ impl Context {
         }
     }
 
+    /// Whether the host has a link of that name. A later [`Self::link_name`] reuses the answer.
+    pub fn has_link(&self, name: &IfName) -> Result<bool> {
+        self.link_name(name)?;
+        let known = &self.records.link_names;
+        let is_known = known.is_kernels(name) || known.is_other(name);
+        // A link is not remembered if netpipe refuses its main name.
+        Ok(is_known || find(&mut self.host_netlink()?, name)?.is_some())
+    }
+
     /// Whether attachments use a link under any of its names.
     pub fn is_link_used(&self, name: &IfName) -> Result<bool> {
         self.link_name(name)?;

@@ -153,7 +153,7 @@ pub fn cached(host: &str) -> impl Iterator<Item = Vec<u8>> {
 
 /// Whether a key is only an entry of an index, which says nothing that a record does not say.
 pub fn is_index(found: &[u8]) -> bool {
-    let indices = [all_users(), key(["peers", ""])];
+    let indices = [all_users(), all_peers()];
     indices.iter().any(|index| found.starts_with(index))
 }
 
@@ -528,6 +528,10 @@ pub fn docker_networks(host: &str) -> Vec<u8> {
 
 pub fn docker_network(host: &str, id: &str) -> Vec<u8> {
     key(["docker", host, id])
+}
+
+pub fn all_peers() -> Vec<u8> {
+    key(["peers", ""])
 }
 
 /// The index from the far ends of veth pairs in one target to their attachments.

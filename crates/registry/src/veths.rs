@@ -47,6 +47,13 @@ impl Registry<'_> {
         Ok(records)
     }
 
+    /// The attachments of all hosts that are veth pairs between two targets.
+    pub fn list_veth_owners(&self) -> Result<Vec<Owner>> {
+        let entries = self.kv.prefix(&keys::all_peers())?.into_iter();
+        let entries = entries.filter_map(|it| decode::<AddressRecord>(&it.key, &it.value).ok());
+        Ok(entries.filter_map(|entry| entry.owner).collect())
+    }
+
     /// The entry of a record's far end, with its revision, if that is still this record's.
     pub(super) fn peer_entry(
         &self,

@@ -180,6 +180,12 @@ pub(super) fn check_as_host(gateway: Gateway, length: u8) -> Result<()> {
     check_host_address(as_host).map_err(|error| error.while_doing("bad gateway"))
 }
 
+impl From<IpNetwork> for StaticAddress {
+    fn from(ip: IpNetwork) -> Self {
+        Self { ip, gateway: None }
+    }
+}
+
 impl fmt::Display for StaticAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.gateway {

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
+use std::ops::Deref;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
 
 use crate::{
-    Datapath, IfName, LinkKind, LinkSpec, Mtu, NetworkName, NetworkSpec, StaticAddress, TunnelSpec,
-    VlanId, is_name, is_ovs_name, name, refused, shown,
+    BridgeOptions, IfName, LinkSpec, NetworkName, NetworkSpec, TunnelSpec, VlanId, is_name, name,
+    refused, shown,
 };
 use netpipe_base::{Error, Result};
 
@@ -83,45 +84,20 @@ impl fmt::Display for Reservation {
 pub struct SegmentBridge {
     /// The bridge; its name says whose it is if it has no kind.
     pub link: LinkSpec,
-    /// Addresses of the host on it.
-    pub addresses: Vec<StaticAddress>,
-    pub mtu: Option<Mtu>,
-    /// Links of the host that become its ports.
-    pub ports: Vec<IfName>,
-    pub stp: bool,
-    /// Whether it has VLAN filtering from the start.
-    pub vlan_filtering: bool,
-    /// Where Open vSwitch switches.
-    pub datapath: Option<Datapath>,
+    pub options: BridgeOptions,
+}
+
+impl Deref for SegmentBridge {
+    type Target = BridgeOptions;
+
+    fn deref(&self) -> &BridgeOptions {
+        &self.options
+    }
 }
 
 impl SegmentBridge {
     pub fn is_ovs(&self) -> bool {
-        match self.link.kind {
-            None => is_ovs_name(&self.link.name),
-            kind => kind == Some(LinkKind::Ovs),
-        }
-    }
-
-    fn check(&self) -> Result<()> {
-        if let Some(kind) = self.link.kind
-            && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
-        {
-            return Err(Error::usage(format!("`{kind}` is not a kind of bridge"))
-                .hint("specify a bare name, `bridge:NAME` or `ovs:NAME`"));
-        }
-        if self.datapath.is_some() && !self.is_ovs() {
-            return Err(
-                Error::usage("option `datapath` is for an Open vSwitch bridge")
-                    .hint("write `bridge: ovs:NAME`, or leave it out"),
-            );
-        }
-        let mut addresses = self.addresses.iter();
-        match addresses.find(|address| address.gateway.is_some()) {
-            Some(address) => Err(Error::usage(format!("`{address}` names a gateway"))
-                .hint("the address of a bridge has no gateway")),
-            None => Ok(()),
-        }
+        self.options.selects_ovs(&self.link)
     }
 }
 
@@ -149,7 +125,9 @@ impl Segment {
             return Err(Error::usage("the service has no options")
                 .hint("specify one of the options bridge, network and tunnel"));
         }
-        self.bridge.as_ref().map_or(Ok(()), SegmentBridge::check)?;
+        if let Some(bridge) = &self.bridge {
+            bridge.options.check_for(&bridge.link)?;
+        }
         if self.vlan.is_some() && self.bridge.is_none() {
             return Err(Error::usage("option `vlan` needs a bridge")
                 .hint("specify the option `bridge` as well"));

@@ -100,7 +100,13 @@ impl FromStr for LinkArg {
                 name: text.parse()?,
             }));
         }
-        text.parse().map(Self::Link)
+        text.parse().map(Self::Link).map_err(|error: Error| {
+            // A network's name may be longer than a link's.
+            match text.parse::<NetworkName>() {
+                Ok(name) => error.hint(format!("for a network, write `net:{name}`")),
+                Err(_) => error,
+            }
+        })
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use serde::{Serialize, Serializer};
+
 use crate::{number, refused};
 use netpipe_base::{Error, Result};
 
@@ -54,6 +56,24 @@ impl FromStr for Tos {
         number
             .map(Self)
             .ok_or_else(|| refused(text, "a type of service", hint))
+    }
+}
+
+impl Serialize for Ttl {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            0 => out.serialize_str("inherit"),
+            number => out.serialize_u8(number),
+        }
+    }
+}
+
+impl Serialize for Tos {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            1 => out.serialize_str("inherit"),
+            number => out.serialize_u8(number),
+        }
     }
 }
 

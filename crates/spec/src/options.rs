@@ -63,7 +63,7 @@ arguments! {
     LinkArg LinkMode LinkSpec Mac MacSpec Mtu NetworkName OvsdbRemote Percent Pkey Rate Reservation
     RouteSpec Size StaticAddress Sysctl Target Time TopologyName Tos Trunk Ttl TunnelKey TunnelKind
     Alias InList OutList Publish TenantName UdpPort VlanChoice VlanId VlanProtocol VlanSet Vni
-    TargetArg
+    TargetArg ListedName TargetOrName
 }
 
 /// Defines a struct of options as `#[derive(Args)]` does, and implements [`Options`] for it.

@@ -9,10 +9,12 @@ use netpipe_base::{Error, Result};
 const MOST_SUBNETS: usize = 8;
 
 /// A VLAN's number, or `auto` for a free one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum VlanChoice {
-    Id(VlanId),
     Auto,
+    #[serde(untagged)]
+    Id(VlanId),
 }
 
 impl VlanChoice {
@@ -72,35 +74,6 @@ impl NetworkRequest {
         self.spec = self.spec.validated()?;
         self.spec.vlan = given;
         Ok(self)
-    }
-
-    /// Whether a registered network has all that the request names, apart from access lists and the exit.
-    pub fn is_part_of(&self, known: &NetworkSpec) -> bool {
-        fn one<T: PartialEq>(asked: Option<&T>, has: Option<&T>) -> bool {
-            asked.is_none() || asked == has
-        }
-        fn all<T: PartialEq>(asked: &[T], has: &[T]) -> bool {
-            asked.iter().all(|item| has.contains(item))
-        }
-        let asked = &self.spec;
-        let switches = [
-            (asked.internal, known.internal),
-            (asked.layer2, known.layer2),
-            (asked.nat, known.nat),
-            (asked.default_route, known.default_route),
-            (asked.port_security, known.port_security),
-            (self.auto_vlan, known.vlan.is_some()),
-            // IPv6 can be added later.
-            (self.ipv6, known.is_served()),
-        ];
-        switches.iter().all(|(asked, has)| !asked || *has)
-            && one(asked.tenant.as_ref(), known.tenant.as_ref())
-            && one(asked.bridge.as_ref(), known.bridge.as_ref())
-            && one(asked.vlan.as_ref(), known.vlan.as_ref())
-            && all(&asked.subnets, &known.subnets)
-            && all(&asked.gateways, &known.gateways)
-            && all(&asked.ranges, &known.ranges)
-            && all(&asked.exclude, &known.exclude)
     }
 }
 

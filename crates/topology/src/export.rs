@@ -19,18 +19,16 @@ use netpipe_registry::record::{AttachmentRecord, OWN_BRIDGE, is_auto_bridge};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{Fill, Part, write_config};
 use netpipe_spec::{
-    Attachment, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind, LinkMode, LinkSpec,
-    NetworkName, NetworkSpec, NicMode, Shape, Target, TopologyName, TunnelKind, VlanEdits,
-    is_ovs_name,
+    Attachment, BridgeOptions, Datapath, HOST_PATH, HOST_WORD, IfName, LinkConfig, LinkKind,
+    LinkMode, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName, NetworkSpec, NicMode, Shape,
+    Target, TopologyName, Tos, Ttl, TunnelKey, TunnelKind, TunnelLinkOptions, TunnelOptions,
+    UdpPort, VlanEdits, VlanProtocol, Vni, is_ovs_name,
 };
 use netpipe_sys::link::Link;
 use netpipe_tenants::ipam::network;
 
 /// The default MTU of a link.
 const USUAL_MTU: u32 = 1500;
-
-/// The default TTL of a tunnel.
-const USUAL_TTL: u8 = 64;
 
 struct Export<'a> {
     ctx: &'a Context,
@@ -90,26 +88,8 @@ impl Export<'_> {
             if !self.takes(record.topology.as_ref()) {
                 continue;
             }
-            let spec = record.spec;
             let mut net = Fill::new();
-            net.some("tenant", spec.tenant);
-            net.flag("internal", spec.internal);
-            net.flag("layer2", spec.layer2);
-            net.flag("nat", spec.nat);
-            net.some("bridge", spec.bridge);
-            net.some("vlan", spec.vlan);
-            net.all("subnet", spec.subnets);
-            net.all("gateway", spec.gateways);
-            net.flag("default-route", spec.default_route);
-            net.flag("port-security", spec.port_security);
-            net.all("range", spec.ranges);
-            net.all("exclude", spec.exclude);
-            net.some("in", spec.inbound);
-            net.some("out", spec.outbound);
-            net.all(
-                "exit",
-                spec.exit.map(|exit| exit.words()).unwrap_or_default(),
-            );
+            net.add_options(&NetworkAddOptions::from(record.spec));
             section.part(name, net.into());
         }
         Ok(section)
@@ -144,7 +124,7 @@ impl Export<'_> {
                 };
                 let stays = found.bridge.mark() == Some(OWN_BRIDGE);
                 if is_ours(&found.bridge) && stays && self.takes(notes.get(&name)) {
-                    section.part(&name, ovs(ctx, &name, &found).into());
+                    section.part(&name, ovs(ctx, &name, &found)?.into());
                 }
             }
         }
@@ -255,7 +235,6 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
     let records = port::records_of(ctx, name)?;
     let moved = records.iter().filter_map(|record| record.moved.as_ref());
     let moved: Vec<_> = moved.collect();
-    let mut out = Fill::new();
     let taken = |ip| {
         let mut addresses = moved.iter().flat_map(|moved| &moved.addresses);
         addresses.any(|address| address.ip == ip)
@@ -272,22 +251,24 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
         netpipe_tenants::served::gateways_on(networks.iter().map(|(_, spec)| spec), name);
     lent.retain(|ip| !recorded.contains(ip));
     let own = found.addresses.iter().map(|address| address.ip);
-    out.all(
-        "address",
-        own.filter(|ip| !taken(*ip) && !lent.contains(ip)),
-    );
-    out.some("mtu", Some(found.link.mtu).filter(|mtu| *mtu != USUAL_MTU));
-    let derived = own_mac(ctx, name);
-    let mac = found.link.mac.filter(|mac| *mac != derived);
-    out.some("mac", mac.filter(|_| moved.is_empty()));
-    out.flag("stp", found.link.stp);
-    out.flag("vlan-filtering", found.link.vlan_filtering);
-    let protocol = found.link.vlan_protocol;
-    let usual = protocol == netpipe_spec::VlanProtocol::default();
-    out.some(
-        "vlan-protocol",
-        Some(protocol).filter(|_| found.link.vlan_filtering && !usual),
-    );
+    let own = own.filter(|ip| !taken(*ip) && !lent.contains(ip));
+
+    let link = &found.link;
+    let mac = link.mac.filter(|mac| *mac != own_mac(ctx, name));
+    let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
+    let mut out = Fill::new();
+    out.add_options(&BridgeOptions {
+        ovs: false,
+        datapath: None,
+        addresses: own.map(Into::into).collect(),
+        mtu: (link.mtu != USUAL_MTU).then_some(Mtu(link.mtu)),
+        mac: mac.filter(|_| moved.is_empty()).map(MacSpec),
+        stp: link.stp,
+        vlan_filtering: link.vlan_filtering,
+        vlan_protocol: protocol.unwrap_or_default(),
+        // A file can say more about a port than the option can.
+        ports: Vec::new(),
+    });
     ports(&mut out, &records, plain_ports(found, &records));
     Ok(out)
 }
@@ -314,19 +295,26 @@ fn ports(out: &mut Fill, records: &[PortRecord], plain: Vec<&str>) {
     }
 }
 
-fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Fill {
-    let mut out = Fill::new();
-    out.flag("ovs", !is_ovs_name(name));
-    out.some("datapath", found.bridge.is_userspace().then_some("netdev"));
-    out.all("address", found.addresses.iter().map(|address| address.ip));
-    let derived = own_mac(ctx, name);
+fn ovs(ctx: &Context, name: &IfName, found: &ovs_bridge::OvsBridgeState) -> Result<Fill> {
+    // The link's own MTU may come from its ports.
+    let made = bridge::owner::of(ctx, name)?.and_then(|record| record.made);
     let mac = found.link.as_ref().and_then(|link| link.mac);
-    out.some("mac", mac.filter(|mac| *mac != derived));
-    out.flag("stp", found.bridge.stp);
     let own = found.bridge.others();
     let own = own.filter(|port| port.mark() == Some(OWN_PORT));
-    out.all("port", own.map(|port| &port.name));
-    out
+
+    let mut out = Fill::new();
+    out.add_options(&BridgeOptions {
+        ovs: !is_ovs_name(name),
+        datapath: found.bridge.is_userspace().then_some(Datapath::Netdev),
+        addresses: found.addresses.iter().map(|one| one.ip.into()).collect(),
+        mtu: made.and_then(|made| made.mtu).map(Mtu),
+        mac: mac.filter(|mac| *mac != own_mac(ctx, name)).map(MacSpec),
+        stp: found.bridge.stp,
+        vlan_filtering: false,
+        vlan_protocol: VlanProtocol::default(),
+        ports: own.filter_map(|port| port.name.parse().ok()).collect(),
+    });
+    Ok(out)
 }
 
 fn port_vlans(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> Part {
@@ -341,40 +329,34 @@ fn port_vlans(bridge: &IfName, VlanEdits { added, no_default }: &VlanEdits) -> P
 
 fn tunnel(record: &TunnelRecord) -> Fill {
     let encap = &record.encap;
-    let or_inherit = |value: u8, inherit: u8| match value == inherit {
-        true => "inherit".to_owned(),
-        false => value.to_string(),
-    };
+    let remotes = record.links().into_iter().filter_map(|it| it.encap.remote);
+    let has_usual_port = encap.port == encap.kind.usual_port();
+
     let mut out = Fill::new();
     out.value("kind", encap.kind);
-    // With the address that netpipe chose, the file would pin it.
-    out.some(
-        "local",
-        encap.local.filter(|_| record.chosen_local.is_none()),
-    );
-    let is_group = |ip: &IpAddr| ip.is_multicast();
-    let remotes = record.links().into_iter().filter_map(|it| it.encap.remote);
-    out.all("remote", remotes.filter(|ip| !is_group(ip)));
-    out.some("group", encap.remote.filter(is_group));
-    let id = if encap.kind.is_gre() { "key" } else { "vni" };
-    out.some(id, encap.id);
-    if encap.ttl != USUAL_TTL {
-        out.value("ttl", or_inherit(encap.ttl, 0));
-    }
-    if encap.tos != 0 {
-        out.value("tos", or_inherit(encap.tos, 1));
-    }
-    let usual = encap.kind.usual_port();
-    out.some("port", encap.port.filter(|port| Some(*port) != usual));
-    out.some("dev", record.dev.as_ref());
-    out.some("mtu", (!record.ovs).then_some(record.mtu));
-    let no_learning = record.encap.kind == TunnelKind::Vxlan && !record.encap.learning;
-    out.flag("no-learning", no_learning);
-    out.some("bridge", record.bridge.as_ref());
-    out.some("vlan", record.vlan);
-    out.some("trunk", record.vlans.trunk());
-    out.all("address", &record.addresses);
-    out.all("route", &record.routes);
+    out.add_options(&TunnelOptions {
+        // With the address that netpipe chose, the file would pin it.
+        local: encap.local.filter(|_| record.chosen_local.is_none()),
+        remote: remotes.filter(|ip| !ip.is_multicast()).collect(),
+        group: encap.remote.filter(IpAddr::is_multicast),
+        key: encap.id.filter(|_| encap.kind.is_gre()).map(TunnelKey),
+        vni: encap.id.filter(|_| !encap.kind.is_gre()).map(Vni),
+        dev: record.dev.clone(),
+        ttl: Ttl(encap.ttl),
+        tos: Tos(encap.tos),
+        port: encap.port.filter(|_| !has_usual_port).map(UdpPort),
+        mtu: (!record.ovs).then_some(Mtu(record.mtu)),
+    });
+    out.sort("kind local remote group key vni ttl tos port");
+
+    out.add_options(&TunnelLinkOptions {
+        no_learning: encap.kind == TunnelKind::Vxlan && !encap.learning,
+        bridge: record.bridge.clone(),
+        vlan: record.vlan,
+        trunk: record.vlans.trunk(),
+        addresses: record.addresses.iter().copied().map(Into::into).collect(),
+        routes: record.routes.clone(),
+    });
     out.all("peer", record.peers.iter().filter(|_| !record.is_mesh()));
     out
 }
@@ -417,7 +399,7 @@ fn attachment(
     out.section("shape", shape(record.shape));
     let far = record.peer.as_ref();
     out.section("peer-shape", shape(far.and_then(|peer| peer.shape)));
-    write_config(&mut out, &config)?;
+    write_config(&mut out, &config);
     Ok(out)
 }
 

@@ -27,9 +27,9 @@ fn dockers_words_are_commands() {
         host.netpipe(dockers).status(0).stdout(&wanted);
     }
     for (line, hint) in [
-        ("inspect lan", "netpipe network show lan"),
         ("network connect lan web", "netpipe attach"),
         ("network create pool --subnet 10.1.0.0/24", "--tenant"),
+        ("inspect pool", "netpipe network show pool"),
         ("help lan", "the topics"),
     ] {
         host.netpipe(line).stderr_has(hint);

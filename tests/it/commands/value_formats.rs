@@ -113,11 +113,6 @@ fn a_near_miss_is_answered_with_the_line_that_works() {
             "netpipe attach netns:blue br0",
         ),
         (
-            "attach netns:blue red auto",
-            4,
-            "netpipe attach netns:blue net:red auto",
-        ),
-        (
             "attach netns:blue nic0.10 10.0.0.5/24",
             4,
             "netpipe attach netns:blue nic0 10.0.0.5/24 --vlan 10",

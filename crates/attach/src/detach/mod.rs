@@ -1,6 +1,7 @@
 //! Detaching: removes links, rules, addresses and records, and restores displaced routes.
 
 pub mod preview;
+pub mod select;
 
 pub use netpipe_context::undo::collected;
 
@@ -71,7 +72,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
 }
 
 /// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
-fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
+pub fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let (registry, name) = (ctx.registry()?, ctx.recorded(target)?);
     let own = registry.all_of_target(&name)?.records.into_iter();
     let far = registry.veths_to(&name)?.into_iter().map(|(end, _)| end);

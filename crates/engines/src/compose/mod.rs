@@ -2,6 +2,7 @@
 
 pub mod metadata;
 pub mod options;
+mod spelling;
 
 use netpipe_base::Result;
 use netpipe_context::Context;

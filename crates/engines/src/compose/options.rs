@@ -1,66 +1,32 @@
 //! The options of a `provider:` service, and what they mean.
 
-use std::net::IpAddr;
-
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use ipnetwork::IpNetwork;
 
+use super::spelling::ServicePart;
 use netpipe_base::{Error, Result};
-use netpipe_spec::options::by;
 use netpipe_spec::{
-    AddressRange, Datapath, IfName, LinkSpec, Mtu, NetworkName, NetworkSpec, Reservation, Segment,
-    SegmentBridge, StaticAddress, TunnelKind, TunnelOptions, TunnelSpec, VlanId,
+    BridgeOptions, IfName, LinkSpec, NetworkAddOptions, NetworkName, NetworkSpec, Reservation,
+    Segment, SegmentBridge, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanId,
+    format_options,
 };
 
 /// The options of a service. `metadata` returns the help text of each.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct Options {
     /// The bridge, created if it is missing: NAME, bridge:NAME, or ovs:NAME for Open vSwitch
     #[arg(long, value_name = "BRIDGE")]
     bridge: Option<LinkSpec>,
-    /// An address of the host on the bridge; may be a list
-    #[arg(long, value_name = "ADDRESS")]
-    #[arg(value_delimiter = ',')]
-    bridge_address: Vec<StaticAddress>,
-    /// The bridge's MTU in bytes
-    #[arg(long, value_name = "N")]
-    bridge_mtu: Option<Mtu>,
-    /// An interface of the host that becomes a port of the bridge; may be a list
-    #[arg(long, value_name = "IF")]
-    bridge_port: Vec<IfName>,
-    /// Run the spanning tree protocol on the bridge
-    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
-    stp: Option<bool>,
-    /// Turn on VLAN filtering on the bridge
-    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
-    vlan_filtering: Option<bool>,
-    /// The datapath of Open vSwitch: system (kernel) or netdev (userspace)
-    #[arg(long, value_name = "TYPE")]
-    datapath: Option<Datapath>,
+    #[command(flatten)]
+    bridge_part: ServicePart<BridgeOptions>,
     /// The VLAN of the network on the bridge, and of a tunnel without a trunk
     #[arg(long, value_name = "N")]
     vlan: Option<VlanId>,
     /// The network, registered if it is missing; `attach` connects to it as net:NAME
     #[arg(long, value_name = "NAME")]
     network: Option<NetworkName>,
-    /// A subnet of the network; may be a list
-    #[arg(long, value_name = "SUBNET", value_parser = by(netpipe_spec::subnet), value_delimiter = ',')]
-    subnet: Vec<IpNetwork>,
-    /// The router of a subnet; may be a list
-    #[arg(long, value_name = "IP", value_parser = by(netpipe_spec::ip), value_delimiter = ',')]
-    gateway: Vec<IpAddr>,
-    /// Addresses that `auto` assigns, FIRST-LAST; may be a list
-    #[arg(long, value_name = "RANGE")]
-    #[arg(value_delimiter = ',')]
-    range: Vec<AddressRange>,
-    /// Addresses that `auto` never assigns, FIRST-LAST or one; may be a list
-    #[arg(long, value_name = "RANGE")]
-    #[arg(value_delimiter = ',')]
-    exclude: Vec<AddressRange>,
-    /// Let the network's containers send only from their own MAC and IP addresses
-    #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
-    port_security: Option<bool>,
+    #[command(flatten)]
+    network_part: ServicePart<NetworkAddOptions>,
     /// An address of the network to reserve, [LABEL=]IP or [LABEL=]auto; may be a list
     #[arg(long, value_name = "ADDRESS")]
     #[arg(value_delimiter = ',')]
@@ -72,21 +38,15 @@ pub struct Options {
     #[arg(long, value_name = "KIND", default_value = "gretap")]
     kind: TunnelKind,
     #[command(flatten)]
-    ends: TunnelOptions,
+    ends: ServicePart<TunnelOptions>,
     /// The VLANs that the tunnel carries with tags, such as 10,20-29; may be a list
     #[arg(long, value_name = "LIST")]
     trunk: Vec<String>,
     /// Learn MACs from frames that a vxlan tunnel receives
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new())]
     learning: Option<bool>,
-    /// An address of this host on a tunnel without a bridge; may be a list
-    #[arg(long, value_name = "ADDRESS")]
-    #[arg(value_delimiter = ',')]
-    tunnel_address: Vec<StaticAddress>,
-    /// A subnet behind the other host of a gre tunnel; may be a list
-    #[arg(long, value_name = "SUBNET", value_parser = by(netpipe_spec::destination))]
-    #[arg(value_delimiter = ',')]
-    route: Vec<IpNetwork>,
+    #[command(flatten)]
+    tunnel_link: ServicePart<TunnelLinkOptions>,
     // Compose drops options that are not declared, so these two would be ignored in silence.
     /// Not supported: access lists need a tenant's network, which a provider does not create
     #[arg(long = "in", value_name = "LIST")]
@@ -96,29 +56,11 @@ pub struct Options {
     outbound: Vec<String>,
 }
 
-/// A service's options for each part. After `=` stands the name in the part's own command, if it differs.
-const BRIDGE: &str =
-    "bridge-address=address bridge-mtu=mtu bridge-port=port stp vlan-filtering datapath";
-const NETWORK: &str = "subnet gateway range exclude port-security";
-const TUNNEL: &str =
-    "local remote group key vni dev ttl tos port mtu trunk route tunnel-address=address";
-
-/// Collects the given options, as `option=value`.
-#[derive(Default)]
-struct Asked(Vec<String>);
-
-impl Asked {
-    fn add<T: ToString>(&mut self, name: &str, values: impl IntoIterator<Item = T>) {
-        let values = values.into_iter().map(|value| value.to_string());
-        self.0.extend(values.map(|value| format!("{name}={value}")));
-    }
-
-    /// Whether there is one of these options.
-    fn has(&self, options: &str) -> bool {
-        let name = |option: &str| option.split('=').next().map(str::to_owned);
-        let mut options = options.split(' ').map(name);
-        options.any(|option| self.0.iter().any(|asked| name(asked) == option))
-    }
+fn format_values<T: std::fmt::Display>(
+    name: &str,
+    values: impl IntoIterator<Item = T>,
+) -> Vec<String> {
+    Vec::from_iter(values.into_iter().map(|value| format!("{name}={value}")))
 }
 
 impl Options {
@@ -126,93 +68,68 @@ impl Options {
         (!self.trunk.is_empty()).then(|| self.trunk.join(","))
     }
 
-    fn asked(&self) -> Asked {
-        let mut asked = Asked::default();
-        asked.add("bridge", &self.bridge);
-        asked.add("bridge-address", &self.bridge_address);
-        asked.add("bridge-mtu", self.bridge_mtu.map(|mtu| mtu.0));
-        asked.add("bridge-port", &self.bridge_port);
-        asked.add("stp", self.stp);
-        asked.add("vlan-filtering", self.vlan_filtering);
-        asked.add("datapath", self.datapath);
-        asked.add("vlan", self.vlan);
-        asked.add("network", &self.network);
-        asked.add("subnet", &self.subnet);
-        asked.add("gateway", &self.gateway);
-        asked.add("range", &self.range);
-        asked.add("exclude", &self.exclude);
-        asked.add("port-security", self.port_security);
-        asked.add("address", &self.address);
-        asked.add("tunnel", &self.tunnel);
-        asked.add("local", self.ends.local);
-        asked.add("remote", &self.ends.remote);
-        asked.add("group", self.ends.group);
-        asked.add("key", self.ends.key);
-        asked.add("vni", self.ends.vni);
-        asked.add("dev", &self.ends.dev);
-        asked.add("port", self.ends.port);
-        asked.add("mtu", self.ends.mtu.map(|mtu| mtu.0));
-        asked.add("trunk", self.trunk());
-        asked.add("learning", self.learning);
-        asked.add("tunnel-address", &self.tunnel_address);
-        asked.add("route", &self.route);
-        asked
+    /// The given options as `name=value`. `up` compares them with those that any release has recorded.
+    fn list_asked(&self) -> Result<Vec<String>> {
+        let mut asked = format_values("vlan", self.vlan);
+        asked.extend(format_values("address", &self.address));
+
+        let mut of_tunnel = [&self.ends.asked[..], &self.tunnel_link.asked].concat();
+        of_tunnel.extend(format_values("trunk", self.trunk()));
+        of_tunnel.extend(format_values("learning", self.learning));
+        // The record of each tunnel has these two, as the kernel's numbers.
+        of_tunnel.retain(|word| !word.starts_with("ttl=") && !word.starts_with("tos="));
+        if self.tunnel.is_some() {
+            of_tunnel.push(format!("kind={}", self.kind));
+            of_tunnel.push(format!("ttl={}", self.ends.options.ttl.0));
+            of_tunnel.push(format!("tos={}", self.ends.options.tos.0));
+        }
+
+        let bridge = format_values("bridge", &self.bridge);
+        let network = format_values("network", &self.network);
+        for (what, name, options) in [
+            ("bridge", bridge, &self.bridge_part.asked),
+            ("network", network, &self.network_part.asked),
+            ("tunnel", format_values("tunnel", &self.tunnel), &of_tunnel),
+        ] {
+            if name.is_empty() && !options.is_empty() {
+                let text = format!("there are options of a {what}, but no name");
+                return Err(Error::usage(text).hint(format!("pass the option `{what}` as well")));
+            }
+            asked.extend(name);
+            asked.extend_from_slice(options);
+        }
+        Ok(asked)
     }
 
-    pub fn segment(self) -> Result<Segment> {
+    pub fn segment(&self) -> Result<Segment> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let why = "access lists cannot be enforced: a provider's network belongs to no tenant";
             return Err(Error::usage(why).hint(
                 "declare the network with `driver: netpipe` and `driver_opts: {tenant: NAME, in: LIST}`",
             ));
         }
-        let mut asked = self.asked();
-        let parts = [("bridge", BRIDGE), ("network", NETWORK), ("tunnel", TUNNEL)];
-        for (what, options) in parts.into_iter().chain([("tunnel", "learning")]) {
-            if !asked.has(what) && asked.has(options) {
-                let text = format!("there are options of a {what}, but no name");
-                return Err(Error::usage(text).hint(format!("pass the option `{what}` as well")));
-            }
-        }
-        if self.tunnel.is_some() {
-            asked.add("kind", [self.kind]);
-            asked.add("ttl", [self.ends.ttl.0]);
-            asked.add("tos", [self.ends.tos.0]);
-        }
-        self.into_segment(asked.0)?.validated()
+        self.clone().into_segment(self.list_asked()?)?.validated()
     }
 
     fn into_segment(self, asked: Vec<String>) -> Result<Segment> {
         let trunk = self.trunk().map(|text| text.parse()).transpose()?;
         let bridge = self.bridge.map(|link| SegmentBridge {
             link,
-            addresses: self.bridge_address,
-            mtu: self.bridge_mtu,
-            ports: self.bridge_port,
-            stp: self.stp.unwrap_or_default(),
-            vlan_filtering: self.vlan_filtering.unwrap_or_default(),
-            datapath: self.datapath,
+            options: self.bridge_part.options,
         });
         let bridge_name = bridge.as_ref().map(|bridge| bridge.link.name.clone());
-        let network = self.network.map(|name| {
-            let spec = NetworkSpec {
-                bridge: bridge_name.clone(),
-                vlan: self.vlan,
-                subnets: self.subnet,
-                gateways: self.gateway,
-                ranges: self.range,
-                exclude: self.exclude,
-                port_security: self.port_security.unwrap_or_default(),
-                ..NetworkSpec::default()
-            };
-            (name, spec)
-        });
+        let spec = NetworkSpec {
+            bridge: bridge_name.clone(),
+            vlan: self.vlan,
+            ..self.network_part.options.into_request()?.spec
+        };
+        let network = self.network.map(|name| (name, spec));
+
+        let link = self.tunnel_link.options;
         let tunnel = self.tunnel.map(|name| TunnelSpec {
             learning: self.learning.unwrap_or(true),
             bridge: bridge_name.filter(|_| self.kind.has_frames()),
-            addresses: self.tunnel_address,
-            routes: self.route,
-            ..self.ends.spec(self.kind, name)
+            ..link.add_to(self.ends.options.spec(self.kind, name))
         });
         let vlan = self.vlan.filter(|_| self.kind.has_frames());
         Ok(Segment {
@@ -226,51 +143,26 @@ impl Options {
     }
 }
 
-/// The given ones of these options, as words of the part's own command.
-fn words(asked: &[String], options: &str) -> String {
-    let each = options.split(' ').flat_map(|option| {
-        let (name, option) = option.split_once('=').unwrap_or((option, option));
-        let asked = asked.iter().filter_map(|one| one.split_once('='));
-        let values = asked.filter(move |(asked, _)| *asked == name);
-        values.map(move |(_, value)| match value {
-            "true" => format!(" --{option}"),
-            "false" => String::new(),
-            _ => format!(" --{option} {value}"),
-        })
-    });
-    each.collect()
-}
-
-/// The netpipe commands equivalent to `up`.
-pub fn commands(segment: &Segment) -> Vec<String> {
-    let words = |options: &str| words(&segment.asked, options);
+/// The netpipe commands equivalent to `up`, for a service's options and their segment.
+pub fn commands(service: &Options, segment: &Segment) -> Vec<String> {
     let mut all = Vec::new();
     if let Some(bridge) = &segment.bridge {
-        all.push(format!(
-            "netpipe bridge add {}{}",
-            bridge.link,
-            words(BRIDGE)
-        ));
+        let options = format_options(&bridge.options);
+        all.push(format!("netpipe bridge add {}{options}", bridge.link));
     }
-    let on_bridge: String = segment
-        .bridge_name()
-        .map(|name| format!(" --bridge {name}"))
-        .unwrap_or_default();
-    if let Some((name, _)) = &segment.network {
-        let options = words("vlan") + &words(NETWORK);
-        all.push(format!("netpipe network add {name}{on_bridge}{options}"));
+    if let Some((name, spec)) = &segment.network {
+        all.push(spec.format_command(name));
     }
-    if let Some(tunnel) = &segment.tunnel {
-        let mut options = String::new();
-        if tunnel.bridge.is_some() {
-            options = on_bridge + &tunnel.vlan.map(|_| words("vlan")).unwrap_or_default();
-        }
-        options += &words(TUNNEL);
-        if !tunnel.learning {
-            options += " --no-learning";
-        }
-        let (kind, name) = (tunnel.kind, &tunnel.name);
-        all.push(format!("netpipe tunnel add {kind} {name}{options}"));
+    if let Some(tunnel @ TunnelSpec { kind, name, .. }) = &segment.tunnel {
+        let ends = format_options(&service.ends.options);
+        let link = format_options(&TunnelLinkOptions {
+            no_learning: !tunnel.learning,
+            bridge: tunnel.bridge.clone(),
+            vlan: tunnel.vlan,
+            trunk: tunnel.vlans.trunk(),
+            ..service.tunnel_link.options.clone()
+        });
+        all.push(format!("netpipe tunnel add {kind} {name}{ends}{link}"));
     }
     if let Some((name, _)) = &segment.network {
         for one in &segment.addresses {

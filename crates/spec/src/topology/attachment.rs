@@ -2,19 +2,16 @@
 
 use std::sync::LazyLock;
 
-use clap::{Arg, Args, Command};
-use serde_json::Value as Json;
-
+use super::declared::DeclaredKeys;
 use super::problem::{Problems, Spot};
-use super::reader::{Fields, Key, Keys, boolean, each, fields, join, keys, number, seconds, value};
+use super::reader::{Fields, Keys, boolean, each, fields, join, keys, number, seconds, value};
 use super::tree::{Entry, Node, Value};
 use super::write::Fill;
-use crate::options::{Options, Source};
 use crate::{
     AddressSpec, Attachment, IfName, LinkArg, LinkConfig, LinkKind, LinkSpec, PeerSpec, Shape,
     Sysctl, Target, TargetArg,
 };
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result};
 
 /// How long `wait: true` waits, in seconds.
 const USUAL_WAIT: u32 = 60;
@@ -22,29 +19,13 @@ const USUAL_WAIT: u32 = 60;
 /// The longest wait, a day.
 const LONGEST_WAIT: u32 = 86_400;
 
-/// The options of [`LinkConfig`], each with its key and the name of its field, written with dashes.
-static OPTIONS: LazyLock<Vec<(Arg, String, String)>> = LazyLock::new(|| {
-    let command = LinkConfig::augment_args(Command::new("attach"));
-    let options = command.get_arguments().map(|arg| {
-        let key = arg.get_long().unwrap_or_default().to_owned();
-        (arg.clone(), key, arg.get_id().as_str().replace('_', "-"))
-    });
-    options.collect()
-});
+static OPTIONS: LazyLock<DeclaredKeys<LinkConfig>> = LazyLock::new(DeclaredKeys::new);
+static SHAPE_OPTIONS: LazyLock<DeclaredKeys<Shape>> = LazyLock::new(DeclaredKeys::new);
 
-/// The keys of an attachment. A list's field has the plural of its option, which is a key too.
+/// The keys of an attachment.
 pub(super) static KEYS: Keys = Keys::new(|| {
-    let mut all = keys("link address/addresses");
-    for (_, name, field) in OPTIONS.iter() {
-        if name == "no-register" {
-            all.extend(keys("wait"));
-        }
-        let is_plural = field != name && !["in", "out"].contains(&name.as_str());
-        let plural = is_plural.then_some(field.as_str());
-        all.push(Key { name, plural });
-    }
-    all.extend(keys("shape peer-shape target"));
-    all
+    let others = keys("wait shape peer-shape target");
+    [keys("link address/addresses"), OPTIONS.list_keys(), others].concat()
 });
 
 /// The order in which `export` writes keys. Those that are not listed follow.
@@ -206,63 +187,14 @@ fn request(
     request
 }
 
-/// One key of an attachment. Its mistakes are added to `problems`.
-struct Field<'a> {
-    found: &'a Fields<'a>,
-    arg: &'a Arg,
-    key: &'a str,
-    problems: &'a mut Problems,
-}
-
-impl Source for Field<'_> {
-    type Error = ();
-
-    fn switch(&mut self) -> Result<bool, ()> {
-        Ok(self.found.flag(self.key, self.problems))
-    }
-
-    fn all<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<Vec<T>, ()> {
-        Ok(match self.arg.get_value_delimiter() {
-            Some(_) => self.found.several_parsed(self.key, self.problems, grammar),
-            None => self.found.all_parsed(self.key, self.problems, grammar),
-        })
-    }
-
-    fn one<T>(&mut self, grammar: fn(&str) -> Result<T>) -> Result<T, ()> {
-        self.found
-            .parsed(self.key, self.problems, grammar)
-            .ok_or(())
-    }
-}
-
-/// Sets an option from its key. After a mistake the option keeps its default.
-fn read_option(options: &mut impl Options, arg: &Arg, found: &Fields<'_>, problems: &mut Problems) {
-    let key = arg.get_long().unwrap_or_default();
-    if found.node(key).is_some() {
-        let _ = options.set(
-            arg,
-            &mut Field {
-                found,
-                arg,
-                key,
-                problems,
-            },
-        );
-    }
-}
-
 fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
-    let mut config = LinkConfig::default();
-    for (arg, key, _) in OPTIONS.iter() {
-        match key.as_str() {
-            // Files have their own message for a bad number, and may give sysctls as a mapping.
-            "metric" => config.metric = found.parsed(key, problems, number),
-            "sysctl" => config.sysctls = sysctls(found, problems),
-            "in" => config.inbound = found.access_list(key, problems),
-            "out" => config.outbound = found.access_list(key, problems),
-            _ => read_option(&mut config, arg, found, problems),
-        }
-    }
+    // Files have their own message for a bad number, and may give sysctls as a mapping.
+    let options = OPTIONS.read_options(found, &["metric", "sysctl"], problems);
+    let config = LinkConfig {
+        metric: found.parsed("metric", problems, number),
+        sysctls: sysctls(found, problems),
+        ..options.unwrap_or_default()
+    };
     if config.vlan.is_some() && config.trunk.is_some() {
         let error = Error::usage("`vlan` and `trunk` exclude each other")
             .hint("a trunk can have an untagged VLAN: trunk: 10,20,native=5");
@@ -272,18 +204,9 @@ fn config(found: &Fields<'_>, problems: &mut Problems) -> LinkConfig {
 }
 
 /// Adds the options that are set to an attachment's other keys, and sorts all keys.
-pub fn write_config(out: &mut Fill, config: &LinkConfig) -> Result<()> {
-    let fields = serde_json::to_value(config).or_failed(|| "cannot write an attachment".into())?;
-    let text = |value: &Json| value.as_str().map_or_else(|| value.to_string(), Into::into);
-    for (arg, key, _) in OPTIONS.iter() {
-        match &fields[arg.get_id().as_str()] {
-            Json::Null | Json::Bool(false) => {}
-            Json::Array(values) => out.all(key, values.iter().map(text)),
-            value => out.value(key, text(value)),
-        }
-    }
+pub fn write_config(out: &mut Fill, config: &LinkConfig) {
+    out.add_options(config);
     out.sort(ORDER);
-    Ok(())
 }
 
 /// Settings as a list of `KEY=VALUE`, or as a mapping.
@@ -317,12 +240,8 @@ fn shape(found: &Fields<'_>, key: &str, problems: &mut Problems) -> Option<Shape
     let node = found.node(key)?;
     let path = found.path_of(key);
     let before = problems.count();
-    let keys = Shape::names().map(|name| Key { name, plural: None });
-    let found = fields(node, &path, &keys, problems)?;
-    let mut shape = Shape::default();
-    for arg in Shape::augment_args(Command::new("shape")).get_arguments() {
-        read_option(&mut shape, arg, &found, problems);
-    }
+    let found = fields(node, &path, &SHAPE_OPTIONS.list_keys(), problems)?;
+    let shape = SHAPE_OPTIONS.read_options(&found, &[], problems)?;
     if problems.count() > before {
         return None;
     }
@@ -342,7 +261,7 @@ mod tests {
             let mut out = Fill::new();
             out.value("link", needed.split(' ').next().unwrap());
             out.value("address", listed(&args.addresses));
-            write_config(&mut out, &args.options).unwrap();
+            write_config(&mut out, &args.options);
             let item = serde_json::to_string(&Part::from(out)).unwrap();
             let file = format!("version: 1\nattachments: {{web: {item}}}");
             let read = Topology::parse(&file).unwrap();

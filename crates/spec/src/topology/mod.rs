@@ -2,6 +2,7 @@
 
 mod agree;
 mod attachment;
+mod declared;
 mod problem;
 mod reader;
 mod sections;

@@ -192,21 +192,13 @@ impl<'n> Fields<'n> {
         self.several_parsed(key, problems, str::parse)
     }
 
-    /// An access list: one text, or a list of its entries.
-    pub fn access_list<T: FromStr<Err = Error>>(
-        &self,
-        key: &str,
-        problems: &mut Problems,
-    ) -> Option<T> {
-        self.joined(key, ", ", problems)
-    }
-
     /// One text, or a list of the parts between its separators.
-    pub fn joined<T: FromStr<Err = Error>>(
+    pub fn joined<T>(
         &self,
         key: &str,
         separator: &str,
         problems: &mut Problems,
+        grammar: impl Fn(&str) -> Result<T>,
     ) -> Option<T> {
         let (node, before) = (self.node(key)?, problems.count());
         let entries = self.all_parsed(key, problems, |text| Ok(text.to_owned()));
@@ -216,7 +208,7 @@ impl<'n> Fields<'n> {
         problems.sift(
             node.spot,
             &self.path_of(key),
-            entries.join(separator).parse(),
+            grammar(&entries.join(separator)),
         )
     }
 

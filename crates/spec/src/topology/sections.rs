@@ -1,37 +1,37 @@
 //! Networks, bridges and tunnels of a topology file.
 
+use std::sync::LazyLock;
+
+use super::declared::DeclaredKeys;
 use super::problem::{Problems, Spot};
 use super::reader::{Fields, Keys, each, fields, join, keys, seconds, value};
 use super::tree::{Entry, Node, Value};
 use crate::{
-    AddressRange, Datapath, Exit, IfName, LinkKind, LinkSpec, MacSpec, Mtu, NetworkName,
-    NetworkRequest, NetworkSpec, PortVlans, StaticAddress, Tos, Ttl, TunnelKind, TunnelSpec,
-    VlanChoice, VlanEdits, VlanProtocol, destination, ip, is_ovs_name, subnet,
+    BridgeOptions, Datapath, IfName, LinkSpec, MacSpec, Mtu, NetworkAddOptions, NetworkName,
+    NetworkRequest, PortVlans, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanEdits,
+    VlanProtocol, ip,
 };
 use netpipe_base::Error;
 
+static NETWORK_OPTIONS: LazyLock<DeclaredKeys<NetworkAddOptions>> =
+    LazyLock::new(DeclaredKeys::new);
+static BRIDGE_OPTIONS: LazyLock<DeclaredKeys<BridgeOptions>> = LazyLock::new(DeclaredKeys::new);
+static TUNNEL_ENDS: LazyLock<DeclaredKeys<TunnelOptions>> = LazyLock::new(DeclaredKeys::new);
+static TUNNEL_LINK: LazyLock<DeclaredKeys<TunnelLinkOptions>> = LazyLock::new(DeclaredKeys::new);
+
 /// The keys of a network.
-pub(super) static NETWORK: Keys = Keys::new(|| {
-    keys(
-        "bridge vlan subnet/subnets gateway/gateways range/ranges exclude tenant internal layer2 nat ipv6 \
-         default-route port-security in out exit",
-    )
-});
+pub(super) static NETWORK: Keys = Keys::new(|| NETWORK_OPTIONS.list_keys());
 
 /// The keys of a bridge.
-pub(super) static BRIDGE: Keys = Keys::new(|| {
-    keys("address/addresses mtu mac stp ovs datapath vlan-filtering vlan-protocol port/ports")
-});
+pub(super) static BRIDGE: Keys = Keys::new(|| BRIDGE_OPTIONS.list_keys());
 
 /// The keys of a bridge's port that is more than a name.
 static PORT: Keys = Keys::new(|| keys("name take-address confirm"));
 
 /// The keys of a tunnel.
 pub(super) static TUNNEL: Keys = Keys::new(|| {
-    keys(
-        "kind local remote/remotes group key vni bridge vlan trunk dev ttl tos port mtu no-learning
-         address/addresses route/routes peer/peers",
-    )
+    let declared = [TUNNEL_ENDS.list_keys(), TUNNEL_LINK.list_keys()].concat();
+    [keys("kind"), declared, keys("peer/peers")].concat()
 });
 
 /// The keys of a port's VLANs.
@@ -73,6 +73,16 @@ pub struct PortItem {
     pub take: Option<bool>,
     /// How long its gateways have to answer.
     pub confirm: Option<u32>,
+}
+
+impl From<IfName> for PortItem {
+    fn from(name: IfName) -> Self {
+        Self {
+            name,
+            take: None,
+            confirm: None,
+        }
+    }
 }
 
 /// A tunnel of a file.
@@ -120,42 +130,17 @@ pub(super) fn networks(node: Option<&Node>, problems: &mut Problems) -> Vec<Netw
         let name: Option<NetworkName> = problems.sift(entry.spot, path, entry.key.parse());
         let found = fields(&entry.node, path, &NETWORK, problems)?;
         let before = problems.count();
-        let vlan: Option<VlanChoice> = found.one("vlan", problems);
-        let exit = Exit::joined(found.several("exit", problems));
-        let spec = NetworkSpec {
-            exit: exit
-                .map_err(|error| found.refuse("exit", problems, error))
-                .ok()
-                .flatten(),
-            bridge: found.one("bridge", problems),
-            vlan: vlan.and_then(VlanChoice::id),
-            subnets: found.several_parsed("subnet", problems, subnet),
-            gateways: found.several_parsed("gateway", problems, ip),
-            ranges: found.several::<AddressRange>("range", problems),
-            exclude: found.several::<AddressRange>("exclude", problems),
-            tenant: found.one("tenant", problems),
-            internal: found.flag("internal", problems),
-            layer2: found.flag("layer2", problems),
-            nat: found.flag("nat", problems),
-            default_route: found.flag("default-route", problems),
-            port_security: found.flag("port-security", problems),
-            inbound: found.access_list("in", problems),
-            outbound: found.access_list("out", problems),
-        };
-        if !spec.nat && found.node("tenant").is_none() {
+        let options = NETWORK_OPTIONS.read_options(&found, &[], problems)?;
+        if !options.nat && found.node("tenant").is_none() {
             let hint = "specify one, such as subnet: 10.1.0.0/24, or a list for dual stack";
             found.need("subnet", hint, problems);
         }
-        let request = NetworkRequest {
-            spec,
-            auto_vlan: vlan == Some(VlanChoice::Auto),
-            ipv6: found.flag("ipv6", problems),
-            ipv4: false,
-        };
         if problems.count() > before {
             return None;
         }
-        let request = problems.sift(found.spot, path, request.validated());
+
+        let request = options.into_request().and_then(NetworkRequest::validated);
+        let request = problems.sift(found.spot, path, request);
         Some(NetworkItem {
             spot: entry.spot,
             name: name?,
@@ -169,74 +154,21 @@ pub(super) fn bridges(node: Option<&Node>, problems: &mut Problems) -> Vec<Bridg
         let before = problems.count();
         let name: Option<LinkSpec> = problems.sift(entry.spot, path, entry.key.parse());
         let found = fields(&entry.node, path, &BRIDGE, problems)?;
-        let addresses: Vec<StaticAddress> = found.several("address", problems);
-        if let Some(address) = addresses.iter().find(|one| one.gateway.is_some()) {
-            let error = Error::usage(format!("`{address}` names a gateway"))
-                .hint("the address of a bridge has no gateway");
-            found.refuse("address", problems, error);
-        }
-        let filtering = found.flag("vlan-filtering", problems);
-        let protocol: Option<VlanProtocol> = found.one("vlan-protocol", problems);
-        if protocol.is_some() && !filtering {
+        let options = BRIDGE_OPTIONS.read_options(&found, &["port"], problems)?;
+        let ports = ports(&found, problems);
+        if found.node("vlan-protocol").is_some() && !options.vlan_filtering {
             let error = Error::usage("`vlan-protocol` is for a bridge with VLAN filtering")
                 .hint("specify vlan-filtering: true as well");
             found.refuse("vlan-protocol", problems, error);
         }
-        let datapath = found.one("datapath", problems);
-        let ovs = is_ovs(&found, name.as_ref(), datapath, problems);
+
         let item = BridgeItem {
             spot: entry.spot,
-            ovs,
-            datapath,
-            addresses: addresses.iter().map(|address| address.ip).collect(),
-            mtu: found.one("mtu", problems),
-            mac: found.one("mac", problems),
-            stp: found.flag("stp", problems),
-            vlans: filtering.then_some(protocol.unwrap_or(VlanProtocol::Dot1q)),
-            ports: ports(&found, problems),
-            name: name?.name,
+            ports,
+            ..problems.sift(found.spot, path, options.into_item(&name?))?
         };
-        if ovs && item.vlans == Some(VlanProtocol::Dot1ad) {
-            let error = Error::usage("`vlan-protocol` is for a Linux bridge");
-            found.refuse("vlan-protocol", problems, error);
-        }
         (problems.count() == before).then_some(item)
     })
-}
-
-fn is_ovs(
-    found: &Fields<'_>,
-    name: Option<&LinkSpec>,
-    datapath: Option<Datapath>,
-    problems: &mut Problems,
-) -> bool {
-    let asked = found.flag("ovs", problems);
-    let Some(LinkSpec { kind, name }) = name else {
-        return asked;
-    };
-    let ovs = match kind {
-        Some(LinkKind::Ovs) => true,
-        Some(LinkKind::Bridge) if asked => {
-            let error = Error::usage("`bridge:` names a Linux bridge, and `ovs` another")
-                .hint("leave one of the two out");
-            found.refuse("ovs", problems, error);
-            true
-        }
-        Some(LinkKind::Bridge) => false,
-        Some(kind) => {
-            let error = Error::usage(format!("`{kind}` is not a kind of bridge"))
-                .hint("specify a bare name, `bridge:NAME` or `ovs:NAME`");
-            problems.add(found.spot, &found.path, error);
-            false
-        }
-        None => asked || is_ovs_name(name),
-    };
-    if datapath.is_some() && !ovs {
-        let error = Error::usage("`datapath` is for an Open vSwitch bridge")
-            .hint("specify ovs: true as well");
-        found.refuse("datapath", problems, error);
-    }
-    ovs
 }
 
 /// The ports of a bridge.
@@ -252,11 +184,7 @@ fn ports(found: &Fields<'_>, problems: &mut Problems) -> Vec<PortItem> {
 /// A port: its name, or a mapping where there is more to say.
 fn port(node: &Node, path: &str, problems: &mut Problems) -> Option<PortItem> {
     if !matches!(node.value, Value::Map(_)) {
-        return Some(PortItem {
-            name: value(node, path, problems, str::parse)?,
-            take: None,
-            confirm: None,
-        });
+        return value(node, path, problems, str::parse::<IfName>).map(PortItem::from);
     }
     let found = fields(node, path, &PORT, problems)?;
     found.need("name", "specify the link: name: eth0", problems);
@@ -296,32 +224,13 @@ fn tunnel(found: &Fields<'_>, name: Option<IfName>, problems: &mut Problems) -> 
     let kind: Option<TunnelKind> = found.one("kind", problems);
     let hint = "it is gre, gretap, ip6gretap, vxlan or geneve";
     found.need("kind", hint, problems);
-    let ttl: Option<Ttl> = found.one("ttl", problems);
-    let tos: Option<Tos> = found.one("tos", problems);
-    let mut remotes = found.several_parsed("remote", problems, ip).into_iter();
-    Some(TunnelSpec {
-        kind: kind?,
-        name: name?,
-        local: found.parsed("local", problems, ip),
-        remote: remotes.next(),
-        peers: remotes
-            .chain(found.several_parsed("peer", problems, ip))
-            .collect(),
-        group: found.parsed("group", problems, ip),
-        key: found.one("key", problems),
-        vni: found.one("vni", problems),
-        dev: found.one("dev", problems),
-        ttl: ttl.map_or(64, |ttl| ttl.0),
-        tos: tos.map_or(0, |tos| tos.0),
-        port: found.one("port", problems),
-        mtu: found.one("mtu", problems),
-        learning: !found.flag("no-learning", problems),
-        bridge: found.one("bridge", problems),
-        vlan: found.one("vlan", problems),
-        vlans: VlanEdits::of_trunk(found.joined("trunk", ",", problems)),
-        addresses: found.several("address", problems),
-        routes: found.several_parsed("route", problems, destination),
-    })
+    let ends = TUNNEL_ENDS.read_options(found, &[], problems)?;
+    let link = TUNNEL_LINK.read_options(found, &[], problems)?;
+
+    let mut spec = link.add_to(ends.spec(kind?, name?));
+    spec.peers
+        .extend(found.several_parsed("peer", problems, ip));
+    Some(spec)
 }
 
 pub(super) fn vlans(node: Option<&Node>, problems: &mut Problems) -> Vec<VlanItem> {
@@ -331,10 +240,8 @@ pub(super) fn vlans(node: Option<&Node>, problems: &mut Problems) -> Vec<VlanIte
         found.need("bridge", "specify the port's bridge", problems);
         let mut added = PortVlans::default();
         for (key, untagged) in [("tagged", false), ("untagged", true)] {
-            added.add(
-                &found.joined(key, ",", problems).unwrap_or_default(),
-                untagged,
-            );
+            let vlans = found.joined(key, ",", problems, str::parse);
+            added.add(&vlans.unwrap_or_default(), untagged);
         }
         added.pvid = found.one("pvid", problems);
         if added.pvid.is_some_and(|id| !added.contains(id)) {

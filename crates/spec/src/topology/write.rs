@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::ser::{Serialize, Serializer};
 
-use crate::listed;
+use crate::{list_options, listed};
 
 /// A part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +61,13 @@ impl Fill {
         }
     }
 
+    /// Adds the declared options that differ from their defaults.
+    pub fn add_options(&mut self, options: &(impl clap::Args + Serialize)) {
+        for option in list_options(options) {
+            self.all(&option.key, option.values);
+        }
+    }
+
     /// Adds a mapping if anything is in it.
     pub fn section(&mut self, key: &str, filled: Self) {
         if !filled.0.is_empty() {
@@ -69,7 +76,7 @@ impl Fill {
     }
 
     /// Sorts the keys as the words of `order`. Other keys follow.
-    pub(super) fn sort(&mut self, order: &str) {
+    pub fn sort(&mut self, order: &str) {
         let rank = |key: &str| {
             order
                 .split_whitespace()

@@ -122,7 +122,7 @@ pub const ROWS: &[Row] = &[
     (
         "version: 1\nbridges: {br0: {datapath: netdev}}\n",
         "`datapath` is for an Open vSwitch bridge",
-        "ovs: true",
+        "ovs:NAME",
     ),
     (
         "version: 1\nbridges: {macvlan:br0: {}}\n",

@@ -1,0 +1,97 @@
+//! Finds the interface that the arguments of `netpipe detach` mean.
+
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_context::targets::listed::{is_identified_by, retain_named};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::{IfName, ListedName, Target, listed, shown};
+
+/// The most attachments that an error lists.
+const MOST_LISTED: usize = 5;
+
+/// The target's interface that has this name, or this link, network or address. Returns none if
+/// nothing has the name, and no interface could have it.
+pub fn select_interface(
+    ctx: &Context,
+    target: &Target,
+    name: &ListedName,
+) -> Result<Option<IfName>> {
+    let mut found = ctx.list_interfaces(target)?;
+    retain_named(&mut found, name);
+
+    let ifname = match &found[..] {
+        [] => return Ok(name.to_ifname()),
+        [only] => &only.owner.ifname,
+        several => {
+            let names = listed(several.iter().map(|record| &record.owner.ifname));
+            let why = format!("`{name}` matches several interfaces of `{target}`: {names}");
+            return Err(Error::usage(why).hint("specify one of them"));
+        }
+    };
+
+    // A repeated `detach web eth1` must not go on to remove a macvlan on the host's eth1.
+    if ifname.as_str() != name.as_str() && is_default_ifname(name) {
+        let why = format!(
+            "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"
+        );
+        return Err(
+            Error::usage(why).hint(format!("to detach that: netpipe detach {target} {ifname}"))
+        );
+    }
+    Ok(Some(ifname.clone()))
+}
+
+/// Whether netpipe gives such names to interfaces in containers.
+fn is_default_ifname(name: &ListedName) -> bool {
+    let stem = name.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
+    stem != name.as_str() && ["eth", "np"].contains(&stem)
+}
+
+/// The attachment that has this address or end on the host, if any. `narrowing` is a second name of it.
+///
+/// # Errors
+/// If the name is in use in another way, such as for a network. The user may mean a removed
+/// container of the same name, so the network's containers must stay connected.
+pub fn select_owner(
+    ctx: &Context,
+    name: &ListedName,
+    narrowing: Option<&ListedName>,
+) -> Result<Option<Owner>> {
+    let mut found = ctx.find_listed_here(name)?;
+    if found.is_empty() && name.to_ip().is_some() {
+        found = ctx.find_listed_elsewhere(name)?;
+    }
+    let Some(first) = found.first() else {
+        return Ok(None);
+    };
+    if first.owner.host != ctx.host {
+        let host = shown(&first.owner.host);
+        return Err(Error::not_found(format!("`{name}` is not on this host"))
+            .hint(format!("host `{host}` has it: run the command there")));
+    }
+
+    let refusal = describe_users(name, first, &found);
+    if let Some(narrowing) = narrowing {
+        retain_named(&mut found, narrowing);
+    }
+    match &found[..] {
+        [only] if is_identified_by(only, name) => Ok(Some(only.owner.clone())),
+        _ => Err(refusal),
+    }
+}
+
+fn describe_users(name: &ListedName, first: &AttachmentRecord, all: &[AttachmentRecord]) -> Error {
+    let describe = |it: &AttachmentRecord| format!("{} {}", it.owner.target, it.owner.ifname);
+    let mut users = listed(all.iter().take(MOST_LISTED).map(describe));
+    if all.len() > MOST_LISTED {
+        users += &format!(" and {} more", all.len() - MOST_LISTED);
+    }
+
+    Error::usage(format!(
+        "`{name}` is not a container, but is in use by {users}"
+    ))
+    .hint(format!(
+        "specify the container, as in: netpipe detach {}",
+        describe(first)
+    ))
+}

@@ -1,0 +1,103 @@
+//! The options of a bridge, which `bridge add`, topology files and the Compose provider share.
+
+use crate::topology::{BridgeItem, PortItem, Spot};
+use crate::{
+    Datapath, IfName, LinkKind, LinkSpec, MacSpec, Mtu, StaticAddress, VlanProtocol, is_ovs_name,
+    options,
+};
+use netpipe_base::{Error, Result};
+
+options! {
+    #[derive(serde::Serialize)]
+    pub struct BridgeOptions {
+        /// Create an Open vSwitch bridge
+        #[arg(long)]
+        ovs: bool,
+        /// The datapath of Open vSwitch: `system` (kernel) or `netdev` (userspace) [default: system, if
+        /// the kernel has it]
+        #[arg(long, value_name = "TYPE")]
+        datapath: Option<Datapath>,
+        /// An IP address for the host on the bridge; repeatable
+        #[arg(long = "address", value_name = "ADDRESS", value_delimiter = ',')]
+        addresses: Vec<StaticAddress>,
+        /// The MTU in bytes
+        #[arg(long)]
+        mtu: Option<Mtu>,
+        /// The MAC address [default: a stable address derived from the host and the bridge name]
+        #[arg(long)]
+        mac: Option<MacSpec>,
+        /// Enable the Spanning Tree Protocol (STP)
+        #[arg(long)]
+        stp: bool,
+        /// Enable VLAN filtering; new ports are untagged members of VLAN 1
+        #[arg(long)]
+        vlan_filtering: bool,
+        /// The VLAN protocol: 802.1Q, or 802.1ad for the outer tags of QinQ
+        #[arg(long, value_name = "PROTOCOL")]
+        #[arg(requires = "vlan_filtering", default_value = "802.1Q")]
+        vlan_protocol: VlanProtocol,
+        /// A host interface to add as a port; repeatable
+        #[arg(long = "port", value_name = "IF")]
+        ports: Vec<IfName>,
+    }
+}
+
+impl BridgeOptions {
+    /// Whether these options and the name ask for an Open vSwitch bridge.
+    pub fn selects_ovs(&self, link: &LinkSpec) -> bool {
+        match link.kind {
+            None => self.ovs || is_ovs_name(&link.name),
+            Some(kind) => kind == LinkKind::Ovs,
+        }
+    }
+
+    /// Checks that the options agree with each other and with the bridge's name.
+    pub fn check_for(&self, link: &LinkSpec) -> Result<()> {
+        let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
+        let ovs = self.selects_ovs(link);
+
+        if let Some(kind) = link.kind
+            && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
+        {
+            let why = format!("`{kind}` is not a kind of bridge");
+            return refuse(&why, "specify a plain name, `bridge:NAME` or `ovs:NAME`");
+        }
+        if self.ovs && !ovs {
+            let why = "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge";
+            return refuse(why, "use only one of the two");
+        }
+        if self.datapath.is_some() && !ovs {
+            let why = "`datapath` is for an Open vSwitch bridge";
+            return refuse(why, "write the bridge's name as `ovs:NAME`");
+        }
+        if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
+            return refuse(
+                "`vlan-protocol` is for a Linux bridge",
+                "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
+                 vlan_mode=dot1q-tunnel`",
+            );
+        }
+        if let Some(address) = self.addresses.iter().find(|one| one.gateway.is_some()) {
+            let why = format!("`{address}` names a gateway");
+            return refuse(&why, "the address of a bridge has no gateway");
+        }
+        Ok(())
+    }
+
+    /// The bridge with these options, if they agree.
+    pub fn into_item(self, link: &LinkSpec) -> Result<BridgeItem> {
+        self.check_for(link)?;
+        Ok(BridgeItem {
+            spot: Spot::default(),
+            name: link.name.clone(),
+            ovs: self.selects_ovs(link),
+            datapath: self.datapath,
+            addresses: self.addresses.iter().map(|address| address.ip).collect(),
+            mtu: self.mtu,
+            mac: self.mac,
+            stp: self.stp,
+            vlans: self.vlan_filtering.then_some(self.vlan_protocol),
+            ports: self.ports.into_iter().map(PortItem::from).collect(),
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! The options of a network, which `network add`, topology files and the Compose provider share.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::{
+    AddressRange, Exit, IfName, InList, Lists, NetworkName, NetworkRequest, NetworkSpec,
+    OptionValues, OutList, TenantName, VlanChoice, format_options, ip, list_options, options,
+    subnet,
+};
+use netpipe_base::Result;
+
+options! {
+    #[derive(serde::Serialize)]
+    pub struct NetworkAddOptions {
+        /// The tenant that owns the network; the tenant's router is the gateway, and connects the
+        /// tenant's networks to each other and to external networks
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+        /// Block traffic between this tenant network and external networks
+        #[arg(long)]
+        internal: bool,
+        /// Carry broadcast and multicast traffic on a tenant's network, across all hosts of a fabric
+        #[arg(long)]
+        layer2: bool,
+        /// Put the gateway on the bridge, with outbound access (NAT) and published ports
+        #[arg(long)]
+        nat: bool,
+        /// The bridge of the network [default for a tenant: none, each container is routed]
+        #[arg(long)]
+        bridge: Option<IfName>,
+        /// The VLAN of attachments to `net:NAME`, untagged in the container; `auto` chooses a free VLAN
+        #[arg(long, value_name = "N")]
+        vlan: Option<VlanChoice>,
+        /// A subnet in CIDR notation; repeatable, for example for IPv4 and IPv6 [default with --tenant
+        /// or --nat: a free subnet]
+        #[arg(long = "subnet", value_name = "SUBNET", value_delimiter = ',')]
+        subnets: Vec<IpNetwork> = subnet,
+        /// Add a free IPv6 subnet; requires --tenant or --nat
+        #[arg(long)]
+        ipv6: bool,
+        /// The gateway of a subnet, which --default-route uses and `auto` never assigns [default with
+        /// --tenant or --nat: the first address]; repeatable
+        #[arg(long = "gateway", value_name = "IP", value_delimiter = ',')]
+        gateways: Vec<IpAddr> = ip,
+        /// Give every container a default route through the gateway [default with --tenant or --nat]
+        #[arg(long)]
+        default_route: bool,
+        /// Let containers send only from their own MAC and IP addresses, and never as a router or DHCP
+        /// server; requires --bridge
+        #[arg(long)]
+        port_security: bool,
+        /// A range of addresses that `auto` assigns, as FIRST-LAST [default: the whole subnet];
+        /// repeatable
+        #[arg(long = "range", value_name = "RANGE", value_delimiter = ',')]
+        ranges: Vec<AddressRange>,
+        /// An address, or a range FIRST-LAST, that `auto` never assigns; repeatable
+        #[arg(long = "exclude", value_name = "RANGE", value_delimiter = ',')]
+        exclude: Vec<AddressRange>,
+        /// The default inbound access list: the clients that may connect to containers without their
+        /// own list, such as 'proxy' [default: any]
+        #[arg(long = "in", value_name = "LIST")]
+        inbound: Option<InList>,
+        /// The default outbound access list: the destinations outside the tenant that containers
+        /// without their own list may connect to, such as 'internet' [default: any]
+        #[arg(long = "out", value_name = "LIST")]
+        outbound: Option<OutList>,
+        /// The source address or interface for all outbound traffic of the tenant; if the exit is
+        /// unavailable, that traffic is blocked. Repeatable for addresses, such as one per address
+        /// family or per host
+        #[arg(long, value_name = "ADDRESS|LINK")]
+        exit: Vec<Exit>,
+    }
+}
+
+impl NetworkAddOptions {
+    /// The request with only the given options. It is not yet validated.
+    pub fn into_request(self) -> Result<NetworkRequest> {
+        let spec = NetworkSpec {
+            tenant: self.tenant,
+            default_route: self.default_route,
+            port_security: self.port_security,
+            bridge: self.bridge,
+            vlan: self.vlan.and_then(VlanChoice::id),
+            subnets: self.subnets,
+            gateways: self.gateways,
+            ranges: self.ranges,
+            exclude: self.exclude,
+            internal: self.internal,
+            layer2: self.layer2,
+            nat: self.nat,
+            inbound: self.inbound,
+            outbound: self.outbound,
+            exit: Exit::joined(self.exit)?,
+        };
+        Ok(NetworkRequest {
+            spec,
+            auto_vlan: self.vlan == Some(VlanChoice::Auto),
+            ipv6: self.ipv6,
+            ipv4: false,
+        })
+    }
+}
+
+impl From<NetworkSpec> for NetworkAddOptions {
+    fn from(spec: NetworkSpec) -> Self {
+        Self {
+            tenant: spec.tenant,
+            internal: spec.internal,
+            layer2: spec.layer2,
+            nat: spec.nat,
+            bridge: spec.bridge,
+            subnets: spec.subnets,
+            gateways: spec.gateways,
+            default_route: spec.default_route,
+            port_security: spec.port_security,
+            ranges: spec.ranges,
+            exclude: spec.exclude,
+            inbound: spec.inbound,
+            outbound: spec.outbound,
+
+            vlan: spec.vlan.map(VlanChoice::Id),
+            exit: Vec::from_iter(spec.exit),
+            // The subnet that was chosen is among the others.
+            ipv6: false,
+        }
+    }
+}
+
+impl NetworkSpec {
+    /// The command that adds this network.
+    pub fn format_command(&self, name: &NetworkName) -> String {
+        let options = format_options(&NetworkAddOptions::from(self.clone()));
+        format!("netpipe network add {name}{options}")
+    }
+
+    /// How this network differs from the wanted one, with a phrase for each option.
+    pub fn describe_differences(&self, wanted: &Self) -> Vec<String> {
+        let changed = self.pair_options(wanted).filter(|(old, new)| old != new);
+        let phrases = changed.map(|(old, new)| {
+            format!(
+                "its `{}` is {}, not {}",
+                old.key,
+                old.describe_values(),
+                new.describe_values()
+            )
+        });
+        phrases
+            .chain(self.lists().differences(&wanted.lists()))
+            .collect()
+    }
+
+    /// Each option of this network beside that of another. The access lists are left empty.
+    fn pair_options(&self, other: &Self) -> impl Iterator<Item = (OptionValues, OptionValues)> {
+        let list =
+            |spec: &Self| list_options(&NetworkAddOptions::from(spec.with_lists(Lists::default())));
+        list(self).into_iter().zip(list(other))
+    }
+}
+
+impl NetworkRequest {
+    /// Whether a registered network has all that the request names, apart from access lists and the exit.
+    pub fn is_part_of(&self, known: &NetworkSpec) -> bool {
+        let has_values = self.spec.pair_options(known).all(|(asked, has)| {
+            asked.key == "exit" || asked.values.iter().all(|value| has.values.contains(value))
+        });
+        has_values
+            && (!self.auto_vlan || known.vlan.is_some())
+            // IPv6 can be added later.
+            && (!self.ipv6 || known.is_served())
+    }
+}

@@ -1,0 +1,76 @@
+//! The values of declared options as text, for files, command lines and comparisons.
+
+use clap::{Args, Command};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::listed;
+
+/// One option, with the values that it was given.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OptionValues {
+    /// The option's name without the dashes.
+    pub key: String,
+    /// Empty if the option has its default. A switch that is on has the value `true`.
+    pub values: Vec<String>,
+    pub is_switch: bool,
+}
+
+/// Lists all options in the order of their declaration.
+pub fn list_options<T: Args + Serialize>(options: &T) -> Vec<OptionValues> {
+    let fields = json!(options);
+    let command = T::augment_args(Command::new("netpipe"));
+
+    let all = command.get_arguments().map(|arg| {
+        let mut values = flatten_value(&fields[arg.get_id().as_str()]);
+        let defaults = arg.get_default_values();
+        values.retain(|value| defaults.iter().all(|default| *default != value.as_str()));
+        OptionValues {
+            key: arg.get_long().unwrap_or_default().to_owned(),
+            values,
+            is_switch: !arg.get_action().takes_values(),
+        }
+    });
+    all.collect()
+}
+
+fn flatten_value(value: &Value) -> Vec<String> {
+    match value {
+        Value::Null | Value::Bool(false) => Vec::new(),
+        Value::Array(values) => values.iter().flat_map(flatten_value).collect(),
+        Value::String(text) => vec![text.clone()],
+        other => vec![other.to_string()],
+    }
+}
+
+/// Writes the options that are set for a shell, each after a blank.
+pub fn format_options(options: &(impl Args + Serialize)) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
+
+    let mut line = String::new();
+    for option in list_options(options) {
+        let key = &option.key;
+        for value in &option.values {
+            line += &if option.is_switch {
+                format!(" --{key}")
+            } else if value.chars().all(is_plain) {
+                format!(" --{key} {value}")
+            } else {
+                // No option's grammar allows a quote.
+                format!(" --{key} '{value}'")
+            };
+        }
+    }
+    line
+}
+
+impl OptionValues {
+    /// The values for a sentence.
+    pub fn describe_values(&self) -> String {
+        match self.values[..] {
+            [] if self.is_switch => "false".into(),
+            [] => "none".into(),
+            _ => listed(&self.values),
+        }
+    }
+}
