@@ -18,6 +18,7 @@ use netpipe_spec::{
     commas, is_ovs_name, shown,
 };
 use netpipe_sys::ovsdb;
+use netpipe_tenants::follow_host_routing;
 use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
 
@@ -171,6 +172,7 @@ impl Run for Bridge {
             Self::Del(Name { name }) => {
                 let name = ctx.link_name(&name)?;
                 let removed = bridge::del(ctx, &name, ovs_bridge::has(ctx, &name)?)?;
+                follow_host_routing(ctx);
                 out.done_named("removed", removed, "bridge", name.as_str());
             }
             Self::List => {
@@ -255,6 +257,8 @@ impl Add {
             return out.commands(bridge::dry_run(ctx, &wanted));
         }
         let Added { made, changes } = bridge::add(ctx, &wanted)?;
+        follow_host_routing(ctx);
+        bridge::change::warn_of_kept_options(ctx, &wanted)?;
         claim_objects(ctx, &[SharedObject::Bridge(wanted.name.clone())])?;
         let name = &wanted.name;
         if changes.is_empty() {

@@ -15,6 +15,7 @@ use netpipe_host::direct_route::{self, Request};
 use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::options::grammar;
 use netpipe_spec::{IfName, RouteSpec, commas, shown};
+use netpipe_tenants::follow_host_routing;
 
 /// Route to containers on other hosts of the LAN, without a tunnel
 ///
@@ -141,6 +142,7 @@ impl Run for DirectRoute {
                     return out.commands(direct_route::preview_del(ctx, subnet));
                 }
                 let removed = direct_route::del(ctx, subnet)?;
+                follow_host_routing(ctx);
                 let what = format!("direct route {subnet}");
                 out.done("removed", removed, json!({ "subnet": subnet }), &what);
             }
@@ -177,6 +179,7 @@ impl Add {
             return out.commands(direct_route::preview(ctx, &request));
         }
         let (made, record) = direct_route::add(ctx, &request)?;
+        follow_host_routing(ctx);
         let (subnet, via, dev) = (record.subnet, record.via, &record.dev);
         let what = format!("direct route {subnet} via {via} dev {dev}");
         out.done("made", made, json!(View::from(&record)), &what);

@@ -42,6 +42,9 @@ impl Run for Gc {
             bar.set_position(nth as u64);
         })?;
         bar.finish_and_clear();
+        if !self.dry_run {
+            netpipe_tenants::follow_host_routing(ctx);
+        }
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let done = &outcome.done;
         out.json(&match self.dry_run {

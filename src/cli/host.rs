@@ -9,6 +9,7 @@ use super::drain::Drain;
 use netpipe_base::{Error, Result, now};
 use netpipe_console::output::{Output, Tone, columns};
 use netpipe_context::{Context, Purpose};
+use netpipe_host::tunnel::{self, PeerRemoval};
 use netpipe_observe::host_list;
 use netpipe_registry::fabric::Hosts;
 use netpipe_registry::retire::Estate;
@@ -57,7 +58,8 @@ Examples:
     /// Removes the host's records and its name from the store, and frees the addresses of its
     /// containers, links and engines. Networks and the reservations of `netpipe ip reserve` are
     /// kept. You cannot remove the local host, and you need --force for a host whose agent is
-    /// running. If the host has no agent, make sure that the host is shut down.
+    /// running. If the host has no agent, make sure that the host is shut down. If it is a peer of
+    /// other hosts' tunnels, netpipe prints the commands that remove it there.
     ///
     /// If the host does return, it records its links again, and `netpipe check` reports the
     /// addresses that were reassigned in the meantime. In a fabric, run this command on a manager.
@@ -125,7 +127,15 @@ fn del(ctx: &Context, out: &Output, host: &str, dry_run: bool, force: bool) -> R
                 .hint("see `netpipe fabric status`"),
         );
     }
-    let tell = || report(out, host, &estate, is_there, dry_run);
+    let in_fabric = node.as_ref().map(|(_, vtep)| vtep.address);
+    let peers = tunnel::list_peer_removals(ctx, host, in_fabric)?;
+    let tell = || {
+        let mut report = report(out, host, &estate, is_there, dry_run);
+        if !peers.is_empty() {
+            report["peers"] = report_peers(out, &peers);
+        }
+        report
+    };
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(own) if !dry_run && (is_there || force) => {
@@ -218,6 +228,18 @@ fn report(out: &Output, host: &str, estate: &Estate, is_there: bool, dry_run: bo
     let word = if is_there { removed } else { "not there" };
     out.line(&format!("{word}: host {}", shown(host)));
     report
+}
+
+/// Prints the commands that remove the host from tunnels, and returns them as JSON.
+fn report_peers(out: &Output, removals: &[PeerRemoval]) -> Value {
+    out.line(
+        "tunnels still send to its address, and trust that address's next owner; to stop that:",
+    );
+    let report_one = |PeerRemoval { host, command }: &PeerRemoval| {
+        out.line(&format!("  {command}  # on {}", shown(host)));
+        json!({ "host": host, "command": command })
+    };
+    removals.iter().map(report_one).collect()
 }
 
 fn list(ctx: &Context, out: &Output) -> Result<()> {

@@ -75,7 +75,6 @@ use netpipe_host::setup::runtime;
 use netpipe_spec::shown;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, patience};
-use netpipe_tenants::Scope;
 
 macro_rules! after_help {
     () => {
@@ -268,32 +267,7 @@ impl Command {
             _ => Interrupt::install()?,
         };
         let ctx = global.context(self.purpose(), interrupt)?;
-        // `apply` may have done a part before it fails.
-        let is_in_parts = matches!(self, Self::Apply(_));
-        let concerns_nat = self.concerns_nat();
-        finish(ctx, out, |ctx| {
-            let done = self.run(ctx, out);
-            if concerns_nat
-                && (done.is_ok() || is_in_parts)
-                && let Err(error) = netpipe_tenants::converge(ctx, Scope::HostRouting)
-            {
-                ctx.warn(format!(
-                    "cannot update the NAT settings: {error}; see `netpipe check`"
-                ));
-            }
-            done
-        })
-    }
-
-    /// NAT has the host's links with an address forward, and shares those switches with direct routes. It also
-    /// keeps containers out of tunnels.
-    fn concerns_nat(&self) -> bool {
-        use Command::{Apply, Bridge, Compose, DirectRoute, Gc, Tunnel};
-        let changes_links = matches!(
-            self,
-            Apply(_) | Bridge(_) | Compose(_) | DirectRoute(_) | Gc(_) | Tunnel(_)
-        );
-        changes_links && !self.purpose().is_read_only()
+        finish(ctx, out, |ctx| self.run(ctx, out))
     }
 }
 

@@ -121,6 +121,7 @@ impl Port {
                     return out.commands(port::preview_del(ctx, &bridge, &nic));
                 }
                 let removed = port::del(ctx, &bridge, &nic)?;
+                netpipe_tenants::follow_host_routing(ctx);
                 let what = format!("port {nic} of {bridge}");
                 out.done(
                     "removed",
@@ -152,6 +153,7 @@ impl Add {
             return out.commands(port::preview(ctx, &request));
         }
         let added = port::add(ctx, &request)?;
+        netpipe_tenants::follow_host_routing(ctx);
         let Request { bridge, nic, .. } = &request;
         let taken = addresses(added.moved.as_ref());
         let routes = added.moved.iter().flat_map(|moved| &moved.routes);

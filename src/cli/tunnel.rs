@@ -73,7 +73,7 @@ impl Run for Tunnel {
                 if dry_run {
                     return out.commands(tunnel::dry_run_del(ctx, &name));
                 }
-                let removed = tunnel::del(ctx, &name)?;
+                let removed = netpipe_tenants::tunnel::del(ctx, &name)?;
                 out.done_named("removed", removed, "tunnel", name.as_str());
             }
             Self::List => {
@@ -160,7 +160,14 @@ impl Add {
         if dry_run {
             return out.commands(tunnel::preview(ctx, &spec, false));
         }
-        let added = tunnel::add(ctx, &spec)?;
+        let existed = ctx
+            .registry()?
+            .tunnel(&spec.name)
+            .is_ok_and(|record| record.is_some());
+        let added = netpipe_tenants::tunnel::add(ctx, &spec)?;
+        if existed {
+            tunnel::exact::warn_of_kept_options(ctx, &added.record, &spec)?;
+        }
         claim_objects(ctx, &[SharedObject::Tunnel(spec.name.clone())])?;
         let listed = Listed {
             record: Some(added.record),
@@ -211,12 +218,12 @@ impl Peer {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(Host { name, host }) => {
-                let added = tunnel::add_peer(ctx, &name, host)?;
+                let added = netpipe_tenants::tunnel::add_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
                 out.done("added", added, peer, &format!("peer {host} of {name}"));
             }
             Self::Del(Host { name, host }) => {
-                let removed = tunnel::del_peer(ctx, &name, host)?;
+                let removed = netpipe_tenants::tunnel::del_peer(ctx, &name, host)?;
                 let peer = json!({ "name": name, "peer": host });
                 out.done("removed", removed, peer, &format!("peer {host} of {name}"));
             }

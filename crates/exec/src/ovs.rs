@@ -37,6 +37,16 @@ impl Executor<'_> {
                     ovsdb::set_mark(client, name, mark)
                 })
                 .map(|()| true),
+            OvsStep::SetBridge {
+                db,
+                name,
+                setting,
+                before,
+            } => self
+                .switch(&uninterrupted, db, |client| {
+                    ovsdb::set_bridge(client, name, *setting, *before)
+                })
+                .map(|()| true),
             OvsStep::AddPort { db, port } => self
                 .switch(hears, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),

@@ -9,7 +9,7 @@ use crate::refusal::refused;
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::Side;
 use netpipe_plan::kind::bridge::is_ours;
-use netpipe_plan::tunnel_step::{NewTunnel, TunnelStep};
+use netpipe_plan::tunnel_step::{LinkIdentity, NewTunnel, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
 use netpipe_sys::netlink::KernelError;
 use netpipe_sys::{fdb, link, new_link, route, tunnel};
@@ -22,6 +22,12 @@ impl Executor<'_> {
                 .or_failed(|| format!("cannot mark `{name}`"))
                 .map(|()| true),
             TunnelStep::Del { name, mark, group } => self.del_tunnel(name, mark.as_deref(), *group),
+            TunnelStep::SetRemote { name, remote, .. } => {
+                self.set_remote(name, *remote).map(|()| true)
+            }
+            TunnelStep::Rename { wanted, before } => {
+                self.rename_tunnel(&before.name, wanted).map(|()| true)
+            }
             TunnelStep::BridgeMtu {
                 name,
                 bridge,
@@ -71,6 +77,36 @@ impl Executor<'_> {
         }
         self.indices.clear();
         link::delete(self.host, name).or_failed(cannot)
+    }
+
+    fn set_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
+        let cannot = || format!("cannot point the tunnel `{name}` at {remote}");
+        let found = tunnel::find(self.host, name.as_str()).or_failed(cannot)?;
+        let found =
+            found.ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))?;
+        tunnel::set_remote(self.host, &found, remote).or_failed(cannot)?;
+
+        if let (TunnelKind::Vxlan, Some(before)) = (found.encap.kind, found.encap.remote) {
+            fdb::delete_learnt(self.host, found.link.index, before).or_failed(cannot)?;
+        }
+        Ok(())
+    }
+
+    fn rename_tunnel(&mut self, before: &IfName, wanted: &LinkIdentity) -> Result<()> {
+        let LinkIdentity { name, alias, mac } = wanted;
+        let renamed = self.with_link(Side::Host, before, |netlink, index| {
+            match link::set_identity(netlink, index, name, alias, *mac) {
+                // Kernels before 6.2 rename only links that are down.
+                Err(error) if error.errno == libc::EBUSY => {
+                    link::set_down_by_index(netlink, index)?;
+                    link::set_identity(netlink, index, name, alias, *mac)?;
+                    link::set_up(netlink, name)
+                }
+                renamed => renamed,
+            }
+        })?;
+        self.indices.clear();
+        renamed.or_failed(|| format!("cannot rename `{before}` to `{name}`"))
     }
 
     fn bridge_mtu(
@@ -123,7 +159,8 @@ impl Executor<'_> {
     fn peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
         let done = self.with_link(Side::Host, name, |netlink, index| match add {
             true => fdb::add(netlink, index, host).map(|()| true),
-            false => fdb::delete(netlink, index, host),
+            false => fdb::delete_learnt(netlink, index, host)
+                .and_then(|()| fdb::delete(netlink, index, host)),
         })?;
         match done {
             Err(error) if !add && error.is_absent() => Ok(false),

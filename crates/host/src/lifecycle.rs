@@ -178,6 +178,22 @@ pub fn install<T: Resource>(
     record: &T,
     steps: &[Step],
 ) -> Result<T> {
+    install_guarded(ctx, netlink, earlier, record, steps, |_| Ok(()))
+}
+
+/// Writes the firewall rules that follow from the records. It runs before a new link can carry a packet, under the
+/// locks of that link.
+pub type WriteGuards = fn(&Context) -> Result<()>;
+
+/// [`install`] for an object that firewall rules must guard.
+pub(crate) fn install_guarded<T: Resource>(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    earlier: Option<&T>,
+    record: &T,
+    steps: &[Step],
+    write_guards: WriteGuards,
+) -> Result<T> {
     ctx.interrupt.check()?;
     // What is made again after a boot has had its addresses before.
     let new = earlier.map_or_else(|| record.host_addresses(), |_| Vec::new());
@@ -186,6 +202,7 @@ pub fn install<T: Resource>(
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let outcome = fault::point("the reservation")
         .and_then(|()| of_link::admit_listed(ctx, &new, Stage::Recorded))
+        .and_then(|()| write_guards(ctx))
         .and_then(|()| executor.run(steps))
         .and_then(|()| record.finish(ctx, &mut executor, earlier.is_none()))
         .and_then(|()| activate(ctx, record))

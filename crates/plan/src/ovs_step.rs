@@ -1,7 +1,7 @@
 //! One change of an Open vSwitch, its inverse, and the command it equals.
 
 use netpipe_spec::{IfName, OvsdbRemote};
-use netpipe_sys::ovsdb::{MARK_KEY, NewBridge, NewPort, columns};
+use netpipe_sys::ovsdb::{BridgeSetting, MARK_KEY, NewBridge, NewPort, columns};
 
 /// Where the database is unless something else is said: then commands need not say it.
 pub const USUAL_DB: &str = "unix:/var/run/openvswitch/db.sock";
@@ -26,6 +26,12 @@ pub enum OvsStep {
         /// The mark; empty for none.
         mark: String,
         before: String,
+    },
+    SetBridge {
+        db: OvsdbRemote,
+        name: IfName,
+        setting: BridgeSetting,
+        before: BridgeSetting,
     },
     AddPort {
         db: OvsdbRemote,
@@ -70,6 +76,17 @@ impl OvsStep {
                 mark: before,
                 before: mark,
             }),
+            Self::SetBridge {
+                db,
+                name,
+                setting,
+                before,
+            } => Some(Self::SetBridge {
+                db,
+                name,
+                setting: before,
+                before: setting,
+            }),
             Self::AddPort { db, port } => Some(Self::DelPort {
                 db,
                 name: port.name,
@@ -109,6 +126,21 @@ impl OvsStep {
             }
             Self::MarkBridge { db, name, mark, .. } => {
                 format!("{} set Bridge {name} {}", vsctl(db), marked(mark))
+            }
+            Self::SetBridge {
+                db, name, setting, ..
+            } => {
+                let change = match setting {
+                    BridgeSetting::Stp(on) => format!("set Bridge {name} stp_enable={on}"),
+                    BridgeSetting::Mac(mac) => {
+                        format!("set Bridge {name} other_config:hwaddr='\"{mac}\"'")
+                    }
+                    BridgeSetting::Mtu(Some(mtu)) => {
+                        format!("set Interface {name} mtu_request={mtu}")
+                    }
+                    BridgeSetting::Mtu(None) => format!("clear Interface {name} mtu_request"),
+                };
+                format!("{} {change}", vsctl(db))
             }
             Self::AddPort { db, port } => {
                 port_command(db, &format!("add-port {}", port.bridge), port)

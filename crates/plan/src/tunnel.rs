@@ -52,7 +52,10 @@ pub fn steps(earlier: &TunnelRecord, record: &TunnelRecord, links: &[Have]) -> V
         .flat_map(|(link, have)| {
             let default = default_vlan(have);
             let now = have.vlans.as_ref().or(of_any).cloned();
-            let now = now.unwrap_or_else(|| PortVlans::default_of(default));
+            // An access port has no VLANs of somebody else to keep.
+            let now = now
+                .filter(|_| earlier.vlan.is_none())
+                .unwrap_or_else(|| PortVlans::default_of(default));
             let edited = record
                 .vlans
                 .apply_to(earlier.vlans.revert_on(now, default), default);

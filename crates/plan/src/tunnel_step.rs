@@ -19,6 +19,14 @@ pub struct NewTunnel {
     pub group: u32,
 }
 
+/// What tells one link of a mesh from the others, apart from its peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LinkIdentity {
+    pub name: IfName,
+    pub alias: String,
+    pub mac: Option<Mac>,
+}
+
 /// One change. Each is one kernel message unless said.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelStep {
@@ -33,6 +41,18 @@ pub enum TunnelStep {
         name: IfName,
         mark: Option<String>,
         group: u32,
+    },
+    /// Points a link at another host.
+    SetRemote {
+        name: IfName,
+        kind: &'static str,
+        remote: IpAddr,
+        before: IpAddr,
+    },
+    /// Makes a link the first of its mesh, or one of the others.
+    Rename {
+        wanted: LinkIdentity,
+        before: LinkIdentity,
     },
     /// Gives a bridge of netpipe's another MTU: raised, it stays as low as the lowest of its
     /// other ports. Nothing if it is not the one before any more.
@@ -89,6 +109,21 @@ impl TunnelStep {
                 mtu: before,
                 before: mtu,
             },
+            Self::SetRemote {
+                name,
+                kind,
+                remote,
+                before,
+            } => Self::SetRemote {
+                name,
+                kind,
+                remote: before,
+                before: remote,
+            },
+            Self::Rename { wanted, before } => Self::Rename {
+                wanted: before,
+                before: wanted,
+            },
             Self::AddRoute { name, to } => Self::DelRoute { name, to },
             Self::DelRoute { name, to } => Self::AddRoute { name, to },
             Self::AddPeer { name, host } => Self::DelPeer { name, host },
@@ -102,6 +137,17 @@ impl TunnelStep {
             Self::Add(tunnel) => add_command(tunnel),
             Self::Mark { name, alias } => format!("ip link set {name} group 0 alias '{alias}'"),
             Self::Del { name, .. } => format!("ip link del {name}"),
+            Self::SetRemote {
+                name, kind, remote, ..
+            } => format!("ip link set {name} type {kind} remote {remote}"),
+            Self::Rename { wanted, before } => {
+                let LinkIdentity { name, alias, mac } = wanted;
+                let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();
+                format!(
+                    "ip link set {} name {name}{mac} alias '{alias}'",
+                    before.name
+                )
+            }
             Self::BridgeMtu { bridge, mtu, .. } => format!("ip link set {bridge} mtu {mtu}"),
             Self::AddRoute { name, to } => {
                 format!("{} proto static", route_command("add", name, *to))

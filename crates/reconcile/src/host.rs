@@ -118,6 +118,7 @@ impl Object for TunnelRecord {
             // Otherwise the tunnel would make a plain bridge in the place of the recorded one.
             bridge::repair::revive(ctx, name)?;
         }
+        netpipe_tenants::tunnel::prepare_repair(ctx, self)?;
         if self.ovs {
             let _lock = self.lock(ctx)?;
             ovs_tunnel::adopt(ctx, &self.name)?;

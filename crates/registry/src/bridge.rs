@@ -64,6 +64,23 @@ pub struct MadeBridge {
     /// Whether a service of Compose had it made, with which it goes.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
+    /// Set while the bridge is being changed, so that a repair can finish that.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub replaces: Option<ReplacedSettings>,
+}
+
+/// What a change takes from a bridge.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReplacedSettings {
+    pub addresses: Vec<IpNetwork>,
+    pub ports: Vec<IfName>,
+    /// The MTU that attachments got from the bridge, if that may change.
+    pub mtu: Option<u32>,
+    /// Whether it loses a MAC that the user chose.
+    pub mac: bool,
+    /// Whether it loses the option for VLAN filtering.
+    pub vlan_filtering: bool,
 }
 
 impl BridgeRecord {

@@ -502,6 +502,10 @@ pub fn tunnels(host: &str) -> Vec<u8> {
     key(["tunnels", host, ""])
 }
 
+pub fn tunnels_of_all_hosts() -> Vec<u8> {
+    key(["tunnels", ""])
+}
+
 pub fn tunnel(host: &str, name: &IfName) -> Vec<u8> {
     key(["tunnels", host, name.as_str()])
 }

@@ -175,7 +175,8 @@ fn a_bridge_of_a_topology_and_a_machine() {
         r#"{"version":1,"host":"h1","name":"br0","topology":"shop","made":{"boot_id":"b",
         "host_cookie":1,"ovs":true,"datapath":"netdev","addresses":["10.0.0.1/24"],"mtu":1400,
         "mac":"02:00:00:00:00:01","stp":true,"vlans":"802.1ad","ports":["eth0"],
-        "compose":true},"port_vlans":[{"port":"eth0","tagged":"10","topology":"shop"}]}"#,
+        "compose":true,"replaces":{"addresses":["10.0.0.2/24"],"ports":["eth1"],"mtu":1500,
+        "mac":true,"vlan_filtering":true}},"port_vlans":[{"port":"eth0","tagged":"10","topology":"shop"}]}"#,
     );
     pin::<HostRecord>(r#"{"version":1,"machine":"m"}"#);
 }

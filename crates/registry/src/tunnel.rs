@@ -77,6 +77,9 @@ pub struct TunnelRecord {
     /// Whether it is being removed: a crash then leaves it to be finished.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub removing: bool,
+    /// The tunnel's earlier settings while it is being changed. After a crash, they tell what is left to remove.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub replaces: Option<Box<Self>>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     #[serde(skip_serializing_if = "Sharing::is_empty", default)]
@@ -116,6 +119,11 @@ impl TunnelRecord {
             Some(link)
         });
         [first.clone()].into_iter().chain(further).collect()
+    }
+
+    /// This record, and the one that it replaces during a change.
+    pub fn with_replaced(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.replaces.as_deref())
     }
 
     pub fn has_link(&self, name: &str) -> bool {
@@ -213,6 +221,12 @@ impl Registry<'_> {
 
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
         Ok(self.each_tunnel()?.into_iter().flatten().collect())
+    }
+
+    /// The readable tunnels of every host of the store.
+    pub fn tunnels_of_all_hosts(&self) -> Result<Vec<TunnelRecord>> {
+        let pairs = self.kv.prefix(&keys::tunnels_of_all_hosts())?;
+        Ok(pairs.iter().filter_map(|pair| read(pair).ok()).collect())
     }
 
     pub fn tunnel(&self, name: &IfName) -> Result<Option<TunnelRecord>> {

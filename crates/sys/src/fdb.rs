@@ -64,6 +64,20 @@ pub fn unset(netlink: &mut NetlinkSocket, link: u32, mac: Mac, host: IpAddr) -> 
     netlink.delete(&RouteNetlinkMessage::DelNeighbour(message))
 }
 
+/// Deletes the MACs that a VXLAN link has learnt from a host, which would get their frames for five more minutes.
+pub fn delete_learnt(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
+    let request = RouteNetlinkMessage::GetNeighbour(message(0, None));
+    let learnt = netlink.dump_with(&request, |body| {
+        let state = u16::from_ne_bytes(body.get(8..10)?.try_into().ok()?);
+        let all = body.get(NDMSG..).filter(|_| state & SET == 0)?;
+        let mac = Mac(attribute(all, NDA_LLADDR)?.try_into().ok()?);
+        (number(body.get(4..8)?)? == link && ip(attribute(all, NDA_DST)?)? == host).then_some(mac)
+    })?;
+    learnt
+        .into_iter()
+        .try_for_each(|mac| unset(netlink, link, mac, host).map(drop))
+}
+
 /// The entries of all VXLAN links that were not learnt: link, MAC and host.
 pub fn get_permanent(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, Mac, IpAddr)>> {
     let request = RouteNetlinkMessage::GetNeighbour(message(0, None));

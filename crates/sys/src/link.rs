@@ -317,6 +317,27 @@ pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> Kerne
     )
 }
 
+/// Sets the name, the alias and the MAC in one message, so that no crash separates them.
+///
+/// # Errors
+/// As [`set_name`].
+pub fn set_identity(
+    netlink: &mut NetlinkSocket,
+    index: u32,
+    name: &IfName,
+    alias: &str,
+    mac: Option<Mac>,
+) -> KernelResult<()> {
+    let alias = DefaultNla::new(libc::IFLA_IFALIAS, alias.as_bytes().to_vec());
+    let mut builder = LinkUnspec::new_with_index(index)
+        .name(name.as_str())
+        .append_extra_attribute(LinkAttribute::Other(alias));
+    if let Some(mac) = mac {
+        builder = builder.address(mac.0.to_vec());
+    }
+    set(netlink, builder)
+}
+
 pub fn set_down_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<()> {
     set(netlink, LinkUnspec::new_with_index(index).down())
 }

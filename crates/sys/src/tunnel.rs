@@ -105,15 +105,53 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     }
     let mut data = data(tunnel.encap, tunnel.dev);
     if tunnel.fragments {
-        data.put(gre::PMTUDISC, &[0]);
-        data.put(gre::IGNORE_DF, &[1]);
+        allow_fragments(&mut data);
     }
     let mut message: LinkMessage = builder.build();
-    message.attributes.push(LinkAttribute::LinkInfo(vec![
-        LinkInfo::Kind(InfoKind::Other(tunnel.encap.link_kind().into())),
-        LinkInfo::Data(InfoData::Other(data.0)),
-    ]));
+    message.attributes.push(build_link_info(tunnel.encap, data));
     netlink.create(&RouteNetlinkMessage::NewLink(message))
+}
+
+/// Points a tunnel at another host, and keeps its other settings.
+pub fn set_remote(
+    netlink: &mut NetlinkSocket,
+    tunnel: &SeenTunnel,
+    remote: IpAddr,
+) -> KernelResult<()> {
+    let encap = Encap {
+        remote: Some(remote),
+        ..tunnel.encap.clone()
+    };
+    let mut builder = LinkUnspec::new_with_index(tunnel.link.index);
+    let mut data = Writer::default();
+    match encap.kind {
+        TunnelKind::Vxlan => put_ip(&mut data, vxlan::GROUP, vxlan::GROUP6, encap.remote),
+        TunnelKind::Geneve => put_ip(&mut data, geneve::REMOTE, geneve::REMOTE6, encap.remote),
+        // GRE resets what the message omits (`ipgre_netlink_parms` in net/ipv4/ip_gre.c).
+        _ => {
+            builder = builder.mtu(tunnel.link.mtu);
+            put_gre(&mut data, &encap, tunnel.dev);
+            if tunnel.fragments {
+                allow_fragments(&mut data);
+            }
+        }
+    }
+
+    let mut message: LinkMessage = builder.build();
+    message.attributes.push(build_link_info(&encap, data));
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+}
+
+fn allow_fragments(data: &mut Writer) {
+    data.put(gre::PMTUDISC, &[0]);
+    data.put(gre::IGNORE_DF, &[1]);
+}
+
+fn build_link_info(encap: &Encap, data: Writer) -> LinkAttribute {
+    LinkAttribute::LinkInfo(vec![
+        LinkInfo::Kind(InfoKind::Other(encap.link_kind().into())),
+        LinkInfo::Data(InfoData::Other(data.0)),
+    ])
 }
 
 pub fn find(netlink: &mut NetlinkSocket, name: &str) -> KernelResult<Option<SeenTunnel>> {

@@ -168,6 +168,16 @@ pub fn converge(ctx: &Context, scope: Scope<'_>) -> Result<bool> {
     }
 }
 
+/// Lets NAT follow a change of the host's links, addresses or routes: it has links with an address forward, and shares
+/// those switches with direct routes. A failure only warns, because that change works without it.
+pub fn follow_host_routing(ctx: &Context) {
+    if let Err(error) = converge(ctx, Scope::HostRouting) {
+        ctx.warn(format!(
+            "cannot update the NAT settings: {error}; see `netpipe check`"
+        ));
+    }
+}
+
 /// Sets the routes among these changes. One that fails does not hold up the others.
 fn routes(ctx: &Context, tenant: &TenantName, all: &[MeshChange]) -> Result<bool> {
     let (router, mut outcome) = (names::netns(tenant, ctx.store_id()?), Ok(false));

@@ -34,9 +34,12 @@ mod tables;
 pub mod transport;
 mod usage;
 pub mod users;
+pub mod tunnel;
 
 pub use change::Plan;
-pub use converge::{Depth, Part, Scope, await_commands, converge, plan, plan_to};
+pub use converge::{
+    Depth, Part, Scope, await_commands, converge, follow_host_routing, plan, plan_to,
+};
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use crate::usage::query::SharedRecord;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::bridge::{self, ovs_bridge};
-use netpipe_host::{setup, tunnel};
+use netpipe_host::setup;
 use netpipe_registry::TRIES;
 use netpipe_sys::lock::{self, Lock};
 
@@ -116,7 +116,7 @@ pub fn release_object(
 pub fn remove_object(ctx: &Context, object: &SharedObject) -> Result<bool> {
     match object {
         SharedObject::Network(name) => network::del(ctx, name),
-        SharedObject::Tunnel(name) => tunnel::del(ctx, name),
+        SharedObject::Tunnel(name) => crate::tunnel::del(ctx, name),
         SharedObject::Bridge(name) => bridge::del(ctx, name, ovs_bridge::has(ctx, name)?),
     }
 }

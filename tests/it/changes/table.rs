@@ -275,7 +275,7 @@ pub const OVS_TUNNEL: Group = Group {
     service: Some(Service::OpenVswitch),
     subject: "tunnel wan kind=vxlan vni=7 remote=192.0.2.2 bridge=ovs0",
     after: &[DB_ON_OVS],
-    rows: &["vni=8 mtu=1300", "trunk=10,20 > vlan=10"],
+    rows: &["vni=8", "trunk=10,20 > vlan=10"],
     faulted: &["remote=192.0.2.3+192.0.2.4"],
     ..EMPTY
 };

@@ -58,7 +58,7 @@ fn the_same_again_is_there_already_and_another_one_a_conflict() {
         host.netpipe(format!("bridge add lan0 {options}"))
             .status(3)
             .stderr_has(difference)
-            .stderr_has("hint: remove it first: netpipe bridge del lan0");
+            .stderr_has("hint: to change it, pass --exact");
     }
     before.assert_same(&host.snapshot());
     host.netpipe("bridge add lan0 --address fd00::1/64")

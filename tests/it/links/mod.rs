@@ -1,6 +1,7 @@
 //! The kinds of link: each carries packets, and goes as it came.
 
 mod apply;
+mod bridge_changes;
 mod cgroup;
 mod dhcp;
 mod docker_parent;
@@ -31,6 +32,7 @@ mod shape;
 mod shim;
 pub mod traffic;
 mod tunnel;
+mod tunnel_changes;
 mod tunnel_traffic;
 mod tunnel_upkeep;
 mod veth_pair;

@@ -161,7 +161,7 @@ fn a_tunnels_port_is_listed_and_removed_as_it_came() {
         ))
         .status(3)
         .stderr_has("it exists, and its ")
-        .stderr_has("hint: remove it first: netpipe tunnel del vx1");
+        .stderr_has("hint: to change it, pass --exact");
     }
     let dry = host.netpipe("tunnel del vx1 --dry-run").status(0).out;
     assert!(dry.contains(" del-port vx1"), "{dry}");

@@ -98,7 +98,7 @@ fn the_same_again_is_there_already_and_another_one_a_conflict() {
             .status(3)
             .stderr_has("error: cannot add tunnel `vx10`: it exists, and ")
             .stderr_has(difference)
-            .stderr_has("hint: remove it first: netpipe tunnel del vx10");
+            .stderr_has("hint: to change it, pass --exact");
     }
     site.netpipe(VXLAN)
         .status(3)

@@ -138,3 +138,30 @@ fn all_hosts_know_the_same_names() {
     let ask = "until busybox nslookup -type=a web. 10.0.0.1 | grep 10.0.0.5; do :; done";
     db.sh(&format!("timeout 60 sh -c '{ask}'"));
 }
+
+#[test]
+fn removing_a_host_prints_how_to_remove_it_from_tunnels() {
+    if !crate::support::needs("vxlan") {
+        return;
+    }
+    let scene = Scene::new(Netpipe, 2);
+    for (host, tunnel) in [
+        (1, "wan --vni 7 --remote 192.0.2.2 --remote 192.0.9.2"),
+        (1, "pair --vni 8 --remote 192.0.2.2"),
+        (2, "wan --vni 7 --remote 192.0.1.2"),
+    ] {
+        scene
+            .netpipe(host, format!("tunnel add vxlan {tunnel}"))
+            .status(0);
+    }
+
+    let printed = scene.netpipe(1, "host del h2").status(0).out;
+    for command in ["tunnel peer del wan 192.0.2.2", "tunnel del pair"] {
+        assert!(
+            printed.contains(&format!("netpipe {command}  # on h1")),
+            "{printed}"
+        );
+        scene.netpipe(1, command).status(0);
+    }
+    assert!(!scene.site(1).host.sh("bridge fdb").contains("192.0.2.2"));
+}

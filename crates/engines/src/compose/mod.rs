@@ -46,6 +46,7 @@ pub fn up(
     wanted: &Segment,
 ) -> Result<Vec<Message>> {
     let up = compose::up(ctx, project, service, wanted)?;
+    netpipe_tenants::follow_host_routing(ctx);
     let mut all: Vec<_> = infos("made", &up.made).collect();
     let mut set = |name: &str, value: String| all.push(Message::SetEnv(format!("{name}={value}")));
     let bridge = wanted.bridge_name();
@@ -82,6 +83,7 @@ pub fn up(
 
 pub fn down(ctx: &Context, project: &ComposeName, service: &ComposeName) -> Result<Vec<Message>> {
     let done = compose::down(ctx, project, service)?;
+    netpipe_tenants::follow_host_routing(ctx);
     let all = infos("removed", &done.removed).chain(infos("left", &done.left));
     Ok(all.chain(infos("goes later:", &done.stays)).collect())
 }

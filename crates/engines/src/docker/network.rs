@@ -188,7 +188,7 @@ fn make(
         bridge::make(ctx, name, &args.options, &network.bridge_addresses)?;
     }
     if let Some(tunnel) = tunnel {
-        tunnel::add(ctx, &tunnel)?;
+        netpipe_tenants::tunnel::add(ctx, &tunnel)?;
     }
     network.unfinished = false;
     records::write_network(ctx, &network)

@@ -87,3 +87,27 @@ pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()>
         })
     })
 }
+
+/// Surrounds the steps that give a link the `wanted` addresses with those that remove the `leaving` ones.
+///
+/// New addresses come first, because a link loses its routes with its last IPv4 address. Only an IPv6 address cannot
+/// exist with two prefixes.
+pub(crate) fn plan_replacement(
+    name: &IfName,
+    held: &[IpNetwork],
+    leaving: &[IpNetwork],
+    wanted: &[IpNetwork],
+    additions: Vec<Step>,
+) -> Vec<Step> {
+    let leaving = leaving
+        .iter()
+        .filter(|ip| held.contains(ip) && !wanted.contains(ip));
+    let (first, last): (Vec<IpNetwork>, Vec<_>) =
+        leaving.partition(|old| old.is_ipv6() && wanted.iter().any(|new| new.ip() == old.ip()));
+    [
+        removal(name, held, &first),
+        additions,
+        removal(name, &[held, wanted].concat(), &last),
+    ]
+    .concat()
+}

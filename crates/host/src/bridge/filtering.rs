@@ -1,6 +1,6 @@
 //! Turns a bridge's VLAN filtering on and off.
 
-use super::host_bridge;
+use super::{host_bridge, owner};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_plan::{Step, VlanStep};
@@ -190,6 +190,34 @@ pub fn last_user(
         on: false,
         before: true,
     })])
+}
+
+/// The step that turns off the VLAN filtering of a bridge of netpipe's, if no port and no record needs it. The caller
+/// has checked the bridge's own option.
+pub(crate) fn plan_turning_off(ctx: &Context, name: &IfName) -> Result<Option<Step>> {
+    let netlink = &mut ctx.host_netlink()?;
+    let bridge = links::find(netlink, name)?;
+    let Some(bridge) = bridge.filter(|link| link.vlan_filtering && host_bridge::is_ours(link))
+    else {
+        return Ok(None);
+    };
+
+    let registry = ctx.registry()?;
+    let mut tunnels = registry.tunnels()?.into_iter();
+    let is_needed = has_vlans(netlink, &bridge, &[])?
+        || tunnels
+            .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some())
+        || owner::of(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty())
+        || !registry
+            .users_where(name, |user| user.vlan.is_some())?
+            .is_empty();
+    Ok((!is_needed).then(|| {
+        Step::Vlan(VlanStep::SetFiltering {
+            bridge: name.clone(),
+            on: false,
+            before: true,
+        })
+    }))
 }
 
 /// The record that succeeds a detached attachment: its replacement, or the one that it was to

@@ -1,16 +1,19 @@
 //! Bridges, of Linux and of Open vSwitch, with their ports and VLANs. This file adds and removes them.
 
 pub mod addresses;
+pub mod change;
 pub mod filtering;
 pub mod gateway;
 pub mod host_bridge;
 pub mod loops;
+pub mod mtu;
 pub mod ovs_bridge;
 pub mod ovs_owner;
 pub mod owner;
 pub mod port;
 pub(crate) mod recorded_vlans;
 pub mod repair;
+mod transition;
 
 pub use host_bridge::{LinuxBridge, find, list};
 
@@ -176,19 +179,26 @@ pub fn furnish(wanted: &NewBridge, held: &[Address], is_up: bool) -> Vec<Step> {
     addresses.chain(up).collect()
 }
 
-/// Refuses an existing object that differs from the request. `sort` is its subcommand.
-pub(crate) fn refuse_different(
-    differs: &[String],
-    sort: &str,
-    name: &dyn std::fmt::Display,
-) -> Result<()> {
+/// Refuses an existing object that differs from the request.
+pub(crate) fn refuse_different(differs: &[String]) -> Result<()> {
     if differs.is_empty() {
         return Ok(());
     }
     Err(
-        Error::conflict(format!("it exists, and {}", differs.join("; ")))
-            .hint(format!("remove it first: netpipe {sort} del {name}")),
+        Error::conflict(format!("it exists, and {}", differs.join("; "))).hint(
+            "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
+        ),
     )
+}
+
+/// Tells what a repeated command has left in place.
+pub(crate) fn warn_of_kept(ctx: &Context, object: &str, kept: &[String]) {
+    if !kept.is_empty() {
+        ctx.warn(format!(
+            "{object} keeps {}; to remove what the command does not name, pass --exact",
+            kept.join(", ")
+        ));
+    }
 }
 
 /// The error for a link that is already a port of another device.
@@ -320,7 +330,7 @@ fn check_equal(found: &LinuxBridge, wanted: &NewBridge, mac: Mac, is_newborn: bo
         ))
         .hint("attach to it as it is, or specify another name"));
     }
-    refuse_different(&differs, "bridge", &link.name)
+    refuse_different(&differs)
 }
 
 /// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.

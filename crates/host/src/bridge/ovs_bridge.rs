@@ -148,9 +148,13 @@ fn check_equal(found: &OvsBridgeState, wanted: &NewBridge) -> Result<()> {
     }
     let userspace = |kind| kind == Datapath::Netdev;
     if (wanted.datapath).is_some_and(|kind| userspace(kind) != found.bridge.is_userspace()) {
-        differs.push("its datapath is of another type".into());
+        return Err(
+            Error::conflict("it exists, and its datapath is of another type").hint(format!(
+                "a bridge keeps its datapath; remove it first: netpipe bridge del {name}"
+            )),
+        );
     }
-    refuse_different(&differs, "bridge", name)
+    refuse_different(&differs)
 }
 
 /// Removes an Open vSwitch bridge. The caller holds its lock and has checked that no attachment

@@ -44,7 +44,7 @@ pub fn without_addresses(
     recorded(ctx, before.as_ref(), &record, remove)
 }
 
-fn noted(
+pub(super) fn noted(
     ctx: &Context,
     name: &IfName,
     is_new: bool,
@@ -58,7 +58,7 @@ fn noted(
     record
 }
 
-fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
+pub(super) fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
     Ok(MadeBridge {
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,
@@ -71,6 +71,7 @@ fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
         vlans: wanted.vlans,
         ports: wanted.ports.clone(),
         compose: wanted.compose,
+        replaces: None,
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::addresses::added_by;
 use super::host_bridge::own_mac;
-use super::{NewBridge, add_steps, ovs_bridge, owner, port, recorded_vlans};
+use super::{NewBridge, add_steps, ovs_bridge, owner, port, recorded_vlans, transition};
 use crate::address::of_link::{self, Stage};
 use crate::lifecycle::refuse_made_elsewhere;
 use crate::{bridge, subnets};
@@ -28,6 +28,9 @@ struct Lack {
 
 /// Describes how the kernel's bridge differs from its record.
 pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    if transition::is_under_way(record) {
+        return Ok(vec!["a command that changed it did not finish".into()]);
+    }
     let vlans = recorded_vlans::steps(ctx, record, None)?;
     Ok([
         lack(ctx, record)?.words(),
@@ -38,12 +41,29 @@ pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 
 /// The steps of [`repair`], as commands.
 pub fn preview(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    if let Some(made) = record.made.as_ref().filter(|made| made.replaces.is_some()) {
+        return Ok(commands(
+            &transition::plan_steps(ctx, &record.name, made)?,
+            "",
+        ));
+    }
     let vlans = recorded_vlans::steps(ctx, record, None)?;
     Ok(commands(&[lack(ctx, record)?.steps, vlans].concat(), ""))
 }
 
 /// Recreates a recorded bridge, or its missing parts.
 pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
+    let unfinished = transition::resume_change(ctx, name)?;
+    let restored = restore_parts(ctx, name);
+    if let Some(made) = unfinished {
+        transition::resize_attachments(ctx, name, &made)?;
+        transition::commit_change(ctx, name, &made)?;
+    }
+    restored
+}
+
+/// Takes no target's lock, unlike the end of a change.
+pub(super) fn restore_parts(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
     let Some(before) = owner::of(ctx, name)? else {
         return Err(Error::failed("it was removed meanwhile"));
@@ -74,7 +94,7 @@ pub fn revive(ctx: &Context, name: &IfName) -> Result<bool> {
     if owner::of(ctx, name)?.is_none_or(|record| record.made.is_none()) {
         return Ok(false);
     }
-    let repaired = repair(ctx, name);
+    let repaired = restore_parts(ctx, name);
     if let Err(error) = &repaired {
         ctx.warn(format!("bridge `{name}` is not fully restored: {error}"));
     }
@@ -215,7 +235,7 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
     // Recorded VLAN filtering keeps tenants apart, so it returns whichever port that cuts off.
     found.ports.clear();
     // The host's network manager makes the bridge with the host's addresses, if it comes first.
-    if found.link.alias.is_none() && has_taken_addresses(ctx, &wanted.name)? {
+    if found.link.alias.is_none() && port::has_taken_addresses(ctx, &wanted.name)? {
         found.link.alias = Some(OWN_BRIDGE.into());
         steps.push(Step::mark(Side::Host, &wanted.name, OWN_BRIDGE.into()));
     }
@@ -234,7 +254,7 @@ fn of_kernel(ctx: &Context, mut wanted: NewBridge) -> Result<Vec<Step>> {
         let own = is_auto_bridge(alias).then(|| own_mac(ctx, &wanted.name));
         if let Some((mac, before)) = wanted.mac.take().or(own).zip(link.mac)
             && mac != before
-            && !has_taken_addresses(ctx, &wanted.name)?
+            && !port::has_taken_addresses(ctx, &wanted.name)?
         {
             let name = wanted.name.clone();
             steps.push(Step::Lan(LanStep::SetMac { name, mac, before }));
@@ -253,16 +273,10 @@ fn mtu(ctx: &Context, wanted: &NewBridge) -> Result<Option<u32>> {
         return Ok(None);
     };
     let name = &wanted.name;
-    if has_taken_addresses(ctx, name)? {
+    if port::has_taken_addresses(ctx, name)? {
         return Ok(None);
     }
     let tunnels = ctx.registry()?.tunnels()?.into_iter();
     let tunnels = tunnels.filter(|tunnel| tunnel.bridge.as_ref() == Some(name));
     Ok(tunnels.map(|tunnel| tunnel.mtu).chain([mtu]).min())
-}
-
-/// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
-fn has_taken_addresses(ctx: &Context, name: &IfName) -> Result<bool> {
-    let ports = port::records_of(ctx, name)?;
-    Ok(ports.iter().any(|port| port.moved.is_some()))
 }

@@ -1,7 +1,8 @@
 //! Changes the peers and the VLANs of an existing tunnel.
 
-use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, upkeep};
+use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, transition, upkeep};
 use crate::bridge::{loops, repair};
+use crate::lifecycle::WriteGuards;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::undo::{commit_or_undo, run_or_undo};
@@ -83,7 +84,7 @@ impl Amendment {
 
     /// Links go before the record changes, and come after it, so a crash leaves none without a record.
     /// The caller holds the locks of the tunnel and its bridge.
-    pub(super) fn run(self, ctx: &Context) -> Result<Added> {
+    pub(super) fn run(self, ctx: &Context, write_guards: WriteGuards) -> Result<Added> {
         let (before, after) = (&self.before, &self.after);
         let (registry, steps) = (ctx.registry()?, self.steps(ctx)?);
         let (removals, rest) = steps.split_at(self.removals(ctx).len());
@@ -98,6 +99,7 @@ impl Amendment {
                 is_written = true;
                 fault::point("the record")?;
             }
+            write_guards(ctx)?;
             executor.run(rest)?;
             after
                 .bridge
@@ -128,12 +130,17 @@ impl Amendment {
     }
 }
 
+/// For a change that leaves the ends of a tunnel alone.
+pub(crate) const KEEP_GUARDS: WriteGuards = |_| Ok(());
+
 /// Locks a tunnel, and makes the change that `draft` derives from its record.
 pub fn change(
     ctx: &Context,
     name: &IfName,
+    write_guards: WriteGuards,
     draft: impl FnOnce(&TunnelRecord) -> Result<Amendment>,
 ) -> Result<Added> {
+    transition::resume_change(ctx, name, write_guards)?;
     if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
         repair::revive(ctx, &bridge)?;
     }
@@ -142,7 +149,7 @@ pub fn change(
         ovs_tunnel::adopt(ctx, name)?;
         let record = upkeep::known(ctx, name)?.ok_or_else(|| missing(name))?;
         let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
-        draft(&record)?.run(ctx)?
+        draft(&record)?.run(ctx, write_guards)?
     };
     if changed.record.asked_mtu.is_some() {
         port_mtu::fit(ctx, &changed.record);
@@ -167,7 +174,7 @@ pub(crate) fn fit_plain_port(
     };
     mtu::adjust(ctx, &mut ctx.host_netlink()?, &before, &mut joined)?;
     if joined.mtu != before.mtu {
-        change(ctx, port, |record| {
+        change(ctx, port, KEEP_GUARDS, |record| {
             let mut after = record.clone();
             (after.mtu, after.asked_mtu) = (joined.mtu, joined.asked_mtu);
             Amendment::new(ctx, record, after)

@@ -160,12 +160,11 @@ fn not_let_through(spec: &TunnelSpec) -> Vec<String> {
 
 /// Refuses a request that contradicts the record. Options that are not given keep their values.
 pub fn check_equal(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
-    let differs: Vec<String> = properties(record, spec)
-        .into_iter()
-        .filter(|(_, have, asked)| have != asked)
-        .map(|(what, have, asked)| format!("its {what} is {have}, not {asked}"))
-        .collect();
-    refuse_different(&differs, "tunnel", &record.name).map_err(|error| {
+    refuse_different(&describe_differences(
+        record,
+        &overlay_request(record, spec),
+    ))
+    .map_err(|error| {
         match spec
             .remotes()
             .find(|host| record.bridge.is_some() && !record.has_remote(*host))
@@ -188,36 +187,49 @@ fn row<T: ToString>(
     (what, shown(have), shown(asked))
 }
 
-/// Each property's name, recorded value and requested value.
-fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, String, String); 15] {
+/// The record with those values of a request that a plain repeat cannot add to it.
+fn overlay_request(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
+    let mut asked = TunnelRecord {
+        encap: spec.encap(spec.local.or(record.encap.local)),
+        dev: spec.dev.clone().or_else(|| record.dev.clone()),
+        mtu: spec
+            .mtu
+            .filter(|mtu| Some(mtu.0) != record.asked_mtu)
+            .map_or(record.mtu, |mtu| mtu.0),
+        bridge: spec.bridge.clone(),
+        vlan: spec.vlan,
+        addresses: spec.addresses.iter().map(|one| one.ip).collect(),
+        routes: spec.routes.clone(),
+        ..record.clone()
+    };
+
+    let is_known =
+        |host| Some(host) == record.encap.remote || record.is_mesh() && record.has_remote(host);
+    if spec.remotes().any(is_known) {
+        asked.encap.remote = record.encap.remote;
+    }
+    // A trunk can get more VLANs, but untagged frames stay in theirs.
+    if spec.vlans.no_default
+        && (!record.vlans.no_default || spec.vlans.added.pvid != record.vlans.added.pvid)
+    {
+        asked.vlans = spec.vlans.clone();
+    }
+    asked
+}
+
+/// One sentence for each setting that differs, apart from the further peers.
+pub(super) fn describe_differences(record: &TunnelRecord, wanted: &TunnelRecord) -> Vec<String> {
     let list = |all: &[IpNetwork]| {
         let mut all: Vec<String> = all.iter().map(ToString::to_string).collect();
         all.sort();
-        Some(all.join(","))
+        Some(all.join(",")).filter(|text| !text.is_empty())
     };
     let learning = |on: bool| Some(if on { "on" } else { "off" });
-    let addresses: Vec<IpNetwork> = spec.addresses.iter().map(|one| one.ip).collect();
     let have = &record.encap;
-    let mut asked = spec.encap(spec.local.or(have.local));
-    let is_known = |host| Some(host) == have.remote || record.is_mesh() && record.has_remote(host);
-    if spec.remotes().any(is_known) {
-        asked.remote = have.remote;
-    }
-    // A trunk can get more VLANs, but untagged frames stay in theirs.
-    let is_other_trunk = spec.vlans.no_default
-        && (!record.vlans.no_default || spec.vlans.added.pvid != record.vlans.added.pvid);
-    let trunk = if is_other_trunk {
-        &spec.vlans
-    } else {
-        &record.vlans
-    };
+    let asked = &wanted.encap;
     let id = if have.kind.is_gre() { "key" } else { "VNI" };
-    let mtu = spec
-        .mtu
-        .filter(|mtu| Some(mtu.0) != record.asked_mtu)
-        .map_or(record.mtu, |mtu| mtu.0);
-    let dev = spec.dev.as_ref().or(record.dev.as_ref());
-    [
+
+    let rows = [
         row(
             "kind",
             Some(have.as_kept().kind),
@@ -234,12 +246,20 @@ fn properties(record: &TunnelRecord, spec: &TunnelSpec) -> [(&'static str, Strin
             learning(have.learning),
             learning(asked.learning),
         ),
-        row("device", record.dev.as_ref(), dev),
-        row("MTU", Some(record.mtu), Some(mtu)),
-        row("bridge", record.bridge.as_ref(), spec.bridge.as_ref()),
-        row("VLAN", record.vlan, spec.vlan),
-        row("trunk", record.vlans.trunk(), trunk.trunk()),
-        row("addresses", list(&record.addresses), list(&addresses)),
-        row("routes", list(&record.routes), list(&spec.routes)),
-    ]
+        row("device", record.dev.as_ref(), wanted.dev.as_ref()),
+        row("MTU", Some(record.mtu), Some(wanted.mtu)),
+        row("bridge", record.bridge.as_ref(), wanted.bridge.as_ref()),
+        row("VLAN", record.vlan, wanted.vlan),
+        row("trunk", record.vlans.trunk(), wanted.vlans.trunk()),
+        row(
+            "address list",
+            list(&record.addresses),
+            list(&wanted.addresses),
+        ),
+        row("route list", list(&record.routes), list(&wanted.routes)),
+    ];
+    rows.into_iter()
+        .filter(|(_, have, asked)| have != asked)
+        .map(|(what, have, asked)| format!("its {what} is {have}, not {asked}"))
+        .collect()
 }

@@ -22,7 +22,12 @@ pub fn refuse(
     encap: &Encap,
 ) -> Result<()> {
     let found = tunnel::list(netlink).or_failed(|| "cannot list tunnels".into())?;
-    let clash = |other: &&SeenTunnel| !own.has_link(&other.link.name) && other.encap.clashes(encap);
+    let records = ctx.registry()?.tunnels()?;
+    // A tunnel that is being changed takes over its present links.
+    let present = records.iter().filter(|record| record.name == own.name);
+    let versions = Vec::from_iter(present.flat_map(TunnelRecord::with_replaced).chain([own]));
+    let is_own = |link: &str| versions.iter().any(|record| record.has_link(link));
+    let clash = |other: &&SeenTunnel| !is_own(&other.link.name) && other.encap.clashes(encap);
     if let Some(other) = found.iter().find(clash) {
         let (whose, hint) = whose(ctx, other)?;
         return Err(Error::conflict(format!(
@@ -32,7 +37,6 @@ pub fn refuse(
         ))
         .hint(hint));
     }
-    let records = ctx.registry()?.tunnels()?;
     let clash = |record: &&TunnelRecord| {
         record.name != own.name
             && !record.ovs
@@ -90,6 +94,7 @@ pub fn is_unrecorded(ctx: &Context, found: &SeenTunnel) -> Result<bool> {
     let records = ctx.registry()?.tunnels()?;
     Ok(!records
         .iter()
+        .flat_map(TunnelRecord::with_replaced)
         .any(|record| record.has_link(&found.link.name)))
 }
 

@@ -88,7 +88,7 @@ fn check_bridge(
             return Err(Error::conflict(
                 "a trunk of Open vSwitch needs a tagged VLAN, and only its PVID can be untagged",
             )
-            .hint("remove the tunnel, and add it again with --vlan or another --trunk"));
+            .hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
         }
         ovs_tunnel::bridge(&super::context_of(ctx, record), name)?
             .found

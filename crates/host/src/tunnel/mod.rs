@@ -3,28 +3,29 @@
 
 pub mod amend;
 mod draft;
+pub mod exact;
 mod holder;
+mod link_changes;
 mod mesh;
 mod mtu;
 pub mod ovs_tunnel;
 mod peer;
 mod port_mtu;
+mod transition;
 mod upkeep;
 
-pub use peer::{add as add_peer, del as del_peer, list as peers};
+pub use peer::{PeerRemoval, add as add_peer, del as del_peer, list as peers, list_peer_removals};
 pub use upkeep::{adopt, drift, remove_unrecorded, unrecorded};
 
 use crate::bridge::{self, ovs_bridge};
-use crate::lifecycle;
+use crate::lifecycle::{self, Resource as _, WriteGuards};
 use netpipe_base::{Context as _, Error, Result};
-use netpipe_context::Context;
 use netpipe_context::messages::{commands, planned, while_doing};
-use netpipe_plan::Step;
+use netpipe_context::{Context, links};
 use netpipe_registry::record::{State, VERSION};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{Encap, IfName, TunnelKind, TunnelSpec, VlanEdits};
 use netpipe_sys::lock::Lock;
-use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, SeenTunnel};
 use ovs_tunnel::TunnelPort;
 
@@ -81,36 +82,47 @@ fn doing(spec: &TunnelSpec) -> String {
 /// # Errors
 /// A conflict if the name, key or VNI is taken, or if the existing tunnel differs. After any other
 /// error nothing is changed.
-pub fn add(ctx: &Context, spec: &TunnelSpec) -> Result<Added> {
+pub fn add(ctx: &Context, spec: &TunnelSpec, write_guards: WriteGuards) -> Result<Added> {
     let (spec, ovs) = &resolve(ctx, spec)?;
+    transition::resume_change(ctx, &spec.name, write_guards)?;
     if let Some(name) = &spec.bridge {
         bridge::repair::revive(ctx, name)?;
     }
-    let added = while_doing(&doing(spec), || add_inner(ctx, spec, *ovs))?;
+    let added = while_doing(&doing(spec), || add_inner(ctx, spec, *ovs, write_guards))?;
     port_mtu::fit(ctx, &added.record);
     crate::direct_route::admit(ctx, &spec.name);
+    warn_of_host_settings(ctx, spec, &added.record);
+    Ok(added)
+}
+
+/// Warns about the firewalls and network managers that would hinder the tunnel.
+fn warn_of_host_settings(ctx: &Context, spec: &TunnelSpec, record: &TunnelRecord) {
     if !spec.routes.is_empty() {
         crate::firewall::warn_of_routes_to_nat(ctx);
     }
-    let own = [(spec.name.as_str(), added.record.encap.link_kind())];
-    if let Some(advice) = crate::manager::catch_all(&own).filter(|_| !ovs) {
+    let own = [(spec.name.as_str(), record.encap.link_kind())];
+    if let Some(advice) = crate::manager::catch_all(&own).filter(|_| !record.ovs) {
         ctx.warn(advice.to_string());
     }
     crate::firewall::warn(ctx, |survey| {
-        let (name, record) = (spec.name.as_str(), &added.record);
+        let name = spec.name.as_str();
         survey.tunnel(name, &record.encap, &record.peers)?;
         spec.routes
             .iter()
             .try_for_each(|subnet| survey.route(name, *subnet))?;
         spec.bridge
             .iter()
-            .filter(|_| !ovs)
+            .filter(|_| !record.ovs)
             .try_for_each(|bridge| survey.bridge(bridge.as_str(), &[]))
     });
-    Ok(added)
 }
 
-fn add_inner(ctx: &Context, spec: &TunnelSpec, ovs: bool) -> Result<Added> {
+fn add_inner(
+    ctx: &Context,
+    spec: &TunnelSpec,
+    ovs: bool,
+    write_guards: WriteGuards,
+) -> Result<Added> {
     let _lock = ctx.lock_tunnel(&spec.name)?;
     if ovs {
         ovs_tunnel::adopt(ctx, &spec.name)?;
@@ -121,10 +133,18 @@ fn add_inner(ctx: &Context, spec: &TunnelSpec, ovs: bool) -> Result<Added> {
     if let Some(record) = known {
         draft::check_equal(&record, spec)?;
         let amendment = amend::Amendment::new(ctx, &record, amend::extended(&record, spec))?;
-        return amendment.run(ctx);
+        return amendment.run(ctx, write_guards);
     }
     let drafted = draft::new(ctx, &mut netlink, spec, ovs, false)?;
-    let record = install(ctx, &mut netlink, &drafted.steps, &drafted.record)?;
+    let record = lifecycle::install_guarded(
+        ctx,
+        &mut netlink,
+        None,
+        &drafted.record,
+        &drafted.steps,
+        write_guards,
+    )
+    .map_err(|error| holder::name(ctx, &drafted.record, error))?;
     if let Some(name) = &record.bridge {
         bridge::recorded_vlans::forget(ctx, name, &record.name)?;
     }
@@ -195,27 +215,20 @@ pub(crate) fn refuse_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
     })
 }
 
-pub fn restore(ctx: &Context, record: &TunnelRecord) -> Result<()> {
-    let _lock = ctx.lock_tunnel(&record.name)?;
-    let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
-    let mut netlink = ctx.host_netlink()?;
-    let pending = TunnelRecord {
-        state: State::Pending,
-        removing: false,
-        ..record.clone()
-    };
-    let steps = upkeep::steps(ctx, &mut netlink, &pending, &pending)?;
-    install(ctx, &mut netlink, &steps, &pending).map(drop)
-}
-
-fn install(
+/// Finishes the part of a killed change or removal that concerns attachments, before a repair takes the tunnel's lock.
+pub fn resume_command(
     ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    steps: &[Step],
-    pending: &TunnelRecord,
-) -> Result<TunnelRecord> {
-    lifecycle::install(ctx, netlink, None, pending, steps)
-        .map_err(|error| holder::name(ctx, pending, error))
+    record: &TunnelRecord,
+    write_guards: WriteGuards,
+) -> Result<()> {
+    if record.removing {
+        lifecycle::refuse_elsewhere(ctx, record)?;
+        port_mtu::release_ports(ctx, record);
+    }
+    if record.replaces.is_some() {
+        transition::resume_change(ctx, &record.name, write_guards)?;
+    }
+    Ok(())
 }
 
 pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
@@ -228,18 +241,49 @@ pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
 /// A conflict if the tunnel is not netpipe's, or the step that failed.
 pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     while_doing(&format!("cannot remove tunnel `{name}`"), || {
-        let _lock = ctx.lock_tunnel(name)?;
-        if ctx.registry()?.tunnel(name)?.is_none() {
-            refuse_foreign(ctx, name)?;
-            ovs_tunnel::adopt(ctx, name)?;
-        }
-        let Some(record) = ctx.registry()?.tunnel(name)? else {
+        let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };
-        lifecycle::remove(ctx, &mut ctx.host_netlink()?, &record)?;
-        let forget = |it| bridge::owner::forget_automatic(ctx, it);
-        record.bridge.iter().try_for_each(forget).map(|()| true)
+        port_mtu::release_ports(ctx, &record);
+
+        let netlink = &mut ctx.host_netlink()?;
+        let _lock = ctx.lock_tunnel(name)?;
+        // A repair may have finished the removal meanwhile.
+        if let Some(record) = ctx
+            .registry()?
+            .tunnel(name)?
+            .filter(|record| record.removing)
+        {
+            lifecycle::remove(ctx, netlink, &record)?;
+        }
+
+        if let Some(bridge) = &record.bridge {
+            if !record.ovs
+                && links::find(netlink, bridge)?.is_some_and(|link| link.mtu == record.mtu)
+            {
+                bridge::mtu::resize_bridge(ctx, bridge)?;
+            }
+            bridge::owner::forget_automatic(ctx, bridge)?;
+        }
+        Ok(true)
     })
+}
+
+fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
+    let _lock = ctx.lock_tunnel(name)?;
+    if ctx.registry()?.tunnel(name)?.is_none() {
+        refuse_foreign(ctx, name)?;
+        ovs_tunnel::adopt(ctx, name)?;
+    }
+    let Some(record) = ctx.registry()?.tunnel(name)? else {
+        return Ok(None);
+    };
+    lifecycle::refuse_elsewhere(ctx, &record)?;
+
+    let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
+    let leaving = record.with_lifecycle(record.lifecycle().leaving());
+    ctx.registry()?.swap(&record, &leaving)?;
+    Ok(Some(leaving))
 }
 
 pub fn dry_run_del(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
@@ -354,6 +398,7 @@ fn bare_record(ctx: &Context, name: &IfName, encap: Encap) -> Result<TunnelRecor
         routes: Vec::new(),
         peers: Vec::new(),
         removing: false,
+        replaces: None,
         topology: None,
         sharing: Default::default(),
     })

@@ -28,7 +28,7 @@ pub(super) fn narrowest_path(
 }
 
 /// The largest packet that passes in one piece. Any tunnel of Open vSwitch may carry tags.
-fn room(record: &TunnelRecord, below: &Underlay) -> u32 {
+pub(super) fn room(record: &TunnelRecord, below: &Underlay) -> u32 {
     let has_tags = record.ovs || !record.vlans.added.tagged.is_empty();
     let tag = if has_tags { TUNNEL_TAG } else { 0 };
     record

@@ -123,6 +123,7 @@ fn wanted_vlan(
     record: &TunnelRecord,
     now: Option<PortVlan>,
 ) -> Option<PortVlan> {
+    let now = now.filter(|_| earlier.vlan.is_none());
     if record.vlans.is_empty() {
         return record
             .vlan
@@ -293,7 +294,11 @@ pub(super) fn refuse_foreign(ctx: &Context, name: &IfName) -> Result<()> {
 pub fn unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
     let (recorded, mut all) = (ctx.registry()?.tunnels()?, Vec::new());
     for mut port in list(ctx)? {
-        let is_unrecorded = port.owned && !recorded.iter().any(|one| one.has_link(&port.name));
+        let is_unrecorded = port.owned
+            && !recorded
+                .iter()
+                .flat_map(TunnelRecord::with_replaced)
+                .any(|one| one.has_link(&port.name));
         let (true, Ok(name)) = (is_unrecorded, port.name.parse()) else {
             continue;
         };

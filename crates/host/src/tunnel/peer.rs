@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 
 use super::amend::{self, Amendment};
-use super::ovs_tunnel;
+use super::{ovs_tunnel, transition};
+use crate::lifecycle::WriteGuards;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::messages::while_doing;
@@ -23,10 +24,10 @@ pub struct Peer {
 ///
 /// # Errors
 /// A usage error if the address cannot be a peer of this tunnel; not found if there is no tunnel.
-pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
+pub fn add(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
     while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
         check_end("the peer", host, "specify another host's address")?;
-        let added = amend::change(ctx, name, |record| {
+        let added = amend::change(ctx, name, write_guards, |record| {
             record.encap.kind.check_peers(record.bridge.is_some())?;
             let mut after = record.clone();
             after
@@ -44,8 +45,25 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
 /// Removes a peer, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if it is the `--remote` of a tunnel that has one link; not found if there is no tunnel.
-pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
+/// A conflict if it is the only `--remote` of the tunnel; not found if there is no tunnel.
+pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
+    let doing = format!("cannot remove the peer {host} of `{name}`");
+    let promote_next_peer = |record: &TunnelRecord| {
+        if record.encap.remote != Some(host) || record.peers.is_empty() || host.is_multicast() {
+            return Ok(None);
+        }
+        let mut after = record.clone();
+        after.encap.remote = Some(after.peers.remove(0));
+        Ok(Some(after))
+    };
+    if while_doing(&doing, || {
+        transition::change_tunnel(ctx, name, write_guards, promote_next_peer)
+    })?
+    .is_some()
+    {
+        return Ok(true);
+    }
+
     let mut existed = false;
     let draft = |record: &TunnelRecord| {
         let is_there = reached(ctx, record)?.contains(&host);
@@ -54,12 +72,11 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
         let mut after = record.clone();
         after.peers.retain(|known| *known != host);
         if record.encap.remote == Some(host) {
-            if !record.is_mesh() {
-                return Err(Error::conflict("it is the --remote of the tunnel").hint(format!(
-                    "remove the tunnel, and add it again without this host: netpipe tunnel del {name}"
-                )));
-            }
-            after.encap.remote = Some(after.peers.remove(0));
+            return Err(Error::conflict("it is the --remote of the tunnel")
+                .hint(
+                    "to replace it, repeat `netpipe tunnel add` with another --remote and --exact",
+                )
+                .hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
         }
         let mut amendment = Amendment::new(ctx, record, after)?;
         amendment
@@ -68,8 +85,7 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
             .extend((is_there && !is_recorded).then_some(host));
         Ok(amendment)
     };
-    let doing = format!("cannot remove the peer {host} of `{name}`");
-    while_doing(&doing, || amend::change(ctx, name, draft))?;
+    while_doing(&doing, || amend::change(ctx, name, write_guards, draft))?;
     Ok(existed)
 }
 
@@ -86,6 +102,51 @@ pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<Peer>> {
         is_there: reached.contains(&host),
     });
     Ok(peers.collect())
+}
+
+/// A command that takes a removed host out of another host's tunnel.
+#[derive(Debug)]
+pub struct PeerRemoval {
+    /// The host on which to run it.
+    pub host: String,
+    pub command: String,
+}
+
+/// The commands that remove a host as a peer. It is known by the local ends of its own tunnels, and by its address in
+/// a fabric.
+pub fn list_peer_removals(
+    ctx: &Context,
+    host: &str,
+    in_fabric: Option<IpAddr>,
+) -> Result<Vec<PeerRemoval>> {
+    let tunnels = ctx.registry()?.tunnels_of_all_hosts()?;
+    let (own, others): (Vec<_>, Vec<_>) =
+        tunnels.into_iter().partition(|tunnel| tunnel.host == host);
+    let ends = own
+        .iter()
+        .flat_map(|tunnel| [tunnel.encap.local, tunnel.chosen_local]);
+    let mut addresses = Vec::from_iter(ends.chain([in_fabric]).flatten());
+    // Its successor may have taken the address over.
+    addresses.retain(|ip| others.iter().all(|tunnel| tunnel.encap.local != Some(*ip)));
+
+    let mut removals = Vec::new();
+    for tunnel in &others {
+        let name = &tunnel.name;
+        let mut add = |command| {
+            removals.push(PeerRemoval {
+                host: tunnel.host.clone(),
+                command,
+            })
+        };
+        if tunnel.encap.remote.is_some() && tunnel.remotes().all(|ip| addresses.contains(&ip)) {
+            add(format!("netpipe tunnel del {name}"));
+            continue;
+        }
+        for ip in tunnel.remotes().filter(|ip| addresses.contains(ip)) {
+            add(format!("netpipe tunnel peer del {name} {ip}"));
+        }
+    }
+    Ok(removals)
 }
 
 /// The hosts that the kernel or the switch sends to.

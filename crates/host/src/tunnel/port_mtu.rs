@@ -1,17 +1,12 @@
 //! Lowers the MTU of a bridge's attachments to that of its tunnel, on both ends of each veth pair.
 //! A tunnel drops larger packets silently.
 
-use ipnetwork::IpNetwork;
-
-use netpipe_base::{Error, Kind, Result};
-use netpipe_context::targets::site::Site;
-use netpipe_context::targets::target_state::{self, TargetState};
-use netpipe_context::undo::commit_or_undo;
-use netpipe_context::{Context, links};
-use netpipe_plan::{Side, Step};
+use crate::bridge::mtu::{MtuLimits, resize_attachment};
+use netpipe_base::{Kind, Result};
+use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6};
+use netpipe_spec::IfName;
 
 /// The host ends that [`fit`] adjusts.
 pub fn ends(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
@@ -40,7 +35,7 @@ pub fn fit(ctx: &Context, tunnel: &TunnelRecord) {
     };
     let wider = |record: &&AttachmentRecord| record.mtu > mtu && leads_there(record);
     for record in users.iter().filter(wider) {
-        let Err(error) = one(ctx, record, mtu) else {
+        let Err(error) = resize_attachment(ctx, record, mtu) else {
             continue;
         };
         let (target, ifname) = (&record.owner.target, &record.owner.ifname);
@@ -55,56 +50,20 @@ pub fn fit(ctx: &Context, tunnel: &TunnelRecord) {
     }
 }
 
-fn one(ctx: &Context, seen: &AttachmentRecord, mtu: u32) -> Result<()> {
-    let Some(locked) = target_state::locked(ctx, seen)? else {
-        return Ok(());
-    };
-    let registry = ctx.registry()?;
-    let record = &locked.record;
-    if record.is_unfinished() {
-        return Err(Error::failed("a command that worked on it did not finish")
-            .hint("`netpipe check --repair` settles it"));
-    }
-    if mtu < LEAST_MTU_OF_IPV6 && record.own_addresses().iter().any(IpNetwork::is_ipv6) {
-        return Err(Error::failed(format!(
-            "it has IPv6 addresses, which need an MTU of {LEAST_MTU_OF_IPV6}"
-        )));
-    }
-    let narrow = AttachmentRecord {
-        mtu,
-        asked_mtu: record.asked_mtu.or(Some(record.mtu)),
-        ..record.clone()
-    };
-    registry.update(record, &narrow)?;
-    // A stopped target gets the MTU from its record when it starts.
-    let done = match &locked.target_state {
-        TargetState::Here(place) => {
-            let site = Site::open(ctx, place, |_| Vec::new());
-            site.and_then(|mut site| set(ctx, &mut site, &narrow))
-        }
-        _ => Ok(()),
-    };
-    done.inspect_err(|_| {
-        // Report the first error; `check` finds any remaining drift.
-        let _ = registry.update(&narrow, record);
-    })
-}
-
-fn set(ctx: &Context, site: &mut Site<'_>, record: &AttachmentRecord) -> Result<()> {
-    let mut steps = Vec::new();
-    let dev = &record.owner.ifname;
-    // Lower the sending end first.
-    let inner = site.inside.link(dev).map(|link| link.mtu);
-    if let Some(before) = inner.filter(|before| *before > record.mtu) {
-        steps.push(Step::set_mtu(Side::Target, dev, record.mtu, before));
-    }
-    if let Some(name) = &record.host_ifname {
-        let outer = links::find(&mut site.host, name)?.map(|link| link.mtu);
-        if let Some(before) = outer.filter(|before| *before > record.mtu) {
-            steps.push(Step::set_mtu(Side::Host, name, record.mtu, before));
+/// Frees the attachments that have the MTU of a tunnel which is marked for removal. Locks and failures are as for [`fit`].
+pub fn release_ports(ctx: &Context, tunnel: &TunnelRecord) {
+    for record in tunnel.with_replaced() {
+        let Some(bridge) = &record.bridge else {
+            continue;
+        };
+        let resize =
+            |limits: MtuLimits| limits.resize_ports(ctx, record.mtu, |mtu| mtu == record.mtu);
+        let limits = MtuLimits::read(&super::context_of(ctx, record), bridge);
+        if let Err(error) = limits.and_then(|limits| limits.map_or(Ok(()), resize)) {
+            ctx.warn(format!(
+                "attachments to `{bridge}` may keep the tunnel's MTU of {}: {error}",
+                record.mtu
+            ));
         }
     }
-    let mut executor = site.executor(ctx);
-    let outcome = executor.run(&steps);
-    commit_or_undo(executor, outcome, || Ok(()))
 }

@@ -43,6 +43,9 @@ pub(super) fn steps(
 /// Describes how the kernel differs from the record, by the steps that a repair would run.
 pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::refuse_elsewhere(ctx, record)?;
+    if record.replaces.is_some() {
+        return Ok(vec!["a command that changed it did not finish".into()]);
+    }
     let mut netlink = ctx.host_netlink()?;
     let name = &record.name;
     let mut lines = broken_links(ctx, &mut netlink, record)?;
@@ -257,8 +260,9 @@ impl Resource for TunnelRecord {
         run_or_undo(ctx, netlink, &routes)?;
         crate::direct_route::admit(ctx, &record.name);
         match underlay::source(netlink, &record)? {
-            Source::Lost(local) => Err(Error::failed(lost(local))
-                .hint("give the host that address again, or create the tunnel again")),
+            Source::Lost(local) => Err(Error::failed(lost(local)).hint(
+                "give the host that address again, or repeat `netpipe tunnel add` with --exact",
+            )),
             _ => Ok(()),
         }
     }
@@ -311,6 +315,14 @@ pub(super) fn renewed(
 }
 
 pub fn teardown_steps(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    for version in record.with_replaced() {
+        steps.extend(plan_teardown(ctx, version)?);
+    }
+    Ok(steps)
+}
+
+pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     if record.ovs {
         return ovs_tunnel::teardown(ctx, record);
     }

@@ -137,7 +137,7 @@ fn edit(
         };
         match dry_run {
             true => draft(&tunnel).map(drop)?,
-            false => amend::change(ctx, port, draft).map(drop)?,
+            false => amend::change(ctx, port, amend::KEEP_GUARDS, draft).map(drop)?,
         }
         return Ok(commands(&steps, ""));
     }

@@ -43,6 +43,15 @@ pub struct NewPort {
     pub mark: String,
 }
 
+/// A setting that a bridge can change while it is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BridgeSetting {
+    Stp(bool),
+    Mac(Mac),
+    /// Without a value, the MTU follows the ports.
+    Mtu(Option<u32>),
+}
+
 impl NewBridge {
     /// The first fails if there is one already.
     fn operations(&self) -> [Value; 5] {
@@ -139,6 +148,44 @@ pub fn add_port(client: &mut Client, port: &NewPort) -> Result<()> {
     let hint = "see the log of ovs-vswitchd";
     await_applied(client, config, name, &cannot, hint)
         .map_err(|error| taken_back(error, delete_port(client, &port.name, &port.mark)))
+}
+
+/// Changes a setting of a bridge, and waits until the switch has applied it.
+pub fn set_bridge(
+    client: &mut Client,
+    name: &IfName,
+    setting: BridgeSetting,
+    before: BridgeSetting,
+) -> Result<()> {
+    let by_name = json!([["name", "==", name.as_str()]]);
+    let update = |table: &str, row: Value| json!({ "op": "update", "table": table, "where": by_name, "row": row });
+    let operation = |setting| match setting {
+        BridgeSetting::Stp(on) => update("Bridge", json!({ "stp_enable": on })),
+        BridgeSetting::Mtu(mtu) => {
+            let mtu = value::from_set(mtu.map(Value::from));
+            update("Interface", json!({ "mtu_request": mtu }))
+        }
+        BridgeSetting::Mac(mac) => {
+            let hwaddr = BTreeMap::from([("hwaddr".to_owned(), mac.to_string())]);
+            let mutations = json!([
+                ["other_config", "delete", value::from_set([json!("hwaddr")])],
+                ["other_config", "insert", value::from_map(&hwaddr)],
+            ]);
+            mutate("Bridge", &by_name, &mutations)
+        }
+    };
+
+    let cannot = format!("cannot change the Open vSwitch bridge `{name}`");
+    let config =
+        commit(client, &[operation(setting)])?.map_err(|why| taken_or_failed(&cannot, why))?;
+    await_applied(
+        client,
+        config,
+        name.as_str(),
+        &cannot,
+        "see the log of ovs-vswitchd",
+    )
+    .map_err(|error| taken_back(error, commit(client, &[operation(before)]).map(|_| true)))
 }
 
 /// Changes a port in place, so that it keeps the settings that netpipe does not know.

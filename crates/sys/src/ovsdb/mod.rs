@@ -10,7 +10,8 @@ mod value;
 mod vlan;
 
 pub use change::{
-    NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port, set_mark, set_port,
+    BridgeSetting, NewBridge, NewPort, add_bridge, add_port, delete_bridge, delete_port,
+    set_bridge, set_mark, set_port,
 };
 pub use client::{Client, Refusal};
 pub use read::{Bridge, Facts, Interface, MARK_KEY, Port, bridges, facts, port_of};

@@ -302,7 +302,7 @@ impl Work<'_> {
     }
 
     fn tunnel(&mut self, spec: &TunnelSpec) -> Result<()> {
-        let tunnels::Added { record, made } = tunnels::add(self.ctx, spec)?;
+        let tunnels::Added { record, made } = crate::tunnel::add(self.ctx, spec)?;
         if made {
             self.outcome.made.push(format!("tunnel {}", spec.name));
         }

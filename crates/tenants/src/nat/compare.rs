@@ -23,6 +23,7 @@ use netpipe_plan::kind::bridge::is_ours;
 use netpipe_plan::router::{Forward, Item};
 use netpipe_plan::{RouterStep, Side, Step, Within};
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::firewall::{Difference, Element, NftTable, SeenTable};
 use netpipe_sys::netlink::NetlinkSocket;
@@ -172,6 +173,25 @@ pub(crate) fn plan_ports(
     })
 }
 
+/// Only the change of the table that the recorded tunnels need. It touches no bridge either.
+pub(crate) fn plan_tunnel_guards(ctx: &Context) -> Result<Plan> {
+    let served = lookup::networks(ctx)?;
+    let nat = served.nat();
+    let owner = table_owner(ctx.store_id()?);
+    // A missing table translates nothing, and returns with all its elements.
+    let found =
+        tables::read(NAT_TABLE, true)?.filter(|found| nat.is_needed() && !found.is_foreign(&owner));
+    let Some((found, lent)) = found.zip(Lent::read(ctx)?) else {
+        return Ok(Plan::default());
+    };
+
+    let forwards = all_ports(ctx, &served, Some(&found))?;
+    let bridges = BridgeGuard::read(ctx, &nat, Some(&lent))?;
+    let mut table = table(ctx, &nat, &lent, &forwards, &bridges)?;
+    table.elements.extend(of_tunnels(ctx, Some(&found))?);
+    Ok(Plan::from(Vec::from_iter(change(&nat, Some(found), table))))
+}
+
 fn table(
     ctx: &Context,
     nat: &Nat,
@@ -204,7 +224,12 @@ fn guarded(found: &SeenTable) -> impl Iterator<Item = Element> {
 /// The elements for the host's tunnels. While Open vSwitch does not answer, those that the table has stay.
 fn of_tunnels(ctx: &Context, found: Option<&SeenTable>) -> Result<Vec<Element>> {
     let mut all = Vec::new();
-    for record in ctx.registry()?.tunnels()? {
+    for record in ctx
+        .registry()?
+        .tunnels()?
+        .iter()
+        .flat_map(TunnelRecord::with_replaced)
+    {
         all.extend(tunnels::elements(&record.encap, &record.peers));
     }
     match ovs_tunnel::list(ctx) {

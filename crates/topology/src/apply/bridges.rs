@@ -2,15 +2,14 @@
 
 use std::net::IpAddr;
 
-use ipnetwork::IpNetwork;
-
 use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Sort};
 use netpipe_base::Result;
 use netpipe_context::messages::commands;
 use netpipe_context::{Context, links};
-use netpipe_host::bridge::{self, NewBridge, addresses, port};
+use netpipe_host::bridge::change::{self, BridgeChange};
+use netpipe_host::bridge::{self, NewBridge, port};
 use netpipe_host::lifecycle;
 use netpipe_reconcile::Kind;
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge};
@@ -18,7 +17,6 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::place::canonical;
 use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{Attachment, IfName, listed};
-use netpipe_tenants::served;
 
 /// The work for one bridge.
 #[derive(Debug)]
@@ -30,8 +28,8 @@ pub(super) struct Wanted {
     pub later: Option<NewBridge>,
     /// The ports that have no record yet, or none that can be repaired.
     ports: Vec<port::Request>,
-    /// Addresses that were removed from the file.
-    leaving: Vec<IpNetwork>,
+    /// Set if pruning changes the existing bridge; `more` then has all its options.
+    exact: Option<BridgeChange>,
     /// Plain ports that neither the file nor the host has any more.
     gone: Vec<IfName>,
     repairs: Repairs,
@@ -51,10 +49,13 @@ pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, 
     let mut change = Change::new(action, Sort::Bridge, &item.name, what.join(" "));
     let wanted = wanted(survey, item);
     if let Ok(wanted) = &wanted {
-        if wanted.commands.is_empty() && wanted.repairs.is_empty() {
+        if wanted.commands.is_empty() && wanted.exact.is_none() && wanted.repairs.is_empty() {
             return None;
         }
         change.reasons.clone_from(&wanted.repairs.reasons);
+        change
+            .reasons
+            .extend(wanted.exact.iter().flat_map(|exact| exact.reasons.clone()));
     }
     Some((change, wanted))
 }
@@ -97,12 +98,23 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         more: Some(requested(item)),
         later: None,
         ports: Vec::new(),
-        leaving: leaving(survey, item, record)?,
+        exact: None,
         gone: Vec::new(),
         repairs: Repairs::default(),
         commands: Vec::new(),
     };
-    if let Some(record) = record
+    let own = record.is_some_and(|record| survey.is_own(record.topology.as_ref()));
+    let all_options = request_exactly(item, record);
+    if survey.prunes(own) {
+        let mut now = all_options.clone();
+        now.addresses
+            .retain(|ip| !is_given_up(survey, name, ip.ip()));
+        wanted.exact = change::plan_change(ctx, &now)?;
+    }
+
+    if wanted.exact.is_some() {
+        wanted.more = Some(all_options);
+    } else if let Some(record) = record
         && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
     {
         let more = beyond(made, requested(item));
@@ -110,7 +122,11 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         // recorded anew.
         let keeps_record = match &more {
             Some(more) => !survey.is_coming(name) && bridge::would_merge(ctx, more)?,
-            None => true,
+            None => {
+                !survey.is_coming(name)
+                    || !survey.prunes(own)
+                    || change::list_kept_options(made, &all_options).is_empty()
+            }
         };
         if keeps_record {
             wanted.gone = gone(ctx, item, made)?;
@@ -192,38 +208,25 @@ fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Resul
     Ok(())
 }
 
-/// The bridge's addresses that are no longer in the file, if they are to be pruned.
-fn leaving(
-    survey: &Survey<'_>,
-    item: &BridgeItem,
-    record: Option<&BridgeRecord>,
-) -> Result<Vec<IpNetwork>> {
-    let own = record.is_some_and(|record| survey.is_own(record.topology.as_ref()));
-    if !survey.prunes(own) {
-        return Ok(Vec::new());
-    }
-    // Addresses that a bridge took over from its ports are removed with those ports.
-    let ports = port::records_of(survey.ctx, &item.name)?;
-    let mut all = match ports.iter().any(|port| port.moved.is_some()) {
-        true => Vec::new(),
-        false => addresses::held(survey.ctx, &item.name)?,
-    };
+/// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.
+fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridge {
+    let mut request = requested(item);
     if let Some(made) = record.and_then(|record| record.made.as_ref()) {
-        all.extend(&made.addresses);
+        let staying = item
+            .ports
+            .iter()
+            .filter(|port| port.take.is_some() && made.ports.contains(&port.name));
+        request.ports.extend(staying.map(|port| port.name.clone()));
     }
-    let specs = survey.networks.iter().map(|(_, record)| &record.spec);
-    let gateways = served::gateways_on(specs, &item.name);
-    all.retain(|ip| !item.addresses.contains(ip) && !gateways.contains(ip));
-    all.sort();
-    all.dedup();
-    Ok(all)
+    request
 }
 
 fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     let name = &wanted.name;
-    let mut all = match &wanted.more {
-        Some(more) => bridge::dry_run(ctx, more)?,
-        None => Vec::new(),
+    let mut all = match (&wanted.exact, &wanted.more) {
+        (Some(exact), _) => exact.commands.clone(),
+        (None, Some(more)) => bridge::dry_run(ctx, more)?,
+        (None, None) => Vec::new(),
     };
     let gone = wanted.gone.iter();
     all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
@@ -246,12 +249,6 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
             all.push(command);
         }
     }
-    if !wanted.leaving.is_empty() {
-        let mut held = addresses::held(ctx, name)?;
-        held.extend(wanted.more.iter().flat_map(|more| &more.addresses));
-        let removal = addresses::removal(name, &held, &wanted.leaving);
-        all.extend(commands(&removal, ""));
-    }
     if let Some(later) = &wanted.later {
         all.extend(commands(&bridge::furnish(later, &[], true), ""));
     }
@@ -261,13 +258,19 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
 /// The record changes before the repair, which would else restore what is about to go.
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     if let Some(more) = &wanted.more {
+        if wanted.exact.is_some() {
+            return change::set_exactly_with(ctx, more, || add_ports(ctx, wanted)).map(drop);
+        }
         bridge::add(ctx, more)?;
     }
-    addresses::remove(ctx, &wanted.name, &wanted.leaving)?;
     for nic in &wanted.gone {
         port::del(ctx, &wanted.name, nic)?;
     }
     wanted.repairs.run(ctx, Kind::Bridge)?;
+    add_ports(ctx, wanted)
+}
+
+fn add_ports(ctx: &Context, wanted: &Wanted) -> Result<()> {
     for request in &wanted.ports {
         port::add(ctx, request)?;
     }

@@ -12,7 +12,6 @@ use netpipe_spec::topology::VlanItem;
 pub(super) enum Task {
     Network(Box<networks::Wanted>),
     Bridge(Box<bridges::Wanted>),
-    /// Creates or completes a tunnel; with `anew`, deletes the existing one first.
     Tunnel(Box<tunnels::Wanted>),
     Vlan(Box<VlanItem>),
 }

@@ -228,6 +228,9 @@ pub fn apply(
     run::attachments(ctx, plans, options, &mut report, progress);
     later.make(ctx, &mut report);
     leaving.late(ctx, &mut report);
+    if options.prune != Prune::Settings || !topology.bridges.is_empty() {
+        netpipe_tenants::follow_host_routing(ctx);
+    }
     Ok(report)
 }
 

@@ -7,6 +7,7 @@ use netpipe_base::Result;
 use netpipe_context::{Context, messages};
 use netpipe_host::tunnel as tunnels;
 use netpipe_host::tunnel::amend::{self, Amendment};
+use netpipe_host::tunnel::exact;
 use netpipe_host::vlan;
 use netpipe_reconcile::Kind;
 use netpipe_registry::tunnel::TunnelRecord;
@@ -17,34 +18,10 @@ use netpipe_spec::{TunnelSpec, VlanEdits, listed};
 #[derive(Debug)]
 pub(super) struct Wanted {
     spec: TunnelSpec,
-    anew: bool,
-    /// Whether it loses the peers and VLANs that the file lacks.
-    prunes: bool,
-    /// Set if it is recorded as the file defines it, so that it is repaired and not added.
+    /// Whether the recorded tunnel loses the settings that `spec` lacks.
+    is_exact: bool,
+    /// Set if it is recorded as the file defines it, so that it is repaired before it is extended.
     repairs: Option<Repairs>,
-}
-
-impl Wanted {
-    /// The record with the file's peers and VLANs.
-    fn amended(&self, record: &TunnelRecord) -> TunnelRecord {
-        let mut kept = record.clone();
-        if self.prunes {
-            kept.peers
-                .retain(|peer| self.spec.remotes().any(|host| host == *peer));
-            let is_first_gone = self
-                .spec
-                .remotes()
-                .all(|it| Some(it) != record.encap.remote);
-            if is_first_gone && kept.is_mesh() {
-                kept.encap.remote = Some(kept.peers.remove(0));
-            }
-            // A file that says nothing of VLANs leaves those of `vlan add` alone.
-            if !self.spec.vlans.is_empty() || record.vlans.no_default {
-                kept.vlans = VlanEdits::default();
-            }
-        }
-        amend::extended(&kept, &self.spec)
-    }
 }
 
 fn described(spec: &TunnelSpec) -> String {
@@ -62,8 +39,7 @@ pub(super) fn assess(survey: &Survey<'_>, item: &TunnelItem) -> Option<(Change, 
     let mut change = Change::new(Action::Add, Sort::Tunnel, name, described(&item.spec));
     let wanted = Wanted {
         spec: item.spec.clone(),
-        anew: false,
-        prunes: false,
+        is_exact: false,
         repairs: None,
     };
     let Some(record) = survey.tunnels.iter().find(|record| record.name == *name) else {
@@ -82,39 +58,42 @@ fn compare_tunnel(
     mut change: Change,
 ) -> Option<(Change, Result<Wanted>)> {
     let own = survey.is_own(record.topology.as_ref());
-    wanted.prunes = survey.prunes(own);
-    let after = wanted.amended(record);
-    if let Some(difference) = tunnels::difference(record, &wanted.spec) {
-        change.reasons.push(difference.to_string());
-        if !own && !survey.options.replace {
-            let error =
-                difference.while_doing(&format!("cannot change tunnel `{}`", item.spec.name));
-            return Some((change, Err(error.hint("or pass --replace to recreate it"))));
-        }
-        // The new tunnel keeps the peers and tagged VLANs that only pruning removes, if it can have them.
-        let mut kept = item.spec.clone();
-        kept.peers.extend(after.peers);
-        match kept.vlans.is_empty() {
-            true => kept.vlans = after.vlans,
-            false => kept.vlans.added.tagged = after.vlans.added.tagged,
-        }
-        let unrecorded = vlan::unrecorded(survey.ctx).unwrap_or_default().into_iter();
-        for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
-            kept.vlans.added.add(&vlans.tagged, false);
-        }
-        if let Ok(kept) = kept.validated()
-            && kept.bridge == record.bridge
-        {
-            wanted.spec = kept;
-        }
-        wanted.anew = true;
-        return Some((change, Ok(wanted)));
+    let doing = format!("cannot change tunnel `{}`", item.spec.name);
+    let difference = tunnels::difference(record, &wanted.spec);
+    let contradicts = difference.is_some();
+    change
+        .reasons
+        .extend(difference.iter().map(ToString::to_string));
+    if let Some(difference) = difference.filter(|_| !own && !survey.options.replace) {
+        let error = difference
+            .while_doing(&doing)
+            .hint("this topology does not own it, so `apply` also needs --replace");
+        return Some((change, Err(error)));
     }
+    if contradicts && !survey.prunes(own) {
+        wanted.spec = keep_peers_and_vlans(survey.ctx, record, &item.spec);
+    }
+
+    if contradicts || survey.prunes(own) {
+        match exact::plan_change(survey.ctx, record, &wanted.spec) {
+            Ok(planned) => {
+                change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default()
+            }
+            // Its new bridge may be still to come. Any other error returns with the commands, or with the change.
+            Err(_) if contradicts => {}
+            Err(error) => return Some((change, Err(error.while_doing(&doing)))),
+        }
+        if !change.reasons.is_empty() {
+            wanted.is_exact = true;
+            return Some((change, Ok(wanted)));
+        }
+    }
+
+    let after = amend::extended(record, &wanted.spec);
     let new = after.peers.iter().filter(|ip| !record.peers.contains(ip));
-    let new = new.map(|ip| format!("it has no peer {ip}"));
-    let gone = record.remotes().filter(|ip| !after.has_remote(*ip));
-    let gone = gone.map(|ip| format!("it has the peer {ip}"));
-    change.reasons.extend(new.chain(gone));
+    change
+        .reasons
+        .extend(new.map(|ip| format!("it has no peer {ip}")));
     if after.vlans != record.vlans {
         change
             .reasons
@@ -135,40 +114,36 @@ fn compare_tunnel(
     (!change.reasons.is_empty()).then_some((change, Ok(wanted)))
 }
 
-pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
-    match &wanted.repairs {
-        Some(repairs) => repairs.run(ctx, Kind::Tunnel)?,
-        None => add(ctx, &wanted.spec, wanted.anew)?,
+/// The request with the peers and tagged VLANs that only pruning removes, if it can have them.
+fn keep_peers_and_vlans(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> TunnelSpec {
+    let extended = amend::extended(record, spec);
+    let mut kept = spec.clone();
+    kept.peers.extend(extended.peers);
+    if kept.vlans.is_empty() {
+        kept.vlans = extended.vlans;
+    } else {
+        kept.vlans.added.tagged = extended.vlans.added.tagged;
     }
-    let draft = |record: &TunnelRecord| Amendment::new(ctx, record, wanted.amended(record));
-    let doing = format!("cannot change tunnel `{}`", wanted.spec.name);
-    messages::while_doing(&doing, || {
-        amend::change(ctx, &wanted.spec.name, draft).map(drop)
-    })
+
+    let unrecorded = vlan::unrecorded(ctx).unwrap_or_default().into_iter();
+    for (.., vlans) in unrecorded.filter(|(_, port, _)| *port == record.name) {
+        kept.vlans.added.add(&vlans.tagged, false);
+    }
+    let kept = kept
+        .validated()
+        .ok()
+        .filter(|kept| kept.bridge == record.bridge);
+    kept.unwrap_or_else(|| spec.clone())
 }
 
-/// Adds a tunnel; with `anew`, in the place of the recorded one, which is restored on failure.
-fn add(ctx: &Context, spec: &TunnelSpec, anew: bool) -> Result<()> {
-    let before = match anew {
-        true => tunnels::find(ctx, &spec.name)?,
-        false => None,
-    };
-    if before.is_some() {
-        tunnels::del(ctx, &spec.name)?;
+pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+    if wanted.is_exact {
+        return netpipe_tenants::tunnel::set_exactly(ctx, &wanted.spec).map(drop);
     }
-    if let Err(error) = tunnels::add(ctx, spec) {
-        let Some(before) = before else {
-            return Err(error);
-        };
-        ctx.interrupt.clear();
-        // Restore the old settings and owner; only the link itself is new.
-        let back = tunnels::restore(ctx, &before);
-        return Err(match back {
-            Ok(()) => error.hint("the previous tunnel has been restored"),
-            Err(why) => error.hint(format!("the previous tunnel could not be restored: {why}")),
-        });
+    if let Some(repairs) = &wanted.repairs {
+        repairs.run(ctx, Kind::Tunnel)?;
     }
-    Ok(())
+    netpipe_tenants::tunnel::add(ctx, &wanted.spec).map(drop)
 }
 
 /// The commands for a tunnel whose bridge is still to be created.
@@ -181,7 +156,7 @@ fn without_bridge(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
         peers: Vec::new(),
         ..wanted.spec.clone()
     };
-    let mut commands = tunnels::preview(ctx, &alone, wanted.anew)?;
+    let mut commands = tunnels::preview(ctx, &alone, wanted.is_exact)?;
     let bridge = wanted.spec.bridge.as_ref();
     commands.extend(bridge.map(|bridge| format!("ip link set {name} master {bridge}")));
     let vlan = wanted.spec.vlan;
@@ -195,19 +170,26 @@ pub(super) fn commands(survey: &Survey<'_>, wanted: &Wanted) -> Result<Vec<Strin
     let name = &wanted.spec.name;
     let mut commands = Vec::new();
     let spec = &wanted.spec;
-    if wanted.anew {
-        commands.extend(tunnels::dry_run_del(ctx, name)?);
-    }
     let mut bridges = survey.topology.bridges.iter();
     let coming =
         bridges.find(|it| Some(&it.name) == spec.bridge.as_ref() && survey.is_coming(&it.name));
     let known = survey.tunnels.iter().find(|one| one.name == *name);
+    if let Some(record) = known.filter(|_| wanted.is_exact) {
+        if coming.is_none() {
+            return messages::while_doing(&format!("cannot change tunnel `{name}`"), || {
+                let planned = exact::plan_change(ctx, record, spec)?;
+                planned.map_or(Ok(Vec::new()), |planned| planned.preview(ctx, record))
+            });
+        }
+        commands.extend(tunnels::dry_run_del(ctx, name)?);
+    }
+
     match (known.filter(|_| wanted.repairs.is_some()), coming) {
         (Some(record), _) => {
-            let steps = Amendment::new(ctx, record, wanted.amended(record))?.steps(ctx)?;
+            let steps = Amendment::new(ctx, record, amend::extended(record, spec))?.steps(ctx)?;
             commands.extend(messages::commands(&steps, ""));
         }
-        (None, None) => commands.extend(tunnels::preview(ctx, spec, wanted.anew)?),
+        (None, None) => commands.extend(tunnels::preview(ctx, spec, wanted.is_exact)?),
         (None, Some(bridge)) => {
             commands.extend(match bridge.ovs {
                 true => vec![format!(

@@ -409,6 +409,13 @@ pub fn records_of(ctx: &Context, bridge: &IfName) -> Result<Vec<PortRecord>> {
     all.into_iter().collect()
 }
 
+/// Whether a port has given the bridge its addresses, and with them its MAC and MTU.
+pub(crate) fn has_taken_addresses(ctx: &Context, bridge: &IfName) -> Result<bool> {
+    Ok(records_of(ctx, bridge)?
+        .iter()
+        .any(|port| port.moved.is_some()))
+}
+
 /// Refuses to remove a bridge that holds a port's addresses, which would be lost with it.
 pub fn refuse_holder(ctx: &Context, bridge: &IfName) -> Result<()> {
     let all = records_of(ctx, bridge)?;

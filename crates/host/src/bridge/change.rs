@@ -1,0 +1,467 @@
+//! Gives an existing bridge exactly the requested options, in place and all or nothing.
+
+use ipnetwork::IpNetwork;
+
+use super::mtu::{self, MtuLimits};
+use super::{
+    Added, NewBridge, addresses, loops, ovs_bridge, owner, port, recorded_vlans, repair, transition,
+};
+use crate::address::of_link::Stage;
+use crate::lifecycle::refuse_made_elsewhere;
+use netpipe_base::{Error, Result};
+use netpipe_context::messages::{commands, while_doing};
+use netpipe_context::undo::with_leftover;
+use netpipe_context::{Context, links};
+use netpipe_exec::{Executor, fault};
+use netpipe_plan::Step;
+use netpipe_registry::bridge::{BridgeRecord, MadeBridge, ReplacedSettings};
+use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6};
+
+/// A checked change of a bridge.
+#[derive(Debug)]
+pub struct BridgeChange {
+    before: Option<BridgeRecord>,
+    after: MadeBridge,
+    steps: Vec<Step>,
+    /// How the bridge differs from the request.
+    pub reasons: Vec<String>,
+    pub commands: Vec<String>,
+}
+
+/// Creates a bridge, or changes it so that it has only these options. It keeps its owner, the gateways of networks,
+/// and the NICs of `bridge port add`. The caller holds no lock.
+pub fn set_exactly(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
+    set_exactly_with(ctx, wanted, || Ok(()))
+}
+
+/// The same with further work, whose failure undoes the change of an existing bridge.
+pub fn set_exactly_with(
+    ctx: &Context,
+    wanted: &NewBridge,
+    further_work: impl FnOnce() -> Result<()>,
+) -> Result<Added> {
+    let name = &wanted.name;
+    let lock = ctx.lock_bridge(name)?;
+    let Some(change) = plan_change(ctx, wanted)? else {
+        drop(lock);
+        let added = add_or_complete(ctx, wanted)?;
+        return further_work().map(|()| added);
+    };
+
+    let mut netlink = ctx.host_netlink()?;
+    let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
+    let is_new = change
+        .before
+        .as_ref()
+        .is_none_or(|record| !record.owns_bridge());
+    let mut record = owner::noted(ctx, name, is_new, change.before.as_ref());
+    record.made = Some(change.after.clone());
+    let new_addresses = addresses::new(ctx, wanted, &change.steps)?;
+    ctx.registry()?.replace(change.before.as_ref(), &record)?;
+
+    let outcome = fault::point("the record")
+        .and_then(|()| addresses::admit(ctx, wanted, &new_addresses, Stage::Recorded))
+        .and_then(|()| executor.run(&change.steps))
+        .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, name, false))
+        .and_then(|()| change.refuse_loop(ctx, name));
+    // After a failure the lock stays, so that no repair finishes what is about to be undone.
+    let lock = outcome.is_err().then_some(lock);
+    let outcome = outcome
+        .and_then(|()| transition::resize_attachments(ctx, name, &change.after))
+        .and_then(|()| further_work())
+        .and_then(|()| transition::commit_change(ctx, name, &change.after));
+
+    if let Err(error) = outcome {
+        ctx.interrupt.clear();
+        let lock = lock.map_or_else(|| ctx.lock_bridge_uninterruptibly(name), Ok)?;
+        let failed_mtu = mtu::find_port_mtu(ctx, name).ok().flatten();
+        let leftover = executor.roll_back();
+        let restored = ctx.registry()?.restore(&record, change.before.as_ref());
+        drop(lock);
+
+        let error = with_leftover(error, leftover, Ok(()))
+            .while_doing(&format!("cannot change bridge `{name}`"));
+        return Err(
+            match restored.and_then(|()| change.restore_ports(ctx, name, failed_mtu)) {
+                Ok(()) => error,
+                Err(why) => error.hint(format!(
+                    "the bridge is not fully restored ({why}); run `netpipe check --repair`"
+                )),
+            },
+        );
+    }
+
+    executor.commit();
+    crate::direct_route::admit(ctx, name);
+    super::warn_of_managers(ctx, wanted, false);
+    crate::firewall::warn(ctx, |survey| survey.bridge(name.as_str(), &[]));
+    Ok(Added {
+        made: false,
+        changes: change.commands,
+    })
+}
+
+fn add_or_complete(ctx: &Context, wanted: &NewBridge) -> Result<Added> {
+    // A tunnel or a NIC may have given a permanent bridge another MTU or MAC than its record has.
+    let rest = NewBridge {
+        mtu: None,
+        mac: None,
+        ..wanted.clone()
+    };
+    if super::would_merge(ctx, &rest).unwrap_or(false) {
+        return super::add(ctx, &rest);
+    }
+    super::add(ctx, wanted)
+}
+
+/// Plans [`set_exactly`]; none if the bridge is missing, or has only these options.
+pub fn plan_change(ctx: &Context, wanted: &NewBridge) -> Result<Option<BridgeChange>> {
+    let name = &wanted.name;
+    while_doing(&format!("cannot change bridge `{name}`"), || {
+        let before = owner::of(ctx, name)?;
+        let Some(present) = read_settings(ctx, wanted, before.as_ref())? else {
+            return Ok(None);
+        };
+        refuse_made_elsewhere(ctx, &present.boot_id, present.host_cookie)?;
+
+        let asked = owner::asked(ctx, wanted)?;
+        let replaced = find_replaced(ctx, name, &present, &asked)?;
+        let reasons = describe_changes(&present, &asked, &replaced);
+        if reasons.is_empty() {
+            return Ok(None);
+        }
+        let earlier_mtu = replaced.mtu;
+        let after = MadeBridge {
+            compose: present.compose,
+            replaces: Some(replaced),
+            ..asked
+        };
+
+        let steps = transition::plan_steps(ctx, name, &after)?;
+        check_settings(ctx, name, &present, &after)?;
+        addresses::admit(
+            ctx,
+            wanted,
+            &addresses::new(ctx, wanted, &steps)?,
+            Stage::Planned,
+        )?;
+
+        let mut commands = commands(&steps, "");
+        if let Some(earlier) = earlier_mtu {
+            let mut more = preview_mtus(ctx, name, &after, earlier)?;
+            more.retain(|command| !commands.contains(command));
+            commands.extend(more);
+        }
+        Ok(Some(BridgeChange {
+            before,
+            after,
+            steps,
+            reasons,
+            commands,
+        }))
+    })
+}
+
+/// Warns about the options that the bridge has kept although a plain `bridge add` did not name them.
+pub fn warn_of_kept_options(ctx: &Context, wanted: &NewBridge) -> Result<()> {
+    let Some(made) = owner::of(ctx, &wanted.name)?.and_then(|record| record.made) else {
+        return Ok(());
+    };
+    super::warn_of_kept(
+        ctx,
+        &format!("bridge `{}`", wanted.name),
+        &list_kept_options(&made, wanted),
+    );
+    Ok(())
+}
+
+/// The recorded options that a request does not name.
+pub fn list_kept_options(made: &MadeBridge, wanted: &NewBridge) -> Vec<String> {
+    let addresses = made
+        .addresses
+        .iter()
+        .filter(|ip| !wanted.addresses.contains(ip));
+    let mut kept = Vec::from_iter(addresses.map(|ip| format!("the address {ip}")));
+    let ports = made.ports.iter().filter(|nic| !wanted.ports.contains(nic));
+    kept.extend(ports.map(|nic| format!("the port `{nic}`")));
+    kept.extend(
+        made.mtu
+            .filter(|_| wanted.mtu.is_none())
+            .map(|mtu| format!("the MTU {mtu}")),
+    );
+    kept.extend(
+        made.mac
+            .filter(|_| wanted.mac.is_none())
+            .map(|mac| format!("the MAC {mac}")),
+    );
+    kept.extend((made.stp && !wanted.stp).then(|| "STP".into()));
+    kept.extend(
+        made.vlans
+            .filter(|_| wanted.vlans.is_none())
+            .map(|_| "VLAN filtering".into()),
+    );
+    kept
+}
+
+/// The recorded settings of an existing bridge, with STP as it runs.
+fn read_settings(
+    ctx: &Context,
+    wanted: &NewBridge,
+    record: Option<&BridgeRecord>,
+) -> Result<Option<MadeBridge>> {
+    let name = &wanted.name;
+    let Some(link) = links::find(&mut ctx.host_netlink()?, name)? else {
+        return Ok(None);
+    };
+    // `bridge::add` refuses a foreign bridge, and finishes one whose creation was killed.
+    let runs_stp = if wanted.ovs {
+        let found = ovs_bridge::find(ctx, name)?.map(|found| found.bridge);
+        found
+            .filter(super::ovs_owner::is_ours)
+            .map(|bridge| bridge.stp)
+    } else {
+        (link.is_bridge() && super::host_bridge::is_ours(&link)).then_some(link.stp)
+    };
+    let Some(runs_stp) = runs_stp else {
+        return Ok(None);
+    };
+
+    let mut present = match record.and_then(|record| record.made.clone()) {
+        Some(made) => made,
+        None => MadeBridge {
+            compose: wanted.compose,
+            ..owner::asked(ctx, &NewBridge::plain(name))?
+        },
+    };
+    present.stp |= runs_stp && !wanted.stp;
+    Ok(Some(present))
+}
+
+/// What the bridge loses, including what a killed change has left.
+fn find_replaced(
+    ctx: &Context,
+    name: &IfName,
+    present: &MadeBridge,
+    asked: &MadeBridge,
+) -> Result<ReplacedSettings> {
+    let mut replaced = present.replaces.clone().unwrap_or_default();
+    replaced.mac = asked.mac.is_none() && (replaced.mac || present.mac.is_some());
+    replaced.vlan_filtering =
+        asked.vlans.is_none() && (replaced.vlan_filtering || present.vlans.is_some());
+
+    let nics = port::records_of(ctx, name)?;
+    replaced.ports.extend_from_slice(&present.ports);
+    replaced.ports.retain(|port| {
+        !asked.ports.contains(port) && nics.iter().all(|record| record.nic != *port)
+    });
+
+    replaced.addresses.extend(&present.addresses);
+    // Addresses that a bridge took over from its ports are removed with those ports.
+    if nics.iter().all(|record| record.moved.is_none()) {
+        replaced.addresses.extend(addresses::held(ctx, name)?);
+    }
+    replaced
+        .addresses
+        .retain(|ip| !asked.addresses.contains(ip));
+    replaced.addresses.sort();
+    replaced.addresses.dedup();
+    if !replaced.addresses.is_empty() {
+        for (_, network) in ctx.registry()?.readable_networks()? {
+            // Without NAT, an address that `bridge add` gave the bridge is that command's to take.
+            let is_gateway = |ip: &IpNetwork| {
+                network.gateways.contains(&ip.ip())
+                    && (network.nat || !present.addresses.contains(ip))
+            };
+            if network.bridge.as_ref() == Some(name) {
+                replaced.addresses.retain(|ip| !is_gateway(ip));
+            }
+        }
+    }
+
+    let has_other_ports =
+        !replaced.ports.is_empty() || asked.ports.iter().any(|port| !present.ports.contains(port));
+    if replaced.mtu.is_none()
+        && (present.mtu != asked.mtu || asked.mtu.is_none() && has_other_ports)
+    {
+        replaced.mtu = mtu::find_port_mtu(ctx, name)?;
+    }
+    Ok(replaced)
+}
+
+fn describe_changes(
+    present: &MadeBridge,
+    asked: &MadeBridge,
+    replaced: &ReplacedSettings,
+) -> Vec<String> {
+    fn describe_option<T: PartialEq + std::fmt::Display>(
+        what: &str,
+        present: Option<T>,
+        asked: Option<T>,
+    ) -> Option<String> {
+        match (present, asked) {
+            (Some(present), Some(asked)) if present != asked => {
+                Some(format!("its {what} is {present}, not {asked}"))
+            }
+            (Some(present), None) => Some(format!("it has the {what} {present}")),
+            (None, Some(asked)) => Some(format!("it lacks the {what} {asked}")),
+            _ => None,
+        }
+    }
+
+    let mut reasons = Vec::from_iter(
+        replaced
+            .addresses
+            .iter()
+            .map(|ip| format!("it has the address {ip}")),
+    );
+    let gateways = present
+        .addresses
+        .iter()
+        .filter(|ip| !asked.addresses.contains(ip) && !replaced.addresses.contains(ip));
+    reasons.extend(
+        gateways.map(|ip| format!("it keeps the address {ip} only as a network's gateway")),
+    );
+    let addresses = asked
+        .addresses
+        .iter()
+        .filter(|ip| !present.addresses.contains(ip));
+    reasons.extend(addresses.map(|ip| format!("it lacks the address {ip}")));
+    reasons.extend(
+        replaced
+            .ports
+            .iter()
+            .map(|nic| format!("it has the port `{nic}`")),
+    );
+    let ports = asked
+        .ports
+        .iter()
+        .filter(|nic| !present.ports.contains(nic));
+    reasons.extend(ports.map(|nic| format!("it lacks the port `{nic}`")));
+
+    reasons.extend(describe_option("MTU", present.mtu, asked.mtu));
+    reasons.extend(describe_option("MAC", present.mac, asked.mac));
+    reasons.extend(describe_option(
+        "VLAN filtering",
+        present.vlans,
+        asked.vlans,
+    ));
+    if present.stp != asked.stp {
+        reasons.push(format!(
+            "its STP is {}",
+            if present.stp { "on" } else { "off" }
+        ));
+    }
+    if present.datapath.is_some() && asked.datapath.is_none() {
+        reasons.push("its datapath is recorded".into());
+    }
+    if present.replaces.is_some() {
+        reasons.push("a command that changed it did not finish".into());
+    }
+    reasons
+}
+
+fn check_settings(
+    ctx: &Context,
+    name: &IfName,
+    present: &MadeBridge,
+    after: &MadeBridge,
+) -> Result<()> {
+    for nic in after
+        .ports
+        .iter()
+        .filter(|nic| !present.ports.contains(nic))
+    {
+        links::there(&mut ctx.host_netlink()?, nic)?;
+    }
+
+    let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
+    if after.stp
+        && let Some(mesh) =
+            tunnels.find(|tunnel| tunnel.is_mesh() && tunnel.bridge.as_ref() == Some(name))
+    {
+        return Err(Error::conflict(format!(
+            "the spanning tree protocol (STP) would separate two hosts of the mesh `{}`",
+            mesh.name
+        ))
+        .hint("a mesh has no loop: leave --stp out"));
+    }
+
+    if after.mtu.is_some_and(|mtu| mtu < LEAST_MTU_OF_IPV6) {
+        let mut kept = addresses::held(ctx, name)?;
+        kept.retain(|ip| {
+            after
+                .replaces
+                .iter()
+                .all(|replaced| !replaced.addresses.contains(ip))
+        });
+        if let Some(ip) = kept.iter().chain(&after.addresses).find(|ip| ip.is_ipv6()) {
+            return Err(Error::conflict(format!(
+                "its address {ip} needs an MTU of {LEAST_MTU_OF_IPV6}"
+            ))
+            .hint("pass a larger --mtu"));
+        }
+    }
+    Ok(())
+}
+
+/// The commands by which the attachments follow. It refuses an MTU that one of them cannot have.
+fn preview_mtus(
+    ctx: &Context,
+    name: &IfName,
+    after: &MadeBridge,
+    earlier: u32,
+) -> Result<Vec<String>> {
+    let Some(mut limits) = MtuLimits::read(ctx, name)? else {
+        return Ok(Vec::new());
+    };
+    if port::has_taken_addresses(ctx, name)? {
+        ctx.warn_once(format!(
+            "`{name}` has the MTU of the NIC whose addresses it has taken"
+        ));
+    } else {
+        limits.chosen = after.mtu;
+    }
+    for nic in after.replaces.iter().flat_map(|replaced| &replaced.ports) {
+        limits.ports.retain(|port| port.name != nic.as_str());
+    }
+    for nic in &after.ports {
+        limits
+            .ports
+            .extend(links::find(&mut ctx.host_netlink()?, nic)?);
+    }
+
+    for (record, mtu) in limits.list_resized(ctx, earlier)? {
+        let doing = format!("`{}` cannot get the MTU {mtu}", record.owner.target);
+        mtu::check_resizable(&record, mtu)
+            .map_err(|error| error.while_doing(&doing).hint("pass a larger --mtu"))?;
+    }
+    limits.preview(ctx, earlier)
+}
+
+impl BridgeChange {
+    /// A new port may close a loop, and so may a port that STP has blocked.
+    fn refuse_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
+        let before = self.before.as_ref().and_then(|record| record.made.as_ref());
+        let is_new = |nic| before.is_none_or(|made| !made.ports.contains(nic));
+        if self.after.ports.iter().any(is_new)
+            || before.is_some_and(|made| made.stp && !self.after.stp)
+        {
+            loops::refuse(ctx, name)?;
+        }
+        Ok(())
+    }
+
+    /// Undoes what the steps' inverses do not: the ports of Open vSwitch, the VLANs of ports, and the attachments' MTU.
+    fn restore_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
+        let Some(replaced) = &self.after.replaces else {
+            return Ok(());
+        };
+        if !replaced.ports.is_empty() {
+            repair::restore_parts(ctx, name)?;
+        }
+        replaced
+            .mtu
+            .and(failed_mtu)
+            .map_or(Ok(()), |failed| mtu::follow_limits(ctx, name, failed))
+    }
+}

@@ -1,0 +1,229 @@
+//! Takes an existing bridge to its changed record. Each part compares with the kernel, so a repair can run it again.
+
+use ipnetwork::IpNetwork;
+
+use super::host_bridge::{self, own_mac};
+use super::mtu::{self, MtuLimits};
+use super::ovs_owner::OWN_PORT;
+use super::{NewBridge, add_steps, addresses, filtering, ovs_bridge, owner, port, recorded_vlans};
+use crate::lifecycle::refuse_made_elsewhere;
+use netpipe_base::Result;
+use netpipe_context::{Context, links};
+use netpipe_plan::kind::USUAL_MTU;
+use netpipe_plan::{LanStep, OvsStep, Step, VlanStep};
+use netpipe_registry::bridge::{BridgeRecord, MadeBridge, ReplacedSettings};
+use netpipe_spec::{IfName, Mac};
+use netpipe_sys::ovsdb::BridgeSetting;
+
+pub(super) fn is_under_way(record: &BridgeRecord) -> bool {
+    record.made.iter().any(|made| made.replaces.is_some())
+}
+
+/// The steps for the bridge itself and its NICs; none if it is missing.
+///
+/// # Errors
+/// A conflict if the bridge is not netpipe's.
+pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<Vec<Step>> {
+    let netlink = &mut ctx.host_netlink()?;
+    let Some(link) = links::find(netlink, name)? else {
+        return Ok(Vec::new());
+    };
+    let replaced = made.replaces.clone().unwrap_or_default();
+
+    let mut parts = NewBridge {
+        addresses: made.addresses.clone(),
+        vlans: made.vlans,
+        datapath: made.datapath,
+        ..NewBridge::plain(name)
+    };
+    // A NIC that has been unplugged does not block a change; `check` reports it.
+    for nic in &made.ports {
+        parts
+            .ports
+            .extend(links::find(netlink, nic)?.map(|_| nic.clone()));
+    }
+    let mut mac = made
+        .mac
+        .or_else(|| replaced.mac.then(|| own_mac(ctx, name)));
+    if mac == link.mac || port::has_taken_addresses(ctx, name)? {
+        mac = None;
+    }
+
+    let steps = if made.ovs {
+        plan_ovs_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
+    } else {
+        plan_linux_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
+    };
+    let mut held = addresses::held(ctx, name)?;
+    let mut steps =
+        addresses::plan_replacement(name, &held, &replaced.addresses, &made.addresses, steps);
+
+    // Neighbours would go on sending to the old MAC.
+    held.retain(|ip| !replaced.addresses.contains(ip));
+    if let Some(mac) = mac.filter(|_| !held.is_empty()) {
+        let addresses = held.iter().map(IpNetwork::ip).collect();
+        steps.push(Step::Lan(LanStep::Announce {
+            dev: name.clone(),
+            mac,
+            addresses,
+        }));
+    }
+    Ok(steps)
+}
+
+/// `macs` are the new MAC and the present one.
+fn plan_linux_steps(
+    ctx: &Context,
+    parts: &NewBridge,
+    made: &MadeBridge,
+    replaced: &ReplacedSettings,
+    macs: Option<(Mac, Mac)>,
+) -> Result<Vec<Step>> {
+    let name = &parts.name;
+    let mut found = host_bridge::existing(ctx, name)?;
+    let mut steps = Vec::new();
+
+    // Old ports leave before new ones join, which may lead into the same LAN.
+    for nic in &replaced.ports {
+        if let Some(at) = found
+            .ports
+            .iter()
+            .position(|port| port.name == nic.as_str())
+        {
+            found.ports.remove(at);
+            steps.push(Step::set_master(nic, None, Some(name)));
+        }
+    }
+
+    if made.stp != found.link.stp {
+        steps.push(Step::SetStp {
+            name: name.clone(),
+            on: made.stp,
+        });
+    }
+    if let Some((mac, before)) = macs {
+        steps.push(Step::Lan(LanStep::SetMac {
+            name: name.clone(),
+            mac,
+            before,
+        }));
+    }
+    // Before the attachments follow: the kernel does not fix an MTU that the bridge already has from its ports.
+    if made.mtu.is_some()
+        && !port::has_taken_addresses(ctx, name)?
+        && let Some(mut limits) = MtuLimits::read(ctx, name)?
+    {
+        limits.chosen = made.mtu;
+        steps.extend(mtu::plan_bridge_mtu(
+            name,
+            limits.port_mtu(),
+            found.link.mtu,
+        ));
+    }
+
+    let protocol = made.vlans.unwrap_or_default();
+    if (made.vlans.is_some() || replaced.vlan_filtering) && protocol != found.link.vlan_protocol {
+        let before = std::mem::replace(&mut found.link.vlan_protocol, protocol);
+        steps.push(Step::Vlan(VlanStep::SetProtocol {
+            bridge: name.clone(),
+            protocol,
+            before,
+        }));
+    }
+    if replaced.vlan_filtering {
+        steps.extend(filtering::plan_turning_off(ctx, name)?);
+    }
+
+    steps.extend(add_steps(ctx, Some(&found), parts)?);
+    Ok(steps)
+}
+
+fn plan_ovs_steps(
+    ctx: &Context,
+    parts: &NewBridge,
+    made: &MadeBridge,
+    replaced: &ReplacedSettings,
+    macs: Option<(Mac, Mac)>,
+) -> Result<Vec<Step>> {
+    use BridgeSetting::{Mac, Mtu, Stp};
+    let name = &parts.name;
+    let Some(found) = ovs_bridge::find(ctx, name)? else {
+        return Ok(Vec::new());
+    };
+
+    let mut steps = Vec::new();
+    for nic in &replaced.ports {
+        if found.bridge.others().any(|port| port.name == nic.as_str()) {
+            steps.push(Step::Ovs(OvsStep::DelPort {
+                db: ctx.ovs_db(),
+                name: nic.clone(),
+                mark: OWN_PORT.into(),
+            }));
+        }
+    }
+
+    let mut set = |setting, before| {
+        steps.push(Step::Ovs(OvsStep::SetBridge {
+            db: ctx.ovs_db(),
+            name: name.clone(),
+            setting,
+            before,
+        }));
+    };
+    if made.stp != found.bridge.stp {
+        set(Stp(made.stp), Stp(found.bridge.stp));
+    }
+    if let Some((mac, before)) = macs {
+        set(Mac(mac), Mac(before));
+    }
+    if replaced.mtu.is_some() {
+        let recorded = owner::of(ctx, name)?.and_then(|record| record.made?.mtu);
+        // A bridge without ports would keep its last MTU.
+        if made.mtu.is_none() && found.bridge.others().all(|port| !port.is_link()) {
+            set(Mtu(Some(USUAL_MTU)), Mtu(recorded));
+        }
+        set(Mtu(made.mtu), Mtu(recorded));
+    }
+
+    steps.extend(ovs_bridge::add_steps(ctx, Some(&found), parts)?);
+    Ok(steps)
+}
+
+/// Runs the steps that a killed change has left, and returns its settings.
+pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<MadeBridge>> {
+    let _lock = ctx.lock_bridge(name)?;
+    let Some(made) = owner::of(ctx, name)?
+        .filter(is_under_way)
+        .and_then(|record| record.made)
+    else {
+        return Ok(None);
+    };
+    refuse_made_elsewhere(ctx, &made.boot_id, made.host_cookie)?;
+
+    super::run_on_bridge(ctx, name, &plan_steps(ctx, name, &made)?, false)?;
+    Ok(Some(made))
+}
+
+pub(super) fn resize_attachments(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<()> {
+    let earlier = made.replaces.as_ref().and_then(|replaced| replaced.mtu);
+    earlier.map_or(Ok(()), |earlier| mtu::follow_limits(ctx, name, earlier))
+}
+
+/// Records that the change is complete.
+pub(super) fn commit_change(ctx: &Context, name: &IfName, made: &MadeBridge) -> Result<()> {
+    let Some(replaced) = &made.replaces else {
+        return Ok(());
+    };
+    let _lock = ctx.lock_bridge(name)?;
+
+    for nic in &replaced.ports {
+        recorded_vlans::forget(ctx, name, nic)?;
+    }
+    if replaced.mtu.is_some() {
+        mtu::forget_noted_mtus(ctx, name)?;
+    }
+    owner::change(ctx, name, |now| {
+        // A later change may have begun.
+        now.replaces.take_if(|now| now == replaced);
+    })
+}

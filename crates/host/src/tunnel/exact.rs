@@ -1,0 +1,268 @@
+//! Gives a tunnel exactly the requested options.
+
+use super::{Added, amend, draft, link_changes, mtu, port_mtu, resolve, transition, upkeep};
+use crate::bridge::mtu::MtuLimits;
+use crate::bridge::{self, repair};
+use crate::lifecycle::WriteGuards;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_context::messages::{commands, while_doing};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_spec::{TunnelSpec, VlanEdits};
+
+/// A checked change of a tunnel.
+#[derive(Debug)]
+pub struct TunnelChange {
+    after: TunnelRecord,
+    warnings: Vec<String>,
+    /// How the tunnel differs from the request.
+    pub reasons: Vec<String>,
+}
+
+/// Creates a tunnel, or changes it so that it has only these options, all or nothing. The caller holds no lock.
+pub fn set_exactly(
+    ctx: &Context,
+    request: &TunnelSpec,
+    write_guards: WriteGuards,
+) -> Result<Added> {
+    let (spec, ovs) = &resolve(ctx, request)?;
+    if !ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
+        return super::add(ctx, request, write_guards);
+    }
+    if let Some(bridge) = &spec.bridge {
+        repair::revive(ctx, bridge)?;
+    }
+
+    let mut warnings = Vec::new();
+    let mut narrows_bridge = false;
+    let draft = |before: &TunnelRecord| {
+        Ok(plan_change(ctx, before, request)?.map(|change| {
+            warnings = change.warnings;
+            narrows_bridge = change.after.mtu < before.mtu || change.after.bridge != before.bridge;
+            change.after
+        }))
+    };
+    let doing = format!("cannot change tunnel `{}`", spec.name);
+    let Some(record) = while_doing(&doing, || {
+        transition::change_tunnel(ctx, &spec.name, write_guards, draft)
+    })?
+    else {
+        return super::add(ctx, request, write_guards);
+    };
+
+    if narrows_bridge {
+        port_mtu::fit(ctx, &record);
+    }
+    crate::direct_route::admit(ctx, &spec.name);
+    warnings.into_iter().for_each(|text| ctx.warn(text));
+    super::warn_of_host_settings(ctx, spec, &record);
+    Ok(Added { record, made: true })
+}
+
+/// Plans [`set_exactly`] for a recorded tunnel; none if it has only these options.
+pub fn plan_change(
+    ctx: &Context,
+    before: &TunnelRecord,
+    request: &TunnelSpec,
+) -> Result<Option<TunnelChange>> {
+    let (mut spec, ovs) = resolve(ctx, request)?;
+    let contradicts = draft::check_equal(before, &spec).is_err();
+    // A request that says nothing of VLANs leaves those of `vlan add` alone.
+    if spec.vlans.is_empty()
+        && spec.vlan.is_none()
+        && !before.vlans.no_default
+        && spec.bridge == before.bridge
+    {
+        spec.vlans = before.vlans.clone();
+    }
+
+    let netlink = &mut ctx.host_netlink()?;
+    let fresh = match draft::new(&super::context_of(ctx, before), netlink, &spec, ovs, true) {
+        // An unchanged tunnel needs no route to its peers right now.
+        Err(_)
+            if !contradicts
+                && amend::extended(before, &spec) == *before
+                && list_kept_options(before, &spec).is_empty() =>
+        {
+            return Ok(None);
+        }
+        fresh => fresh?,
+    };
+    let mut after = merge_records(before, fresh.record);
+    let reasons = describe_changes(before, &after);
+    if reasons.is_empty() {
+        return Ok(None);
+    }
+
+    // A topology that replaces another's tunnel owns the new one.
+    if contradicts && let Some(topology) = ctx.origin.topology() {
+        after.topology = Some(topology.clone());
+    }
+    Ok(Some(TunnelChange {
+        after: upkeep::renewed(ctx, netlink, &after)?,
+        warnings: fresh.warnings,
+        reasons,
+    }))
+}
+
+/// The settings of a `fresh` tunnel, with the owners of the present one, and those of its choices that still hold.
+fn merge_records(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
+    let mut after = TunnelRecord {
+        state: before.state,
+        topology: before.topology.clone(),
+        sharing: before.sharing.clone(),
+        ..fresh
+    };
+    if after.bridge == before.bridge {
+        after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.mtu);
+    }
+
+    // Peers that stay go on sending to the address that netpipe chose.
+    let shared_peers = before
+        .remotes()
+        .filter(|host| after.has_remote(*host))
+        .count();
+    if shared_peers > 0
+        && before.chosen_local.is_some()
+        && after.chosen_local.is_some()
+        && after.dev == before.dev
+    {
+        after.chosen_local = before.chosen_local;
+        after.encap.local = before.encap.local;
+    }
+    if after.encap.local == before.encap.local && after.mac.is_some() {
+        after.mac = before.mac.or(after.mac);
+    }
+
+    // The order of peers is no reason for a change, and Open vSwitch cannot rename a port.
+    let has_same_peers =
+        shared_peers == before.remotes().count() && shared_peers == after.remotes().count();
+    if has_same_peers && before.encap.remote.is_some() == after.encap.remote.is_some() {
+        after.encap.remote = before.encap.remote;
+        after.peers.clone_from(&before.peers);
+    } else if after.ovs {
+        let stays_first = before.encap.remote.filter(|host| after.has_remote(*host));
+        let first = stays_first
+            .or_else(|| after.remotes().find(|host| !before.has_remote(*host)))
+            .or(after.encap.remote);
+        after.peers = after
+            .remotes()
+            .filter(|host| Some(*host) != first)
+            .collect();
+        after.encap.remote = first;
+    }
+
+    // `vlan add` has made room for a tag.
+    if before.asked_mtu == Some(after.mtu)
+        && has_same_peers
+        && after.vlans == before.vlans
+        && after.bridge == before.bridge
+        && after.encap == before.encap
+    {
+        after.mtu = before.mtu;
+        after.asked_mtu = before.asked_mtu;
+        after.fragments = before.fragments;
+    }
+    after
+}
+
+fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> {
+    let gone = before.remotes().filter(|host| !after.has_remote(*host));
+    let mut reasons = Vec::from_iter(gone.map(|host| format!("it has the peer {host}")));
+    let new = after.remotes().filter(|host| !before.has_remote(*host));
+    reasons.extend(new.map(|host| format!("it has no peer {host}")));
+
+    let mut rest = after.clone();
+    if !reasons.is_empty() {
+        rest.encap.remote = before.encap.remote;
+    }
+    reasons.extend(draft::describe_differences(before, &rest));
+    if before.vlans != after.vlans && before.vlans.trunk() == after.vlans.trunk() {
+        reasons.push(format!("its VLANs are {}", before.vlans.added));
+    }
+    if before.encap.local == after.encap.local
+        && before.chosen_local.is_some() != after.chosen_local.is_some()
+    {
+        let how = if before.chosen_local.is_some() {
+            "follows the host's address"
+        } else {
+            "is fixed"
+        };
+        reasons.push(format!("its local end {how}"));
+    }
+    reasons
+}
+
+impl TunnelChange {
+    /// The change as commands.
+    pub fn preview(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
+        let after = &self.after;
+        self.warnings
+            .iter()
+            .for_each(|text| ctx.warn_once(text.clone()));
+        let mut all = commands(&link_changes::plan_steps(ctx, before, after)?, "");
+
+        for bridge in transition::list_resized_bridges(before, after) {
+            let Some(mut limits) = MtuLimits::read(ctx, bridge)? else {
+                continue;
+            };
+            limits.tunnels.retain(|tunnel| tunnel.name != after.name);
+            limits
+                .tunnels
+                .extend((after.bridge.as_ref() == Some(bridge)).then(|| after.clone()));
+            let mut more = limits.preview(ctx, before.mtu)?;
+            more.retain(|command| !all.contains(command));
+            all.extend(more);
+        }
+
+        all.extend(commands(
+            &link_changes::plan_leaving_bridge(ctx, before, after)?,
+            "",
+        ));
+        Ok(all)
+    }
+}
+
+/// Warns about the options that the tunnel has kept although a plain `tunnel add` did not name them.
+pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
+    let mut kept = list_kept_options(record, spec);
+    if spec.mtu.is_none()
+        && record.asked_mtu.is_none()
+        && let Some(path) = mtu::narrowest_path(&mut ctx.host_netlink()?, record)
+        && record.encap.remote.is_some()
+        && record.mtu < mtu::room(record, &path)
+    {
+        kept.push(format!("the MTU {}", record.mtu));
+    }
+    bridge::warn_of_kept(ctx, &format!("tunnel `{}`", record.name), &kept);
+    Ok(())
+}
+
+fn list_kept_options(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
+    let peers = record
+        .remotes()
+        .filter(|host| spec.group != Some(*host) && spec.remotes().all(|named| named != *host));
+    let mut kept = Vec::from_iter(peers.map(|host| format!("the peer {host}")));
+
+    let VlanEdits {
+        mut added,
+        no_default,
+    } = record.vlans.clone();
+    added.remove(&spec.vlans.added.all());
+    if !added.is_empty() && (no_default || !spec.vlans.is_empty()) {
+        kept.push(format!("the VLANs {}", added.all()));
+    }
+
+    if spec.local.is_none() && record.chosen_local.is_none() {
+        kept.extend(
+            record
+                .encap
+                .local
+                .map(|local| format!("the local end {local}")),
+        );
+    }
+    if spec.dev.is_none() {
+        kept.extend(record.dev.as_ref().map(|dev| format!("the device `{dev}`")));
+    }
+    kept
+}

@@ -1,0 +1,238 @@
+//! Plans the change of a tunnel's links from one record to another, starting from any state between the two.
+
+use std::net::IpAddr;
+
+use super::{ovs_tunnel, upkeep};
+use crate::bridge::addresses;
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_plan::tunnel_step::LinkIdentity;
+use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
+use netpipe_registry::tunnel::TunnelRecord;
+use netpipe_resolve::underlay::{self, Have};
+use netpipe_spec::{Encap, IfName};
+
+/// A link that one of the two records names, with its state in the kernel.
+struct NamedLink {
+    record: TunnelRecord,
+    have: Have,
+}
+
+impl NamedLink {
+    fn remote(&self) -> Option<IpAddr> {
+        self.have.tunnel.as_ref()?.encap.remote
+    }
+}
+
+pub(super) fn plan_steps(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    let mut is_moved = false;
+    if before.ovs {
+        for port in ovs_tunnel::ports_of(ctx, before)? {
+            let is_elsewhere =
+                !after.ovs || after.bridge.as_ref().map(IfName::as_str) != Some(&port.bridge);
+            is_moved |= is_elsewhere;
+            if is_elsewhere || !after.has_link(&port.name) {
+                let link = before
+                    .links()
+                    .into_iter()
+                    .find(|link| link.name.as_str() == port.name);
+                steps.extend(link.map(|link| ovs_tunnel::delete(ctx, &link)));
+            }
+        }
+    } else if after.ovs {
+        let found = underlay::have_links(&mut ctx.host_netlink()?, before)?;
+        is_moved = found.iter().any(|have| have.tunnel.is_some());
+        steps.extend(before.links().iter().map(plan::delete));
+    }
+
+    steps.extend(if after.ovs {
+        ovs_tunnel::steps(ctx, before, after, is_moved)?
+    } else {
+        plan_kernel_steps(before, after, read_links(ctx, before, after)?)
+    });
+    Ok(steps)
+}
+
+/// The step that removes the tunnel's earlier bridge, if that was automatic and is unused now.
+pub(super) fn plan_leaving_bridge(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    if before.bridge == after.bridge {
+        return Ok(Vec::new());
+    }
+    let mut steps = upkeep::plan_teardown(ctx, before)?;
+    steps.retain(|step| {
+        matches!(
+            step,
+            Step::DelUnusedBridge { .. } | Step::Ovs(OvsStep::DelBridge { .. })
+        )
+    });
+    Ok(steps)
+}
+
+/// The links of `after` in their order, and then those that only `before` has.
+fn read_links(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Vec<NamedLink>> {
+    let netlink = &mut ctx.host_netlink()?;
+    let outdated = before
+        .links()
+        .into_iter()
+        .filter(|link| !after.has_link(link.name.as_str()));
+
+    let mut found = Vec::new();
+    for link in after.links().into_iter().chain(outdated) {
+        let record = TunnelRecord {
+            bridge: after.bridge.clone(),
+            dev: after.dev.clone(),
+            routes: [&before.routes[..], &after.routes].concat(),
+            ..link
+        };
+        let have = underlay::have(netlink, &record)?;
+        found.push(NamedLink { record, have });
+    }
+    Ok(found)
+}
+
+/// Whether a link differs from `after` only in what the kernel can change.
+fn is_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &Have) -> bool {
+    have.tunnel.as_ref().is_some_and(|found| {
+        let encap = Encap {
+            remote: after.encap.remote,
+            ..found.encap.clone()
+        };
+        let is_in_bridge =
+            have.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
+        encap.as_kept() == after.encap.as_kept()
+            && found.encap.is_over_ipv6() == after.encap.is_over_ipv6()
+            && found.fragments == after.fragments
+            && (before.dev == after.dev || found.dev == have.dev)
+            && (before.bridge == after.bridge || is_in_bridge)
+    })
+}
+
+/// A link stays with its peer, even if it gets another name, so that peer loses no packet.
+fn plan_kernel_steps(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    mut found: Vec<NamedLink>,
+) -> Vec<Step> {
+    let wanted = after.links();
+    // The state of each wanted link after the steps so far.
+    let mut states = Vec::from_iter(found.iter().take(wanted.len()).map(|link| Have {
+        tunnel: None,
+        ..link.have.clone()
+    }));
+    found.retain(|link| link.have.tunnel.is_some());
+    let has_first_remote = found.iter().any(|link| link.remote() == after.encap.remote);
+
+    let mut steps = Vec::new();
+    let mut edits = Vec::new();
+    for mut link in found {
+        let is_reusable = is_reusable(before, after, &link.have);
+        let find_place = |link: &NamedLink| {
+            wanted
+                .iter()
+                .position(|one| one.encap.remote == link.remote())
+        };
+        if is_reusable
+            && !has_first_remote
+            && link.record.name == after.name
+            && find_place(&link).is_none()
+        {
+            edits.extend(plan_new_remote(&mut link.have, after));
+        }
+        match find_place(&link).filter(|_| is_reusable) {
+            Some(place) => {
+                edits.extend(plan_rename(&mut link, &wanted[place]));
+                states[place] = link.have;
+            }
+            None => steps.push(plan::delete(&link.record)),
+        }
+    }
+    steps.extend(edits);
+
+    let additions = plan::steps(before, after, &states);
+    let Some(first) = states
+        .first()
+        .filter(|have| plan::is_as_recorded(after, have))
+    else {
+        return [steps, additions].concat();
+    };
+    let name = &after.name;
+    for host in before
+        .remotes()
+        .filter(|host| first.peers.contains(host) && !after.has_remote(*host))
+    {
+        steps.push(Step::Tunnel(TunnelStep::DelPeer {
+            name: name.clone(),
+            host,
+        }));
+    }
+    for &to in before
+        .routes
+        .iter()
+        .filter(|to| first.routes.contains(to) && !after.routes.contains(to))
+    {
+        steps.push(Step::Tunnel(TunnelStep::DelRoute {
+            name: name.clone(),
+            to,
+        }));
+    }
+    steps.extend(addresses::plan_replacement(
+        name,
+        &first.addresses,
+        &before.addresses,
+        &after.addresses,
+        additions,
+    ));
+    steps
+}
+
+/// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
+fn plan_new_remote(have: &mut Have, after: &TunnelRecord) -> Option<Step> {
+    let found = have.tunnel.as_mut()?;
+    let before = found.encap.remote.filter(|ip| !ip.is_multicast())?;
+    let remote = after.encap.remote.filter(|ip| !ip.is_multicast())?;
+
+    found.encap.remote = Some(remote);
+    have.peers.retain(|peer| *peer != before);
+    have.peers.push(remote);
+    Some(Step::Tunnel(TunnelStep::SetRemote {
+        name: after.name.clone(),
+        kind: after.encap.link_kind(),
+        remote,
+        before,
+    }))
+}
+
+/// Plans the step, and enters its effect in `link`.
+fn plan_rename(link: &mut NamedLink, wanted: &TunnelRecord) -> Option<Step> {
+    let found = &mut link.have.tunnel.as_mut()?.link;
+    if link.record.name == wanted.name {
+        return None;
+    }
+
+    let before = LinkIdentity {
+        name: link.record.name.clone(),
+        alias: link.record.mark(),
+        mac: found.mac,
+    };
+    found.alias = Some(wanted.mark());
+    found.mac = wanted.mac;
+    let wanted = LinkIdentity {
+        name: wanted.name.clone(),
+        alias: wanted.mark(),
+        mac: wanted.mac,
+    };
+    Some(Step::Tunnel(TunnelStep::Rename { wanted, before }))
+}

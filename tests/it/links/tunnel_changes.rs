@@ -1,0 +1,179 @@
+//! A tunnel changes its options while it carries traffic.
+
+use std::net::UdpSocket;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::Duration;
+
+use super::bridge_changes::{assert_mtu, attach_container};
+use crate::support::wan::Wan;
+use crate::support::{Container, needs};
+
+const VXLAN: &str = "tunnel add vxlan wan --vni 7";
+
+/// Sends datagrams back and forth during `change`, and fails if one is lost.
+fn assert_no_loss(ends: [(&Container, &str); 2], change: impl FnOnce()) {
+    let [near, far] =
+        ends.map(|(container, ip)| container.place().run(|| UdpSocket::bind((ip, 0)).unwrap()));
+    let exchange = move || {
+        for (from, to) in [(&near, &far), (&far, &near)] {
+            to.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            from.send_to(b"ping", to.local_addr().unwrap()).unwrap();
+            to.recv(&mut [0; 4]).expect("a datagram is lost");
+        }
+    };
+    exchange();
+
+    let (running, stopped) = channel::<()>();
+    let traffic = thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_micros(200)) == Err(RecvTimeoutError::Timeout) {
+            exchange();
+        }
+        exchange();
+    });
+    change();
+    drop(running);
+    traffic.join().unwrap();
+}
+
+/// The first host changes everything around its second peer.
+fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
+    let wan = Wan::new(3, 1500);
+    let mut webs = Vec::new();
+    let remotes = ["192.0.9.2 --remote 192.0.2.2", "192.0.1.2", "192.0.1.2"];
+    for ((site, remotes), number) in wan.hosts.iter().zip(remotes).zip(1..) {
+        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes}"))
+            .status(0);
+        webs.push(attach_container(
+            &site.host,
+            "web",
+            &format!("br0 10.0.0.{number}/24 {vlan}"),
+        ));
+    }
+    let site = &wan.hosts[0];
+    let set_remotes = |remotes: &str| {
+        site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes} --exact"))
+            .status(0);
+    };
+
+    assert_no_loss([(&webs[0], "10.0.0.1"), (&webs[1], "10.0.0.2")], || {
+        set_remotes("192.0.3.2 --remote 192.0.2.2");
+        assert!(webs[0].comes_to_reach("10.0.0.3"));
+        set_remotes("192.0.2.2 --mtu 1400");
+        assert!(!site.host.sh("bridge fdb; ip -d link").contains("192.0.3.2"));
+        set_remotes("192.0.9.2 --remote 192.0.2.2");
+        site.netpipe("tunnel peer del wan 192.0.9.2").status(0);
+        for line in changes {
+            site.netpipe(*line).status(0);
+        }
+    });
+    site.netpipe("check").status(0);
+}
+
+#[test]
+fn the_other_peer_of_vxlan_loses_no_packet() {
+    if needs("vxlan") {
+        let bridge =
+            "bridge add br0 --exact --mtu 1300 --address 10.0.0.9/24 --mac 02:00:00:00:00:01";
+        change_around_a_peer(
+            VXLAN,
+            "",
+            &[
+                bridge,
+                "bridge add br0 --exact --stp",
+                "bridge add br0 --exact",
+            ],
+        );
+    }
+}
+
+#[test]
+fn the_other_peer_of_a_gre_mesh_loses_no_packet() {
+    if needs("gretap") && needs("vlan_filtering") {
+        let trunk =
+            "tunnel add gretap wan --key 7 --bridge br0 --remote 192.0.2.2 --trunk 10,30 --exact";
+        change_around_a_peer(
+            "tunnel add gretap wan --key 7 --trunk 10,20",
+            "--vlan 10",
+            &[trunk],
+        );
+    }
+}
+
+#[test]
+fn attachments_follow_a_tunnel_that_widens_moves_and_leaves() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let tunnel = format!("{VXLAN} --remote 192.0.2.2 --exact --bridge");
+    host.netpipe("bridge add br0 --mtu 9000").status(0);
+    host.netpipe(format!("{tunnel} br0 --mtu 1300")).status(0);
+    attach_container(host, "web", "br0 10.0.0.5/24");
+    attach_container(host, "db", "br1 10.1.0.5/24");
+
+    for (line, web, db) in [
+        (format!("{tunnel} br0"), 1450, 1500),
+        (format!("{tunnel} br1"), 9000, 1450),
+        ("tunnel del wan".into(), 9000, 1500),
+    ] {
+        host.netpipe(line).status(0).stderr("");
+        assert_mtu(host, "web", web);
+        assert_mtu(host, "db", db);
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_repeat_says_which_peer_stays() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let add = |rest: &str| {
+        wan.hosts[0]
+            .netpipe(format!("{VXLAN} --remote 192.0.2.2 --remote {rest}"))
+            .status(0)
+    };
+    add("192.0.3.2").stderr("");
+
+    add("192.0.4.2")
+        .stderr_has("keeps the peer 192.0.3.2;")
+        .stderr_has("--exact");
+    add("192.0.4.2 --exact").stdout_has("it has the peer 192.0.3.2");
+    add("192.0.4.2").stderr("");
+}
+
+#[test]
+fn no_fault_leaves_a_tunnel_without_its_guard() {
+    if !needs("vxlan") || !needs("nftables") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.netpipe("network add lab --bridge br0 --subnet 10.9.0.0/24 --nat")
+        .status(0);
+    let before = host.snapshot();
+    let add = |fault: String| {
+        host.call(format!("{VXLAN} --remote 192.0.2.2"))
+            .fault(&fault)
+            .run()
+    };
+    let is_guarded = || host.sh("nft list ruleset").contains("192.0.2.2");
+
+    let mut has_guard_failed = false;
+    for nth in 1.. {
+        let run = add(format!("fail:{nth}"));
+        if run.succeeded().is_ok() {
+            break;
+        }
+        has_guard_failed |= run.err.contains("cannot keep containers out");
+        before.assert_same(&host.snapshot());
+
+        add(format!("kill:{nth}")).killed();
+        assert!(is_guarded() || !host.sh("ip link").contains(" wan:"));
+        host.netpipe("tunnel del wan").status(0);
+    }
+    assert!(has_guard_failed && is_guarded());
+}
