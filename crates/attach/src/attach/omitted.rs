@@ -9,14 +9,12 @@ use super::compare::{difference, plugs};
 use super::served;
 use crate::link::{names, nic};
 use netpipe_base::Result;
-use netpipe_context::{Context, links};
+use netpipe_context::Context;
+use netpipe_host::bridge::mtu::find_port_mtu;
 use netpipe_plan::kind::{self, USUAL_MTU};
-use netpipe_registry::bridge::BridgeRecord;
-use netpipe_registry::keys;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Networks;
-use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_spec::{Attachment, Diff, LinkKind, NetworkName, NicMode};
 use netpipe_tenants::ipam::network;
 
@@ -257,45 +255,22 @@ pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Resu
         return Ok(USUAL_MTU);
     }
 
-    let mut host = ctx.host_netlink()?;
-    let attach_point = nic::attach_point_of_record(ctx, &mut host, record)?;
-    let current = kind::mtu(&attach_point, None);
-    if current != record.mtu || !record.kind.has_host_end() {
-        return Ok(current);
+    if !record.kind.has_host_end() {
+        let attach_point = nic::attach_point_of_record(ctx, &mut ctx.host_netlink()?, record)?;
+        return Ok(kind::mtu(&attach_point, None));
     }
 
-    // A bridge has the MTU of its smallest port, which may be this one (`br_mtu_auto_adjust` in net/bridge/br_if.c).
-    let registry = ctx.registry()?;
-    let bridge: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, &record.link))?;
-    let mut limits = Vec::from_iter(bridge.and_then(|it| it.made?.mtu));
-    let is_explicit = record.own_mtu.is_some();
-    match attach_point {
-        AttachPoint::Bridge(Bridge::Existing(bridge))
-            if is_explicit || kind::bridge::is_ours(&bridge) =>
+    // The bridge's present MTU says little, because this port may have lowered it.
+    let default = find_port_mtu(ctx, &record.link)?.unwrap_or(record.mtu);
+    if record.own_mtu.is_none() && default != record.mtu {
+        // The record of an earlier release may have inherited a neighbour's MTU.
+        let neighbours = ctx.registry()?.users_of(&record.link)?;
+        if neighbours
+            .iter()
+            .any(|it| it.owner != record.owner && it.mtu == record.mtu)
         {
-            // Other attachments may have inherited this one's MTU.
-            let mut ignored = vec![record.clone()];
-            if is_explicit && kind::bridge::is_ours(&bridge) {
-                ignored = registry.users_of(&record.link)?;
-            }
-            let ignored = Vec::from_iter(
-                ignored
-                    .iter()
-                    .flat_map(|it| &it.host_ifname)
-                    .map(|it| it.as_str()),
-            );
-            let mut ports = links::list(&mut host)?;
-            ports.retain(|it| {
-                it.master == Some(bridge.index) && !ignored.contains(&it.name.as_str())
-            });
-            limits.extend(ports.iter().map(|port| port.mtu));
+            return Ok(record.mtu);
         }
-        AttachPoint::Ovs(_) if is_explicit => {
-            let mut tunnels = netpipe_host::tunnel::records(ctx)?;
-            tunnels.retain(|it| it.bridge.as_ref() == Some(&record.link));
-            limits.extend(tunnels.iter().map(|it| it.mtu.max(current)));
-        }
-        _ => return Ok(current),
     }
-    Ok(limits.into_iter().min().unwrap_or(USUAL_MTU))
+    Ok(default)
 }

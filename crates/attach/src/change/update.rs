@@ -17,6 +17,7 @@ use netpipe_context::targets::target_state;
 use netpipe_context::undo::commit_or_undo;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, fault, pretend};
+use netpipe_host::bridge::mtu::resize_bridge;
 use netpipe_host::dns::guard;
 use netpipe_plan::{Side, Step, port_security, update};
 use netpipe_registry::Taken;
@@ -250,6 +251,9 @@ impl<'p> PreparedUpdate<'p> {
             let outcome = executor.run(&self.plan.steps);
             commit_or_undo(executor, outcome, || Ok(()))?;
             converge(ctx, Scope::Linked(&[pending]))?;
+        }
+        if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
+            resize_bridge(ctx, &pending.link)?;
         }
         forget_connections(ctx, before, pending)?;
 
