@@ -179,7 +179,7 @@ options! {
         /// Recreate the interface if it differs by more than additional addresses. The new
         /// interface has only the options of this command, but keeps its access lists, services,
         /// port security and shaping; its other addresses are freed
-        #[arg(long)]
+        #[arg(long, hide_short_help = true)]
         replace: bool,
     }
 }
