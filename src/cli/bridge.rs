@@ -14,8 +14,7 @@ use netpipe_context::{Context, Purpose};
 use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
 use netpipe_host::bridge::{self, Added, LinuxBridge, NewBridge, ovs_bridge};
 use netpipe_spec::{
-    Datapath, IfName, LinkKind, LinkSpec, Mac, MacSpec, Mtu, StaticAddress, VlanId, VlanProtocol,
-    commas, is_ovs_name, shown,
+    BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, commas, shown,
 };
 use netpipe_sys::ovsdb;
 use netpipe_tenants::follow_host_routing;
@@ -59,36 +58,8 @@ Examples:
 pub struct Add {
     /// The name of the bridge; `ovs…` and `ovs:NAME` are Open vSwitch bridges
     name: LinkSpec,
-    /// An IP address for the host on the bridge; repeatable
-    #[arg(long = "address", value_name = "ADDRESS")]
-    #[arg(value_delimiter = ',')]
-    addresses: Vec<StaticAddress>,
-    /// The MTU in bytes
-    #[arg(long)]
-    mtu: Option<Mtu>,
-    /// The MAC address [default: a stable address derived from the host and the bridge name]
-    #[arg(long)]
-    mac: Option<MacSpec>,
-    /// Enable the Spanning Tree Protocol (STP)
-    #[arg(long)]
-    stp: bool,
-    /// Create an Open vSwitch bridge
-    #[arg(long)]
-    ovs: bool,
-    /// The datapath of Open vSwitch: `system` (kernel) or `netdev` (userspace) [default: system, if
-    /// the kernel has it]
-    #[arg(long, value_name = "TYPE")]
-    datapath: Option<Datapath>,
-    /// Enable VLAN filtering; new ports are untagged members of VLAN 1
-    #[arg(long)]
-    vlan_filtering: bool,
-    /// The VLAN protocol: 802.1Q, or 802.1ad for the outer tags of QinQ
-    #[arg(long, value_name = "PROTOCOL")]
-    #[arg(requires = "vlan_filtering", default_value = "802.1Q")]
-    vlan_protocol: VlanProtocol,
-    /// A host interface to add as a port; repeatable
-    #[arg(long = "port", value_name = "IF")]
-    ports: Vec<IfName>,
+    #[command(flatten)]
+    options: BridgeOptions,
     /// Change an existing bridge to match this command, and remove the settings that the command
     /// omits
     #[arg(long)]
@@ -193,58 +164,14 @@ impl Run for Bridge {
 }
 
 impl Add {
-    fn is_ovs(&self) -> Result<bool> {
-        let refuse = |why: &str, hint: &str| Err(Error::usage(why).hint(hint));
-        let ovs = match self.name.kind {
-            Some(LinkKind::Bridge) if self.ovs => {
-                let why = "`bridge:` specifies a Linux bridge, but --ovs specifies an Open vSwitch \
-                     bridge";
-                return refuse(why, "use only one of the two");
-            }
-            Some(LinkKind::Bridge) => false,
-            Some(LinkKind::Ovs) => true,
-            None => self.ovs || is_ovs_name(&self.name.name),
-            Some(kind) => {
-                let why = format!("`{kind}` is not a kind of bridge");
-                return refuse(&why, "specify a plain name, `bridge:NAME` or `ovs:NAME`");
-            }
-        };
-        if self.datapath.is_some() && !ovs {
-            let why = "--datapath is for an Open vSwitch bridge";
-            return refuse(why, "pass --ovs as well");
-        }
-        if ovs && self.vlan_protocol != VlanProtocol::Dot1q {
-            return refuse(
-                "--vlan-protocol is for a Linux bridge",
-                "on Open vSwitch, set the protocol for each port: `ovs-vsctl set Port … \
-                 vlan_mode=dot1q-tunnel`",
-            );
-        }
-        Ok(ovs)
-    }
-
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut addresses = self.addresses.iter();
-        if let Some(address) = addresses.find(|address| address.gateway.is_some()) {
-            return Err(Error::usage(format!("`{address}` names a gateway"))
-                .hint("the address of a bridge cannot have a gateway"));
-        }
-        let ovs = self.is_ovs()?;
-        let wanted = NewBridge {
-            name: ctx.link_name(&self.name.name)?,
-            addresses: self.addresses.iter().map(|address| address.ip).collect(),
-            mtu: self.mtu.map(|mtu| mtu.0),
-            mac: self.mac.map(|mac| mac.0),
-            stp: self.stp,
-            vlans: self.vlan_filtering.then_some(self.vlan_protocol),
-            ports: self.ports,
-            ovs,
-            datapath: self.datapath,
-            compose: false,
-        };
+        let mut item = self.options.into_item(&self.name)?;
+        item.name = ctx.link_name(&item.name)?;
+        let wanted = NewBridge::from(&item);
+
         if self.exact {
-            let name = wanted.name.clone();
-            let object = ExactObject::for_bridge(ctx, wanted)?;
+            let name = &wanted.name;
+            let object = ExactObject::for_bridge(ctx, item)?;
             if self.dry_run {
                 return exact::print_preview(ctx, &object, out);
             }

@@ -287,7 +287,7 @@ pub const ROWS: &[Bad<'_>] = &[
         &["bridge", "add", "br1", "--address", "10.0.0.1/24@10.0.0.2"],
         2,
         "`10.0.0.1/24@10.0.0.2` names a gateway",
-        "the address of a bridge cannot have a gateway",
+        "the address of a bridge has no gateway",
     ),
 ];
 

@@ -105,14 +105,14 @@ pub const ROWS: &[Bad<'_>] = &[
     bad(
         &["bridge", "add", "bridge:x", "--ovs"],
         2,
-        "`bridge:` specifies a Linux bridge, but --ovs specifies an Open vSwitch bridge",
+        "`bridge:` specifies a Linux bridge, but `ovs` an Open vSwitch bridge",
         "",
     ),
     bad(
         &["bridge", "add", "br1", "--datapath", "netdev"],
         2,
-        "--datapath is for an Open vSwitch bridge",
-        "pass --ovs as well",
+        "`datapath` is for an Open vSwitch bridge",
+        "`ovs:NAME`",
     ),
     bad(
         &["bridge", "add", "ovs1", "--datapath", "kernel"],

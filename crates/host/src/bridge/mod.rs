@@ -30,6 +30,7 @@ use netpipe_exec::Executor;
 use netpipe_plan::kind::bridge as plan;
 use netpipe_plan::{Side, Step};
 use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge, mark};
+use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{Datapath, IfName, MARK, Mac, VlanProtocol};
 use netpipe_sys::addr::Address;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -51,6 +52,25 @@ pub struct NewBridge {
     pub datapath: Option<Datapath>,
     /// Whether it is created for a Compose service.
     pub compose: bool,
+}
+
+impl From<&BridgeItem> for NewBridge {
+    /// Leaves out the ports that need `bridge port add`.
+    fn from(item: &BridgeItem) -> Self {
+        let plain = item.ports.iter().filter(|port| port.take.is_none());
+        Self {
+            name: item.name.clone(),
+            addresses: item.addresses.clone(),
+            mtu: item.mtu.map(|mtu| mtu.0),
+            mac: item.mac.as_ref().map(|mac| mac.0),
+            stp: item.stp,
+            vlans: item.vlans,
+            ports: plain.map(|port| port.name.clone()).collect(),
+            ovs: item.ovs,
+            datapath: item.datapath,
+            compose: false,
+        }
+    }
 }
 
 impl NewBridge {

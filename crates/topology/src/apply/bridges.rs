@@ -60,22 +60,6 @@ pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, 
     Some((change, wanted))
 }
 
-fn requested(item: &BridgeItem) -> NewBridge {
-    let plain = item.ports.iter().filter(|port| port.take.is_none());
-    NewBridge {
-        name: item.name.clone(),
-        addresses: item.addresses.clone(),
-        mtu: item.mtu.map(|mtu| mtu.0),
-        mac: item.mac.as_ref().map(|mac| mac.0),
-        stp: item.stp,
-        vlans: item.vlans,
-        ports: plain.map(|port| port.name.clone()).collect(),
-        ovs: item.ovs,
-        datapath: item.datapath,
-        compose: false,
-    }
-}
-
 /// The part of a request that the record lacks, if there is one.
 fn beyond(made: &MadeBridge, mut more: NewBridge) -> Option<NewBridge> {
     more.addresses.retain(|ip| !made.addresses.contains(ip));
@@ -95,7 +79,7 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
     let record = survey.bridges.iter().find(|record| record.name == *name);
     let mut wanted = Wanted {
         name: name.clone(),
-        more: Some(requested(item)),
+        more: Some(NewBridge::from(item)),
         later: None,
         ports: Vec::new(),
         exact: None,
@@ -117,7 +101,7 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
     } else if let Some(record) = record
         && let Some(made) = record.made.as_ref().filter(|made| made.ovs == item.ovs)
     {
-        let more = beyond(made, requested(item));
+        let more = beyond(made, NewBridge::from(item));
         // A missing or automatic bridge that the file changes is made as the file says, and
         // recorded anew.
         let keeps_record = match &more {
@@ -210,7 +194,7 @@ fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Resul
 
 /// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.
 fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridge {
-    let mut request = requested(item);
+    let mut request = NewBridge::from(item);
     if let Some(made) = record.and_then(|record| record.made.as_ref()) {
         let staying = item
             .ports

@@ -6,11 +6,10 @@ use super::{Action, Change, Fate, Options, Prune, Settled, apply, plan, settle};
 use netpipe_attach::attach::{self, Outcome, compare};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_host::bridge::NewBridge;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::topology::{AttachmentItem, BridgeItem, NetworkItem, PortItem, Spot, TunnelItem};
+use netpipe_spec::topology::{AttachmentItem, BridgeItem, NetworkItem, Spot, TunnelItem};
 use netpipe_spec::{
-    Attachment, LinkArg, MacSpec, Mtu, NetworkName, NetworkRequest, Topology, TunnelSpec, listed,
+    Attachment, LinkArg, NetworkName, NetworkRequest, Topology, TunnelSpec, listed,
 };
 
 const OPTIONS: Options = Options {
@@ -55,26 +54,9 @@ impl ExactObject {
         Self::new(ctx, topology, None)
     }
 
-    pub fn for_bridge(ctx: &Context, bridge: NewBridge) -> Result<Self> {
-        let ports = bridge.ports.into_iter().map(|name| PortItem {
-            name,
-            take: None,
-            confirm: None,
-        });
-
+    pub fn for_bridge(ctx: &Context, bridge: BridgeItem) -> Result<Self> {
         let mut topology = Topology::default();
-        topology.bridges.push(BridgeItem {
-            spot: Spot::default(),
-            name: bridge.name,
-            ovs: bridge.ovs,
-            datapath: bridge.datapath,
-            addresses: bridge.addresses,
-            mtu: bridge.mtu.map(Mtu),
-            mac: bridge.mac.map(MacSpec),
-            stp: bridge.stp,
-            vlans: bridge.vlans,
-            ports: ports.collect(),
-        });
+        topology.bridges.push(bridge);
         Self::new(ctx, topology, None)
     }
 
