@@ -1,10 +1,13 @@
 //! Finds and repairs drift between attachment records and the kernel.
 
+use std::collections::BTreeMap;
+
 use crate::change::{recover, repair};
 use crate::dhcp::hold;
 use crate::inspect::drift::Drift;
 use crate::inspect::host_view::HostView;
 use crate::inspect::{drift, settings_of};
+use crate::{inherited, network_change};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::hints::spelling;
@@ -14,9 +17,9 @@ use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_exec::dns::guard::Guard;
 use netpipe_host::dns::guard;
 use netpipe_registry::found::AttachmentList;
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{IfName, Target, shown};
+use netpipe_spec::{IfName, NetworkName, Target, shown};
 use netpipe_tenants::Depth;
 
 #[derive(Debug)]
@@ -54,6 +57,7 @@ pub struct Checker<'a> {
     is_for_many: bool,
     host: Option<HostView<'a>>,
     target: Option<(AttachmentRecord, Looked)>,
+    networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
     /// The unreachable engines, each with its error.
     silent: Vec<(Option<String>, String)>,
 }
@@ -67,6 +71,7 @@ impl<'a> Checker<'a> {
             is_for_many: true,
             host: None,
             target: None,
+            networks: BTreeMap::new(),
             silent: Vec::new(),
         }
     }
@@ -83,6 +88,7 @@ impl<'a> Checker<'a> {
     /// Drops the facts, because the host is about to change.
     pub fn forget(&mut self) {
         (self.host, self.target, self.records) = (None, None, None);
+        self.networks.clear();
     }
 
     /// Reads a target that the caller has found already, with its records, so that neither engine
@@ -132,7 +138,24 @@ impl<'a> Checker<'a> {
             let difference = guard::difference(self.ctx, record, guard)?;
             found.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
+        found.extend(self.compare_with_network(record)?);
         Ok(found)
+    }
+
+    fn compare_with_network(&mut self, record: &AttachmentRecord) -> Result<Option<Drift>> {
+        let Some(name) = record.network.clone() else {
+            return Ok(None);
+        };
+        let read = || inherited::read_network(self.ctx, record);
+        let Some(network) = self.networks.entry(name).or_insert_with(read) else {
+            return Ok(None);
+        };
+
+        if inherited::is_left_behind(self.ctx, record, network)? {
+            return Ok(Some(Drift::LeftBehind));
+        }
+        let updated = inherited::plan_update(self.ctx, record, network)?;
+        Ok(updated.map(|it| Drift::NetworkChanged(inherited::describe_update(record, &it))))
     }
 
     fn look_into(&mut self, record: &AttachmentRecord) -> Result<Looked> {
@@ -241,7 +264,10 @@ pub fn repair(ctx: &Context, record: &AttachmentRecord, rebuild: bool) -> Result
     {
         crate::change::resolver::offer(ctx, &mut now);
     }
-    hold::resume(ctx, &record.owner, rebuild)
+    hold::resume(ctx, &record.owner, rebuild)?;
+
+    let repaired = ctx.registry()?.attachment(&record.owner)?;
+    repaired.map_or(Ok(()), |it| network_change::repair_member(ctx, &it))
 }
 
 fn repair_one(ctx: &Context, seen: &AttachmentRecord) -> Result<()> {

@@ -8,7 +8,7 @@ use netpipe_context::Context;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::lock::{self, Lock};
-use netpipe_tenants::ipam::network;
+use netpipe_tenants::ipam::{change, network};
 
 /// Keeps a network from being removed between its registration and its first address.
 pub fn lock(ctx: &Context) -> Result<Lock> {
@@ -67,7 +67,7 @@ pub fn ensure(
         spec: spec.validated()?,
         ..before.clone()
     };
-    network::change(ctx, name, &before, &after)
+    change::replace_network(ctx, name, &before, &after, &[], &|_| Ok(()))
 }
 
 /// Removes those without an address or another user.

@@ -7,6 +7,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::ends::{Home, PeerEnd, moved_mark};
+use crate::inherited::Inheritance;
 use crate::lease::Leasing;
 use crate::lifecycle::Phase;
 use crate::listing::Listing;
@@ -138,6 +139,9 @@ pub struct AttachmentRecord {
     /// The network its addresses belong to, unless they are not registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
+    /// What it has taken from that network, if the network is registered.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub inherited: Option<Box<Inheritance>>,
     /// The tenant of that network.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub tenant: Option<TenantName>,
@@ -291,6 +295,7 @@ impl AttachmentRecord {
             asked_mtu: None,
             own_mtu: Some(request.mtu.is_some()),
             network: None,
+            inherited: None,
             tenant: None,
             router_port: None,
             labelled_ports: Vec::new(),

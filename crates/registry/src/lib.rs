@@ -20,6 +20,7 @@ pub mod found;
 pub mod freed;
 pub mod host;
 pub mod host_address;
+pub mod inherited;
 pub mod keys;
 pub mod lease;
 pub mod lifecycle;

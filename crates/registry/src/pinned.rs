@@ -34,7 +34,10 @@ fn an_attachment() {
         "addresses":["10.21.0.2/30"],"shape":{"delay":"5ms"},
         "saved":["net/ipv4/ip_forward=0"]},
         "host_ifname":"np1","host_mac":"02:00:00:00:00:01","mac":"02:00:00:00:00:02","mtu":1500,
-        "network":"lan",
+        "network":"lan","inherited":{"settings":{"bridge":"br0","vlan":10,"subnets":["10.0.0.0/24"],
+        "gateways":["10.0.0.1"],"default_route":true,"port_security":true},
+        "own_addresses":["10.0.0.5"],"own_gateways":["10.0.0.1"],"own_routes":true,
+        "own_port_security":true},
         "compose":{"project":"shop","service":"app","job_of":["app"],"has_volume":true},
         "addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],
         "adding":["10.0.0.5/24"],
@@ -95,7 +98,7 @@ fn an_address_and_a_network() {
     );
     pin::<NetworkRecord>(
         r#"{"version":3,"bridge":"br0","subnets":[],"gateways":[],"ranges":[],"exclude":[],
-        "port_security":true}"#,
+        "port_security":true,"original":{"subnets":["10.0.0.0/24"]}}"#,
     );
     pin::<NetworkRecord>(
         r#"{"version":1,"bridge":"br-shop","subnets":["10.20.0.0/24","fd20::/64"],

@@ -169,6 +169,24 @@ impl Registry<'_> {
         Ok(all)
     }
 
+    /// A network's attachments on all hosts, also those without an address. Reading them costs as much as all
+    /// attachments.
+    ///
+    /// # Errors
+    /// If one of them is unreadable.
+    pub fn list_members_anywhere(&self, network: &NetworkName) -> Result<Vec<AttachmentRecord>> {
+        let having = Having::Network(network);
+        let word = having.word();
+        let mut members = Vec::new();
+        for pair in self.kv.prefix(&keys::all_attachments())? {
+            if contains(&pair.value, &word) {
+                members.push(read(&pair.key, &pair.value)?);
+            }
+        }
+        members.retain(|member| having.accepts(member));
+        Ok(members)
+    }
+
     /// Those of [`Registry::users_of`] that meet a condition.
     pub fn users_where(
         &self,

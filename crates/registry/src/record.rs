@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub use crate::attachment::{AttachmentRecord, ContainerDns, IPV6_OF_LOOPBACK, Saved};
 pub use crate::engine_network::{EngineNetwork, EngineNetworkName};
 use crate::host_address::HostLink;
+use crate::inherited::MemberSettings;
 pub use crate::lifecycle::State;
 use crate::sharing::Sharing;
 use netpipe_base::{Context as _, Error, Result};
@@ -172,6 +173,9 @@ pub struct KeptOff {
 pub struct NetworkRecord {
     #[serde(flatten, serialize_with = "with_version")]
     pub spec: NetworkSpec,
+    /// Its settings before its first change, if it then had members that do not record what they have inherited.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub original: Option<Box<MemberSettings>>,
     /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks
     /// of a tenant have the same, so the tenant needs no record.
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -30,6 +30,7 @@ mod ipv6;
 mod listed_names;
 mod many_containers;
 mod netns;
+pub mod network_changes;
 mod network_ip;
 mod old_kernel;
 mod options;

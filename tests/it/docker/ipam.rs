@@ -69,6 +69,12 @@ fn a_container_keeps_its_address_and_nobody_else_gets_it() {
     let network = || site.host.netpipe("network show lab --json").status(0).out;
     let registered = network();
     site.network("--subnet 10.91.0.0/24 --gateway 10.91.0.1 --aux-address router=10.91.0.2 lan");
+    let change = |subnet| {
+        site.host
+            .netpipe(format!("network add lab --subnet {subnet} --exact"))
+    };
+    change("10.91.0.0/24").stdout_has("there already");
+    change("10.91.0.0/23").stderr_has("docker network rm");
     assert!(network().contains("10.91.0.2"));
     let web = site.engine.create_as("web", "--network lan");
     web.client("start");

@@ -5,6 +5,7 @@ mod commands;
 mod hosts;
 mod local_copy;
 mod login;
+mod network_changes;
 mod own_member;
 mod owners;
 mod three_hosts;

@@ -20,6 +20,7 @@ use netpipe_registry::service::Claims;
 use netpipe_registry::{keys, own};
 use netpipe_spec::{NetworkName, Target};
 use netpipe_store::Contents;
+use netpipe_tenants::ipam::change::affects_members;
 
 /// A command writes its record before and after its work, and has mostly ended after this time.
 const COMMAND: Duration = Duration::from_millis(100);
@@ -146,8 +147,9 @@ impl Source {
         let [before, now] = record
             .both()
             .map(|it| it.map_or((&None, &None), |it| (&it.spec.outbound, &it.spec.exit)));
-        if before != now {
-            // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
+        let members_follow = matches!(record.both(), [Some(old), Some(new)] if affects_members(&old.spec, &new.spec));
+        // The list and the exit decide whether Docker's DNS server is closed in the network's containers.
+        if members_follow || before != now {
             self.inbox.add(Key::Kind(Kind::Attachment), COMMAND);
         }
         let specs = record.both().into_iter().flatten().map(|it| &it.spec);

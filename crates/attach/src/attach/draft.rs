@@ -18,6 +18,7 @@ use netpipe_host::bridge::filtering;
 use netpipe_host::manager;
 use netpipe_plan::{Step, default_routes, kind, policy_step};
 use netpipe_registry::ends::{Home, PeerEnd};
+use netpipe_registry::inherited::Inheritance;
 use netpipe_registry::lease::{LeaseKind, Leasing};
 use netpipe_registry::on_nic::OnNic;
 use netpipe_registry::query::Having;
@@ -207,6 +208,9 @@ impl Draft {
             record.config().check_port_security(Some(record.kind))?;
         }
         served::join(&mut record, network.as_ref())?;
+        record.inherited = network
+            .as_ref()
+            .map(|it| Inheritance::new(request, it).into());
         let lists = labels::complete(ctx, site.place, record.lists())?.on(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
         let named = record.network.as_ref().zip(network.as_ref());

@@ -20,6 +20,10 @@ pub enum Drift {
     Stopped(Option<String>),
     /// The target has another namespace than the recorded one.
     NewNamespace,
+    /// Its network has changed, and now gives it this.
+    NetworkChanged(String),
+    /// Its network has moved to another bridge or VLAN.
+    LeftBehind,
     NoHostLink(IfName),
     NoLink(IfName),
     NoBridge(IfName),
@@ -96,6 +100,8 @@ impl fmt::Display for Drift {
 Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
 Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
+            Self::NetworkChanged(what) => write!(f, "its network has changed, and gives it {what}"),
+            Self::LeftBehind => f.write_str("its network has moved to another bridge or VLAN"),
             Self::NoHostLink(name) => write!(f, "`{name}` is missing on the host"),
             Self::NoLink(name) => write!(f, "`{name}` is missing in the target"),
             Self::NoBridge(name) => write!(f, "bridge `{name}` is missing"),

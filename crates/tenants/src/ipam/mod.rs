@@ -1,9 +1,11 @@
 //! Address management. This file serves engines that create the links themselves: their addresses
 //! are reservations whose note names the holder.
 
+pub mod change;
 pub mod container;
 pub mod declared;
 pub mod defaults;
+pub mod members;
 pub mod network;
 mod register;
 pub mod served;

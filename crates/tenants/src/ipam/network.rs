@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::register::{self, Put};
-use super::stopped;
 use crate::{Scope, access, exit, firewall, lookup};
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
@@ -40,6 +39,7 @@ pub fn add_for(
     }
     let record = NetworkRecord {
         spec: NetworkSpec::default(),
+        original: None,
         router: None,
         segment: None,
         max_connections: None,
@@ -55,14 +55,15 @@ pub fn add_for(
         }
         admit_unused(ctx, name, spec)
     };
-    let (known, mut spec) = match register::put(ctx, name, &request, None, &record, admit)? {
-        Put::Found(both) => *both,
-        Put::Written(spec) => {
-            let spec = *spec;
-            added(ctx, name, &spec, users.is_empty());
-            return Ok(true);
-        }
-    };
+    let (known, mut spec) =
+        match register::put(ctx, name, &request, None, &record, admit, &|_| Ok(()))? {
+            Put::Found(both) => *both,
+            Put::Written(spec) => {
+                let spec = *spec;
+                added(ctx, name, &spec, users.is_empty());
+                return Ok(true);
+            }
+        };
     if known.tenant.is_some() && known.tenant != spec.tenant {
         return Err(of_other_tenant(name, &known));
     }
@@ -110,7 +111,7 @@ fn admit_unused(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result
     exit::admit::admit(ctx, name, spec)?;
     refuse_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
     refuse_members(ctx, name, spec.port_security, "port security")?;
-    refuse_open_ports(ctx, spec)?;
+    refuse_open_ports(ctx, spec, None)?;
     admit_gateways(ctx, name, spec, &spec.gateways)
 }
 
@@ -147,77 +148,25 @@ fn refuse_members(ctx: &Context, name: &NetworkName, changes: bool, what: &str) 
     )))
 }
 
-/// Refuses port security for a segment on which attachments of this host would stay without it.
-fn refuse_open_ports(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
+/// Refuses port security for a segment on which attachments of this host would stay without it. The members of
+/// the `changing` network will get it.
+pub(super) fn refuse_open_ports(
+    ctx: &Context,
+    spec: &NetworkSpec,
+    changing: Option<&NetworkName>,
+) -> Result<()> {
     let Some(bridge) = spec.bridge.as_ref().filter(|_| spec.port_security) else {
         return Ok(());
     };
     let mut open = ctx.registry()?.users_of(&ctx.link_name(bridge)?)?;
     open.retain(|it| it.port_security.is_none() && ctx.records.link_names.is_secured_by(it, spec));
+    open.retain(|it| changing.is_none() || it.network.as_ref() != changing);
     if open.is_empty() {
         return Ok(());
     }
     let names = Vec::from_iter(open.iter().map(|it| format!("`{}`", it.owner.target))).join(", ");
     let why = format!("{names} would stay on `{bridge}` without port security");
-    Err(Error::conflict(why).hint("detach each, or attach it with --port-security --replace"))
-}
-
-/// Refuses a change that the network's containers would not survive.
-pub fn admit_change(
-    ctx: &Context,
-    name: &NetworkName,
-    old: &NetworkSpec,
-    spec: &NetworkSpec,
-) -> Result<()> {
-    access::admit::admit_defaults(ctx, name, Some(old), spec)?;
-    exit::admit::admit(ctx, name, spec)?;
-    let has_same_place = old.tenant == spec.tenant
-        && old.bridge == spec.bridge
-        && old.vlan == spec.vlan
-        && old.internal == spec.internal
-        && old.layer2 == spec.layer2;
-    let is_kept = |subnet: &IpNetwork| {
-        spec.subnets.contains(subnet) && spec.gateway_for(*subnet) == old.gateway_for(*subnet)
-    };
-    let stays =
-        has_same_place && (!old.is_served() || spec.is_served() && old.subnets.iter().all(is_kept));
-    let secures = spec.port_security && !old.port_security;
-    refuse_members(ctx, name, secures, "port security")?;
-    if secures || !has_same_place {
-        refuse_open_ports(ctx, spec)?;
-    }
-    let moves = (old.is_served() || spec.is_served()) && !stays;
-    refuse_members(ctx, name, moves, "another gateway")
-}
-
-/// Replaces a network that is still as the caller saw it, and has the host follow.
-pub fn change(
-    ctx: &Context,
-    name: &NetworkName,
-    before: &NetworkRecord,
-    after: &NetworkRecord,
-) -> Result<()> {
-    let old = &before.spec;
-    stopped::changing(ctx, |freed| {
-        let admit = |spec: &NetworkSpec| {
-            admit_change(ctx, name, old, spec)?;
-            if old.why_unrouted().is_none()
-                && (old.tenant != spec.tenant || spec.why_unrouted().is_some())
-            {
-                freed.remove_services(&[name], |_| true)?;
-            }
-            if old.is_served() {
-                let is_lost = |ip| !spec.subnets.iter().any(|subnet| subnet.contains(ip));
-                freed.make_way(&[name], is_lost)?;
-            }
-            ctx.registry()?.refuse_outside(name, spec)?;
-            let mut gateways = spec.gateways.clone();
-            gateways.retain(|ip| !old.gateways.contains(ip));
-            admit_gateways(ctx, name, spec, &gateways)
-        };
-        let request = after.spec.clone().into();
-        register::put(ctx, name, &request, Some(before), after, admit).map(drop)
-    })
+    Err(Error::conflict(why).hint("detach each, or attach it with --port-security --exact"))
 }
 
 /// Refuses addresses that containers on a network's segment have, as its gateways.
@@ -254,7 +203,7 @@ pub fn admit(
 }
 
 /// Refuses an existing link that is not a bridge: no container could be attached to the network.
-fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Result<()> {
+pub(super) fn refuse_other_link(ctx: &Context, name: &NetworkName, bridge: &IfName) -> Result<()> {
     let Some(link) = links::find(&mut ctx.host_netlink()?, bridge)? else {
         return Ok(());
     };

@@ -27,7 +27,7 @@ pub(super) enum Put {
 
 /// Writes `record` with the network that a request comes to, in the place of `before`. The choices and checks
 /// hold, because the transaction requires that no network has changed since. The tenant's other networks get the
-/// same exit.
+/// same exit. `update_members` runs once the host has followed, and again if the change is undone.
 pub(super) fn put(
     ctx: &Context,
     name: &NetworkName,
@@ -35,6 +35,7 @@ pub(super) fn put(
     before: Option<&NetworkRecord>,
     record: &NetworkRecord,
     admit: impl Fn(&NetworkSpec) -> Result<()>,
+    update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<Put> {
     let registry = ctx.registry()?;
     for _ in 0..TRIES {
@@ -82,7 +83,7 @@ pub(super) fn put(
             continue;
         }
         let old = Vec::from_iter(known.map(|one| (name.clone(), one)));
-        follow_or_undo(ctx, &old, &written[..1], &siblings)?;
+        follow_or_undo(ctx, &old, &written[..1], &siblings, update_members)?;
         exit::admit::warn(ctx, &record.spec);
         let restricts = !record.spec.lists().is_empty() || record.spec.exit.is_some();
         if let Some(tenant) = record.spec.tenant.as_ref().filter(|_| restricts)
@@ -131,7 +132,7 @@ pub(super) fn delete(ctx: &Context, all: &[Named]) -> Result<()> {
         }
         spend_numbers(ctx, all)?;
         ctx.registry()?.del_networks(&names)?;
-        follow_or_undo(ctx, all, &[], &[])
+        follow_or_undo(ctx, all, &[], &[], &|_| Ok(()))
     })
 }
 
@@ -205,8 +206,15 @@ fn follow(ctx: &Context, old: &[Named], new: &[Named]) -> Result<()> {
 }
 
 /// `siblings` are the earlier records of the tenant's other networks, if their exit has changed too.
-fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named], siblings: &[Named]) -> Result<()> {
-    if !old.iter().chain(new).any(|(_, one)| one.spec.is_served()) {
+fn follow_or_undo(
+    ctx: &Context,
+    old: &[Named],
+    new: &[Named],
+    siblings: &[Named],
+    update_members: &dyn Fn(&Context) -> Result<()>,
+) -> Result<()> {
+    let is_change = !old.is_empty() && !new.is_empty();
+    if !is_change && !old.iter().chain(new).any(|(_, one)| one.spec.is_served()) {
         return Ok(());
     }
     let spec = new.first().map(|(_, one)| &one.spec);
@@ -215,6 +223,7 @@ fn follow_or_undo(ctx: &Context, old: &[Named], new: &[Named], siblings: &[Named
     let with_new_exit = with_new_exit.filter(|_| old.iter().chain(siblings).any(has_other_exit));
     let follow = |ctx: &Context, from: &[Named], to: &[Named]| {
         follow(ctx, from, to)?;
+        update_members(ctx)?;
         with_new_exit.map_or(Ok(()), |tenant| guard::change_tenant(ctx, tenant))
     };
     let Err(error) = fault::point("the record").and_then(|()| follow(ctx, old, new)) else {

@@ -60,7 +60,13 @@ pub fn complete(
             spec.subnets.is_empty() || ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4),
             ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
         ];
-        let used = Used::read(&mut host, &spec, families)?;
+        let mut used = Used::read(&mut host, &spec, families)?;
+        if let Some(known) = known {
+            keep_gateways_in_use(ctx, name, known, &mut spec)?;
+            // The host gives up the old gateways of a network with NAT that is being changed.
+            let own = Vec::from_iter(crate::served::gateways(known).filter(|_| known.nat));
+            used.addresses.retain(|held| !own.contains(&held.ip));
+        }
         for (ipv6, _) in [false, true]
             .into_iter()
             .zip(families)
@@ -99,6 +105,28 @@ pub fn complete(
         choose::refuse_clash(&spec, others())?;
     }
     Ok(spec)
+}
+
+/// A subnet in use keeps its gateway when it is resized, even if that is no longer its first address.
+fn keep_gateways_in_use(
+    ctx: &Context,
+    name: &NetworkName,
+    known: &NetworkSpec,
+    spec: &mut NetworkSpec,
+) -> Result<()> {
+    if known.subnets.iter().all(|it| spec.subnets.contains(it))
+        || spec.subnets.is_empty()
+        || ctx.registry()?.taken(Some(name))?.is_empty()
+    {
+        return Ok(());
+    }
+
+    for subnet in &spec.subnets {
+        if spec.gateway_for(*subnet).is_none() {
+            spec.gateways.extend(known.gateway_for(*subnet));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a tenant's network with IPv6 in which no container of this host could start.

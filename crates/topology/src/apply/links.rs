@@ -25,6 +25,12 @@ fn link_of(survey: &Survey<'_>, network: &NetworkItem) -> Result<LinkSpec> {
     if spec.is_served() && survey.are_networks_made && survey.network(name).is_none() {
         return Err(Error::failed(format!("network `{name}` was not made")));
     }
+    if let Some(known) = survey.network(name).filter(|_| survey.are_networks_made) {
+        let known = network::with_link_name(survey.ctx, known.spec.clone())?;
+        if known.bridge != spec.bridge || known.vlan != spec.vlan {
+            return Err(Error::failed(format!("network `{name}` was not changed")));
+        }
+    }
     if let Some(tenant) = spec.tenant.as_ref().filter(|_| spec.is_routed()) {
         return Ok(LinkSpec {
             kind: Some(LinkKind::Routed),

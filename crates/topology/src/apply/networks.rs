@@ -2,23 +2,35 @@
 
 use std::collections::BTreeSet;
 
+use super::assess::{by_target, pair};
+use super::links::resolved;
 use super::repairs::Repairs;
 use super::survey::Survey;
-use super::{Action, Assessed, Change, Sort};
+use super::{Action, Assessed, Change, Prune, Sort};
+use netpipe_attach::network_change::{change_network, describe_member_updates, update_members};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_reconcile::{Id, Kind};
-use netpipe_registry::record::NetworkRecord;
+use netpipe_registry::record::{NetworkRecord, Owner};
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, listed};
+use netpipe_tenants::ipam::change::affects_members;
 use netpipe_tenants::ipam::network;
 
 /// The work for one network.
 #[derive(Debug)]
 pub(super) enum Wanted {
     Add(NetworkName, Box<NetworkSpec>),
-    Change(NetworkName, Box<(NetworkRecord, NetworkRecord)>),
-    Repair(Repairs),
+    Change(NetworkName, Box<NetworkEdit>),
+    /// The record is as wanted, but its gateway or its members are not.
+    Repair(NetworkName, Repairs),
+}
+
+#[derive(Debug)]
+pub(super) struct NetworkEdit {
+    before: NetworkRecord,
+    after: NetworkRecord,
+    moving: Vec<Owner>,
 }
 
 /// Whether a network is served or has been. It then needs its bridge as the file has it, and comes after that.
@@ -33,7 +45,7 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
     let items = survey.topology.networks.iter();
     for item in items.filter(|item| is_late(survey, item) == late) {
         let name = &item.name;
-        let spec = &with_kept_lists(survey, survey.network(name), &item.request.spec);
+        let spec = &with_kept_settings(survey, survey.network(name), &item.request.spec);
         let mut change = Change::new(Action::Change, Sort::Network, name, listed(&spec.subnets));
         let wanted = match survey.network(name) {
             None => {
@@ -41,30 +53,20 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
                 Ok(Wanted::Add(name.clone(), Box::new(spec.clone())))
             }
             Some(known) if is_same(survey.ctx, &known.spec, spec) => {
-                match gateway(survey.ctx, spec, &mut compared) {
-                    Ok(repairs) if repairs.is_empty() => {
-                        same += 1;
-                        continue;
-                    }
-                    found => found.map(|repairs| {
-                        change.reasons.clone_from(&repairs.reasons);
-                        Wanted::Repair(repairs)
-                    }),
+                let found = gateway(survey.ctx, spec, &mut compared).and_then(|repairs| {
+                    change.reasons = describe_member_updates(survey.ctx, name, known)?;
+                    change.reasons.extend_from_slice(&repairs.reasons);
+                    Ok(repairs)
+                });
+                if change.reasons.is_empty() && found.as_ref().is_ok_and(Repairs::is_empty) {
+                    same += 1;
+                    continue;
                 }
+                found.map(|repairs| Wanted::Repair(name.clone(), repairs))
             }
             Some(known) => {
                 change.reasons = differences(&known.spec, spec);
-                let topology = match known.spec.is_like(spec) {
-                    true => known.topology.clone(),
-                    false => survey.ctx.origin.topology().cloned(),
-                };
-                let after = NetworkRecord {
-                    spec: spec.clone(),
-                    topology,
-                    ..known.clone()
-                };
-                let both = Box::new((known.clone(), after));
-                may_change(survey, name, known, spec).map(|()| Wanted::Change(name.clone(), both))
+                plan_edit(survey, name, known, spec, &mut change.reasons)
             }
         };
         tasks.push((change, wanted));
@@ -72,15 +74,103 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
     (tasks, same)
 }
 
-/// The network as the file wants it. Access lists that the file lacks stay until they are pruned.
-pub(super) fn with_kept_lists(
+/// Plans the change of a registered network, and adds its effects on this host's members to `reasons`.
+fn plan_edit(
+    survey: &Survey<'_>,
+    name: &NetworkName,
+    known: &NetworkRecord,
+    spec: &NetworkSpec,
+    reasons: &mut Vec<String>,
+) -> Result<Wanted> {
+    may_change(survey, name, known, spec)?;
+
+    let mut after = known.clone();
+    after.spec.clone_from(spec);
+    if !known.spec.is_like(spec) && survey.options.prune != Prune::Settings {
+        after.topology = survey.ctx.origin.topology().cloned();
+    }
+
+    let mut preview = after.clone();
+    preview
+        .original
+        .get_or_insert_with(|| Box::new((&known.spec).into()));
+    reasons.extend(describe_member_updates(survey.ctx, name, &preview)?);
+
+    let edit = NetworkEdit {
+        before: known.clone(),
+        after,
+        moving: list_moving_members(survey, &known.spec, spec),
+    };
+    Ok(Wanted::Change(name.clone(), Box::new(edit)))
+}
+
+/// The attachments that need not follow a network, because the file itself gives them another link or default route.
+pub(super) fn list_moving_members(
+    survey: &Survey<'_>,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Vec<Owner> {
+    let mut moving = Vec::new();
+    if old.is_served() || new.is_served() || !affects_members(old, new) {
+        return moving;
+    }
+
+    let keeps_segment = old.bridge == new.bridge && old.vlan == new.vlan;
+    for (target, items) in by_target(survey.topology) {
+        let place = survey.ctx.place(&target, None).ok();
+        let Some(records) = place.and_then(|it| survey.attachments.get(&it.target)) else {
+            continue;
+        };
+        let requests = Vec::from_iter(items.iter().map(|item| resolved(survey, item)));
+        for (request, index) in requests.iter().zip(pair(survey, &requests, records)) {
+            let (Ok(request), Some(record)) = (request, index.and_then(|it| records.get(it)))
+            else {
+                continue;
+            };
+            let is_own = survey.is_own(record.topology.as_ref());
+            let may_replace = is_own || survey.options.replace || request.replace;
+            let changes_link =
+                request.link.name != record.link || request.vlan != record.access_vlan();
+            let drops_route =
+                record.default_route && !request.default_route && survey.prunes(is_own);
+            if may_replace && (changes_link || keeps_segment && drops_route) {
+                moving.push(record.owner.clone());
+            }
+        }
+    }
+    moving
+}
+
+/// The network as the file wants it. Access lists that the file lacks stay until they are pruned, and so do the
+/// addresses that Docker's networks have excluded, for as long as those exist.
+pub(super) fn with_kept_settings(
     survey: &Survey<'_>,
     known: Option<&NetworkRecord>,
     spec: &NetworkSpec,
 ) -> NetworkSpec {
-    let stays = |known: &&NetworkRecord| !survey.prunes(survey.is_own(known.topology.as_ref()));
-    let kept = known.filter(stays).map(|known| known.spec.lists());
-    spec.with_lists(spec.lists().or(kept.unwrap_or_default()))
+    let mut spec = spec.clone();
+    let Some(known) = known else {
+        return spec;
+    };
+
+    for ip in known.kept_off.iter().map(|it| it.ip) {
+        let is_excluded =
+            spec.gateways.contains(&ip) || spec.exclude.iter().any(|it| it.contains(ip));
+        let subnet = spec.subnets.iter().find(|it| it.contains(ip));
+        let Some(subnet) = subnet.filter(|_| !is_excluded) else {
+            continue;
+        };
+        if known.spec.gateways.contains(&ip) && spec.gateway_for(*subnet).is_none() {
+            spec.gateways.push(ip);
+        } else {
+            spec.exclude.push(ip.into());
+        }
+    }
+
+    if survey.prunes(survey.is_own(known.topology.as_ref())) {
+        return spec;
+    }
+    spec.with_lists(spec.lists().or(known.spec.lists()))
 }
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
@@ -160,14 +250,14 @@ fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     match wanted {
         Wanted::Add(name, spec) => network::add(ctx, name, NetworkSpec::clone(spec)).map(drop),
-        Wanted::Change(name, records) => {
-            let (before, after) = &**records;
-            let doing = format!("cannot change network `{name}`");
-            network::change(ctx, name, before, after).map_err(|error| error.while_doing(&doing))
+        Wanted::Change(name, edit) => {
+            change_network(ctx, name, &edit.before, &edit.after, &edit.moving)
+                .map_err(|error| error.while_doing(&format!("cannot change network `{name}`")))
         }
-        Wanted::Repair(repairs) => {
+        Wanted::Repair(name, repairs) => {
             repairs.run(ctx, Kind::Nat)?;
-            repairs.run(ctx, Kind::Router)
+            repairs.run(ctx, Kind::Router)?;
+            update_members(ctx, name)
         }
     }
 }
@@ -175,9 +265,8 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
 pub(super) fn commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     match wanted {
         Wanted::Add(name, spec) => Ok(vec![command(name, spec)]),
-        // No command but `apply` changes more of a network than its access lists and its exit.
-        Wanted::Change(..) => Ok(Vec::new()),
-        Wanted::Repair(repairs) => repairs.commands(ctx),
+        Wanted::Change(name, edit) => Ok(vec![command(name, &edit.after.spec) + " --exact"]),
+        Wanted::Repair(_, repairs) => repairs.commands(ctx),
     }
 }
 

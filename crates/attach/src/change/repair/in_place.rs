@@ -96,6 +96,8 @@ fn mend(record: &AttachmentRecord, host: &HostSide, inside: &Inside, drift: &Dri
         | Drift::Unseen(_)
         | Drift::Stopped(_)
         | Drift::NewNamespace
+        | Drift::NetworkChanged(_)
+        | Drift::LeftBehind
         | Drift::NoHostLink(_)
         | Drift::NoLink(_)
         | Drift::NoParent(_)

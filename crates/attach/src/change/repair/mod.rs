@@ -5,11 +5,11 @@ mod name_clash;
 
 use super::transaction::{self, Reservation};
 use crate::access::labels;
-use crate::dhcp;
 use crate::inspect::drift::{Drift, needs_rebuild};
 use crate::inspect::{drift, find_renamed, host_side, missing_rules};
 use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::services::{backend, health};
+use crate::{dhcp, inherited};
 use in_place::{mending, mending_far};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -257,6 +257,8 @@ fn rebuild(
 ) -> Result<AttachmentRecord> {
     let lock = ctx.lock_bridge(&record.link)?;
     let mut pending = renewed(ctx, site, record)?;
+    // The network may have changed while the container was stopped.
+    inherited::update_record(ctx, &mut pending)?;
     let mut steps = taking_down(ctx, site, record, &mut pending)?;
     let found = attach_point(ctx, site, record, &mut pending)?;
     let own = record.addresses.iter().map(|ip| ip.ip());

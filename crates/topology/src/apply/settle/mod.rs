@@ -11,6 +11,7 @@ use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_spec::topology::{AttachmentItem, NetworkItem, Problems};
 use netpipe_spec::{IfName, LinkArg, TargetArg, Topology};
+use netpipe_tenants::ipam::change::affects_members;
 
 /// A topology with the kernel's names of links, whose networks leave nothing open.
 #[derive(Debug)]
@@ -60,7 +61,7 @@ pub fn settle(
     })
 }
 
-/// Whether there is nothing to choose, and no served network to conflict with.
+/// Whether there is nothing to choose, no served network to conflict with, and no network whose members must follow.
 fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
     let is_open = |item: &NetworkItem| item.request.spec.is_served() || item.request.auto_vlan;
     let needs_gateway = |AttachmentItem { request, .. }: &AttachmentItem| {
@@ -73,7 +74,10 @@ fn is_plain(ctx: &Context, topology: &Topology) -> Result<bool> {
         return Ok(false);
     }
     let known = ctx.registry()?.networks()?;
-    Ok(!known.iter().any(|(_, spec)| spec.is_served()))
+    Ok(!known.iter().any(|(name, spec)| {
+        let item = topology.networks.iter().find(|item| item.name == *name);
+        spec.is_served() || item.is_some_and(|item| affects_members(spec, &item.request.spec))
+    }))
 }
 
 fn check(topology: &Topology, options: &Options) -> Result<()> {

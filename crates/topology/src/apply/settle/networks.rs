@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::apply::networks::{is_late, is_same, may_change, with_kept_lists};
+use crate::apply::Prune;
+use crate::apply::networks::{
+    is_late, is_same, list_moving_members, may_change, with_kept_settings,
+};
 use crate::apply::prune::Leaving;
 use crate::apply::survey::Survey;
 use netpipe_base::{Error, Result};
@@ -10,7 +13,7 @@ use netpipe_plan::router::choose;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::topology::{NetworkItem, Problems};
 use netpipe_spec::{Exit, NetworkName, NetworkRequest, NetworkSpec, Topology};
-use netpipe_tenants::ipam::{network, served};
+use netpipe_tenants::ipam::{change, network, served};
 
 type Named = (NetworkName, NetworkRecord);
 
@@ -60,9 +63,11 @@ fn share_exits(survey: &Survey<'_>, items: &mut [NetworkItem], problems: &mut Pr
             problems.add(item.spot, &format!("networks.{}.exit", item.name), error);
         }
     }
-    for (_, NetworkRecord { spec, topology, .. }) in &survey.networks {
+    for (name, NetworkRecord { spec, topology, .. }) in &survey.networks {
+        let is_covered =
+            survey.options.prune != Prune::Settings || items.iter().any(|it| it.name == *name);
         if let Some((tenant, exit)) = spec.tenant.clone().zip(spec.exit.clone())
-            && !survey.prunes(survey.is_own(topology.as_ref()))
+            && !(is_covered && survey.prunes(survey.is_own(topology.as_ref())))
         {
             exits.entry(tenant).or_insert(exit);
         }
@@ -88,6 +93,7 @@ fn named(name: NetworkName, spec: NetworkSpec) -> Named {
         segment: None,
         max_connections: None,
         spec,
+        original: None,
         router: None,
         users: Vec::new(),
         kept_off: Vec::new(),
@@ -162,17 +168,45 @@ fn one(
             .exit
             .as_ref()
             .is_some_and(|it| is_in_file(survey.topology, it));
-    let wanted = with_kept_lists(survey, known, &spec);
+    let wanted = with_kept_settings(survey, known, &spec);
     match known {
         Some(known) if is_same(ctx, &known.spec, &wanted) => {}
         Some(known) if may_ask => {
             may_change(survey, name, known, &wanted)?;
-            network::admit_change(ctx, name, &known.spec, &wanted)?;
+            admit_edit(survey, leaving, name, known, &wanted)?;
+        }
+        // Otherwise the file's own attachments would leave a network that then cannot follow them.
+        Some(known)
+            if !is_late(survey, item) && may_change(survey, name, known, &wanted).is_ok() =>
+        {
+            admit_edit(survey, leaving, name, known, &wanted)?;
         }
         None if may_ask => network::admit_new(ctx, name, &spec)?,
         _ => {}
     }
     Ok(spec)
+}
+
+/// Refuses a change of a network that its members could not follow, apart from those that the file moves or prunes.
+fn admit_edit(
+    survey: &Survey<'_>,
+    leaving: &Leaving,
+    name: &NetworkName,
+    known: &NetworkRecord,
+    wanted: &NetworkSpec,
+) -> Result<()> {
+    let ctx = survey.ctx;
+    let mut moving = list_moving_members(survey, &known.spec, wanted);
+    let owners = survey.attachments.values().flatten().map(|it| &it.owner);
+    moving.extend(owners.filter(|it| leaving.detaches(it)).cloned());
+    change::admit_change(ctx, name, known, wanted, &moving)?;
+
+    // Pruning frees addresses, and so does a served network, whose stopped containers make way.
+    if moving.is_empty() && !known.spec.is_served() {
+        ctx.registry()?.refuse_outside(name, wanted)?;
+        change::admit_new_gateways(ctx, name, &known.spec, wanted)?;
+    }
+    Ok(())
 }
 
 /// Treats the addresses of the file's bridges and tunnels as `network add` will, when the host has them.

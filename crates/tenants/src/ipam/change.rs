@@ -1,0 +1,284 @@
+//! Changes a registered network, unless one of its members could not follow.
+
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use super::members::{find_inheritance, find_subnet, inherit_settings, is_left_behind};
+use super::{network, register, stopped};
+use crate::{access, exit};
+use netpipe_base::{Error, Result};
+use netpipe_context::Context;
+use netpipe_registry::docker::DockerNetwork;
+use netpipe_registry::inherited::MemberSettings;
+use netpipe_registry::keys;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, shown};
+
+/// Replaces a network that is still as the caller saw it, all or nothing.
+///
+/// The caller itself moves or detaches the members in `moving`. `update_members` makes this host's members match
+/// the stored network; after a failure it runs again, with the old network stored.
+pub fn replace_network(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    after: &NetworkRecord,
+    moving: &[Owner],
+    update_members: &dyn Fn(&Context) -> Result<()>,
+) -> Result<()> {
+    let old = &before.spec;
+    let mut after = after.clone();
+    if after.original.is_none() && affects_members(old, &after.spec) {
+        let members = ctx.registry()?.list_members_anywhere(name)?;
+        if members.iter().any(|member| member.inherited.is_none()) {
+            after.original = Some(Box::new(old.into()));
+        }
+    }
+
+    stopped::changing(ctx, |freed| {
+        let admit = |new: &NetworkSpec| {
+            admit_change(ctx, name, before, new, moving)?;
+            if old.why_unrouted().is_none()
+                && (old.tenant != new.tenant || new.why_unrouted().is_some())
+            {
+                freed.remove_services(&[name], |_| true)?;
+            }
+            if old.is_served() {
+                freed.make_way(&[name], |ip| find_subnet(&new.subnets, ip).is_none())?;
+            }
+            ctx.registry()?.refuse_outside(name, new)?;
+            admit_new_gateways(ctx, name, old, new)
+        };
+        let request = after.spec.clone().into();
+        register::put(
+            ctx,
+            name,
+            &request,
+            Some(before),
+            &after,
+            admit,
+            update_members,
+        )
+        .map(drop)
+    })
+}
+
+/// Refuses the new gateways of a network if containers have those addresses.
+pub fn admit_new_gateways(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let mut gateways = new.gateways.clone();
+    gateways.retain(|ip| !old.gateways.contains(ip));
+    network::admit_gateways(ctx, name, new, &gateways)
+}
+
+/// Whether existing members may have to change. They need not for ranges, access lists or a further subnet.
+pub fn affects_members(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+    describe_router_change(old, new).is_some()
+        || changes_segment(old, new)
+        || old.port_security != new.port_security
+        || old.gives_default_route() != new.gives_default_route()
+        || old.subnets.iter().any(|it| changes_subnet(old, new, *it))
+}
+
+fn changes_segment(old: &NetworkSpec, new: &NetworkSpec) -> bool {
+    old.bridge != new.bridge || old.vlan != new.vlan
+}
+
+/// Whether one of the old subnets gets another size or gateway.
+fn changes_subnet(old: &NetworkSpec, new: &NetworkSpec, subnet: IpNetwork) -> bool {
+    !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
+}
+
+/// Names a change of netpipe's own gateway that no member can follow in place.
+fn describe_router_change(old: &NetworkSpec, new: &NetworkSpec) -> Option<&'static str> {
+    let is_served = old.is_served() || new.is_served();
+    let changes = [
+        (old.tenant != new.tenant, "its tenant"),
+        (old.internal != new.internal, "--internal"),
+        (old.layer2 != new.layer2, "--layer2"),
+        (old.nat && !new.nat, "--nat"),
+        (is_served && changes_segment(old, new), "its bridge or VLAN"),
+    ];
+    let mut changes = changes.into_iter();
+    changes.find_map(|(differs, what)| differs.then_some(what))
+}
+
+/// Refuses a change that a member on any host, or a network of Docker's, could not follow. Changes nothing.
+pub fn admit_change(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+    moving: &[Owner],
+) -> Result<()> {
+    let old = &network::with_link_name(ctx, before.spec.clone())?;
+    access::admit::admit_defaults(ctx, name, Some(old), new)?;
+    exit::admit::admit(ctx, name, new)?;
+    if !affects_members(old, new) {
+        return Ok(());
+    }
+
+    if let Some(bridge) = new.bridge.as_ref().filter(|_| old.bridge != new.bridge) {
+        network::refuse_other_link(ctx, name, bridge)?;
+    }
+    if !old.port_security || changes_segment(old, new) {
+        network::refuse_open_ports(ctx, new, Some(name))?;
+    }
+    refuse_docker_networks(ctx, name, old, new)?;
+    refuse_docker_pools(name, before, new)?;
+
+    let settings = MemberSettings::from(old);
+    let original = before.original.as_deref().unwrap_or(&settings);
+    for member in ctx.registry()?.list_members_anywhere(name)? {
+        if moving.contains(&member.owner) {
+            continue;
+        }
+        if let Some(obstacle) = find_obstacle(&member, original, old, new) {
+            return Err(explain_obstacle(ctx, name, &member, &obstacle));
+        }
+    }
+    Ok(())
+}
+
+/// Why a member cannot follow, as the end of a sentence.
+fn find_obstacle(
+    member: &AttachmentRecord,
+    original: &MemberSettings,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<String> {
+    if let Some(what) = describe_router_change(old, new) {
+        return Some(format!("cannot follow a change of {what}"));
+    }
+
+    let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
+    let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
+    if is_left_behind(member, &old.into(), new) || gains_bridge && !is_in_new {
+        let vlan = member.access_vlan().map(|id| format!("VLAN {id} of "));
+        let vlan = vlan.unwrap_or_default();
+        return Some(format!("would stay behind in {vlan}`{}`", member.link));
+    }
+
+    let mut addresses = member.addresses.iter();
+    if let Some(why) = addresses.find_map(|it| find_address_obstacle(member, it.ip(), old, new)) {
+        return Some(why);
+    }
+
+    let updated = inherit_settings(member, &find_inheritance(member, Some(original))?, new);
+    if member.default_route && updated.gateways.len() < member.gateways.len() {
+        return Some("needs the gateway for its --default-route".into());
+    }
+    let secured = updated.config().check_port_security(Some(member.kind));
+    secured.err().map(|error| error.to_string())
+}
+
+fn find_address_obstacle(
+    member: &AttachmentRecord,
+    ip: IpAddr,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<String> {
+    let old_subnet = find_subnet(&old.subnets, ip).filter(|it| changes_subnet(old, new, *it))?;
+    let Some(subnet) = find_subnet(&new.subnets, ip) else {
+        return Some(format!("its address {ip} would be in no subnet"));
+    };
+
+    let has_broadcast = ip.is_ipv4() && subnet.prefix() < 31;
+    if has_broadcast && [subnet.network(), subnet.broadcast()].contains(&ip) {
+        return Some(format!("{ip} would be no host address of {subnet}"));
+    }
+    if old.is_served() && old.gateway_for(old_subnet) != new.gateway_for(subnet) {
+        return Some("cannot follow to another gateway, which is also its DNS server".into());
+    }
+    let engine = &member.engine_network.as_ref()?.name;
+    Some(format!(
+        "its {engine} cannot change the subnet or gateway of a running container"
+    ))
+}
+
+fn explain_obstacle(
+    ctx: &Context,
+    name: &NetworkName,
+    member: &AttachmentRecord,
+    obstacle: &str,
+) -> Error {
+    let Owner {
+        host,
+        target,
+        ifname,
+    } = &member.owner;
+    let place = (*host != ctx.host).then(|| format!(" on host `{}`", shown(host)));
+    let place = place.unwrap_or_default();
+    let remedy = if member.engine_network.is_some() {
+        format!("stop it{place}, repeat this command, and start it again")
+    } else {
+        format!("detach it first{place}: netpipe detach {target} {ifname}")
+    };
+
+    Error::conflict(format!(
+        "`{target}`{place} is in network `{name}`, and {obstacle}"
+    ))
+    .hint(remedy)
+    .hint(format!("`netpipe network show {name}` lists all members"))
+}
+
+/// Docker cannot change a network, so its next containers would get the old subnet and gateway. The agent recreates
+/// the networks that it keeps for served ones.
+fn refuse_docker_networks(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let is_changed = |it: &IpNetwork| old.subnets.contains(it) && changes_subnet(old, new, *it);
+    let is_outdated = |docker: &DockerNetwork| {
+        if docker.declared_name().as_ref() == Some(name) {
+            return describe_router_change(old, new).is_some()
+                || old.subnets.iter().any(is_changed);
+        }
+        let is_user = match docker.link() {
+            Ok(LinkArg::Network(network)) => network == *name,
+            Ok(LinkArg::Link(link)) => {
+                let is_in_vlan = docker.options().is_ok_and(|it| it.vlan == old.vlan);
+                docker.gives_addresses && old.bridge == Some(link.name) && is_in_vlan
+            }
+            _ => false,
+        };
+        is_user && !old.is_served() && docker.subnets.iter().any(is_changed)
+    };
+
+    let all = ctx.registry()?.singles(&keys::all_docker_networks())?;
+    let Some(docker) = all.into_iter().flatten().find(is_outdated) else {
+        return Ok(());
+    };
+    let id = shown(docker.id.get(..12).unwrap_or(&docker.id));
+    Err(Error::conflict(format!(
+        "Docker on host `{}` has a copy of network `{name}`, and cannot change it",
+        shown(&docker.host)
+    ))
+    .hint(format!(
+        "remove it with `docker compose down` or `docker network rm {id}`, and create it again with the new settings"
+    )))
+}
+
+/// A network of another driver that takes its addresses from netpipe has no record, but excludes its gateway.
+fn refuse_docker_pools(
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let excluded = before.kept_off.iter();
+    let mut subnets = excluded.filter_map(|it| find_subnet(&before.spec.subnets, it.ip));
+    let Some(subnet) = subnets.find(|it| !new.subnets.contains(it)) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "a Docker network takes its addresses from {subnet} of network `{name}`, and cannot change its subnet"
+    ))
+    .hint("remove it with `docker network rm`, and create it again with the new subnet"))
+}

@@ -1,0 +1,319 @@
+//! A network changes while it has members.
+
+use std::net::{IpAddr, UdpSocket};
+use std::thread;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::{Container, Host, Run, needs};
+
+pub const SMALL: &str = "network add n --bridge br0 --subnet 10.0.0.0/24,fd00::/64 \
+    --gateway 10.0.0.1,fd00::1 --default-route";
+pub const LARGE: &str = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 \
+    --gateway 10.0.1.1,fd00::ff --default-route --exact";
+
+/// A host on which `web` and `db` have automatic addresses in the network that `command` adds.
+fn create_host(command: &str) -> Host {
+    let host = Host::new();
+    host.netpipe(command).status(0);
+    for name in ["web", "db"] {
+        attach(&host, name, "");
+    }
+    host
+}
+
+fn attach(host: &Host, name: &str, options: &str) -> Container {
+    let container = host.container(name);
+    host.netpipe(format!("attach netns:{name} net:n {options}"))
+        .status(0);
+    container
+}
+
+fn apply(host: &Host, sections: &str) -> Run {
+    let file = format!("{{version: 1, name: site, {sections}}}");
+    host.call("apply --prune -f -").input(&file).run()
+}
+
+pub fn read_addressing(container: &Container) -> String {
+    container.sh("{ ip -o address show scope global | awk '{print $4}'
+        for v in 4 6; do ip -$v route show table all; done | grep -v 'table local'; } | sort")
+}
+
+pub fn is_large(container: &Container) -> bool {
+    let text = read_addressing(container);
+    let new = ["/23", "/60", "default via 10.0.1.1", "default via fd00::ff"];
+    let old = ["/24", "fd00::/64", "via 10.0.0.1", "via fd00::1 "];
+    new.iter().all(|it| text.contains(it)) && !old.iter().any(|it| text.contains(it))
+}
+
+fn count_secured_ports(host: &Host) -> usize {
+    host.sh("nft list tables").matches("netpipe-port-").count()
+}
+
+/// Runs a command while `db` sends datagrams to an address of `web`, each of which must arrive.
+fn run_without_loss(host: &Host, address: &str, command: &str) {
+    let ip: IpAddr = address.parse().unwrap();
+    let db = host.known("db");
+    assert!(db.comes_to_reach(address));
+    let receiver = host
+        .known("web")
+        .place()
+        .run(|| UdpSocket::bind((ip, 7)))
+        .unwrap();
+    receiver
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
+    let sender = db.place().run(|| UdpSocket::bind("[::]:0")).unwrap();
+
+    let mut child = host.call(command).spawn_piped();
+    while child.try_wait().unwrap().is_none() {
+        sender.send_to(b"x", (ip, 7)).expect(command);
+        receiver.recv(&mut [0]).expect(command);
+        thread::yield_now();
+    }
+    let output = child.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
+    let host = create_host(SMALL);
+    host.netpipe("ip reserve n 10.0.0.77").status(0);
+    let before = host.snapshot();
+    host.netpipe(format!("{LARGE} --dry-run"))
+        .status(0)
+        .stdout_has("`eth1` of `netns:db` gets the address 10.0.0.3/23");
+    before.assert_same(&host.snapshot());
+
+    run_without_loss(&host, "10.0.0.2", LARGE);
+    assert!(is_large(&host.known("web")) && is_large(&host.known("db")));
+    host.netpipe("check").status(0);
+    host.netpipe(LARGE).status(0).stdout_has("there already");
+
+    run_without_loss(&host, "fd00::2", &LARGE.replace("::ff", "::fe"));
+    host.netpipe(format!("{SMALL} --exact")).status(0);
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn a_served_network_grows_like_a_fresh_one() {
+    for kind in ["--tenant t", "--tenant t --layer2", "--bridge br0 --nat"] {
+        let large = format!("network add n {kind} --subnet 10.0.0.0/23,fd00::/60 --exact");
+        let host = create_host(&format!(
+            "network add n {kind} --subnet 10.0.0.0/24,fd00::/64"
+        ));
+        run_without_loss(&host, "10.0.0.2", &large);
+        host.netpipe("check").status(0);
+
+        let fresh = create_host(&large);
+        let web = host.known("web");
+        assert_eq!(read_addressing(&web), read_addressing(&fresh.known("web")));
+        attach(&host, "far", "10.0.1.9/23 fd00:0:0:9::9/60");
+        for address in ["10.0.0.1", "fd00::1", "10.0.1.9", "fd00:0:0:9::9"] {
+            assert!(web.comes_to_reach(address), "{kind}: {address}");
+        }
+    }
+}
+
+#[test]
+fn a_tenants_gateway_stays_while_it_has_members() {
+    let host = create_host("network add n --tenant t --subnet 10.0.1.0/24");
+    host.netpipe("attach host net:n").status(0);
+    attach(&host, "api", "--service api -p 8080:80");
+    let grow = "network add n --tenant t --subnet 10.0.0.0/23 --exact";
+    host.netpipe(grow).status(0);
+    host.known("web")
+        .sh("ip route | grep 'default via 10.0.1.1'");
+    host.netpipe("check").status(0);
+    host.netpipe("network add n --tenant t --exact")
+        .stdout_has("there already");
+
+    let before = host.snapshot();
+    for option in ["--gateway 10.0.0.1", "--internal", "--layer2"] {
+        host.netpipe(format!("{grow} {option}"))
+            .stderr_has("cannot follow");
+    }
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn what_a_member_has_specified_stays() {
+    let host = create_host(SMALL);
+    let own = attach(&host, "own", "10.0.0.9/24 --gateway 10.0.0.1");
+    let before = read_addressing(&own);
+    host.netpipe(LARGE)
+        .status(0)
+        .stderr_has("keep the prefix length");
+
+    let without_gateway = "network add n --bridge br0 --subnet 10.0.0.0/23,fd00::/60 --exact";
+    host.netpipe(without_gateway).status(0);
+    assert!(!read_addressing(&host.known("web")).contains("default"));
+    host.netpipe(LARGE).status(0);
+    assert!(is_large(&host.known("web")));
+    assert_eq!(read_addressing(&own), before);
+
+    attach(&host, "routed", "--default-route");
+    host.netpipe(without_gateway)
+        .stderr_has("needs the gateway for its --default-route");
+}
+
+#[test]
+fn members_follow_port_security_unless_they_have_chosen() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let host = create_host(SMALL);
+    attach(&host, "always", "--port-security");
+    attach(&host, "never", "--no-port-security");
+
+    for (option, ports) in [("--port-security", 3), ("", 1)] {
+        run_without_loss(&host, "10.0.0.2", &format!("{SMALL} {option} --exact"));
+        assert_eq!(count_secured_ports(&host), ports);
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_member_without_a_namespace_follows_when_it_returns() {
+    let host = create_host(SMALL);
+    host.remove(host.known("web"));
+    host.netpipe(LARGE).status(0);
+
+    let web = host.container("web");
+    host.netpipe("check --repair").status(0);
+    assert!(is_large(&web));
+}
+
+#[test]
+fn members_of_an_earlier_release_follow() {
+    let host = create_host(SMALL);
+    let own = attach(&host, "own", "--gateway 10.0.0.254");
+    host.rewrite(|text| match serde_json::from_str(text) {
+        Ok(Value::Object(mut record)) if record.contains_key("inherited") => {
+            record.remove("inherited");
+            Value::Object(record).to_string()
+        }
+        _ => text.to_owned(),
+    });
+    let before = host.snapshot();
+    host.netpipe("check --repair").status(0);
+    before.assert_same(&host.snapshot());
+
+    host.netpipe(LARGE).status(0);
+    assert!(is_large(&host.known("web")));
+    own.sh("ip route | grep 'default via 10.0.0.254'");
+}
+
+#[test]
+fn a_failed_change_is_undone_and_a_killed_one_is_finished() {
+    let host =
+        create_host("network add n --bridge br0 --subnet 10.0.0.0/24 --range 10.0.0.2-10.0.0.9");
+    let back = "network add n --bridge br0 --subnet 10.0.0.0/24 --exact";
+    let change = "network add n --bridge br0 --subnet 10.0.0.0/23 --gateway 10.0.0.1 --default-route --exact";
+    let [after, before] = [change, back].map(|command| {
+        host.netpipe(command).status(0);
+        host.snapshot()
+    });
+
+    for point in 1.. {
+        let failed = host.call(change).fault(&format!("fail:{point}")).run();
+        if failed.code() == Some(0) {
+            assert!(point > 4);
+            break;
+        }
+        failed.stderr_has("nothing has changed");
+        before.assert_same(&host.snapshot());
+
+        for remedy in [change, "check --repair"] {
+            host.call(change)
+                .fault(&format!("kill:{point}"))
+                .run()
+                .killed();
+            host.netpipe(remedy).status(0);
+            after.assert_same(&host.snapshot());
+            host.netpipe(back).status(0);
+        }
+    }
+}
+
+#[test]
+fn a_network_moves_only_with_all_its_members() {
+    let host = Host::new();
+    host.container("web");
+    let write_file = |bridge| {
+        format!(
+            "networks: {{n: {{bridge: {bridge}, subnet: 10.0.0.0/24}}}}, \
+         attachments: {{'netns:web': [{{link: 'net:n', ifname: eth1}}]}}"
+        )
+    };
+    apply(&host, &write_file("br0")).status(0);
+    attach(&host, "db", "none");
+
+    let before = host.snapshot();
+    apply(&host, &write_file("br1"))
+        .stderr_has("`netns:db` is in network `n`, and would stay behind in `br0`");
+    before.assert_same(&host.snapshot());
+
+    host.netpipe("detach netns:db").status(0);
+    let file = format!("{{version: 1, name: site, {}}}", write_file("br1"));
+    host.call("apply -f -")
+        .input(&file)
+        .fault("kill:1")
+        .run()
+        .killed();
+    host.netpipe("check").stdout_has("its network has moved");
+    apply(&host, &write_file("br1")).status(0);
+    host.sh("ip link show master br1 | grep -q .");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn an_empty_network_gains_a_tenant_and_keeps_its_owner() {
+    let host = Host::new();
+    apply(&host, "networks: {n: {subnet: 10.0.0.0/24}}").status(0);
+    host.netpipe("ip reserve n 10.0.0.77").status(0);
+    host.netpipe("network add n --tenant t --exact")
+        .status(0)
+        .stdout_has("10.0.0.0/24");
+    host.netpipe("ip list n").stdout_has("10.0.0.77");
+    host.netpipe("check").status(0);
+
+    // Only the owner may change it without --replace.
+    apply(&host, "networks: {n: {subnet: 10.0.0.0/23}}").status(0);
+}
+
+#[test]
+fn a_plain_repeat_says_what_stays_or_differs() {
+    let host = Host::new();
+    let add = "network add n --tenant t --subnet 10.0.0.0/24";
+    host.netpipe(format!("{add} --in none")).status(0);
+    host.netpipe(add)
+        .status(0)
+        .stderr_has("keeps --in none")
+        .stderr_has("--exact");
+    host.netpipe(format!("{add} --exclude 10.0.0.9"))
+        .stderr_has("10.0.0.9")
+        .stderr_has("--exact");
+    host.netpipe(format!("{add} --exact"))
+        .status(0)
+        .stdout_lacks("--in none");
+}
+
+#[test]
+fn exact_leaves_the_exit_of_a_tenant_with_other_networks() {
+    let host = Host::new();
+    host.sh("ip link add wg0 up type veth peer name far0");
+    host.netpipe("network add m --tenant t --exit wg0")
+        .status(0);
+    host.netpipe("network add n --tenant t").status(0);
+
+    let exact = "network add n --tenant t --exact";
+    for command in [exact, &format!("{exact} --no-exit")] {
+        host.netpipe(command)
+            .stderr_has("netpipe tenant set t --no-exit");
+        host.netpipe("network show m").stdout_has("exit wg0");
+    }
+    host.netpipe("network del m").status(0);
+    host.netpipe(exact).status(0).stdout_lacks("--exit wg0");
+}
