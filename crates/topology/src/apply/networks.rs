@@ -65,7 +65,7 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
                 found.map(|repairs| Wanted::Repair(name.clone(), repairs))
             }
             Some(known) => {
-                change.reasons = differences(&known.spec, spec);
+                change.reasons = known.spec.describe_differences(spec);
                 plan_edit(survey, name, known, spec, &mut change.reasons)
             }
         };
@@ -208,7 +208,7 @@ pub(super) fn may_change(
     }
     Err(Error::conflict(format!(
         "network `{name}` is registered already, and {}",
-        differences(&known.spec, wanted).join("; ")
+        known.spec.describe_differences(wanted).join("; ")
     ))
     .hint("pass --replace to change it"))
 }
@@ -217,34 +217,6 @@ pub(super) fn may_change(
 pub(super) fn is_same(ctx: &Context, known: &NetworkSpec, wanted: &NetworkSpec) -> bool {
     let named = || network::with_link_name(ctx, known.clone());
     known == wanted || named().is_ok_and(|known| known == *wanted)
-}
-
-fn differences(is: &NetworkSpec, wanted: &NetworkSpec) -> Vec<String> {
-    let rows = |spec: &NetworkSpec| {
-        let word = |is_so: bool, word: &str| if is_so { word } else { "" }.to_owned();
-        [
-            ("tenant", listed(&spec.tenant)),
-            ("outbound access", word(spec.has_way_out(), "NAT")),
-            ("exit", listed(&spec.exit)),
-            ("bridge", listed(&spec.bridge)),
-            ("VLAN", listed(spec.vlan)),
-            ("subnets", listed(&spec.subnets)),
-            ("gateways", listed(&spec.gateways)),
-            ("default route", word(spec.default_route, "yes")),
-            ("port security", word(spec.port_security, "yes")),
-            ("layer 2", word(spec.layer2, "yes")),
-            ("ranges", listed(&spec.ranges)),
-            ("exclude", listed(&spec.exclude)),
-        ]
-    };
-    let or_none = |text: String| if text.is_empty() { "none".into() } else { text };
-    let both = rows(is).into_iter().zip(rows(wanted));
-    both.filter(|(is, wanted)| is != wanted)
-        .map(|((what, is), (_, wanted))| {
-            format!("its {what}: {}, not {}", or_none(is), or_none(wanted))
-        })
-        .chain(is.lists().differences(&wanted.lists()))
-        .collect()
 }
 
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
@@ -264,27 +236,8 @@ pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
 
 pub(super) fn commands(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     match wanted {
-        Wanted::Add(name, spec) => Ok(vec![command(name, spec)]),
-        Wanted::Change(name, edit) => Ok(vec![command(name, &edit.after.spec) + " --exact"]),
+        Wanted::Add(name, spec) => Ok(vec![spec.format_command(name)]),
+        Wanted::Change(name, edit) => Ok(vec![edit.after.spec.format_command(name) + " --exact"]),
         Wanted::Repair(_, repairs) => repairs.commands(ctx),
     }
-}
-
-fn command(name: &NetworkName, spec: &NetworkSpec) -> String {
-    let mut words = vec![format!("netpipe network add {name}")];
-    words.extend(spec.tenant.iter().map(|one| format!("--tenant {one}")));
-    words.extend(spec.internal.then(|| "--internal".into()));
-    words.extend(spec.layer2.then(|| "--layer2".into()));
-    words.extend(spec.nat.then(|| "--nat".into()));
-    words.extend(spec.bridge.iter().map(|one| format!("--bridge {one}")));
-    words.extend(spec.vlan.iter().map(|one| format!("--vlan {one}")));
-    words.extend(spec.subnets.iter().map(|one| format!("--subnet {one}")));
-    words.extend(spec.gateways.iter().map(|one| format!("--gateway {one}")));
-    words.extend(spec.default_route.then(|| "--default-route".into()));
-    words.extend(spec.port_security.then(|| "--port-security".into()));
-    words.extend(spec.ranges.iter().map(|one| format!("--range {one}")));
-    words.extend(spec.exclude.iter().map(|one| format!("--exclude {one}")));
-    words.extend(spec.lists().options());
-    words.extend(spec.exit.iter().map(|one| format!("--exit {one}")));
-    words.join(" ")
 }
