@@ -181,11 +181,15 @@ impl Add {
             .map_err(|error| error.hint("or specify the network's tenant: --tenant NAME"))
     }
 
+    /// Whether the command names a setting that changes without `--exact`.
+    fn names_update(&self, asked: &NetworkSpec) -> bool {
+        asked.is_restricted() || self.no_in || self.no_out || self.no_exit || self.options.ipv6
+    }
+
     /// Changes the defaults, the exit or IPv6 of an existing network, and returns whether it differs. Returns none if
     /// the command names none of them, or describes another network.
     fn change(&self, ctx: &Context, request: &NetworkRequest) -> Result<Option<bool>> {
-        let removes = self.no_in || self.no_out || self.no_exit;
-        if !request.spec.is_restricted() && !removes && !self.options.ipv6 {
+        if !self.names_update(&request.spec) {
             return Ok(None);
         }
         let known = ctx.registry()?.network_record(&self.name)?;
@@ -221,7 +225,7 @@ impl Add {
         if is_new && has_no_link && !is_for_link() {
             out.warn(&format!(
                 "a network with only --subnet just manages addresses, and Docker cannot use it; for `docker run \
-                 --network`, remove it and run: netpipe network add {name} --tenant {name} --subnet {subnets}"
+                 --network`, run: netpipe network add {name} --tenant {name} --subnet {subnets} --exact"
             ));
         }
         Ok(is_new)
@@ -230,9 +234,13 @@ impl Add {
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let mut request = self.options.clone().into_request()?;
         let auto_vlan = request.auto_vlan;
+        let asked = request.spec.clone();
         let mut differences = Vec::new();
         let action = if self.exact {
             request.spec.tenant = self.tenant()?;
+            if self.no_exit {
+                defaults::refuse_shared_exit(ctx, &self.name, &request.spec)?;
+            }
             let object = ExactObject::for_network(ctx, self.name.clone(), request)?;
             if self.dry_run {
                 return exact::print_preview(ctx, &object, out);
@@ -251,6 +259,12 @@ impl Add {
         let spec = network::find(ctx, &self.name)?;
         if updated || spec.as_ref().is_some_and(NetworkSpec::is_served) {
             kept::follow(ctx, std::slice::from_ref(&self.name));
+        }
+        // A command with only a list or an exit is meant to leave the rest alone.
+        let is_partial =
+            self.names_update(&asked) && !self.exact && asked.is_like(&NetworkSpec::default());
+        if let Some(stored) = spec.as_ref().filter(|_| !made && !is_partial) {
+            defaults::warn_of_kept_settings(ctx, &self.name, &asked, stored)?;
         }
         let word = match (made, updated) {
             (true, _) => "registered",

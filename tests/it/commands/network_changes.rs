@@ -167,11 +167,19 @@ fn members_follow_port_security_unless_they_have_chosen() {
     attach(&host, "always", "--port-security");
     attach(&host, "never", "--no-port-security");
 
-    for (option, ports) in [("--port-security", 3), ("", 1)] {
+    for (option, ports) in [("--port-security", 3), ("", 1), ("--port-security", 3)] {
         run_without_loss(&host, "10.0.0.2", &format!("{SMALL} {option} --exact"));
         assert_eq!(count_secured_ports(&host), ports);
         host.netpipe("check").status(0);
     }
+
+    // Only `web` makes the setting its own.
+    host.netpipe("attach netns:web net:n --port-security --exact")
+        .status(0);
+    host.netpipe("attach netns:db net:n -i eth1 --mtu 1400 --replace")
+        .status(0);
+    host.netpipe(format!("{SMALL} --exact")).status(0);
+    assert_eq!(count_secured_ports(&host), 2);
 }
 
 #[test]

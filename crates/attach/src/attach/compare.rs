@@ -255,7 +255,13 @@ pub fn keep_lasting(request: &Attachment, before: &AttachmentRecord) -> Attachme
     let mut request = request.clone();
     request.shape = request.shape.or(before.shape);
     if request.wants_port_security().is_none() && request.at_start.is_none() {
-        request.port_security = before.has_port_security();
+        // What the network gives must not become the attachment's own, or it would outlast the network's setting.
+        let is_inherited = request.network == before.network
+            && before
+                .inherited
+                .as_ref()
+                .is_some_and(|it| it.settings.port_security && !it.own_port_security);
+        request.port_security = before.has_port_security() && !is_inherited;
         request.no_port_security = before.port_security == Some(false);
     }
     if let (Some(wanted), Some(end)) = (&mut request.peer, &before.peer) {

@@ -120,6 +120,23 @@ pub fn describe_ignored_options(request: &Attachment, record: &AttachmentRecord)
         !request.may_be_reserved().is_empty() && !has.reserved,
         "it lacks --reserved",
     );
+    if let Some(inherited) = &record.inherited {
+        diff.conflict(
+            request.port_security
+                && record.has_port_security()
+                && inherited.settings.port_security
+                && !inherited.own_port_security,
+            "it has port security only from its network",
+        );
+        let is_inherited =
+            |ip| record.gateways.contains(ip) && !inherited.own_gateways.contains(ip);
+        diff.conflict(
+            inherited.settings.default_route
+                && record.metric.is_none()
+                && request.gateways.iter().any(is_inherited),
+            "it has its gateway only from its network",
+        );
+    }
     for subnet in request.subnets.iter().filter(|_| record.auto) {
         let is_in = |own: &IpNetwork| subnet.contains(own.ip()) && subnet.prefix() == own.prefix();
         diff.conflict(

@@ -69,12 +69,15 @@ pub fn add_for(
     }
     spec.exit = spec.exit.or_else(|| known.exit.clone());
     let spec = spec.with_lists(spec.lists().or(known.lists()));
-    if with_link_name(ctx, known)? != spec {
+    let known = with_link_name(ctx, known)?;
+    if known != spec {
+        let differences = known.describe_differences(&spec).join("; ");
         return Err(Error::conflict(format!(
-            "network `{name}` is registered already, and differs"
+            "network `{name}` is registered already, and differs: {differences}"
         ))
         .hint(format!(
-            "see `netpipe network show {name}`, or remove it with `netpipe network del {name}`"
+            "to change it: {} --exact",
+            spec.format_command(name)
         )));
     }
     if users.is_empty() {
