@@ -55,7 +55,7 @@ pub struct Compose {
 enum Command {
     /// Print the options of `up` in the format that Compose reads
     Metadata,
-    /// Create the missing bridge, network and tunnel of a Compose service with netpipe as provider
+    /// Create or change the bridge, network and tunnel of a Compose service with netpipe as provider
     Up(Box<Wanted>),
     /// Remove the objects of a Compose service that no other one uses
     Down(Service),

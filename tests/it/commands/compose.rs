@@ -252,18 +252,13 @@ fn the_first_service_to_leave_hands_on_to_the_next() {
 
 /// What a killed `up` left goes with the next one, though it asks for something else.
 #[test]
-fn options_may_change_after_a_crash_and_not_while_it_is_up() {
+fn options_may_change_after_a_crash() {
     let host = Host::new();
     host.call(UP).fault("kill:4").run().killed();
     host.netpipe("compose list").status(0).stdout_has("pending");
     let other = "compose --project-name=lamp up --bridge=br-other net";
     host.netpipe(other).status(0);
     host.try_sh("ip link show br-lamp").status(1);
-    host.netpipe(UP)
-        .status(3)
-        .stdout_has("\"type\":\"error\"")
-        .stderr_has("it is up with other options: -bridge=br-other")
-        .stderr_has("docker compose down");
     host.sh("ip link show br-other");
 }
 

@@ -13,6 +13,7 @@ mod bridge_record;
 mod check_repair;
 mod completion;
 mod compose;
+mod compose_edit;
 mod declared_options;
 mod detach;
 mod docker_syntax;

@@ -181,3 +181,36 @@ fn a_service_hands_on_what_another_one_uses() {
     }
     .survives_every_fault();
 }
+
+fn edit_survives_every_fault(command: &'static str) {
+    Plan {
+        setup: |host| {
+            underlay(host);
+            up(host);
+        },
+        command,
+        reset: up,
+        least: 6,
+        failed: Failed::Undone,
+        collected: Collected::Recorded,
+        stays: None,
+    }
+    .survives_every_fault();
+}
+
+#[test]
+fn an_edit_changes_objects_in_place_and_adds_a_tunnel() {
+    if needs("vxlan") {
+        edit_survives_every_fault(
+            "compose --project-name=lamp up --bridge=br-lamp --bridge-address=10.51.0.1/24 --network=lamp \
+             --subnet=10.51.0.0/24 --address=auto --tunnel=vx10 --kind=vxlan --vni=10 --remote=192.0.2.2 net",
+        );
+    }
+}
+
+#[test]
+fn an_edit_replaces_objects() {
+    edit_survives_every_fault(
+        "compose --project-name=lamp up --bridge=br-new --network=new --subnet=10.50.0.0/24 --address=auto net",
+    );
+}

@@ -3,6 +3,9 @@
 pub mod metadata;
 pub mod options;
 mod spelling;
+mod support;
+
+pub use support::ComposeProvider;
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -45,9 +48,20 @@ pub fn up(
     service: &ComposeName,
     wanted: &Segment,
 ) -> Result<Vec<Message>> {
-    let up = compose::up(ctx, project, service, wanted)?;
-    netpipe_tenants::follow_host_routing(ctx);
-    let mut all: Vec<_> = infos("made", &up.made).collect();
+    if let Some(known) = compose::find(ctx, project, service)?
+        && compose::is_edited(&known, wanted)
+        && let Err(error) = support::release_removed_containers(ctx, &known)
+    {
+        ctx.warn(format!(
+            "cannot release the attachments of removed containers: {error}"
+        ));
+    }
+    let up = compose::up(ctx, &ComposeProvider, project, service, wanted)?;
+
+    let mut all: Vec<_> = infos("removed", &up.removed)
+        .chain(infos("changed", &up.changed))
+        .chain(infos("made", &up.made))
+        .collect();
     let mut set = |name: &str, value: String| all.push(Message::SetEnv(format!("{name}={value}")));
     let bridge = wanted.bridge_name();
     bridge

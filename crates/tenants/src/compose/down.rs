@@ -2,7 +2,7 @@
 
 use super::is_its_own;
 use crate::users::{SharedObject, UserQuery, release_object};
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
 use netpipe_host::bridge::{self, NewBridge, owner};
@@ -41,6 +41,51 @@ impl Down {
 /// Removes the unused objects that were created for a record, and then the record unless an object
 /// stays. The caller holds the lock.
 pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
+    let (left, outcome) = release_claims(ctx, record)?;
+    if outcome.stays.is_empty() {
+        ctx.registry()?.forget(record)?;
+        fault::point("the commit")?;
+    } else if left != *record {
+        ctx.registry()?.swap(record, &left)?;
+    }
+    Ok(outcome)
+}
+
+/// Releases the objects that an edit `drops`. Returns the record without them, and what was removed.
+pub(super) fn release_dropped(
+    ctx: &Context,
+    record: &ComposeRecord,
+    drops: impl Fn(&SharedObject) -> bool,
+) -> Result<(ComposeRecord, Vec<String>)> {
+    let mut kept = record.clone();
+    let dropped = ComposeRecord {
+        bridge: kept
+            .bridge
+            .take_if(|claim| drops(&SharedObject::Bridge(claim.name.clone()))),
+        network: kept
+            .network
+            .take_if(|claim| drops(&SharedObject::Network(claim.name.clone()))),
+        tunnel: kept
+            .tunnel
+            .take_if(|claim| drops(&SharedObject::Tunnel(claim.name.clone()))),
+        ..record.clone()
+    };
+
+    let (_, outcome) = release_claims(ctx, &dropped)?;
+    if let Some(stays) = outcome.stays.first() {
+        return Err(Error::conflict(format!(
+            "objects of its previous options are still in use: {stays}"
+        ))
+        .hint("see `netpipe list` and `netpipe ip list`; remove what uses them"));
+    }
+    if kept != *record {
+        ctx.registry()?.swap(record, &kept)?;
+    }
+    Ok((kept, outcome.removed))
+}
+
+/// Returns the record with only the claims of objects that are still in use.
+fn release_claims(ctx: &Context, record: &ComposeRecord) -> Result<(ComposeRecord, Down)> {
     let mut outcome = Down::default();
     let others = super::others(ctx, record)?;
     hand_on(ctx, record, &others)?;
@@ -62,13 +107,7 @@ pub(super) fn down(ctx: &Context, record: &ComposeRecord) -> Result<Down> {
     {
         left.bridge = None;
     }
-    if outcome.stays.is_empty() {
-        ctx.registry()?.forget(record)?;
-        fault::point("the commit")?;
-    } else if left != *record {
-        ctx.registry()?.swap(record, &left)?;
-    }
-    Ok(outcome)
+    Ok((left, outcome))
 }
 
 /// Transfers the objects created for this record to other services that use them.
@@ -167,9 +206,10 @@ fn remove_tunnel(
         return Ok(true);
     }
     let known = ctx.registry()?.tunnel(name)?;
-    let is_replaced = known
-        .zip(claim.encap.as_ref())
-        .is_some_and(|(known, encap)| known.encap != *encap);
+    let is_replaced = record.edit.is_none()
+        && known
+            .zip(claim.encap.as_ref())
+            .is_some_and(|(known, encap)| known.encap != *encap);
 
     let object = SharedObject::Tunnel(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);
@@ -190,8 +230,8 @@ fn remove_network(
     }
     // A Docker pool adds its gateway and exclusions to a network.
     let known = ctx.registry()?.network_record(name)?;
-    let is_replaced =
-        known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
+    let is_replaced = record.edit.is_none()
+        && known.is_some_and(|known| known.spec != claim.spec && known.kept_off.is_empty());
 
     let object = SharedObject::Network(name.clone());
     let gone = release_object(ctx, &object, &record.into(), claim.made && !is_replaced);

@@ -12,9 +12,11 @@
 //! other's complete records.
 
 mod down;
+mod edit;
 mod up;
 
 pub use down::Down;
+pub use edit::{ProviderSupport, is_edited};
 pub use up::Up;
 
 use crate::users::{self, SharedObject, UserQuery, lock_users};
@@ -28,20 +30,28 @@ use netpipe_registry::record::{OWN_BRIDGE, State};
 use netpipe_registry::single::Single as _;
 use netpipe_spec::{ComposeName, IfName, Segment};
 
-/// Creates the objects that a service requests, or those that are missing.
+/// Creates the objects that a service requests, or those that are missing, and applies edited options.
 ///
 /// # Errors
-/// A conflict if an object belongs to someone else, or if the service is up with other options.
+/// A conflict if an object belongs to someone else, or if attachments cannot follow an edit.
 /// After any other error nothing is changed.
 pub fn up(
     ctx: &Context,
+    support: &dyn ProviderSupport,
     project: &ComposeName,
     service: &ComposeName,
     wanted: &Segment,
 ) -> Result<Up> {
     while_doing(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_users(ctx)?;
-        let known = known(ctx, project, service)?;
+        let known = match known(ctx, project, service)? {
+            Some(record) => clear_leftovers(ctx, support, record, wanted)?,
+            None => None,
+        };
+        if let Some(known) = known.as_ref().filter(|known| is_edited(known, wanted)) {
+            return edit::apply_edit(ctx, support, known, wanted);
+        }
+
         // A running service keeps the link names with which it came up.
         let wanted = match &known {
             Some(_) => wanted.clone(),
@@ -49,6 +59,42 @@ pub fn up(
         };
         up::up(ctx, known, project, service, &wanted)
     })
+}
+
+/// Removes or undoes what `down` or a killed `up` with other options has left. Returns the record if it remains.
+fn clear_leftovers(
+    ctx: &Context,
+    support: &dyn ProviderSupport,
+    record: ComposeRecord,
+    wanted: &Segment,
+) -> Result<Option<ComposeRecord>> {
+    if *record.edit.as_ref().unwrap_or(&record.asked) == wanted.asked {
+        return Ok(Some(record));
+    }
+
+    let mut remaining = Some(record.clone());
+    if record.is_unfinished() {
+        down::down(&ctx.uninterruptible(), &down::leaving(ctx, &record)?)?;
+        remaining = find(ctx, &record.project, &record.service)?;
+    }
+    remaining
+        .map(|record| edit::undo_edit(ctx, support, record))
+        .transpose()
+}
+
+/// Returns a service to the options that it had before a killed edit. Returns whether there was such an edit.
+pub fn undo_killed_edit(
+    ctx: &Context,
+    support: &dyn ProviderSupport,
+    seen: &ComposeRecord,
+) -> Result<bool> {
+    let _lock = lock_users(ctx)?;
+    let record = known(ctx, &seen.project, &seen.service)?;
+    let Some(record) = record.filter(|record| record.edit.is_some() && !record.is_unfinished())
+    else {
+        return Ok(false);
+    };
+    edit::undo_edit(ctx, support, record).map(|_| true)
 }
 
 /// A service's request with alternative link names replaced by the recorded ones.
@@ -217,7 +263,7 @@ pub(super) fn is_its_own(
         // Open vSwitch's database survives a reboot.
         return Ok(true);
     }
-    let unknown = claim.index == 0 && record.state == State::Pending;
+    let unknown = claim.index == 0 && (record.state == State::Pending || record.edit.is_some());
     Ok(record.boot_id == ctx.boot_id()? && (unknown || claim.index == found.index))
 }
 

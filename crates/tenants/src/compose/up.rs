@@ -17,29 +17,18 @@ use netpipe_registry::compose::{
 };
 use netpipe_registry::record::{State, VERSION};
 use netpipe_registry::{Registry, pool};
-use netpipe_spec::{
-    ComposeName, NetworkName, NetworkSpec, Segment, SegmentBridge, TunnelSpec, VlanProtocol,
-};
+use netpipe_spec::{ComposeName, NetworkName, NetworkSpec, Segment, SegmentBridge, TunnelSpec};
 
 #[derive(Debug)]
 pub struct Up {
     pub record: ComposeRecord,
     pub made: Vec<String>,
+    pub changed: Vec<String>,
+    pub removed: Vec<String>,
     /// The reserved addresses with their labels, in the order of the request.
     pub addresses: Vec<(Option<String>, IpAddr)>,
     /// The tunnel's MTU.
     pub mtu: Option<u32>,
-}
-
-/// The service's existing record, if it can be reused. Leftovers of a crash or a `down` are removed
-/// first if the options differ.
-fn kept(ctx: &Context, old: ComposeRecord, wanted: &Segment) -> Result<Option<ComposeRecord>> {
-    if old.asked != wanted.asked && (old.leaving || old.state == State::Pending) {
-        remove_rest(ctx, &old)?;
-        return Ok(None);
-    }
-    refuse_other(&old, wanted)?;
-    Ok(Some(old))
 }
 
 /// Creates the missing objects, and rolls back on failure. The caller holds the lock.
@@ -50,8 +39,6 @@ pub(super) fn up(
     service: &ComposeName,
     wanted: &Segment,
 ) -> Result<Up> {
-    let known = known.map(|old| kept(ctx, old, wanted)).transpose()?;
-    let known = known.flatten();
     let was_up = known
         .as_ref()
         .is_some_and(|old| old.state == State::Active && !old.leaving);
@@ -63,16 +50,7 @@ pub(super) fn up(
     if known.as_ref() != Some(&record) {
         ctx.registry()?.replace(known.as_ref(), &record)?;
     }
-    let mut work = Work {
-        ctx,
-        stored: record.clone(),
-        outcome: Up {
-            record,
-            made: Vec::new(),
-            addresses: Vec::new(),
-            mtu: None,
-        },
-    };
+    let mut work = Work::new(ctx, record);
     match work.run(wanted, was_up) {
         Ok(()) => {
             if let (Some(bridge), Some((_, spec))) = (&wanted.bridge, &wanted.network)
@@ -88,39 +66,26 @@ pub(super) fn up(
     }
 }
 
-/// Removes the leftovers of a service that had other options.
-fn remove_rest(ctx: &Context, old: &ComposeRecord) -> Result<()> {
-    let leaving = down::leaving(ctx, old)?;
-    let outcome = down::down(&ctx.uninterruptible(), &leaving)?;
-    match outcome.stays.first() {
-        None => Ok(()),
-        Some(stays) => Err(Error::conflict(format!(
-            "objects of its previous options are still in use: {stays}"
-        ))
-        .hint("see `netpipe list`; detach what uses it")),
-    }
+/// Creates the objects that an edit adds, and commits the edit. The caller undoes a failure.
+pub(super) fn complete_edit(ctx: &Context, known: &ComposeRecord, wanted: &Segment) -> Result<Up> {
+    let record = ComposeRecord {
+        asked: known.asked.clone(),
+        edit: known.edit.clone(),
+        ..claims(ctx, Some(known), &known.project, &known.service, wanted)?
+    };
+    ctx.registry()?.swap(known, &record)?;
+
+    let mut work = Work::new(ctx, record);
+    work.run(wanted, true).map(|()| work.outcome)
 }
 
-/// Refuses options that differ from those of the running service. Only addresses may change.
-fn refuse_other(known: &ComposeRecord, wanted: &Segment) -> Result<()> {
-    let fixed = |asked: &[String]| -> Vec<String> {
-        let all = asked.iter().filter(|one| !one.starts_with("address="));
-        all.cloned().collect()
-    };
-    let (was, is) = (fixed(&known.asked), fixed(&wanted.asked));
-    if was == is {
-        return Ok(());
-    }
-    let gone = was.iter().filter(|one| !is.contains(one));
-    let new = is.iter().filter(|one| !was.contains(one));
-    let all: Vec<_> = gone
-        .map(|one| format!("-{one}"))
-        .chain(new.map(|one| format!("+{one}")))
-        .collect();
-    Err(
-        Error::conflict(format!("it is up with other options: {}", all.join(" ")))
-            .hint("take it down first: docker compose down"),
-    )
+pub(super) fn bridge_request(asked: &SegmentBridge, ovs: bool) -> Result<NewBridge> {
+    let item = asked.options.clone().into_item(&asked.link)?;
+    Ok(NewBridge {
+        ovs,
+        compose: true,
+        ..NewBridge::from(&item)
+    })
 }
 
 /// Builds the pending record, whose claims say which objects are to be created.
@@ -227,7 +192,22 @@ struct Work<'a> {
     stored: ComposeRecord,
 }
 
-impl Work<'_> {
+impl<'a> Work<'a> {
+    fn new(ctx: &'a Context, record: ComposeRecord) -> Self {
+        Self {
+            ctx,
+            stored: record.clone(),
+            outcome: Up {
+                record,
+                made: Vec::new(),
+                changed: Vec::new(),
+                removed: Vec::new(),
+                addresses: Vec::new(),
+                mtu: None,
+            },
+        }
+    }
+
     fn run(&mut self, wanted: &Segment, was_up: bool) -> Result<()> {
         fault::point("the reservation")?;
         self.make(wanted)?;
@@ -278,19 +258,9 @@ impl Work<'_> {
         if let Some(found) = found.as_ref().filter(|_| !of_compose) {
             return check_has(found, asked);
         }
-        let wanted = NewBridge {
-            name: claim.name.clone(),
-            addresses: asked.addresses.iter().map(|address| address.ip).collect(),
-            // A tunnel may have lowered an existing bridge's MTU.
-            mtu: asked.mtu.filter(|_| found.is_none()).map(|mtu| mtu.0),
-            mac: None,
-            stp: asked.stp,
-            vlans: asked.vlan_filtering.then_some(VlanProtocol::Dot1q),
-            ports: asked.ports.clone(),
-            ovs: claim.ovs,
-            datapath: asked.datapath,
-            compose: true,
-        };
+        let mut wanted = bridge_request(asked, claim.ovs)?;
+        // A tunnel may have lowered an existing bridge's MTU.
+        wanted.mtu.take_if(|_| found.is_some());
         if bridge::add(self.ctx, &wanted)?.made {
             self.outcome.made.push(format!("bridge {}", claim.name));
         }
@@ -317,6 +287,7 @@ impl Work<'_> {
     fn commit(&mut self, wanted: &Segment) -> Result<()> {
         let mut done = self.outcome.record.clone();
         done.state = State::Active;
+        done.edit = None;
         done.asked.clone_from(&wanted.asked);
         let registry = self.ctx.registry()?;
         loop {

@@ -57,17 +57,14 @@ fn dependents_learn_what_was_made_and_another_up_tells_the_same() {
     assert_eq!((host.store(), project.containers()), (store, containers));
     assert_eq!(environment(&project), first);
 
-    // Something else in the place of what is up has to be asked for by `down` and `up`; the
-    // word for it is what Compose shows.
+    // An edit needs no `down`.
     project.write(&text(
         "bridge: br-prov, network: prov, subnet: 10.53.0.0/24",
     ));
-    let refused = project.compose("up -d");
-    assert_ne!(refused.code(), Some(0));
-    refused
-        .stderr_has("it is up with other options")
-        .stderr_has("docker compose down");
-    assert_eq!(environment(&project), first);
+    project.does("up -d -t 1");
+    host.netpipe("network show prov")
+        .stdout_has("10.53.0.0/24")
+        .stdout_lacks("10.52.");
     project.does("down -t 1");
     project.is_gone();
     project.has_no("br-prov");

@@ -1,0 +1,88 @@
+//! The parts of a service's edit that concern its options' syntax and its containers.
+
+use clap::Parser;
+
+use super::options::Options;
+use netpipe_attach::change::recover;
+use netpipe_attach::network_change;
+use netpipe_base::{Context as _, Error, Result};
+use netpipe_context::Context;
+use netpipe_context::targets::target_state;
+use netpipe_registry::compose::ComposeRecord;
+use netpipe_registry::query::Having;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_spec::{NetworkName, Segment};
+use netpipe_tenants::compose::ProviderSupport;
+
+pub struct ComposeProvider;
+
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+struct RecordedOptions {
+    #[command(flatten)]
+    options: Options,
+}
+
+impl ProviderSupport for ComposeProvider {
+    fn parse_options(&self, asked: &[String]) -> Result<Segment> {
+        let unreadable = "cannot read the service's recorded options";
+        // These two are recorded as the kernel's numbers, which their options do not all accept.
+        let (numbers, words): (Vec<_>, Vec<_>) = asked
+            .iter()
+            .partition(|word| word.starts_with("ttl=") || word.starts_with("tos="));
+        let parsed = RecordedOptions::try_parse_from(words.iter().map(|word| format!("--{word}")));
+        let parsed = parsed.map_err(|error| {
+            Error::failed(format!("{unreadable}: {}", error.kind()))
+                .hint("run `docker compose down` first")
+        })?;
+
+        let mut segment = parsed.options.segment()?;
+        if let Some(tunnel) = &mut segment.tunnel {
+            for (name, number) in numbers.iter().filter_map(|word| word.split_once('=')) {
+                let field = if name == "ttl" {
+                    &mut tunnel.ttl
+                } else {
+                    &mut tunnel.tos
+                };
+                *field = number.parse::<u8>().or_failed(|| unreadable.into())?;
+            }
+        }
+        Ok(segment)
+    }
+
+    fn change_network(
+        &self,
+        ctx: &Context,
+        name: &NetworkName,
+        before: &NetworkRecord,
+        after: &NetworkRecord,
+    ) -> Result<()> {
+        network_change::change_network(ctx, name, before, after, &[])
+    }
+}
+
+/// Releases the attachments of removed containers from a service's bridge and network. The agent keeps them for a
+/// while, for containers that are recreated.
+pub(super) fn release_removed_containers(ctx: &Context, service: &ComposeRecord) -> Result<()> {
+    let registry = ctx.registry()?;
+    let mut attachments = Vec::new();
+    if let Some(claim) = &service.bridge {
+        attachments.extend(registry.users_of(&claim.name)?);
+    }
+    if let Some(claim) = &service.network {
+        attachments.extend(registry.select(&[Having::Network(&claim.name)])?);
+    }
+
+    for seen in attachments {
+        let is_of_other_project = seen
+            .compose()
+            .is_some_and(|(project, _)| project != service.project.as_str());
+        if !is_of_other_project
+            && let Some(locked) = target_state::locked(ctx, &seen)?
+            && target_state::is_abandoned(ctx, &locked.record, &locked.target_state)?
+        {
+            recover::release_gone(ctx, &locked.record)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,142 @@
+//! The provider's `up` with edited options.
+
+use crate::support::{Host, Run, needs};
+
+const FIRST: &str = "--bridge=br0 --bridge-address=10.0.0.254/24 --network=shop --subnet=10.0.0.0/24 \
+                     --address=spare=auto --tunnel=t0 --kind=vxlan --vni=7 --remote=192.0.2.2";
+
+/// Edits that containers follow, each as a piece of the options and its replacement.
+const IN_PLACE: [(&str, &str); 7] = [
+    ("192.0.2.2", "192.0.2.2 --remote=192.0.2.3"),
+    ("192.0.2.2", "192.0.2.4"),
+    ("--vni=7", "--vni=8 --ttl=inherit"),
+    ("t0", "t1"),
+    ("0.254/24", "0.253/24"),
+    ("--bridge=br0", "--bridge=br0 --bridge-mtu=1300"),
+    ("10.0.0.0/24", "10.0.0.0/23 --gateway=10.0.0.254"),
+];
+
+/// Edits that would leave containers behind.
+const DISRUPTIVE: [(&str, &str); 3] = [("br0", "br1"), ("shop", "blog"), ("10.0.0.", "10.9.0.")];
+
+const ATTACH: &str = "attach netns:web net:shop --no-announce";
+
+fn host_with_underlay() -> Host {
+    let host = Host::new();
+    host.sh("ip link add eth0 up type veth peer name far0 && ip link set far0 up && ip address add 192.0.2.1/24 dev eth0");
+    host
+}
+
+fn up_line(project: &str, options: &str) -> String {
+    format!("compose --project-name={project} up {options} net")
+}
+
+fn run_up(host: &Host, options: &str) -> Run {
+    host.netpipe(up_line("a", options))
+}
+
+fn run_down(host: &Host) {
+    host.netpipe("compose --project-name=a down net").status(0);
+}
+
+#[test]
+fn an_edit_equals_a_fresh_project_under_a_running_container() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = host_with_underlay();
+    host.container("web");
+    let empty = host.snapshot();
+    let start = |options: &str| {
+        run_up(&host, options).status(0);
+        host.netpipe(ATTACH).status(0);
+        host.snapshot()
+    };
+    let stop = || {
+        host.netpipe("detach netns:web").status(0);
+        run_down(&host);
+        empty.assert_same(&host.snapshot());
+    };
+    let first = start(FIRST);
+    stop();
+
+    for (old, new) in IN_PLACE {
+        let edited = FIRST.replace(old, new);
+        let fresh = start(&edited);
+        for (options, expected) in [(FIRST, &first), (&edited, &fresh)] {
+            eprintln!("changing to {options}");
+            run_up(&host, options).status(0);
+            expected.assert_same_kernel(&host.snapshot());
+            host.netpipe("check").status(0);
+        }
+        stop();
+    }
+}
+
+#[test]
+fn an_edit_that_would_strand_a_container_works_right_after_its_removal() {
+    if !needs("vxlan") {
+        return;
+    }
+    for (old, new) in DISRUPTIVE {
+        let host = host_with_underlay();
+        let edited = FIRST.replace(old, new);
+        run_up(&host, &edited).status(0);
+        let fresh = host.snapshot();
+        run_up(&host, FIRST).status(0);
+        let web = host.container("web");
+        host.netpipe(ATTACH).status(0);
+
+        let before = host.snapshot();
+        run_up(&host, &edited)
+            .status(3)
+            .stderr_has("docker compose down");
+        before.assert_same(&host.snapshot());
+
+        host.remove(web);
+        run_down(&host);
+        run_up(&host, &edited).status(0);
+        fresh.assert_same(&host.snapshot());
+    }
+}
+
+#[test]
+fn what_down_had_to_leave_is_edited_in_place() {
+    let host = Host::new();
+    let web = host.container("web");
+    run_up(&host, "--bridge=br0 --bridge-address=10.0.0.254/24").status(0);
+    host.netpipe("attach netns:web br0 10.0.0.5/24").status(0);
+    run_down(&host);
+
+    let before = host.snapshot();
+    run_up(&host, "--bridge=br0 --bridge-address=10.0.0.5/24").status(3);
+    before.assert_same(&host.snapshot());
+    run_up(&host, "--bridge=br0 --bridge-address=10.0.0.253/24")
+        .status(0)
+        .stdout_has("changed bridge br0");
+    assert!(web.comes_to_reach("10.0.0.253"));
+    host.try_sh("ip address").stdout_lacks("10.0.0.254");
+}
+
+#[test]
+fn an_edit_leaves_the_objects_of_another_project_alone() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = host_with_underlay();
+    run_up(&host, FIRST).status(0);
+    host.netpipe(up_line("b", FIRST)).status(0);
+
+    let before = host.snapshot();
+    for (old, new) in [IN_PLACE[1], IN_PLACE[4], IN_PLACE[6]] {
+        run_up(&host, &FIRST.replace(old, new))
+            .status(3)
+            .stderr_has("`h1/b/net`")
+            .stderr_has("--exact");
+        before.assert_same(&host.snapshot());
+    }
+
+    host.netpipe("tunnel add vxlan t0 --vni 7 --remote 192.0.2.4 --bridge br0 --exact")
+        .status(0);
+    run_up(&host, &FIRST.replace("192.0.2.2", "192.0.2.4")).status(0);
+}
