@@ -165,7 +165,7 @@ fn no_fault_leaves_a_tunnel_without_its_guard() {
     let mut has_guard_failed = false;
     for nth in 1.. {
         let run = add(format!("fail:{nth}"));
-        if run.succeeded().is_ok() {
+        if run.code() == Some(0) {
             break;
         }
         has_guard_failed |= run.err.contains("cannot keep containers out");
