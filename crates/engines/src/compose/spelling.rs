@@ -133,7 +133,7 @@ impl<T: ProviderSpelling> FromArgMatches for ServicePart<T> {
         for option in list_options(&options) {
             match names.get(option.key.as_str()) {
                 Some(name) if option.is_switch => {
-                    asked.push(format!("{name}={}", !option.values.is_empty()))
+                    asked.push(format!("{name}={}", !option.values.is_empty()));
                 }
                 Some(name) => asked.extend(option.values.iter().map(|it| format!("{name}={it}"))),
                 None => {}
