@@ -3,6 +3,7 @@
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::listed::{is_identified_by, retain_named};
+use netpipe_context::targets::names::is_called;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{IfName, ListedName, Target, listed, shown};
 
@@ -50,8 +51,7 @@ fn is_default_ifname(name: &ListedName) -> bool {
 /// The attachment that has this address or end on the host, if any. `narrowing` is a second name of it.
 ///
 /// # Errors
-/// If the name is in use in another way, such as for a network. The user may mean a removed
-/// container of the same name, so the network's containers must stay connected.
+/// If the name is in use in another way, such as for a link, whose containers must not all be detached.
 pub fn select_owner(
     ctx: &Context,
     name: &ListedName,
@@ -70,12 +70,27 @@ pub fn select_owner(
             .hint(format!("host `{host}` has it: run the command there")));
     }
 
+    // A container often has the name of its network, tenant or service, and scripts detach it after
+    // its removal. That must succeed.
+    let word = Target::Container(name.to_string());
+    let may_be_removed_container = found.iter().any(|record| {
+        // An attachment without a registered network has one that is named after its link.
+        let mut networks = record.network.iter().map(|it| it.as_str());
+        networks.any(|it| it == name.as_str() && !it.starts_with(record.link.as_str()))
+            || record.tenant.iter().any(|it| it.as_str() == name.as_str())
+            || is_called(record, &word)
+    });
+
     let refusal = describe_users(name, first, &found);
     if let Some(narrowing) = narrowing {
         retain_named(&mut found, narrowing);
     }
     match &found[..] {
         [only] if is_identified_by(only, name) => Ok(Some(only.owner.clone())),
+        _ if may_be_removed_container => {
+            ctx.warn(format!("{refusal}; {}", refusal.hints().join("; ")));
+            Ok(None)
+        }
         _ => Err(refusal),
     }
 }
