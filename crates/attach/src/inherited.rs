@@ -54,7 +54,11 @@ pub(crate) fn plan_update(
         updated.metric.take_if(|it| *it == multihomed::BEHIND);
     } else if record.gateways.is_empty() {
         let others = ctx.registry()?.of_target(&record.owner.target)?;
-        if multihomed::dependent(&others).next().is_some() {
+        // Taking the default route from another interface would cut that one's connections.
+        if others
+            .iter()
+            .any(|it| it.default_route || !it.gateways.is_empty())
+        {
             updated.metric.get_or_insert(multihomed::BEHIND);
         }
     }

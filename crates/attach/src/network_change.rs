@@ -5,12 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use crate::attach::member::admit_subnets;
 use crate::change::update::edit_attachment;
 use crate::inherited::{self, describe_update, plan_update};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
+use netpipe_resolve::Inside;
 use netpipe_spec::{NetworkName, listed, shown};
 use netpipe_tenants::ipam::change;
 
@@ -81,8 +84,40 @@ pub fn update_members(ctx: &Context, name: &NetworkName) -> Result<()> {
 }
 
 fn update_member(ctx: &Context, member: &AttachmentRecord, network: &NetworkRecord) -> Result<()> {
-    if is_half_updated(member) || plan_update(ctx, member, network)?.is_some() {
+    let updated = plan_update(ctx, member, network)?;
+    if let Some(updated) = &updated {
+        refuse_route_conflicts(ctx, member, updated)?;
+    }
+    if is_half_updated(member) || updated.is_some() {
         edit_attachment(ctx, &member.owner, |it| inherited::update_record(ctx, it))?;
+    }
+    Ok(())
+}
+
+/// Refuses a larger subnet that the target already routes elsewhere, as a new attachment would.
+fn refuse_route_conflicts(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+) -> Result<()> {
+    let pairs = member.addresses.iter().zip(&updated.addresses);
+    let grown = Vec::from_iter(pairs.filter(|(old, new)| new.prefix() < old.prefix()));
+    if grown.is_empty() {
+        return Ok(());
+    }
+    if member.is_host() {
+        return admit_subnets(ctx, updated).map(drop);
+    }
+    let TargetState::Here(place) = target_state::of(ctx, member)? else {
+        return Ok(());
+    };
+
+    let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
+    let check = |address| inside.check_free(address, &member.owner.ifname, member.same_subnet);
+    // A later interface may share the subnet on purpose.
+    for (_, new) in grown.into_iter().filter(|(old, _)| check(**old).is_ok()) {
+        check(*new)
+            .map_err(|error| error.hint_instead("remove that route, or detach the container"))?;
     }
     Ok(())
 }

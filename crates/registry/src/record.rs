@@ -173,7 +173,7 @@ pub struct KeptOff {
 pub struct NetworkRecord {
     #[serde(flatten, serialize_with = "with_version")]
     pub spec: NetworkSpec,
-    /// Its settings before its first change, if it then had members that do not record what they have inherited.
+    /// Its earlier settings, if it was changed under members that do not record what they have inherited.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub original: Option<Box<MemberSettings>>,
     /// The number of its tenant, which names the router's uplink and gives it its addresses. All networks

@@ -65,6 +65,15 @@ fn items(there: &Contents) -> BTreeSet<Item> {
     all
 }
 
+/// Whether an item is an IPv6 address that is wanted with another prefix length.
+fn is_resized_ipv6(item: &Item, wanted: &BTreeSet<Item>) -> bool {
+    let Item::Address(link, old) = item else {
+        return false;
+    };
+    let has_same_ip = |other: &Item| matches!(other, Item::Address(on, new) if on == link && new.ip() == old.ip());
+    old.is_ipv6() && !wanted.contains(item) && wanted.iter().any(has_same_ip)
+}
+
 pub(crate) struct Comparison {
     within: Within,
     pub wanted: BTreeSet<Item>,
@@ -135,7 +144,10 @@ impl Comparison {
         };
         let slots =
             |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
-        let mut changes = Vec::new();
+        // A link cannot have one IPv6 address with two prefix lengths, so the old one goes first.
+        let is_resized = |item: &Item| is_resized_ipv6(item, &self.wanted);
+        let resized = self.has.extract_if(.., is_resized);
+        let mut changes = Vec::from_iter(resized.map(|item| Change::delete(&self.within, &item)));
         let taken = if is_current {
             BTreeSet::new()
         } else {

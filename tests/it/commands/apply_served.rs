@@ -131,7 +131,7 @@ fn a_changed_file_changes_ports_and_networks() {
     let open = renamed.replace(", internal: true", "");
     run(&host, "apply --prune", &open)
         .status(3)
-        .stderr_has(":4:3: networks.back: 10.64.4.2 is in use");
+        .stderr_has(":4:3: networks.back: `netns:web` is in network `back`");
     let open = open.replace("    - {link: 'net:back'}\n", "");
     run(&host, "apply --prune", &open).status(0);
     assert!(!export(&host).contains("internal"));

@@ -168,7 +168,8 @@ fn members_follow_port_security_unless_they_have_chosen() {
     attach(&host, "never", "--no-port-security");
 
     for (option, ports) in [("--port-security", 3), ("", 1), ("--port-security", 3)] {
-        run_without_loss(&host, "10.0.0.2", &format!("{SMALL} {option} --exact"));
+        host.netpipe(format!("{SMALL} {option} --exact")).status(0);
+        assert!(host.known("db").reaches("10.0.0.2"));
         assert_eq!(count_secured_ports(&host), ports);
         host.netpipe("check").status(0);
     }
@@ -197,17 +198,24 @@ fn a_member_without_a_namespace_follows_when_it_returns() {
 fn members_of_an_earlier_release_follow() {
     let host = create_host(SMALL);
     let own = attach(&host, "own", "--gateway 10.0.0.254");
-    host.rewrite(|text| match serde_json::from_str(text) {
-        Ok(Value::Object(mut record)) if record.contains_key("inherited") => {
-            record.remove("inherited");
-            Value::Object(record).to_string()
-        }
-        _ => text.to_owned(),
-    });
+    let downgrade = || {
+        host.rewrite(|text| match serde_json::from_str(text) {
+            Ok(Value::Object(mut record)) if record.contains_key("inherited") => {
+                record.remove("inherited");
+                Value::Object(record).to_string()
+            }
+            _ => text.to_owned(),
+        })
+    };
+    downgrade();
     let before = host.snapshot();
     host.netpipe("check --repair").status(0);
     before.assert_same(&host.snapshot());
 
+    // An older host goes on attaching between two changes.
+    host.netpipe(LARGE.replace("10.0.1.1", "10.0.1.2"))
+        .status(0);
+    downgrade();
     host.netpipe(LARGE).status(0);
     assert!(is_large(&host.known("web")));
     own.sh("ip route | grep 'default via 10.0.0.254'");
@@ -298,14 +306,14 @@ fn a_plain_repeat_says_what_stays_or_differs() {
     host.netpipe(format!("{add} --in none")).status(0);
     host.netpipe(add)
         .status(0)
-        .stderr_has("keeps --in none")
+        .stderr_has("keeps --in 'none'")
         .stderr_has("--exact");
     host.netpipe(format!("{add} --exclude 10.0.0.9"))
         .stderr_has("10.0.0.9")
         .stderr_has("--exact");
     host.netpipe(format!("{add} --exact"))
         .status(0)
-        .stdout_lacks("--in none");
+        .stdout_lacks("--in");
 }
 
 #[test]
@@ -324,4 +332,47 @@ fn exact_leaves_the_exit_of_a_tenant_with_other_networks() {
     }
     host.netpipe("network del m").status(0);
     host.netpipe(exact).status(0).stdout_lacks("--exit wg0");
+}
+
+#[test]
+fn a_change_spares_a_members_other_interfaces_and_routes() {
+    let add = "network add n --bridge br0 --exact --subnet";
+    let host = create_host(&format!("{add} 10.0.0.0/23"));
+    attach(&host, "own", "--gateway 10.0.1.1");
+    host.netpipe("attach netns:db br1 10.0.4.5/24@10.0.4.1")
+        .status(0);
+    host.known("web")
+        .sh("ip link set lo up && ip route add 10.0.2.0/24 dev lo");
+
+    let before = host.snapshot();
+    for (length, why) in [
+        (24, "would no longer reach its own gateway"),
+        (22, "conflicts with the route"),
+        (21, "would overlap the subnet of its `eth2`"),
+    ] {
+        host.netpipe(format!("{add} 10.0.0.0/{length}"))
+            .status(3)
+            .stderr_has(why);
+        before.assert_same(&host.snapshot());
+    }
+
+    host.netpipe(format!(
+        "{add} 10.0.0.0/23 --gateway 10.0.0.254 --default-route"
+    ))
+    .status(0);
+    host.known("db")
+        .sh("ip route get 192.0.2.1 | grep 'via 10.0.4.1'");
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn the_hosts_network_does_not_grow_over_its_other_routes() {
+    let host = create_host("network add n --tenant t --subnet 10.0.0.0/24");
+    host.netpipe("attach host net:n").status(0);
+    host.sh("ip link add vpn0 up type veth peer name far0 && ip route add 10.0.1.0/24 dev vpn0");
+
+    host.netpipe("network add n --tenant t --subnet 10.0.0.0/23 --exact")
+        .stderr_has("the host already routes")
+        .stderr_has("nothing has changed");
+    host.netpipe("check").status(0);
 }

@@ -111,7 +111,7 @@ pub(super) fn refuse_second(record: &AttachmentRecord, others: &[AttachmentRecor
 
 /// Refuses subnets that the host already routes. Returns a warning for each other subnet of the tenant that stays out
 /// of its reach for that reason.
-pub(super) fn admit_subnets(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
+pub(crate) fn admit_subnets(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let reached = host_member::compare::reached(ctx, record)?;
     let obstacle = |subnet| {
         let found = reached.iter().find(|(to, _)| overlap(*to, subnet));

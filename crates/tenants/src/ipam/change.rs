@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::members::{find_inheritance, find_subnet, inherit_settings, is_left_behind};
+use super::members::{
+    choose_original, find_inheritance, find_subnet, inherit_settings, is_left_behind,
+};
 use super::{network, register, stopped};
 use crate::{access, exit};
 use netpipe_base::{Error, Result};
@@ -12,8 +14,8 @@ use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::inherited::MemberSettings;
 use netpipe_registry::keys;
-use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
-use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, shown};
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner, decode};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, overlap, shown};
 
 /// Replaces a network that is still as the caller saw it, all or nothing.
 ///
@@ -29,12 +31,7 @@ pub fn replace_network(
 ) -> Result<()> {
     let old = &before.spec;
     let mut after = after.clone();
-    if after.original.is_none() && affects_members(old, &after.spec) {
-        let members = ctx.registry()?.list_members_anywhere(name)?;
-        if members.iter().any(|member| member.inherited.is_none()) {
-            after.original = Some(Box::new(old.into()));
-        }
-    }
+    after.original = find_original_settings(ctx, name, before, &after.spec)?;
 
     stopped::changing(ctx, |freed| {
         let admit = |new: &NetworkSpec| {
@@ -62,6 +59,20 @@ pub fn replace_network(
         )
         .map(drop)
     })
+}
+
+/// The value of [`NetworkRecord::original`] after a change to `new`.
+pub fn find_original_settings(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<Option<Box<MemberSettings>>> {
+    if !affects_members(&before.spec, new) {
+        return Ok(before.original.clone());
+    }
+    let members = ctx.registry()?.list_members_anywhere(name)?;
+    Ok(choose_original(before, &members).map(Box::new))
 }
 
 /// Refuses the new gateways of a network if containers have those addresses.
@@ -132,13 +143,16 @@ pub fn admit_change(
     refuse_docker_networks(ctx, name, old, new)?;
     refuse_docker_pools(name, before, new)?;
 
-    let settings = MemberSettings::from(old);
-    let original = before.original.as_deref().unwrap_or(&settings);
-    for member in ctx.registry()?.list_members_anywhere(name)? {
+    let members = ctx.registry()?.list_members_anywhere(name)?;
+    let original = choose_original(before, &members);
+    for member in members {
         if moving.contains(&member.owner) {
             continue;
         }
-        if let Some(obstacle) = find_obstacle(&member, original, old, new) {
+        let inherited = find_inheritance(&member, original.as_ref()).unwrap_or_default();
+        let updated = inherit_settings(&member, &inherited, new);
+        let overlap = find_overlap(ctx, &member, &updated)?;
+        if let Some(obstacle) = find_obstacle(&member, &updated, old, new).or(overlap) {
             return Err(explain_obstacle(ctx, name, &member, &obstacle));
         }
     }
@@ -148,7 +162,7 @@ pub fn admit_change(
 /// Why a member cannot follow, as the end of a sentence.
 fn find_obstacle(
     member: &AttachmentRecord,
-    original: &MemberSettings,
+    updated: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
@@ -169,12 +183,44 @@ fn find_obstacle(
         return Some(why);
     }
 
-    let updated = inherit_settings(member, &find_inheritance(member, Some(original))?, new);
+    let reaches = |record: &AttachmentRecord, ip| find_subnet(&record.addresses, ip).is_some();
+    let next_hops = updated.routes.iter().filter_map(|route| route.via);
+    let mut routers = next_hops.chain(updated.gateways.iter().copied());
+    if let Some(ip) = routers.find(|ip| reaches(member, *ip) && !reaches(updated, *ip)) {
+        return Some(format!("would no longer reach its own gateway {ip}"));
+    }
     if member.default_route && updated.gateways.len() < member.gateways.len() {
         return Some("needs the gateway for its --default-route".into());
     }
     let secured = updated.config().check_port_security(Some(member.kind));
     secured.err().map(|error| error.to_string())
+}
+
+/// A container whose interfaces have overlapping subnets could not be attached again at its next start.
+fn find_overlap(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+) -> Result<Option<String>> {
+    if member.same_subnet || member.addresses == updated.addresses {
+        return Ok(None);
+    }
+
+    let prefix = keys::of_target(&member.owner.host, &member.owner.target);
+    for pair in ctx.records.kv()?.prefix(&prefix)? {
+        let other: AttachmentRecord = decode(&pair.key, &pair.value)?;
+        let overlaps = |record: &AttachmentRecord| {
+            let mut own = record.addresses.iter();
+            own.any(|own| other.all_addresses().any(|it| overlap(*own, *it)))
+        };
+        if overlaps(updated) && !overlaps(member) {
+            return Ok(Some(format!(
+                "would overlap the subnet of its `{}`",
+                other.owner.ifname
+            )));
+        }
+    }
+    Ok(None)
 }
 
 fn find_address_obstacle(

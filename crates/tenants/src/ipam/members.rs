@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use netpipe_registry::inherited::{Inheritance, MemberSettings};
-use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::NetworkSpec;
 
 /// What a member has taken from its network. Releases up to 0.5.0 did not record that, so whatever equals the
@@ -29,6 +29,34 @@ pub fn find_inheritance(
         own_routes: original.default_route && record.gateways.is_empty(),
         own_port_security: record.has_port_security() && !original.port_security,
     })
+}
+
+/// The settings that the members from releases up to 0.5.0 have, before a network changes; none without such members.
+pub(super) fn choose_original(
+    network: &NetworkRecord,
+    members: &[AttachmentRecord],
+) -> Option<MemberSettings> {
+    let mut unrecorded = members
+        .iter()
+        .filter(|it| it.inherited.is_none())
+        .peekable();
+    unrecorded.peek()?;
+    let mut current = MemberSettings::from(&network.spec);
+    let Some(original) = network.original.as_deref() else {
+        return Some(current);
+    };
+
+    let lags = |member: &AttachmentRecord| {
+        let inherited = find_inheritance(member, Some(original)).unwrap_or_default();
+        is_left_behind(member, original, &network.spec)
+            || inherit_settings(member, &inherited, &network.spec) != *member
+    };
+    if unrecorded.any(lags) {
+        return Some(original.clone());
+    }
+    // Port security that a member had before its network stays its own.
+    current.port_security &= original.port_security;
+    Some(current)
 }
 
 pub(super) fn find_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {

@@ -14,7 +14,7 @@ use netpipe_reconcile::{Id, Kind};
 use netpipe_registry::record::{NetworkRecord, Owner};
 use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, listed};
-use netpipe_tenants::ipam::change::affects_members;
+use netpipe_tenants::ipam::change::{affects_members, find_original_settings};
 use netpipe_tenants::ipam::network;
 
 /// The work for one network.
@@ -90,11 +90,8 @@ fn plan_edit(
         after.topology = survey.ctx.origin.topology().cloned();
     }
 
-    let mut preview = after.clone();
-    preview
-        .original
-        .get_or_insert_with(|| Box::new((&known.spec).into()));
-    reasons.extend(describe_member_updates(survey.ctx, name, &preview)?);
+    after.original = find_original_settings(survey.ctx, name, known, spec)?;
+    reasons.extend(describe_member_updates(survey.ctx, name, &after)?);
 
     let edit = NetworkEdit {
         before: known.clone(),
