@@ -394,3 +394,18 @@ fn a_container_that_is_removed_without_the_agent_leaves_no_link() {
     assert_eq!(links(&site), "0\n");
     site.host.netpipe("check").status(0);
 }
+
+#[test]
+fn a_network_grows_once_dockers_containers_are_stopped() {
+    let site = site();
+    add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
+    let web = start(&site, "web", "--network shop --ip 10.1.0.9");
+    let grown = "shop --tenant acme --subnet 10.1.0.0/23 --exact";
+    let refused = site.host.netpipe(format!("network add {grown}"));
+    refused.status(3).stderr_has("hint: stop it");
+
+    web.client("stop -t 0");
+    add(&site, grown);
+    web.client("start");
+    web.sh("ip address | grep 10.1.0.9/23");
+}

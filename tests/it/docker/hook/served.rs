@@ -67,13 +67,38 @@ soon 'docker exec web nslookup -type=a store. 10.1.0.1 | grep "Address: 10.1.0.[
 $netpipe check
 "#;
 
+const CHANGED_NETWORK: &str = r#"
+lan='network add lan --bridge br0 --default-route --exact'
+$netpipe $lan --subnet 10.3.0.0/24 --gateway 10.3.0.1
+for name in running stopped; do
+  docker run -d --name $name --network none --device netpipe/net=lan local/busybox httpd -f
+done
+docker stop -t 0 stopped
+$netpipe $lan --subnet 10.3.0.0/23 --gateway 10.3.1.1
+docker start stopped
+for name in running stopped; do
+  docker exec $name sh -ec 'ip address | grep "10.3.0.[23]/23"; ip route | grep "default via 10.3.1.1"'
+  $netpipe check $name
+done
+docker rm -f running stopped
+"#;
+
 #[test]
 fn a_device_gives_the_way_out_and_a_label_the_ports() {
+    run_script(&[BEGIN, LAN, SCENE]);
+}
+
+#[test]
+fn running_and_stopped_containers_follow_their_network() {
+    run_script(&[BEGIN, CHANGED_NETWORK]);
+}
+
+fn run_script(parts: &[&str]) {
     let private = Private::start(None);
     let engine = private.directory();
     let host = Engine::in_directory(&engine).host();
     let script = host.directory().join("script");
-    fs::write(&script, [BEGIN, LAN, SCENE].concat()).unwrap();
+    fs::write(&script, parts.concat()).unwrap();
     host.sh(&format!(
         "nsenter --mount=/proc/$(cat {engine}/keeper)/ns/mnt bash -x {} {} {engine} {} {}",
         script.display(),
