@@ -130,7 +130,7 @@ fn table_of(
 pub const BEHIND: u32 = 1536;
 
 /// The interfaces of a target whose ports depend on the main table's default route.
-fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
+pub(crate) fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
     let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
     let all = records.iter();
     all.filter(move |one| !one.publish.is_empty() && !has_table(one))

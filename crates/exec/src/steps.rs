@@ -227,12 +227,16 @@ impl Executor<'_> {
     }
 
     pub(super) fn route(&mut self, DevRoute { dev, route }: &DevRoute, add: bool) -> Result<bool> {
+        let interrupt = self.interrupt;
         let outcome = self.with_link(Side::Target, dev, |netlink, link| {
             let route = route::Route {
                 link,
                 ..route.clone()
             };
-            if add {
+            if add && route.source.is_some_and(|ip| ip.is_ipv6()) {
+                // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
+                outlast(interrupt, libc::EINVAL, || route::add(netlink, &route)).map(|()| true)
+            } else if add {
                 route::add(netlink, &route).map(|()| true)
             } else {
                 route::delete(netlink, &route)

@@ -43,9 +43,7 @@ impl Step {
             },
             Self::SetMtu {
                 side, name, mtu, ..
-            } => {
-                format!("{}ip link set {name} mtu {mtu}", prefix(*side, enter))
-            }
+            } => format!("{}ip link set {name} mtu {mtu}", prefix(*side, enter)),
             Self::SetStp { name, on } => {
                 format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
             }

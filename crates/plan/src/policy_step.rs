@@ -179,6 +179,6 @@ pub fn plan_removals(
 
     let [old, new] = [before, after].map(|it| rules(it, it.addresses.iter().map(IpNetwork::ip)));
     let surplus = old.into_iter().filter(|rule| !new.contains(rule));
-    steps.extend(surplus.map(PolicyStep::DelRule));
+    steps.splice(..0, surplus.map(PolicyStep::DelRule));
     steps
 }

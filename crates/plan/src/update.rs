@@ -166,12 +166,25 @@ pub fn plan_addresses(
     let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
         old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
-    let mut steps = Vec::from_iter(resized.iter().map(delete));
+    // The kernel would strip the source from these routes (`rt6_remove_prefsrc` in net/ipv6/route.c).
+    let sourced = inside.routes.iter().filter(|route| {
+        !route.multipath && resized.iter().any(|own| Some(own.ip()) == route.source)
+    });
+    let sourced = Vec::from_iter(sourced.filter_map(|route| {
+        Some(DevRoute {
+            dev: inside.name_of(route.link)?.parse().ok()?,
+            route: route.clone(),
+        })
+    }));
+
+    let mut steps = Vec::from_iter(sourced.iter().cloned().map(Step::DelRoute));
+    steps.extend(resized.iter().map(delete));
     steps.extend(
         missing
             .iter()
             .map(|ip| Step::add_address(Side::Target, dev, *ip)),
     );
+    steps.extend(sourced.into_iter().map(Step::AddRoute));
     steps.extend(old.iter().map(delete));
 
     let key = format_promotion_key(dev.as_str());

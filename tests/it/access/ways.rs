@@ -91,7 +91,7 @@ fn a_repeated_attach_changes_the_lists_in_place() {
     );
     run(&host, "attach netns:db br0 10.0.0.5/24 -i eth1 --replace")
         .status(2)
-        .stderr_has("detach first");
+        .stderr_has("omit them and pass --exact");
 }
 
 #[test]

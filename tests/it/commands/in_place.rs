@@ -149,3 +149,18 @@ fn apply_changes_in_place_and_undoes_that_if_the_next_interface_fails() {
     assert_eq!(list_addresses(&host), "10.0.0.7/24");
     assert_eq!(read_ifindex(&host), ifindex);
 }
+
+#[test]
+fn the_containers_own_routes_outlast_a_new_prefix_length() {
+    let host = Host::new();
+    let web = host.container("web");
+    attach_web(&host, "br0 10.0.0.5/24 fd00::5/64").status(0);
+    web.sh("set -e; ip route add 10.7.0.0/24 via 10.0.0.1 src 10.0.0.5
+        ip route add fd07::/64 via fd00::1 src fd00::5");
+    let show = "ip route show 10.7.0.0/24; ip -6 route show fd07::/64";
+    let routes = web.sh(show);
+
+    attach_web(&host, "br0 10.0.0.5/23 fd00::5/60 --exact").status(0);
+    assert_eq!(list_addresses(&host), "10.0.0.5/23 fd00::5/60");
+    assert_eq!(web.sh(show), routes);
+}

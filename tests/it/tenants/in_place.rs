@@ -40,7 +40,7 @@ fn a_published_port_can_be_closed() {
 fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
     for (network, special) in NETWORKS
         .into_iter()
-        .zip(["--in any --out none", "--port-security"])
+        .zip(["--in any --out none", "--alias api"])
     {
         let mut site = Site::new();
         site.network("shop", "10.1.0.0", network);
@@ -80,4 +80,18 @@ fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
             host.netpipe("check").status(0);
         }
     }
+}
+
+#[test]
+fn a_first_port_answers_although_a_later_interface_had_the_default_route() {
+    let mut site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    site.network("blog", "10.2.0.0", "--tenant emca");
+    site.attach("web", "shop", "10.1.0.5", "");
+    site.host.netpipe("attach netns:web net:blog").status(0);
+
+    site.host
+        .netpipe(format!("{ATTACH} {} --exact", published("8080:80")))
+        .status(0);
+    site.holds("far 192.168.7.2:8080 web");
 }

@@ -188,9 +188,15 @@ pub(super) fn find_kept_address(
     subnet: IpNetwork,
 ) -> Option<IpAddr> {
     let given = Vec::from_iter(request.given_ips().chain(request.all_gateways()));
+    let is_static = |ip: &IpAddr| {
+        record
+            .inherited
+            .as_ref()
+            .is_some_and(|it| it.own_addresses.contains(ip))
+    };
     let own = record.addresses.iter().map(IpNetwork::ip);
     own.filter(|ip| subnet.contains(*ip) && !given.contains(ip) && !record.reserved.contains(ip))
-        .min()
+        .min_by_key(|ip| (is_static(ip), *ip))
 }
 
 /// The network that `auto` chooses from: the registered one, with the request's subnets and ranges.

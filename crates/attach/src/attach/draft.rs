@@ -177,16 +177,23 @@ impl Draft {
         draft.choose_addresses(ctx, site, request)?;
         draft.record.replaces = None;
         check_parts(&draft.record)?;
+        if before.is_host() && draft.record.addresses != before.addresses {
+            member::admit_subnets(ctx, &draft.record)?;
+        }
         Ok(draft)
     }
 
     pub(super) fn warn_of_revision(&self, before: &AttachmentRecord) -> Vec<String> {
         let mut added = self.record.addresses.clone();
         added.retain(|address| !before.addresses.contains(address));
-        outside(
+        let mut warnings = outside(
             self.record.network.as_ref().zip(self.network.as_ref()),
             &added,
-        )
+        );
+        if self.record.mtu != before.mtu && self.record.own_mtu == Some(true) {
+            warnings.extend(self.warnings());
+        }
+        warnings
     }
 
     /// Adds what the network gives to its members, and checks that it admits this one.

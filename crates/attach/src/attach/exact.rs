@@ -1,5 +1,6 @@
 //! Makes an attachment exactly as requested: in place if possible, and otherwise with a new link.
 
+use std::slice::from_ref;
 use std::time::Duration;
 
 use super::compare::{counterpart, difference};
@@ -15,6 +16,7 @@ use netpipe_context::locks::Links;
 use netpipe_context::messages::commands;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
+use netpipe_plan::default_routes;
 use netpipe_plan::update::{find_freed_addresses, keep_displaced};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_resolve::host::AttachPoint;
@@ -152,7 +154,9 @@ fn plan_change(
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
     let draft = Draft::revise(ctx, site, request, before, &others, attach_point, common)?;
-    if needs_new_link(before, &draft.record) {
+    if needs_new_link(before, &draft.record)
+        || needs_default_route_back(before, &draft.record, &others)
+    {
         return Ok(None);
     }
 
@@ -183,6 +187,17 @@ fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     let changes_far_end = before.kind == LinkKind::Veth && before.mtu != after.mtu;
 
     needs_new_lease || gains_ipv6 || loses_ipv6 || changes_far_end || before.tenant != after.tenant
+}
+
+/// Whether the first published ports need a default route that a later interface has taken. A new link takes it back.
+fn needs_default_route_back(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    others: &[AttachmentRecord],
+) -> bool {
+    let [did, does] =
+        [before, after].map(|it| multihomed::dependent(from_ref(it)).next().is_some());
+    does && !did && default_routes::in_effect(before, others) != default_routes::recorded(before)
 }
 
 /// The steps of [`attach_exactly`], as commands. `may_leave` tells the addresses that will be free by then.

@@ -31,6 +31,11 @@ fn extended(
     let mut pending = record.clone();
     pending.state = State::Pending;
     pending.addresses.extend(added);
+    if let Some(inherited) = pending.inherited.as_mut().filter(|_| record.auto) {
+        inherited
+            .own_addresses
+            .extend(added.iter().map(IpNetwork::ip));
+    }
     pending.auto |= difference.auto;
     pending.adding = added.to_vec();
     pending

@@ -314,7 +314,7 @@ fn make_way(ctx: &Context, request: &Attachment, taken: Taken) -> Result<()> {
     }
 }
 
-/// Updates `named` and `unprobed` from a repeated request. Returns the record if it changed.
+/// Updates `named`, `unprobed` and `own_port_security` from a repeated request. Returns the record if it changed.
 fn told(
     ctx: &Context,
     site: &Site<'_>,
@@ -326,6 +326,9 @@ fn told(
         told.named = Some(true);
     }
     told.leasing.unprobed |= request.no_probe;
+    if let Some(inherited) = &mut told.inherited {
+        inherited.own_port_security |= request.port_security;
+    }
     if told == *record {
         return Ok(None);
     }

@@ -147,6 +147,31 @@ pub fn describe_ignored_options(request: &Attachment, record: &AttachmentRecord)
     diff.conflicts
 }
 
+/// Describes the settings that have the requested value, but differ in whether they follow the bridge or the network.
+pub fn describe_pinned_values(request: &Attachment, record: &AttachmentRecord) -> Vec<String> {
+    let mut diff = Diff::default();
+    match (record.own_mtu, request.mtu) {
+        (Some(true), None) => diff.conflict(true, "it has an MTU of its own"),
+        (Some(false), Some(_)) => diff.conflict(true, "it has no MTU of its own"),
+        _ => {}
+    }
+    diff.conflict(
+        record.auto && !request.wants_auto(),
+        "its address is automatic",
+    );
+    if let Some(inherited) = &record.inherited {
+        diff.conflict(
+            inherited.own_port_security && !request.port_security,
+            "it has port security of its own",
+        );
+        diff.conflict(
+            !inherited.own_gateways.is_empty() && request.all_gateways().is_empty(),
+            "it has a gateway of its own",
+        );
+    }
+    diff.conflicts
+}
+
 /// The omitted options whose defaults only a new link can have.
 fn describe_link_surplus(
     request: &Attachment,
@@ -156,7 +181,7 @@ fn describe_link_surplus(
     fn describe<T: std::fmt::Display, A>(
         what: &str,
         has: Option<T>,
-        asked: Option<A>,
+        asked: Option<&A>,
     ) -> Option<String> {
         has.filter(|_| asked.is_none())
             .map(|has| format!("it has the {what} {has}"))
@@ -211,9 +236,9 @@ fn describe_link_surplus(
         ),
         describe("peer interface", far_end, request.peer_ifname.as_ref()),
         describe("host interface", port, request.host_ifname.as_ref()),
-        describe("mode", mode, request.mode),
-        describe("mode", record.ipoib.mode, request.mode),
-        describe("partition", record.ipoib.pkey, request.pkey),
+        describe("mode", mode, request.mode.as_ref()),
+        describe("mode", record.ipoib.mode, request.mode.as_ref()),
+        describe("partition", record.ipoib.pkey, request.pkey.as_ref()),
         describe(
             "DHCP client id",
             told.client_id.as_ref(),

@@ -187,6 +187,11 @@ fn roll_back(
 fn without_additions(record: &AttachmentRecord) -> AttachmentRecord {
     let mut before = record.activated();
     before.addresses.retain(|ip| !record.adding.contains(ip));
+    if let Some(inherited) = &mut before.inherited {
+        inherited
+            .own_addresses
+            .retain(|ip| record.adding.iter().all(|added| added.ip() != *ip));
+    }
     let kept = before.clone();
     before
         .reserved

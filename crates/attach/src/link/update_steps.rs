@@ -189,11 +189,14 @@ fn plan_addressing(
             .any(|it| Some(it.link) == index && it.ip == *ip)
     });
 
-    let (old_rules, old_table_routes) = policy_step::plan_removals(before, after, inside)
-        .into_iter()
-        .map(Step::Policy)
-        .partition(|step| matches!(step, Step::Policy(PolicyStep::DelRule(_))));
-    let mut steps: Vec<Step> = old_table_routes;
+    // A table that goes stays in use until its successor is complete.
+    let is_in_the_way = |step: &Step| {
+        matches!(step, Step::Policy(PolicyStep::DelRoute { route, .. })
+            if after.routes.iter().any(|it| it.table == Some(route.table)))
+    };
+    let removals = policy_step::plan_removals(before, after, inside).into_iter();
+    let (mut steps, old_tables): (Vec<Step>, Vec<Step>) =
+        removals.map(Step::Policy).partition(is_in_the_way);
     let stale = update::find_stale_routes(before, after, inside);
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restoring);
@@ -218,7 +221,7 @@ fn plan_addressing(
 
     steps.extend(update::plan_addresses(before, after, &missing, &inside));
     steps.extend(routing);
-    steps.extend(old_rules);
+    steps.extend(old_tables);
     Ok(steps)
 }
 

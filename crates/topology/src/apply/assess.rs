@@ -368,6 +368,10 @@ fn differs(survey: &Survey<'_>, request: &Attachment, record: &AttachmentRecord)
         found
             .conflicts
             .extend(omitted::describe_ignored_options(request, record));
+        // An exported file does not tell these apart, and applying it must change nothing.
+        if found.conflicts.is_empty() && survey.options.prune == Prune::Settings {
+            found.conflicts = omitted::describe_pinned_values(request, record);
+        }
     }
     // Two services cannot share a port, so backends that do cannot change their service one after the other.
     let moves = record.service_of_ports() != wanted_services(survey, request, record).first();
