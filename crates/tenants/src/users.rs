@@ -40,18 +40,34 @@ pub fn claim_objects(ctx: &Context, objects: &[SharedObject]) -> Result<()> {
             claim_objects(ctx, &[SharedObject::Bridge(bridge.clone())])?;
         }
         let _lock = lock_users(ctx)?;
-        record_claim(ctx, object)?;
+        update_users(ctx, object, |usage| usage.after_claim(topology))?;
     }
     Ok(())
 }
 
-fn record_claim(ctx: &Context, object: &SharedObject) -> Result<()> {
+/// Lets any user remove a temporary object as its last, not only its creator. The caller holds [`lock_users`].
+pub(crate) fn leave_to_last_user(ctx: &Context, object: &SharedObject) -> Result<()> {
+    if SharedRecord::find(ctx, object)?.is_none() {
+        return Ok(());
+    }
+    update_users(ctx, object, |usage| {
+        let mut after = usage.recorded.clone();
+        after.sharing.inherited = true;
+        after
+    })
+}
+
+fn update_users(
+    ctx: &Context,
+    object: &SharedObject,
+    update: impl Fn(&ObjectUsage) -> RecordedUsers,
+) -> Result<()> {
     for _ in 0..TRIES {
         let Some(record) = SharedRecord::find(ctx, object)? else {
             break;
         };
         let usage = UserQuery::new(ctx).usage_with(object, Some(&record))?;
-        if write_users(ctx, &record, usage.after_claim(ctx.origin.topology()))? {
+        if write_users(ctx, &record, update(&usage))? {
             return Ok(());
         }
     }

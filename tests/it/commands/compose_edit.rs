@@ -140,3 +140,46 @@ fn an_edit_leaves_the_objects_of_another_project_alone() {
         .status(0);
     run_up(&host, &FIRST.replace("192.0.2.2", "192.0.2.4")).status(0);
 }
+
+#[test]
+fn a_failed_edit_keeps_the_order_of_subnets() {
+    let host = Host::new();
+    let options = "--network=shop --subnet=10.5.9.0/24 --subnet=10.5.10.0/24";
+    run_up(&host, options).status(0);
+
+    let before = host.snapshot();
+    let edited = format!("{options} --gateway=10.5.9.1 --bridge=br0 --bridge-port=missing");
+    run_up(&host, &edited).stderr_has("keeps its previous options");
+    before.assert_same(&host.snapshot());
+}
+
+#[test]
+fn an_edit_restores_the_links_that_a_reboot_has_removed() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = host_with_underlay();
+    run_up(&host, FIRST).status(0);
+    host.sh("ip link del t0 && ip link del br0");
+
+    run_up(&host, &FIRST.replace("192.0.2.2", "192.0.2.4")).status(0);
+    host.netpipe("check").status(0);
+    run_down(&host);
+    assert_eq!(host.store(), []);
+}
+
+#[test]
+fn a_network_that_another_service_has_edited_goes_with_the_project() {
+    let host = Host::new();
+    for line in [
+        "up --network=shop --subnet=10.5.0.0/24 one",
+        "up --network=shop --subnet=10.5.0.0/24 two",
+        "up --network=shop --subnet=10.5.0.0/23 two",
+        "down two",
+        "down one",
+    ] {
+        host.netpipe(format!("compose --project-name=a {line}"))
+            .status(0);
+    }
+    assert_eq!(host.store(), []);
+}

@@ -59,10 +59,11 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
     ] {
         let records = list_records(&host);
         let kernel = host.kernel();
-        move_to(&host, store)
-            .status(0)
-            .stderr("")
-            .stdout_has("moved: ");
+        let moved = move_to(&host, store).status(0).stdout_has("moved: ");
+        assert!(
+            moved.err.lines().all(|line| line.ends_with("kv-prefix")),
+            "{moved:?}"
+        );
 
         assert_eq!(list_records(&host), records, "{store}");
         host.netpipe("check").status(0);
@@ -134,7 +135,12 @@ fn a_host_leaves_a_dead_store_with_its_local_copy() {
     move_to(&host, &etcd.url).status(0);
     etcd.stop();
 
-    move_to(&host, "embedded")
+    let next = Etcd::start(host.place());
+    host.call(setup_line(&host, &next.url))
+        .fault("fail:1")
+        .run()
+        .status(1);
+    move_to(&host, &next.url)
         .status(0)
         .stderr_has("reserve them again");
     host.netpipe("ip list lan").status(0).stdout_has("web");

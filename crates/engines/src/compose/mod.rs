@@ -57,6 +57,7 @@ pub fn up(
         ));
     }
     let up = compose::up(ctx, &ComposeProvider, project, service, wanted)?;
+    netpipe_tenants::follow_host_routing(ctx);
 
     let mut all: Vec<_> = infos("removed", &up.removed)
         .chain(infos("changed", &up.changed))

@@ -109,11 +109,14 @@ impl StoreMove {
             };
         let outdated = find_outdated(ctx, kv)?;
 
+        // A move that failed leaves a position too, but does not register the machine.
+        let knows_host = position.is_some()
+            && (boot::machine().is_none() || kv.get(&keys::host(&former.host))?.is_some());
         // The store may only have another address. If it is from a backup, the journal gives it what it lacks.
         let is_same_store = outdated.is_empty()
             && ctx.records.is_shared()
             && former.records.is_shared()
-            && position.is_some()
+            && knows_host
             && (former.records.is_offline()
                 || former.records.kv()?.get(&keys::mark(&former.host))? == position);
         if is_same_store || records.is_empty() && outdated.is_empty() {

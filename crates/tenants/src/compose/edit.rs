@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use super::up::{self, Up, bridge_request};
 use super::{down, with_link_names};
 use crate::ipam::change::admit_change;
-use crate::users::{ObjectUser, SharedObject, UserQuery, objects_of_service};
+use crate::users::{ObjectUser, SharedObject, UserQuery, leave_to_last_user, objects_of_service};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_exec::fault;
@@ -109,6 +109,11 @@ fn read_former_options(
 ) -> Result<Segment> {
     let mut former = with_link_names(ctx, support.parse_options(&record.asked)?)?;
     former.asked.clone_from(&record.asked);
+    if let Some(((name, spec), claim)) = former.network.as_mut().zip(record.network.as_ref())
+        && *name == claim.name
+    {
+        spec.clone_from(&claim.spec);
+    }
     if record.leaving {
         former.bridge.take_if(|_| record.bridge.is_none());
         former.network.take_if(|_| record.network.is_none());
@@ -137,11 +142,27 @@ fn requested_bridge(segment: &Segment) -> Option<NewBridge> {
     bridge_request(asked, asked.is_ovs()).ok()
 }
 
+/// Ignores the order of the lists that a service's record has only sorted.
 fn has_same_options(object: &SharedObject, one: &Segment, other: &Segment) -> bool {
+    let sorted_bridge = |segment| {
+        let mut bridge = requested_bridge(segment)?;
+        bridge.addresses.sort();
+        bridge.ports.sort();
+        Some(bridge)
+    };
+    let sorted_tunnel = |segment: &Segment| {
+        let mut tunnel = segment.tunnel.clone()?;
+        tunnel.peers.extend(tunnel.remote.take());
+        tunnel.peers.sort();
+        tunnel.addresses.sort_by_key(|address| address.ip);
+        tunnel.routes.sort();
+        Some(tunnel)
+    };
+
     match object {
-        SharedObject::Bridge(_) => requested_bridge(one) == requested_bridge(other),
+        SharedObject::Bridge(_) => sorted_bridge(one) == sorted_bridge(other),
         SharedObject::Network(_) => one.network == other.network,
-        SharedObject::Tunnel(_) => one.tunnel == other.tunnel,
+        SharedObject::Tunnel(_) => sorted_tunnel(one) == sorted_tunnel(other),
     }
 }
 
@@ -192,7 +213,7 @@ impl ServiceEdit<'_> {
             if sibling.project != record.project || !usage.users().contains(&user) {
                 continue;
             }
-            let its = self.support.parse_options(&sibling.asked)?;
+            let its = read_former_options(self.ctx, self.support, &sibling)?;
             let only_names_it = matches!(object, SharedObject::Bridge(name)
                 if requested_bridge(&its) == Some(NewBridge { compose: true, ..NewBridge::plain(name) }));
             if !only_names_it
@@ -247,6 +268,18 @@ impl ServiceEdit<'_> {
     fn check_change(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
         let ctx = self.ctx;
         let others = self.find_other_users(record, object)?;
+        if others.is_empty() {
+            let siblings = UserQuery::new(ctx)
+                .usage_of(object)?
+                .users_besides(&record.into());
+            if !siblings.is_empty() {
+                ctx.warn(format!(
+                    "the edit of {object} also affects {}, whose options must agree",
+                    listed(&siblings)
+                ));
+            }
+        }
+
         let is_fulfilled = match (object, &self.to.network, &self.to.tunnel) {
             (SharedObject::Network(name), Some((_, spec)), _) => {
                 let differing = ctx
@@ -296,18 +329,28 @@ impl ServiceEdit<'_> {
         })
     }
 
-    fn run(&self, record: ComposeRecord) -> Result<Up> {
+    fn run(&self, mut record: ComposeRecord) -> Result<Up> {
+        // A bridge that a reboot has removed gets another index, which its repair writes into the claim.
+        if let Some(claim) = &record.bridge {
+            bridge::repair::revive(self.ctx, &claim.name)?;
+        }
+        record = super::find(self.ctx, &record.project, &record.service)?.unwrap_or(record);
+
         let (record, removed) = down::release_dropped(self.ctx, &record, |object| {
             self.drops_object(&record, object)
         })?;
 
         // The bridge comes first, because the others depend on it.
         let mut changed = Vec::new();
-        for (object, _) in objects_of_service(&record).into_iter().rev() {
+        for (object, made) in objects_of_service(&record).into_iter().rev() {
             self.ctx.interrupt.check()?;
             if !has_same_options(&object, self.from, self.to)
                 && self.find_other_users(&record, &object)?.is_empty()
             {
+                if !made {
+                    // Its creator would take the changed object for somebody else's.
+                    leave_to_last_user(self.ctx, &object)?;
+                }
                 self.change_object(&record, &object)?;
                 changed.push(object.to_string());
             }
@@ -324,7 +367,7 @@ impl ServiceEdit<'_> {
     fn change_object(&self, record: &ComposeRecord, object: &SharedObject) -> Result<()> {
         match object {
             SharedObject::Bridge(name) => {
-                // The claim must learn the index of a bridge that a reboot has removed.
+                // A missing bridge is created later, under a claim that says so.
                 if let Some(wanted) = self.wanted_bridge(record)
                     && super::is_there(self.ctx, name)?
                 {

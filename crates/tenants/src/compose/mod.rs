@@ -57,7 +57,7 @@ pub fn up(
             Some(_) => wanted.clone(),
             None => with_link_names(ctx, wanted.clone())?,
         };
-        up::up(ctx, known, project, service, &wanted)
+        up::up(ctx, known.as_ref(), project, service, &wanted)
     })
 }
 
@@ -94,7 +94,9 @@ pub fn undo_killed_edit(
     else {
         return Ok(false);
     };
-    edit::undo_edit(ctx, support, record).map(|_| true)
+    edit::undo_edit(ctx, support, record)?;
+    crate::follow_host_routing(ctx);
+    Ok(true)
 }
 
 /// A service's request with alternative link names replaced by the recorded ones.

@@ -34,21 +34,19 @@ pub struct Up {
 /// Creates the missing objects, and rolls back on failure. The caller holds the lock.
 pub(super) fn up(
     ctx: &Context,
-    known: Option<ComposeRecord>,
+    known: Option<&ComposeRecord>,
     project: &ComposeName,
     service: &ComposeName,
     wanted: &Segment,
 ) -> Result<Up> {
-    let was_up = known
-        .as_ref()
-        .is_some_and(|old| old.state == State::Active && !old.leaving);
-    let mut record = claims(ctx, known.as_ref(), project, service, wanted)?;
-    if let Some(known) = known.as_ref().filter(|_| was_up) {
+    let was_up = known.is_some_and(|old| old.state == State::Active && !old.leaving);
+    let mut record = claims(ctx, known, project, service, wanted)?;
+    if let Some(known) = known.filter(|_| was_up) {
         // The record keeps the old options until all new objects exist.
         record.asked.clone_from(&known.asked);
     }
-    if known.as_ref() != Some(&record) {
-        ctx.registry()?.replace(known.as_ref(), &record)?;
+    if known != Some(&record) {
+        ctx.registry()?.replace(known, &record)?;
     }
     let mut work = Work::new(ctx, record);
     match work.run(wanted, was_up) {
@@ -62,17 +60,21 @@ pub(super) fn up(
             }
             Ok(work.outcome)
         }
-        Err(error) => Err(work.roll_back(known.as_ref().filter(|_| was_up), error)),
+        Err(error) => Err(work.roll_back(known.filter(|_| was_up), error)),
     }
 }
 
 /// Creates the objects that an edit adds, and commits the edit. The caller undoes a failure.
 pub(super) fn complete_edit(ctx: &Context, known: &ComposeRecord, wanted: &Segment) -> Result<Up> {
-    let record = ComposeRecord {
+    let mut record = ComposeRecord {
         asked: known.asked.clone(),
         edit: known.edit.clone(),
         ..claims(ctx, Some(known), &known.project, &known.service, wanted)?
     };
+    // The undo takes the order of the network's lists from its claim, because the options are sorted.
+    if let Some((claim, former)) = record.network.as_mut().zip(known.network.as_ref()) {
+        claim.spec.clone_from(&former.spec);
+    }
     ctx.registry()?.swap(known, &record)?;
 
     let mut work = Work::new(ctx, record);
@@ -288,6 +290,9 @@ impl<'a> Work<'a> {
         let mut done = self.outcome.record.clone();
         done.state = State::Active;
         done.edit = None;
+        if let Some((claim, (_, spec))) = done.network.as_mut().zip(wanted.network.as_ref()) {
+            claim.spec.clone_from(spec);
+        }
         done.asked.clone_from(&wanted.asked);
         let registry = self.ctx.registry()?;
         loop {
