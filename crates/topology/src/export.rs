@@ -197,7 +197,13 @@ impl Export<'_> {
             ctx.warn(format!("left out: {broken}"));
         }
         let networks = registry.networks()?;
-        let mtus = find_default_mtus(ctx)?;
+        let links = links::list(&mut ctx.host_netlink()?)?;
+        // An automatically created bridge got its MTU from its first attachment.
+        let mtus = links.into_iter().map(|link| {
+            let made = link.alias.as_deref().is_some_and(is_auto_bridge);
+            (link.name, if made { USUAL_MTU } else { link.mtu })
+        });
+        let mtus: HashMap<String, u32> = mtus.collect();
         let mut targets: BTreeMap<String, Vec<Part>> = BTreeMap::new();
         for record in found.records {
             let is_engines = record.engine_network.is_some();
@@ -214,23 +220,6 @@ impl Export<'_> {
         }
         Ok(section)
     }
-}
-
-/// The MTU that attachments get without `mtu`, by the name of their link.
-fn find_default_mtus(ctx: &Context) -> Result<HashMap<String, u32>> {
-    let mut mtus = HashMap::new();
-    for link in links::list(&mut ctx.host_netlink()?)? {
-        // An attachment may have given netpipe's bridge its present MTU.
-        let mtu = match (link.alias.as_deref(), link.name.parse::<IfName>()) {
-            (Some(alias), _) if is_auto_bridge(alias) => USUAL_MTU,
-            (Some(OWN_BRIDGE), Ok(name)) => {
-                bridge::mtu::find_port_mtu(ctx, &name)?.unwrap_or(link.mtu)
-            }
-            _ => link.mtu,
-        };
-        mtus.insert(link.name, mtu);
-    }
-    Ok(mtus)
 }
 
 /// A target's key in the file, which does not confuse this host with a container named `host`.
@@ -253,11 +242,10 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
     // A network gives the bridge its gateway, unless the bridge has that as its own.
     let registry = ctx.registry()?;
     let record: Option<BridgeRecord> = registry.single(&keys::bridge(&ctx.host, name))?;
-    let made = record.and_then(|it| it.made);
-    // The link's own MTU may come from its ports, and the file would pin it.
-    let link_mtu = Some(found.link.mtu).filter(|mtu| *mtu != USUAL_MTU);
-    let mtu = made.as_ref().map_or(link_mtu, |it| it.mtu);
-    let recorded = made.map(|it| it.addresses).unwrap_or_default();
+    let recorded = record
+        .and_then(|it| it.made)
+        .map(|it| it.addresses)
+        .unwrap_or_default();
     let networks = registry.networks()?;
     let mut lent =
         netpipe_tenants::served::gateways_on(networks.iter().map(|(_, spec)| spec), name);
@@ -273,7 +261,7 @@ fn linux_bridge(ctx: &Context, name: &IfName, found: &LinuxBridge) -> Result<Fil
         ovs: false,
         datapath: None,
         addresses: own.map(Into::into).collect(),
-        mtu: mtu.map(Mtu),
+        mtu: (link.mtu != USUAL_MTU).then_some(Mtu(link.mtu)),
         mac: mac.filter(|_| moved.is_empty()).map(MacSpec),
         stp: link.stp,
         vlan_filtering: link.vlan_filtering,

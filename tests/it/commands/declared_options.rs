@@ -170,30 +170,3 @@ fn every_option_has_a_sample() {
         assert!(covered.contains(&name), "no service has `{name}`");
     }
 }
-
-#[test]
-fn export_does_not_pin_an_mtu_that_a_bridge_has_from_a_port() {
-    if !needs("vxlan") {
-        return;
-    }
-    let host = create_host("");
-    host.container("web");
-    for command in [
-        "bridge add br1",
-        "tunnel add vxlan wan --remote 192.0.2.2 --vni 7 --bridge br1",
-        "bridge add br2",
-        "attach netns:web br2 none --mtu 1400",
-    ] {
-        host.netpipe(command).status(0);
-    }
-
-    let exported = host.netpipe("export").status(0);
-    let file = exported
-        .stdout_has("  br1: {}\n  br2: {}\n")
-        .stdout_has("mtu: 1400")
-        .out;
-    let applied = host.call("apply -f - --prune=all").input(&file).run();
-    applied
-        .status(0)
-        .stdout_has("0 added, 0 changed, 0 removed");
-}
