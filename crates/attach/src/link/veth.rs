@@ -50,7 +50,8 @@ pub fn places(
 ) -> Result<(Place, Option<Place>)> {
     let near = ctx
         .place(&request.target, wait)
-        .map_err(|error| missing::target(ctx, request, error))?;
+        .map_err(|error| missing::target(ctx, request, error))
+        .map_err(|error| ctx.suggest_owner(&request.target, error))?;
     let Some(peer) = &request.peer else {
         return Ok((near, None));
     };

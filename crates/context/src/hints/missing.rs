@@ -1,12 +1,10 @@
 //! Suggests a working command line when a command names an object that does not exist.
 
 use super::spelling;
-use crate::targets::listed::is_identified_by;
-use crate::targets::names::is_called;
 use crate::{Context, Origin, links};
 use netpipe_base::{Error, Kind};
 use netpipe_containers::{Engine, endpoint};
-use netpipe_spec::{Attachment, IfName, LinkSpec, ListedName, Target, VlanId, is_ovs_name};
+use netpipe_spec::{Attachment, IfName, LinkSpec, Target, VlanId, is_ovs_name};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The typed command line with another target and link.
@@ -40,12 +38,6 @@ pub fn target(ctx: &Context, request: &Attachment, error: Error) -> Error {
             "another engine has it: pass --engine unix://{other}"
         ));
     }
-    if is_unknown && let Some(owner) = find_owner_of_name(ctx, &request.target) {
-        return error.hint(format!(
-            "`{}` belongs to `{owner}`: specify that as the target",
-            request.target
-        ));
-    }
     if matches!(request.target, Target::Netns(_)) {
         return spelling::explain(ctx, &request.target, error);
     }
@@ -67,14 +59,6 @@ pub fn target(ctx: &Context, request: &Attachment, error: Error) -> Error {
     }
     let line = line(ctx, request, guest.as_str(), name);
     error.hint_instead(format!("the target comes before the link: {line}"))
-}
-
-/// The target of this host that has the word as its address, alias or service.
-fn find_owner_of_name(ctx: &Context, word: &Target) -> Option<Target> {
-    let name = ListedName::from_target(word).filter(|_| ctx.records.exist())?;
-    let mut all = ctx.find_listed_here(&name).ok()?.into_iter();
-    let found = all.find(|end| is_identified_by(end, &name) || is_called(end, word))?;
-    Some(found.owner.target).filter(|owner| owner != word)
 }
 
 /// The default socket of another engine that has a container of that name.

@@ -2,7 +2,7 @@
 
 use super::names::is_called;
 use crate::Context;
-use netpipe_base::{Kind, Result};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{ListedName, Target};
 
@@ -62,6 +62,24 @@ impl Context {
         }
         let failure = self.place(target, None).err().map(|error| error.kind());
         Ok(matches!(failure, Some(Kind::NotFound | Kind::Unreachable)).then_some(name))
+    }
+
+    /// Adds a hint to "target not found" if the word is a container's address, alias or service.
+    pub fn suggest_owner(&self, word: &Target, error: Error) -> Error {
+        let is_unknown = matches!(error.kind(), Kind::NotFound | Kind::Unreachable);
+        let name = ListedName::from_target(word);
+        let Some(name) = name.filter(|_| is_unknown && self.records.exist()) else {
+            return error;
+        };
+
+        let mut all = self.find_listed_here(&name).unwrap_or_default().into_iter();
+        let found = all.find(|end| is_identified_by(end, &name) || is_called(end, word));
+        match found.map(|end| end.owner.target).filter(|it| it != word) {
+            Some(owner) => error.hint(format!(
+                "`{word}` belongs to `{owner}`: specify that as the target"
+            )),
+            None => error,
+        }
     }
 
     /// The ends of this host's attachments that have the name.
