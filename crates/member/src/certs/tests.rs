@@ -59,6 +59,7 @@ fn uses(purpose: Purpose) -> &'static [&'static [&'static str]] {
 }
 
 #[test]
+#[ignore = "needs openssl; scripts/test runs it"]
 fn openssl_agrees() {
     let root = tempfile::tempdir().unwrap();
     let made = make(&request(root.path())).unwrap();
@@ -98,6 +99,7 @@ fn the_keys_are_for_their_owner() {
 }
 
 #[test]
+#[ignore = "needs openssl; scripts/test runs it"]
 fn they_are_good_for_so_many_days() {
     let root = tempfile::tempdir().unwrap();
     make(&request(root.path())).unwrap();
@@ -119,6 +121,7 @@ fn they_are_good_for_so_many_days() {
 }
 
 #[test]
+#[ignore = "needs openssl; scripts/test runs it"]
 fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let root = tempfile::tempdir().unwrap();
     let directory = root.path();
@@ -196,6 +199,7 @@ fn what_makes_no_sense_makes_nothing() {
 }
 
 #[test]
+#[ignore = "needs openssl; scripts/test runs it"]
 fn only_a_whole_ca_of_netpipe_is_used() {
     let (root, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let directory = root.path();
@@ -228,6 +232,7 @@ fn only_a_whole_ca_of_netpipe_is_used() {
 }
 
 #[test]
+#[ignore = "needs openssl; scripts/test runs it"]
 fn a_certificate_of_its_own_is_kept() {
     let root = tempfile::tempdir().unwrap();
     let hosts = ["10.0.0.1".to_owned()];
