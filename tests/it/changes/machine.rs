@@ -207,7 +207,7 @@ fn add_leaves(path: &str, value: &Value, lines: &mut Vec<String>) {
     }
 }
 
-/// Removes the names, MACs and link-local addresses that derive from a namespace's cookie or the store's ID.
+/// Removes the names, MACs and IPv6 addresses that derive from a namespace's cookie or the store's ID.
 fn remove_random_parts(line: &str) -> String {
     let bytes = line.as_bytes();
     let mut kept = line.to_owned();
@@ -217,7 +217,7 @@ fn remove_random_parts(line: &str) -> String {
         while start > 0 && matches!(bytes[start - 1], b'0'..=b'9' | b'a'..=b'f' | b':') {
             start -= 1;
         }
-        if end - start >= 8 && is_random(line[start..end].trim_matches(':')) {
+        if end - start >= 8 && is_random(&line[start..end]) {
             kept.replace_range(start..end, "");
         }
         end = start.saturating_sub(1);
@@ -226,7 +226,10 @@ fn remove_random_parts(line: &str) -> String {
 }
 
 fn is_random(digits: &str) -> bool {
-    let is_mac = digits.len() == 17 && digits.matches(':').count() == 5;
+    let is_mac = digits.split(':').filter(|part| part.len() == 2).count() == 6;
     let is_from_table = digits.starts_with("02:00:00:00:");
-    !digits.contains(':') || digits.starts_with("fe80:") || (is_mac && !is_from_table)
+    let is_hash = digits.split(':').any(|part| part.len() >= 8);
+    // The table's own subnets have only one group before the `::`.
+    let is_chosen_subnet = digits.starts_with("fd") && !digits[4..].starts_with("::");
+    is_hash || is_chosen_subnet || digits.starts_with("fe80:") || (is_mac && !is_from_table)
 }
