@@ -10,8 +10,11 @@ use netpipe_topology::apply::{Action, ExactObject, ExactResult};
 /// Prints the differences as comments, so that the output is still a shell script.
 pub fn print_preview(ctx: &Context, object: &ExactObject, out: &Output) -> Result<()> {
     let preview = object.preview(ctx)?;
+    if !preview.differences.is_empty() {
+        out.line("# would remove or correct:");
+    }
     for difference in &preview.differences {
-        out.line(&format!("# {difference}"));
+        out.line(&format!("#   {difference}"));
     }
     out.commands(Ok(preview.commands))
 }
@@ -31,7 +34,10 @@ pub fn print_result(result: &ExactResult, mut view: Value, object: &str, out: &O
 }
 
 pub fn print_differences(differences: &[String], out: &Output) {
+    if !differences.is_empty() {
+        out.line("  removed or corrected:");
+    }
     for difference in differences {
-        out.line(&format!("  before: {difference}"));
+        out.line(&format!("    {difference}"));
     }
 }

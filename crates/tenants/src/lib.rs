@@ -32,9 +32,9 @@ pub mod services;
 mod site;
 mod tables;
 pub mod transport;
+pub mod tunnel;
 mod usage;
 pub mod users;
-pub mod tunnel;
 
 pub use change::Plan;
 pub use converge::{
