@@ -205,7 +205,7 @@ fn members_of_an_earlier_release_follow() {
                 Value::Object(record).to_string()
             }
             _ => text.to_owned(),
-        })
+        });
     };
     downgrade();
     let before = host.snapshot();
