@@ -51,7 +51,7 @@ pub fn describe_member_updates(
         let Owner { target, ifname, .. } = &member.owner;
         if let Some(updated) = plan_update(ctx, &member, network)? {
             let what = describe_update(&member, &updated);
-            lines.push(format!("`{ifname}` of `{target}` gets {what}"));
+            lines.push(format!("`{ifname}` of `{target}` follows, and gets {what}"));
         } else if is_half_updated(&member) {
             lines.push(format!(
                 "the change of `{ifname}` of `{target}` is unfinished"

@@ -83,7 +83,7 @@ fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
     let before = host.snapshot();
     host.netpipe(format!("{LARGE} --dry-run"))
         .status(0)
-        .stdout_has("`eth1` of `netns:db` gets the address 10.0.0.3/23");
+        .stdout_has("`eth1` of `netns:db` follows, and gets the address 10.0.0.3/23");
     before.assert_same(&host.snapshot());
 
     run_without_loss(&host, "10.0.0.2", LARGE);
@@ -375,4 +375,14 @@ fn the_hosts_network_does_not_grow_over_its_other_routes() {
         .stderr_has("the host already routes")
         .stderr_has("nothing has changed");
     host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_command_that_omits_the_implied_tenant_is_told_to_name_it() {
+    let host = create_host("network add n");
+    for option in ["", "--exact"] {
+        host.netpipe(format!("network add n --subnet 10.64.0.0/16 {option}"))
+            .status(3)
+            .stderr_has("--tenant n");
+    }
 }

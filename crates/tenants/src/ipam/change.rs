@@ -153,7 +153,13 @@ pub fn admit_change(
         let updated = inherit_settings(&member, &inherited, new);
         let overlap = find_overlap(ctx, &member, &updated)?;
         if let Some(obstacle) = find_obstacle(&member, &updated, old, new).or(overlap) {
-            return Err(explain_obstacle(ctx, name, &member, &obstacle));
+            let error = explain_obstacle(ctx, name, &member, &obstacle);
+            return Err(match (&old.tenant, &new.tenant) {
+                (Some(tenant), None) => error.hint_instead(format!(
+                    "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all members first"
+                )),
+                _ => error,
+            });
         }
     }
     Ok(())

@@ -64,6 +64,17 @@ pub fn add_for(
                 return Ok(true);
             }
         };
+    if spec.tenant.is_none()
+        && known
+            .tenant
+            .as_ref()
+            .is_some_and(|it| it.as_str() == name.as_str())
+    {
+        let hint = format!(
+            "to change that network, add --tenant {name} --exact; otherwise choose another name"
+        );
+        return Err(of_other_tenant(name, &known).hint_instead(hint));
+    }
     if known.tenant.is_some() && known.tenant != spec.tenant {
         return Err(of_other_tenant(name, &known));
     }

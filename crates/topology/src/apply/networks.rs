@@ -16,6 +16,7 @@ use netpipe_spec::topology::NetworkItem;
 use netpipe_spec::{NetworkName, NetworkSpec, listed};
 use netpipe_tenants::ipam::change::{affects_members, find_original_settings};
 use netpipe_tenants::ipam::network;
+use netpipe_tenants::{Part, lookup};
 
 /// The work for one network.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(super) fn assess(survey: &Survey<'_>, late: bool) -> Assessed<Wanted> {
                 Ok(Wanted::Add(name.clone(), Box::new(spec.clone())))
             }
             Some(known) if is_same(survey.ctx, &known.spec, spec) => {
-                let found = gateway(survey.ctx, spec, &mut compared).and_then(|repairs| {
+                let found = compare_gateways(survey, spec, &mut compared).and_then(|repairs| {
                     change.reasons = describe_member_updates(survey.ctx, name, known)?;
                     change.reasons.extend_from_slice(&repairs.reasons);
                     Ok(repairs)
@@ -171,12 +172,22 @@ pub(super) fn with_kept_settings(
 }
 
 /// Networks share NAT and routers, so each is compared for the first that has it.
-fn gateway(ctx: &Context, spec: &NetworkSpec, compared: &mut BTreeSet<Id>) -> Result<Repairs> {
-    let mut repairs = Repairs::default();
-    if !spec.is_served() {
-        return Ok(repairs);
+fn compare_gateways(
+    survey: &Survey<'_>,
+    spec: &NetworkSpec,
+    compared: &mut BTreeSet<Id>,
+) -> Result<Repairs> {
+    let ctx = survey.ctx;
+    let mut ids = Vec::new();
+    if compared.is_empty() && survey.options.prune != Prune::No {
+        ids = list_unused_gateways(survey)?;
     }
-    for id in Id::of_gateway(spec.tenant.clone()) {
+    if spec.is_served() {
+        ids.extend(Id::of_gateway(spec.tenant.clone()));
+    }
+
+    let mut repairs = Repairs::default();
+    for id in ids {
         if compared.insert(id.clone())
             && let Some(object) = id.find(ctx)?
         {
@@ -184,6 +195,28 @@ fn gateway(ctx: &Context, spec: &NetworkSpec, compared: &mut BTreeSet<Id>) -> Re
         }
     }
     Ok(repairs)
+}
+
+/// The routers and the NAT that a killed change has left, after it took their last network away.
+fn list_unused_gateways(survey: &Survey<'_>) -> Result<Vec<Id>> {
+    let ctx = survey.ctx;
+    let specs = || survey.networks.iter().map(|(_, record)| &record.spec);
+    let mut ids = Vec::new();
+    for tenant in lookup::routers(ctx)? {
+        if specs().any(|spec| spec.tenant.as_ref() == Some(&tenant)) {
+            continue;
+        }
+        // A router that still has containers cannot be removed.
+        let removal = netpipe_tenants::plan(ctx, &Part::Router(tenant.clone()))?;
+        if !removal.commands().is_empty() {
+            ids.extend(Id::of_gateway(Some(tenant)));
+        }
+    }
+
+    if netpipe_host::lent::exists(ctx) && !specs().any(NetworkSpec::is_served) {
+        ids.extend(Id::of_gateway(None));
+    }
+    Ok(ids)
 }
 
 /// Refuses to change a network that does not belong to this topology.
