@@ -87,6 +87,10 @@ impl Executor<'_> {
         tunnel::set_remote(self.host, &found, remote).or_failed(cannot)?;
 
         if let (TunnelKind::Vxlan, Some(before)) = (found.encap.kind, found.encap.remote) {
+            // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
+            if found.dev.is_some() {
+                fdb::delete(self.host, found.link.index, remote).or_failed(cannot)?;
+            }
             fdb::delete_learnt(self.host, found.link.index, before).or_failed(cannot)?;
         }
         Ok(())

@@ -106,7 +106,8 @@ fn link_steps(record: &TunnelRecord, have: &Have, port: &WantedPort) -> Vec<Step
         steps.push(Step::set_mtu(Side::Host, name, record.mtu, found.link.mtu));
     }
     steps.extend(join_bridge(record, have, found, port));
-    if record.bridge.is_none() && found.is_none() && record.mtu >= LEAST_MTU_OF_IPV6 {
+    let had_ipv6 = found.is_some_and(|found| found.link.mtu >= LEAST_MTU_OF_IPV6);
+    if record.bridge.is_none() && !had_ipv6 && record.mtu >= LEAST_MTU_OF_IPV6 {
         // The far end may be a container's, which would pretend to be a router.
         steps.extend(bridge::ignore_ra(name, have.accept_ra.as_deref()));
     }

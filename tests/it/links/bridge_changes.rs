@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::support::{Container, Host};
+use crate::support::{Container, Host, until};
 
 pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Container {
     let container = host.container(name);
@@ -110,4 +110,29 @@ fn a_refused_change_leaves_everything() {
         assert!(run.stderr_has(why).succeeded().is_err());
         before.assert_same(&host.snapshot());
     }
+}
+
+#[test]
+fn exact_keeps_a_leased_address() {
+    let host = Host::new();
+    host.netpipe("bridge add br0").status(0);
+    host.sh("ip address add 192.0.2.1/24 dev br0 valid_lft 600 preferred_lft 600");
+
+    host.netpipe("bridge add br0 --stp --exact").status(0);
+    assert!(host.sh("ip address show br0").contains("192.0.2.1/24"));
+}
+
+#[test]
+fn stp_stays_on_while_it_blocks_a_port() {
+    let host = Host::new();
+    let bridge = "bridge add br0 --port nic0 --port nic1";
+    host.sh("ip link add nic0 up type veth peer name nic1 && ip link set nic1 up");
+    host.netpipe(format!("{bridge} --stp")).status(0);
+    until("STP blocks no port", || {
+        host.sh("bridge link").contains("blocking")
+    });
+
+    host.netpipe(format!("{bridge} --exact"))
+        .status(3)
+        .stderr_has("would close a loop");
 }

@@ -44,11 +44,9 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
     for ((site, remotes), number) in wan.hosts.iter().zip(remotes).zip(1..) {
         site.netpipe(format!("{tunnel} --bridge br0 --remote {remotes}"))
             .status(0);
-        webs.push(attach_container(
-            &site.host,
-            "web",
-            &format!("br0 10.0.0.{number}/24 {vlan}"),
-        ));
+        webs.push(site.host.container("web"));
+        site.netpipe(format!("attach netns:web br0 10.0.0.{number}/24 {vlan}"))
+            .status(0);
     }
     let site = &wan.hosts[0];
     let set_remotes = |remotes: &str| {
@@ -176,4 +174,61 @@ fn no_fault_leaves_a_tunnel_without_its_guard() {
         host.netpipe("tunnel del wan").status(0);
     }
     assert!(has_guard_failed && is_guarded());
+}
+
+#[test]
+fn a_peer_that_became_the_first_can_be_removed() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+
+    for remotes in ["192.0.2.2 --remote 192.0.3.2", "192.0.3.2", "192.0.4.2"] {
+        host.netpipe(format!("{VXLAN} --dev up0 --exact --remote {remotes}"))
+            .status(0);
+    }
+    assert_eq!(host.sh("bridge fdb").matches(" dst ").count(), 1);
+}
+
+#[test]
+fn an_mtu_below_1280_costs_the_bridge_no_address_and_no_guard() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let set_mtu = |mtu: u32| {
+        host.netpipe(format!(
+            "{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"
+        ))
+    };
+    set_mtu(1200).status(0);
+
+    set_mtu(1400).status(0);
+    assert_eq!(
+        host.sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra").trim(),
+        "0"
+    );
+    host.netpipe("bridge add br0 --address fd01::1/64")
+        .status(0);
+    set_mtu(1200).status(3).stderr_has("fd01::1/64");
+}
+
+#[test]
+fn an_export_does_not_pin_the_tunnels_mtu() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe(format!("{VXLAN} --remote 192.0.2.2 --bridge br0"))
+        .status(0);
+
+    let path = host.directory().join("site.yaml");
+    std::fs::write(&path, host.netpipe("export").out).unwrap();
+    host.netpipe(format!("apply --prune=all -f {}", path.display()))
+        .status(0)
+        .stdout_has("0 changed");
 }

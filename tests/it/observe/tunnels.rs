@@ -92,7 +92,9 @@ impl Tunnelled {
     fn recreate(&self, problem: &str, setting: &str, options: &str) {
         let hint = self.tells("problems", problem);
         assert!(
-            hint.contains(&format!("on `h1`: create `wan` again with {setting},")),
+            hint.contains(&format!(
+                "on `h1`: add `wan` again with {setting} and --exact,"
+            )),
             "{hint}"
         );
         self.ok(1, "tunnel del wan");

@@ -13,6 +13,7 @@ use netpipe_context::{Context, links};
 use netpipe_plan::{Side, Step};
 use netpipe_registry::host_address::{HostLink, Role};
 use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::addr::Address;
 use netpipe_sys::sysctl;
 
 /// The address that a step gives a link.
@@ -48,11 +49,27 @@ pub(super) fn admit(ctx: &Context, bridge: &NewBridge, ips: &[IpAddr], stage: St
 
 /// A bridge's addresses, except those of link scope; none if it is missing.
 pub fn held(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+    Ok(read_addresses(ctx, name)?
+        .iter()
+        .map(|held| held.ip)
+        .collect())
+}
+
+/// The same without those that the host has from DHCP or a router, which no option can name.
+pub(super) fn list_static(ctx: &Context, name: &IfName) -> Result<Vec<IpNetwork>> {
+    let all = read_addresses(ctx, name)?.into_iter();
+    Ok(all
+        .filter(|held| !held.temporary)
+        .map(|held| held.ip)
+        .collect())
+}
+
+fn read_addresses(ctx: &Context, name: &IfName) -> Result<Vec<Address>> {
     let mut netlink = ctx.host_netlink()?;
     let index = links::find(&mut netlink, name)?.map(|link| link.index);
     let mut all = links::addresses(&mut netlink)?;
     all.retain(|held| Some(held.link) == index && !held.link_scope);
-    Ok(all.into_iter().map(|held| held.ip).collect())
+    Ok(all)
 }
 
 /// The steps that remove addresses from a bridge that has `held`.
@@ -110,4 +127,14 @@ pub(crate) fn plan_replacement(
         removal(name, &[held, wanted].concat(), &last),
     ]
     .concat()
+}
+
+/// Splits off the last steps of [`plan_replacement`]. They should run after all that may fail, because no undo
+/// restores the routes that went with an address.
+pub(super) fn split_off_removals(steps: &[Step]) -> (&[Step], &[Step]) {
+    let is_removal = |step: &&Step| match step {
+        Step::SetSysctl { setting, .. } => setting.key.ends_with("/promote_secondaries"),
+        step => matches!(step, Step::DelAddress { .. }),
+    };
+    steps.split_at(steps.len() - steps.iter().rev().take_while(is_removal).count())
 }

@@ -15,7 +15,7 @@ use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, fault};
 use netpipe_plan::Step;
 use netpipe_registry::bridge::{BridgeRecord, MadeBridge, ReplacedSettings};
-use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6};
+use netpipe_spec::IfName;
 
 /// A checked change of a bridge.
 #[derive(Debug)]
@@ -59,9 +59,10 @@ pub fn set_exactly_with(
     let new_addresses = addresses::new(ctx, wanted, &change.steps)?;
     ctx.registry()?.replace(change.before.as_ref(), &record)?;
 
+    let (first_steps, removals) = addresses::split_off_removals(&change.steps);
     let outcome = fault::point("the record")
         .and_then(|()| addresses::admit(ctx, wanted, &new_addresses, Stage::Recorded))
-        .and_then(|()| executor.run(&change.steps))
+        .and_then(|()| executor.run(first_steps))
         .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, name, false))
         .and_then(|()| change.refuse_loop(ctx, name));
     // After a failure the lock stays, so that no repair finishes what is about to be undone.
@@ -69,6 +70,8 @@ pub fn set_exactly_with(
     let outcome = outcome
         .and_then(|()| transition::resize_attachments(ctx, name, &change.after))
         .and_then(|()| further_work())
+        .and_then(|()| ctx.lock_bridge(name))
+        .and_then(|_lock| executor.run(removals))
         .and_then(|()| transition::commit_change(ctx, name, &change.after));
 
     if let Err(error) = outcome {
@@ -256,9 +259,11 @@ fn find_replaced(
     });
 
     replaced.addresses.extend(&present.addresses);
-    // Addresses that a bridge took over from its ports are removed with those ports.
-    if nics.iter().all(|record| record.moved.is_none()) {
-        replaced.addresses.extend(addresses::held(ctx, name)?);
+    // Addresses that a bridge took over from its ports are removed with those ports. Compose takes only its own.
+    if !asked.compose && nics.iter().all(|record| record.moved.is_none()) {
+        replaced
+            .addresses
+            .extend(addresses::list_static(ctx, name)?);
     }
     replaced
         .addresses
@@ -303,7 +308,7 @@ fn describe_changes(
                 Some(format!("its {what} is {present}, not {asked}"))
             }
             (Some(present), None) => Some(format!("it has the {what} {present}")),
-            (None, Some(asked)) => Some(format!("it lacks the {what} {asked}")),
+            (None, Some(asked)) => Some(format!("its {what} is the default, not {asked}")),
             _ => None,
         }
     }
@@ -374,6 +379,9 @@ fn check_settings(
         links::there(&mut ctx.host_netlink()?, nic)?;
     }
 
+    if present.stp && !after.stp {
+        loops::refuse_ending_stp(ctx, name)?;
+    }
     let mut tunnels = ctx.registry()?.tunnels()?.into_iter();
     if after.stp
         && let Some(mesh) =
@@ -386,7 +394,7 @@ fn check_settings(
         .hint("a mesh has no loop: leave --stp out"));
     }
 
-    if after.mtu.is_some_and(|mtu| mtu < LEAST_MTU_OF_IPV6) {
+    if let Some(mtu) = after.mtu {
         let mut kept = addresses::held(ctx, name)?;
         kept.retain(|ip| {
             after
@@ -394,12 +402,8 @@ fn check_settings(
                 .iter()
                 .all(|replaced| !replaced.addresses.contains(ip))
         });
-        if let Some(ip) = kept.iter().chain(&after.addresses).find(|ip| ip.is_ipv6()) {
-            return Err(Error::conflict(format!(
-                "its address {ip} needs an MTU of {LEAST_MTU_OF_IPV6}"
-            ))
-            .hint("pass a larger --mtu"));
-        }
+        kept.extend(&after.addresses);
+        mtu::refuse_losing_ipv6(name, &kept, mtu)?;
     }
     Ok(())
 }

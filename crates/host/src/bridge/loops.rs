@@ -4,7 +4,7 @@ use super::ovs_owner::PortOwner;
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, links};
 use netpipe_resolve::ovs::may_be_local;
-use netpipe_spec::{BridgeFlag, IfName, PortVlans, VlanId, VlanSet};
+use netpipe_spec::{BridgeFlag, IfName, PortVlans, VlanId, VlanSet, shown};
 use netpipe_sys::link::{self, DISABLED, FORWARDING, Link};
 use netpipe_sys::segment_probe::{self, Outlet};
 use netpipe_sys::signal::Interrupt;
@@ -15,6 +15,9 @@ pub const REMEDY: &str = "join three or more hosts with one tunnel that has seve
 
 /// The most VLANs that are probed on one port.
 const MAX_VLANS: usize = 32;
+
+/// The state of a port that STP blocks (`BR_STATE_BLOCKING` in linux/if_bridge.h).
+const BLOCKING: u8 = 4;
 
 /// A bridge as it forwards now.
 #[derive(Default)]
@@ -55,6 +58,21 @@ pub fn refuse(ctx: &Context, bridge: &IfName) -> Result<()> {
     match live.and_then(|it| it.find_loop(false, &ctx.interrupt)) {
         Some(proof) => Err(Error::conflict(format!("it would close a loop: {proof}")).hint(REMEDY)),
         None => ctx.interrupt.check(),
+    }
+}
+
+/// Refuses to turn STP off while it blocks a port of a Linux bridge. No probe would find that loop, because the port
+/// forwards only when its timers have run out.
+pub(super) fn refuse_ending_stp(ctx: &Context, bridge: &IfName) -> Result<()> {
+    let live = LiveBridge::read(ctx, bridge.as_str()).unwrap_or_default();
+    let mut ports = live.ports.into_iter().filter_map(|port| port.link);
+    match ports.find(|port| port.port_state == Some(BLOCKING)) {
+        Some(port) => Err(Error::conflict(format!(
+            "without STP, its blocked port `{}` would close a loop",
+            shown(&port.name)
+        ))
+        .hint("keep --stp, or take that port out first")),
+        None => Ok(()),
     }
 }
 

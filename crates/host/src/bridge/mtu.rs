@@ -20,6 +20,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, LinkKind};
 use netpipe_sys::link::Link;
+use netpipe_sys::sysctl;
 
 /// What decides the MTUs on a bridge. A preview edits the public fields.
 pub(crate) struct MtuLimits {
@@ -43,7 +44,45 @@ pub(crate) fn follow_limits(ctx: &Context, bridge: &IfName, earlier: u32) -> Res
         return Ok(());
     };
     limits.resize_ports(ctx, earlier, |_| true)?;
-    resize_bridge(ctx, bridge)
+    resize_bridge(ctx, bridge)?;
+    restore_ra_guard(ctx, bridge, earlier)
+}
+
+/// Makes a bridge of netpipe's ignore router advertisements again, if it has regained IPv6 since it had the MTU
+/// `earlier`.
+pub fn restore_ra_guard(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<()> {
+    if earlier >= LEAST_MTU_OF_IPV6 {
+        return Ok(());
+    }
+    let netlink = &mut ctx.host_netlink()?;
+    let is_own = links::find(netlink, bridge)?.is_some_and(|link| is_ours(&link))
+        || owner::of(ctx, bridge)?
+            .and_then(|record| record.made)
+            .is_some_and(|made| made.ovs);
+    if !is_own || port::has_taken_addresses(ctx, bridge)? {
+        return Ok(());
+    }
+
+    let accept_ra = sysctl::get(&format!("net/ipv6/conf/{bridge}/accept_ra"));
+    run_or_undo(
+        ctx,
+        netlink,
+        ignore_ra(bridge, accept_ra.as_deref()).as_slice(),
+    )
+}
+
+/// Refuses an MTU with which the kernel would delete one of these addresses of a bridge.
+pub(crate) fn refuse_losing_ipv6(bridge: &IfName, addresses: &[IpNetwork], mtu: u32) -> Result<()> {
+    match addresses
+        .iter()
+        .find(|ip| ip.is_ipv6() && mtu < LEAST_MTU_OF_IPV6)
+    {
+        Some(ip) => Err(Error::conflict(format!(
+            "the address {ip} of `{bridge}` needs an MTU of {LEAST_MTU_OF_IPV6}"
+        ))
+        .hint("pass a larger --mtu")),
+        None => Ok(()),
+    }
 }
 
 /// Sets the MTU of a Linux bridge of netpipe's. The kernel does that itself only until somebody has set one
@@ -278,7 +317,17 @@ fn choose_attachment_mtu(
 }
 
 pub(super) fn check_resizable(record: &AttachmentRecord, mtu: u32) -> Result<()> {
-    if mtu < LEAST_MTU_OF_IPV6 && record.own_addresses().iter().any(IpNetwork::is_ipv6) {
+    if mtu >= LEAST_MTU_OF_IPV6 {
+        return Ok(());
+    }
+    let of_link = format!("/{}/", record.owner.ifname);
+    let mut keys = record.sysctls.iter().map(|setting| &setting.key);
+    if keys.any(|key| key.starts_with("net/ipv6/") && key.contains(&of_link)) {
+        return Err(Error::failed(format!(
+            "it has IPv6 settings, which need an MTU of {LEAST_MTU_OF_IPV6}"
+        )));
+    }
+    if record.own_addresses().iter().any(IpNetwork::is_ipv6) {
         return Err(Error::failed(format!(
             "it has IPv6 addresses, which need an MTU of {LEAST_MTU_OF_IPV6}"
         )));

@@ -49,26 +49,33 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
         mac = None;
     }
 
-    let steps = if made.ovs {
+    let mut steps = if made.ovs {
         plan_ovs_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
     } else {
         plan_linux_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
     };
-    let mut held = addresses::held(ctx, name)?;
-    let mut steps =
-        addresses::plan_replacement(name, &held, &replaced.addresses, &made.addresses, steps);
 
-    // Neighbours would go on sending to the old MAC.
-    held.retain(|ip| !replaced.addresses.contains(ip));
-    if let Some(mac) = mac.filter(|_| !held.is_empty()) {
-        let addresses = held.iter().map(IpNetwork::ip).collect();
+    // Neighbours would go on sending to the old MAC, or to an address's earlier owner.
+    let held = addresses::held(ctx, name)?;
+    let moved = held
+        .iter()
+        .filter(|ip| mac.is_some() && !replaced.addresses.contains(ip));
+    let new = made.addresses.iter().filter(|ip| !held.contains(ip));
+    let announced = Vec::from_iter(moved.chain(new).map(IpNetwork::ip));
+    if let Some(mac) = mac.or(link.mac).filter(|_| !announced.is_empty()) {
         steps.push(Step::Lan(LanStep::Announce {
             dev: name.clone(),
             mac,
-            addresses,
+            addresses: announced,
         }));
     }
-    Ok(steps)
+    Ok(addresses::plan_replacement(
+        name,
+        &held,
+        &replaced.addresses,
+        &made.addresses,
+        steps,
+    ))
 }
 
 /// `macs` are the new MAC and the present one.
@@ -200,7 +207,12 @@ pub(super) fn resume_change(ctx: &Context, name: &IfName) -> Result<Option<MadeB
     };
     refuse_made_elsewhere(ctx, &made.boot_id, made.host_cookie)?;
 
-    super::run_on_bridge(ctx, name, &plan_steps(ctx, name, &made)?, false)?;
+    super::run_on_bridge(
+        ctx,
+        name,
+        &plan_steps(ctx, name, &made)?,
+        !made.ports.is_empty(),
+    )?;
     Ok(Some(made))
 }
 

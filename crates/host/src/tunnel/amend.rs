@@ -1,6 +1,6 @@
 //! Changes the peers and the VLANs of an existing tunnel.
 
-use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, transition, upkeep};
+use super::{Added, holder, lock_bridge_of, mesh, mtu, ovs_tunnel, port_mtu, upkeep};
 use crate::bridge::{loops, repair};
 use crate::lifecycle::WriteGuards;
 use netpipe_base::{Error, Result};
@@ -140,7 +140,6 @@ pub fn change(
     write_guards: WriteGuards,
     draft: impl FnOnce(&TunnelRecord) -> Result<Amendment>,
 ) -> Result<Added> {
-    transition::resume_change(ctx, name, write_guards)?;
     if let Some(bridge) = ctx.registry()?.tunnel(name)?.and_then(|it| it.bridge) {
         repair::revive(ctx, &bridge)?;
     }
@@ -148,6 +147,12 @@ pub fn change(
         let _lock = ctx.lock_tunnel(name)?;
         ovs_tunnel::adopt(ctx, name)?;
         let record = upkeep::known(ctx, name)?.ok_or_else(|| missing(name))?;
+        if record.replaces.is_some() {
+            return Err(
+                Error::conflict(format!("a command that changed `{name}` did not finish"))
+                    .hint("`netpipe check --repair` finishes it"),
+            );
+        }
         let _bridge = lock_bridge_of(ctx, record.bridge.as_ref())?;
         draft(&record)?.run(ctx, write_guards)?
     };

@@ -94,6 +94,12 @@ pub fn plan_change(
         return Ok(None);
     }
 
+    if let Some(name) = after.bridge.as_ref().filter(|_| !after.ovs)
+        && transition::list_resized_bridges(before, &after).contains(name)
+    {
+        bridge::mtu::refuse_losing_ipv6(name, &bridge::addresses::held(ctx, name)?, after.mtu)?;
+    }
+
     // A topology that replaces another's tunnel owns the new one.
     if contradicts && let Some(topology) = ctx.origin.topology() {
         after.topology = Some(topology.clone());

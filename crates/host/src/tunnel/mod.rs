@@ -263,6 +263,7 @@ pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
             {
                 bridge::mtu::resize_bridge(ctx, bridge)?;
             }
+            bridge::mtu::restore_ra_guard(ctx, bridge, record.mtu)?;
             bridge::owner::forget_automatic(ctx, bridge)?;
         }
         Ok(true)

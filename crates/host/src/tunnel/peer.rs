@@ -27,6 +27,7 @@ pub struct Peer {
 pub fn add(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
     while_doing(&format!("cannot add the peer {host} to `{name}`"), || {
         check_end("the peer", host, "specify another host's address")?;
+        transition::resume_change(ctx, name, write_guards)?;
         let added = amend::change(ctx, name, write_guards, |record| {
             record.encap.kind.check_peers(record.bridge.is_some())?;
             let mut after = record.clone();
@@ -136,7 +137,7 @@ pub fn list_peer_removals(
             removals.push(PeerRemoval {
                 host: tunnel.host.clone(),
                 command,
-            })
+            });
         };
         if tunnel.encap.remote.is_some() && tunnel.remotes().all(|ip| addresses.contains(&ip)) {
             add(format!("netpipe tunnel del {name}"));

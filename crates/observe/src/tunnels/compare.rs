@@ -271,7 +271,7 @@ pub fn advise_other_end(end: &TunnelEnd, bridge: Option<&IfName>) -> String {
 /// This is no command, because one that is derived from the record would drop what the record lacks.
 fn advise_change(TunnelRecord { host, name, .. }: &TunnelRecord, setting: &str) -> String {
     format!(
-        "on `{host}`: create `{name}` again with {setting}, and keep its other options, peers and VLANs"
+        "on `{host}`: add `{name}` again with {setting} and --exact, and keep its other options, peers and VLANs"
     )
 }
 

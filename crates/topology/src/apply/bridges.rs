@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use super::repairs::Repairs;
 use super::survey::Survey;
-use super::{Action, Change, Sort};
+use super::{Action, Change, Prune, Sort};
 use netpipe_base::Result;
 use netpipe_context::messages::commands;
 use netpipe_context::{Context, links};
@@ -94,6 +94,14 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         now.addresses
             .retain(|ip| !is_given_up(survey, name, ip.ip()));
         wanted.exact = change::plan_change(ctx, &now)?;
+        if wanted
+            .exact
+            .as_ref()
+            .is_some_and(|exact| exact.commands.is_empty())
+            && may_be_exported(survey, &now, record)?
+        {
+            wanted.exact = None;
+        }
     }
 
     if wanted.exact.is_some() {
@@ -190,6 +198,22 @@ fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Resul
         }));
     }
     Ok(())
+}
+
+/// Whether a file only adds to the record what the bridge has anyway. `export` writes that, such as a tunnel's MTU,
+/// and recording it would pin it.
+fn may_be_exported(
+    survey: &Survey<'_>,
+    request: &NewBridge,
+    record: Option<&BridgeRecord>,
+) -> Result<bool> {
+    let Some(made) = record.and_then(|record| record.made.as_ref()) else {
+        return Ok(false);
+    };
+    let link = links::find(&mut survey.ctx.host_netlink()?, &request.name)?;
+    Ok(survey.options.prune != Prune::Settings
+        && change::list_kept_options(made, request).is_empty()
+        && (request.mtu == made.mtu || request.mtu == link.map(|link| link.mtu)))
 }
 
 /// The request for a pruned bridge. A plain port stays in the bridge when the file gives it more options.

@@ -77,7 +77,7 @@ fn compare_tunnel(
     if contradicts || survey.prunes(own) {
         match exact::plan_change(survey.ctx, record, &wanted.spec) {
             Ok(planned) => {
-                change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default()
+                change.reasons = planned.map(|planned| planned.reasons).unwrap_or_default();
             }
             // Its new bridge may be still to come. Any other error returns with the commands, or with the change.
             Err(_) if contradicts => {}
