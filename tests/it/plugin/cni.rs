@@ -92,6 +92,9 @@ fn a_container_is_connected_for_as_long_as_its_runtime_wants() {
     host.netpipe("detach web")
         .status(3)
         .stderr_has("`eth0` of `web` is in the CNI network lan, whose engine manages it");
+    host.netpipe("attach web br9 10.9.0.5/24 --exact")
+        .status(3)
+        .stderr_has("whose engine manages it");
     let again = lan.run("ADD", "web", &blue.path()).status(1).json();
     assert_eq!(again["msg"], "`web` has `eth0` already");
     blue.sh("ip link set eth0 down");

@@ -79,7 +79,9 @@ impl ExactObject {
         let record = select_attachment(&request, &records)?;
 
         if let Some(record) = record {
-            ctx.origin.may_change(record)?;
+            ctx.origin
+                .may_change(record)
+                .map_err(|error| error.hint("to add another interface, pass -i with a new name"))?;
             request.ifname = Some(record.owner.ifname.clone());
             // `attach` has no options for shaping, so omitting them cannot mean to remove it.
             let shaped = compare::keep_lasting(&request, record);
@@ -165,9 +167,8 @@ fn select_attachment<'r>(
     }
 
     let on_link = Vec::from_iter(records.iter().filter(|record| is_on_link(request, record)));
-    // An engine's interface on another link is no more a candidate than Docker's own eth0.
-    let movable = Vec::from_iter(records.iter().filter(|it| it.engine_network.is_none()));
-    match (on_link.as_slice(), movable.as_slice()) {
+    let all = Vec::from_iter(records);
+    match (on_link.as_slice(), all.as_slice()) {
         ([only], _) | ([], [only]) => Ok(Some(only)),
         ([], []) => Ok(None),
         ([], several) | (several, _) => {
