@@ -172,3 +172,17 @@ fn a_tenant_whose_number_is_taken_keeps_its_traffic_and_services() {
     host.netpipe("check").status(0);
     assert!(web.comes_to_reach("10.5.0.9"));
 }
+
+#[test]
+fn a_host_that_began_in_etcd_gets_an_embedded_store() {
+    let host = Host::new();
+    let etcd = Etcd::start(host.place());
+    move_to(&host, &etcd.url).status(0).stdout_lacks("moved: ");
+    host.netpipe("network add lan --subnet 10.0.0.0/24")
+        .status(0);
+
+    let renamed = etcd.url.replace("127.0.0.1", "localhost");
+    move_to(&host, &renamed).status(0).stdout_lacks("moved: ");
+    move_to(&host, "embedded").status(0).stdout_has("moved: ");
+    host.netpipe("network show lan").status(0);
+}

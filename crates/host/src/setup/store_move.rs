@@ -68,7 +68,7 @@ pub(super) fn open_former_store(
         }
         (old, None) => old.is_none(),
     };
-    (!is_same).then_some(former)
+    (!is_same && former.records.exist()).then_some(former)
 }
 
 fn warn_of_unreadable(ctx: &Context, error: &Error) {
@@ -159,7 +159,10 @@ impl StoreMove {
             })?;
         }
 
-        let mut stored = read_counterparts(kv, &self.records)?;
+        let mut stored = Pairs::new();
+        if ctx.records.exist() {
+            stored = read_counterparts(kv, &self.records)?;
+        }
         for pair in &self.outdated {
             stored.remove(&pair.key);
         }

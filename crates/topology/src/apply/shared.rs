@@ -72,10 +72,14 @@ pub(super) fn claim_existing(survey: &Survey<'_>, report: &mut Report) {
             !matches!(fate, Fate::Done) && change.sort == sort && change.name == name
         })
     };
+    // An export has no name, and applying it must leave each topology its objects.
+    let claims_from_topologies =
+        survey.ctx.origin.topology().is_some() || survey.options.prune == Prune::Settings;
     let objects: Vec<_> = recorded_objects(survey)
         .filter(|(object, owner, _)| {
             !survey.is_own(*owner) && defined.contains(object) && !has_failed(object)
         })
+        .filter(|(_, owner, _)| owner.is_none() || claims_from_topologies)
         .map(|(object, ..)| object)
         .collect();
 
