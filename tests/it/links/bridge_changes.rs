@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use crate::support::{Container, Host, until};
+use crate::support::poll::until;
+use crate::support::{Container, Host};
 
 pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Container {
     let container = host.container(name);
