@@ -30,6 +30,11 @@ pub fn change_network(
     change::replace_network(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::refresh(ctx);
 
+    if before.spec.is_served() && !after.spec.is_served() {
+        ctx.warn(format!(
+            "without a tenant or NAT, `docker run --network {name}` no longer works"
+        ));
+    }
     if before.spec.subnets != after.spec.subnets
         || change::affects_members(&before.spec, &after.spec)
     {

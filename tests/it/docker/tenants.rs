@@ -405,6 +405,11 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
     refused.status(3).stderr_has("hint: stop it");
 
     web.client("stop -t 0");
+    let without_tenant = "network add shop --subnet 10.1.0.0/23 --exact";
+    site.host
+        .netpipe(without_tenant)
+        .status(3)
+        .stderr_has("add --tenant acme");
     add(&site, grown);
     web.client("start");
     web.sh("ip address | grep 10.1.0.9/23");

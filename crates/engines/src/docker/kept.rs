@@ -27,7 +27,8 @@ const RESERVED: &str = "default";
 const SUSPENSION: &str = "keeping";
 
 /// Docker cannot change a network, and removes none that has running containers.
-const UPDATE: &str = " (stop its containers, repeat the command that changed it, and start them)";
+const UPDATE: &str =
+    " (stop its containers, repeat the command that changed it on their host, and start them)";
 
 /// The parts of a network that Docker is told, and cannot change later.
 fn definition(spec: &NetworkSpec) -> String {

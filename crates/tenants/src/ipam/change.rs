@@ -14,6 +14,7 @@ use netpipe_context::Context;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::inherited::MemberSettings;
 use netpipe_registry::keys;
+use netpipe_registry::note::Note;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner, decode};
 use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, overlap, shown};
 
@@ -314,7 +315,7 @@ fn refuse_docker_networks(
         shown(&docker.host)
     ))
     .hint(format!(
-        "remove it with `docker compose down` or `docker network rm {id}`, and create it again with the new settings"
+        "remove it with `docker compose down` or `docker network rm {id}`, and afterwards recreate it and its containers"
     )))
 }
 
@@ -332,5 +333,29 @@ fn refuse_docker_pools(
     Err(Error::conflict(format!(
         "a Docker network takes its addresses from {subnet} of network `{name}`, and cannot change its subnet"
     ))
-    .hint("remove it with `docker network rm`, and create it again with the new subnet"))
+    .hint("remove it with `docker network rm`, and afterwards recreate it and its containers"))
+}
+
+/// Docker loses a network that has neither a tenant nor NAT, and its stopped containers could never start again.
+pub fn refuse_stranding_docker(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
+    if !old.is_served() || new.is_served() {
+        return Ok(());
+    }
+
+    let tenant = old.tenant.as_ref();
+    let option = tenant.map_or("--nat".to_owned(), |it| format!("--tenant {it}"));
+    for (_, ip, held) in ctx.registry()?.taken(Some(name))? {
+        if matches!(held.note.as_deref().map(Note::from), Some(Note::Docker(..))) {
+            return Err(Error::conflict(format!(
+                "a Docker container keeps {ip} in network `{name}`, which Docker cannot use without {option}"
+            ))
+            .hint(format!("add {option}, or remove the containers of `docker ps -a --filter network={name}`")));
+        }
+    }
+    Ok(())
 }

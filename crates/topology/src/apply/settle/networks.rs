@@ -200,6 +200,10 @@ fn admit_edit(
     let owners = survey.attachments.values().flatten().map(|it| &it.owner);
     moving.extend(owners.filter(|it| leaving.detaches(it)).cloned());
     change::admit_change(ctx, name, known, wanted, &moving)?;
+    // A command easily omits a tenant that was only implied.
+    if survey.options.prune == Prune::Settings {
+        change::refuse_stranding_docker(ctx, name, &known.spec, wanted)?;
+    }
 
     // Pruning frees addresses, and so does a served network, whose stopped containers make way.
     if moving.is_empty() && !known.spec.is_served() {
