@@ -164,3 +164,20 @@ fn the_containers_own_routes_outlast_a_new_prefix_length() {
     assert_eq!(list_addresses(&host), "10.0.0.5/23 fd00::5/60");
     assert_eq!(web.sh(show), routes);
 }
+
+#[test]
+fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe("bridge add br1 --address fd00::1/64")
+        .status(0);
+    attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
+    attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
+    host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
+        .stdout("0\n");
+
+    let before = host.snapshot();
+    attach_web(&host, "br1 10.0.0.5/24 --mtu 1200 --exact").stderr_has("1280");
+    before.assert_same(&host.snapshot());
+}

@@ -140,8 +140,14 @@ fn all_or_none(
 /// request omits. So a link is made anew if they have changed, with the addresses that it had.
 fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> Result<Outcome> {
     let has_changed = |record: &&AttachmentRecord| {
+        // `attach --exact` may have replaced the requested addresses.
+        let lacks_address = request.wants_auto() && !record.auto
+            || request
+                .given_ips()
+                .any(|ip| record.all_addresses().all(|own| own.ip() != ip));
         record.at_start == request.at_start
-            && (record.publish != request.publish
+            && (lacks_address
+                || record.publish != request.publish
                 || record.aliases != request.aliases
                 || record.service_names() != request.services)
     };
@@ -151,7 +157,9 @@ fn one(ctx: &Context, mut request: Attachment, records: &[AttachmentRecord]) -> 
     request.ifname = Some(before.owner.ifname.clone());
     request.replace = true;
     let own = before.addresses.iter().map(IpNetwork::ip);
-    request.ranges = own.map(AddressRange::from).collect();
+    if before.auto && (request.network.is_none() || request.network == before.network) {
+        request.ranges = own.map(AddressRange::from).collect();
+    }
     attach::anew(ctx, &keep_lasting(&request, before), None)
 }
 

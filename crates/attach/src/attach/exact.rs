@@ -16,6 +16,8 @@ use netpipe_context::locks::Links;
 use netpipe_context::messages::commands;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
+use netpipe_host::bridge::mtu::refuse_losing_ipv6;
+use netpipe_host::bridge::owner;
 use netpipe_plan::default_routes;
 use netpipe_plan::update::{find_freed_addresses, keep_displaced};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
@@ -75,6 +77,12 @@ fn recreate_link(
     if !matches!(ctx.origin, Origin::Typed(_)) {
         return replace(ctx, site, request, record);
     }
+    // A bridge without an MTU of its own falls to that of its narrowest port.
+    let bridge = owner::of(ctx, &request.link.name)?.and_then(|it| it.made);
+    if let Some((bridge, mtu)) = bridge.filter(|it| it.mtu.is_none()).zip(request.mtu) {
+        refuse_losing_ipv6(&request.link.name, &bridge.addresses, mtu.0)?;
+    }
+
     let mut request = request.clone();
     request.at_start.clone_from(&record.at_start);
     let origin = record

@@ -10,7 +10,7 @@ use netpipe_context::targets::target_state::{self, Presence, TargetState};
 use netpipe_context::undo::collected;
 use netpipe_context::{Context, links};
 use netpipe_exec::{Executor, Leftover, fault};
-use netpipe_host::bridge::{filtering, host_bridge, owner};
+use netpipe_host::bridge::{filtering, host_bridge, mtu, owner};
 use netpipe_host::dns::guard;
 use netpipe_plan::kind::ovs as plan;
 use netpipe_plan::{Side, Step, lease, port_security, teardown};
@@ -176,6 +176,10 @@ fn leave_host(
         if was_there && !record.restoring {
             owner::forget_automatic(ctx, &record.link)?;
         }
+    }
+    if record.kind == LinkKind::Bridge {
+        // The bridge's MTU rises when its narrowest port goes.
+        mtu::restore_ra_guard(&ctx.uninterruptible(), &record.link, record.mtu)?;
     }
     if failed.is_empty() && record.nic.is_some() {
         let steps = leaving(ctx, host, record)?;
