@@ -65,6 +65,12 @@ fn assert_whole(commit: &str, bridges: &[&str], lists: &[&str]) {
                 fields.entry("max_connections").or_insert(16_384.into());
             }
         }
+        // That release gave both addresses of a veth pair to one end.
+        if commit == "3004e55" && *command == "ip list" {
+            let mut rows = then.as_array_mut().unwrap().iter_mut();
+            let far = rows.find(|row| row["address"] == "10.21.0.2").unwrap();
+            far["owner"]["target"] = "netns:db".into();
+        }
         // A later release may add fields, which are empty for what was stored before.
         for (row, before) in now
             .as_array_mut()
