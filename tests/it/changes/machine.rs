@@ -149,6 +149,9 @@ impl<'a> Machine<'a> {
             etcd.put(&Vec::from_iter(pairs));
         } else {
             scene::reboot(&copy.host);
+            // Records name the socket of Open vSwitch.
+            let [old, new] = [self, &copy].map(|it| it.host.directory().display().to_string());
+            copy.host.rewrite(|record| record.replace(&old, &new));
         }
         copy.call("check --repair").run().succeeded()?;
         Ok(copy)

@@ -211,7 +211,11 @@ pub const IN_NIC_VLAN: Group = Group {
 
 pub const BRIDGE: Group = Group {
     subject: "bridge br0",
-    after: &[DB, "attach web link=br0 address=10.0.0.5/24 mtu=1300"],
+    // With STP, an announcement waits 30 seconds for its port.
+    after: &[
+        "attach db link=br0 address=10.0.0.6/24 no-announce",
+        "attach web link=br0 address=10.0.0.5/24 mtu=1300 no-announce",
+    ],
     rows: &[
         "mac=02:00:00:00:00:01 > mac=02:00:00:00:00:02",
         "address=10.0.0.1/24+10.0.0.2/24 > address=10.0.0.2/23",
