@@ -65,13 +65,21 @@ fn items(there: &Contents) -> BTreeSet<Item> {
     all
 }
 
-/// Whether an item is an IPv6 address that is wanted with another prefix length.
-fn is_resized_ipv6(item: &Item, wanted: &BTreeSet<Item>) -> bool {
-    let Item::Address(link, old) = item else {
-        return false;
+/// Whether an item must be deleted before a wanted address is added.
+fn obstructs_address(item: &Item, wanted: &BTreeSet<Item>) -> bool {
+    let obstructs = |other: &Item| match (item, other) {
+        // A link cannot have one IPv6 address with two prefix lengths.
+        (Item::Address(link, old), Item::Address(on, new)) => {
+            old.is_ipv6() && on == link && new.ip() == old.ip()
+        }
+        // The new route to the subnet would replace this one, and leave the kernel's beside it.
+        (Item::Route(old), Item::Address(_, new)) => {
+            old.link.is_none() && old.to == names::prefixed(new.network(), new.prefix())
+        }
+        _ => false,
     };
-    let has_same_ip = |other: &Item| matches!(other, Item::Address(on, new) if on == link && new.ip() == old.ip());
-    old.is_ipv6() && !wanted.contains(item) && wanted.iter().any(has_same_ip)
+    let may_obstruct = matches!(item, Item::Address(..)) || item.link().is_none();
+    may_obstruct && !wanted.contains(item) && wanted.iter().any(obstructs)
 }
 
 pub(crate) struct Comparison {
@@ -144,10 +152,9 @@ impl Comparison {
         };
         let slots =
             |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
-        // A link cannot have one IPv6 address with two prefix lengths, so the old one goes first.
-        let is_resized = |item: &Item| is_resized_ipv6(item, &self.wanted);
-        let resized = self.has.extract_if(.., is_resized);
-        let mut changes = Vec::from_iter(resized.map(|item| Change::delete(&self.within, &item)));
+        let is_obstacle = |item: &Item| obstructs_address(item, &self.wanted);
+        let obstacles = self.has.extract_if(.., is_obstacle);
+        let mut changes = Vec::from_iter(obstacles.map(|item| Change::delete(&self.within, &item)));
         let taken = if is_current {
             BTreeSet::new()
         } else {

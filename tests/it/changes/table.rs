@@ -334,13 +334,14 @@ pub const EMPTY_NETWORK: Group = Group {
     features: &["nftables"],
     subject: "network shop subnet=10.0.0.0/24",
     rows: &[
-        "bridge=br0 > bridge=br1",
         "bridge=br0 vlan=10 > bridge=br0 vlan=20",
         "bridge=br0 nat",
         "tenant=acme internal > tenant=acme layer2",
         "tenant=acme ipv6 > tenant=acme",
+        "bridge=br0 > bridge=br1",
     ],
-    faulted: &["tenant=acme > tenant=emca"],
+    // A move to another tenant has its own test, because that tenant rightly gets a new number.
+    faulted: &["tenant=acme"],
     ..EMPTY
 };
 

@@ -386,3 +386,17 @@ fn a_command_that_omits_the_implied_tenant_is_told_to_name_it() {
             .stderr_has("--tenant n");
     }
 }
+
+#[test]
+fn a_repeat_removes_the_router_that_a_killed_change_has_left() {
+    let host = Host::new();
+    host.netpipe("network add n --tenant acme").status(0);
+
+    for (options, routers) in [("--tenant emca", 1), ("--subnet 10.0.0.0/24", 0)] {
+        let change = format!("network add n {options} --exact");
+        host.call(&change).fault("kill:1").run().killed();
+        host.netpipe(&change).status(0);
+        assert_eq!(host.sh("ip netns").matches("netpipe-").count(), routers);
+        host.netpipe("check").status(0);
+    }
+}

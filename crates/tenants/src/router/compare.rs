@@ -313,6 +313,12 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
         .iter()
         .map(|it| Item::Route(it.on(Some(name.clone()))));
     has.extend(routes.clone());
+    // A tenant that loses IPv6 no longer needs its uplink to forward it.
+    let without_ipv6 = Item::of_link("ipv6/conf", &name, "disable_ipv6", "1");
+    if router.outside.contains(&without_ipv6) && !has.contains(&without_ipv6) {
+        let reset = Item::of_link("ipv6/conf", &name, "force_forwarding", "0");
+        changes.push(Change::add(&Within::Host, &reset).silent());
+    }
     let missing = router.outside.difference(&has);
     changes.extend(missing.map(|item| Change::add(&Within::Host, item)));
     let given = held.iter().filter(|address| is_given(address)).map(item);
