@@ -90,6 +90,15 @@ pub fn removal(name: &IfName, held: &[IpNetwork], leaving: &[IpNetwork]) -> Vec<
     steps
 }
 
+/// The step that resets the setting which a killed [`removal`] of these addresses may have left on.
+pub(crate) fn plan_promotion_reset(name: &IfName, leaving: &[IpNetwork]) -> Option<Step> {
+    let key = |link: &str| format!("net/ipv4/conf/{link}/promote_secondaries");
+    let is_on = |link: &str| sysctl::get(&key(link)).is_some_and(|now| now.trim() == "1");
+    let is_left_on =
+        leaving.iter().any(IpNetwork::is_ipv4) && is_on(name.as_str()) && !is_on("default");
+    is_left_on.then(|| Step::set(Side::Host, Sysctl::new(key(name.as_str()), "0"), "1"))
+}
+
 /// Removes addresses from the record and then from the bridge, under the bridge's lock.
 pub fn remove(ctx: &Context, name: &IfName, leaving: &[IpNetwork]) -> Result<()> {
     if leaving.is_empty() {

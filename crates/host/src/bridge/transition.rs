@@ -69,13 +69,12 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
             addresses: announced,
         }));
     }
-    Ok(addresses::plan_replacement(
-        name,
-        &held,
-        &replaced.addresses,
-        &made.addresses,
-        steps,
-    ))
+
+    steps = addresses::plan_replacement(name, &held, &replaced.addresses, &made.addresses, steps);
+    if owner::of(ctx, name)?.as_ref().is_some_and(is_under_way) {
+        steps.extend(addresses::plan_promotion_reset(name, &replaced.addresses));
+    }
+    Ok(steps)
 }
 
 /// `macs` are the new MAC and the present one.
@@ -185,11 +184,19 @@ fn plan_ovs_steps(
     }
     if replaced.mtu.is_some() {
         let recorded = owner::of(ctx, name)?.and_then(|record| record.made?.mtu);
-        // A bridge without ports would keep its last MTU.
-        if made.mtu.is_none() && found.bridge.others().all(|port| !port.is_link()) {
-            set(Mtu(Some(USUAL_MTU)), Mtu(recorded));
+        // Without a request, the switch keeps the last MTU until a port changes. So the change, and its undo, pass
+        // through the MTU of the ports.
+        let mut before = recorded;
+        if made.mtu.is_none() || recorded.is_none() {
+            let ports = MtuLimits::read(ctx, name)?
+                .into_iter()
+                .flat_map(|limits| limits.ports);
+            let ports =
+                ports.filter(|port| replaced.ports.iter().all(|nic| nic.as_str() != port.name));
+            before = Some(ports.map(|port| port.mtu).min().unwrap_or(USUAL_MTU));
+            set(Mtu(before), Mtu(recorded));
         }
-        set(Mtu(made.mtu), Mtu(recorded));
+        set(Mtu(made.mtu), Mtu(before));
     }
 
     steps.extend(ovs_bridge::add_steps(ctx, Some(&found), parts)?);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::{context_of, holder, link_changes, ovs_tunnel, upkeep};
 use crate::address::of_link::{self, Stage};
 use crate::bridge::recorded_vlans::{self, settle_ports};
-use crate::bridge::{filtering, mtu, owner, repair};
+use crate::bridge::{addresses, filtering, mtu, owner, repair};
 use crate::lifecycle::{self, WriteGuards};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -196,7 +196,13 @@ impl TunnelTransition<'_> {
                 || before.encap.id != after.encap.id
                 || before.port_vlans() != after.port_vlans()
                 || after.remotes().any(|host| !before.has_remote(host)));
-        let steps = link_changes::plan_steps(ctx, before, after)?;
+        let mut steps = link_changes::plan_steps(ctx, before, after)?;
+        if self.run == TransitionRun::Resumed && !after.ovs {
+            steps.extend(addresses::plan_promotion_reset(
+                &after.name,
+                &before.addresses,
+            ));
+        }
         let mut netlink = ctx.host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
         let outcome = executor.run(&steps).and_then(|()| match &after.bridge {
