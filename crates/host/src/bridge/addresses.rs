@@ -130,12 +130,14 @@ pub(crate) fn plan_replacement(
         .filter(|ip| held.contains(ip) && !wanted.contains(ip));
     let (first, last): (Vec<IpNetwork>, Vec<_>) =
         leaving.partition(|old| old.is_ipv6() && wanted.iter().any(|new| new.ip() == old.ip()));
-    [
-        removal(name, held, &first),
-        additions,
-        removal(name, &[held, wanted].concat(), &last),
-    ]
-    .concat()
+
+    let mut steps = removal(name, held, &first);
+    let mut removals = removal(name, &[held, wanted].concat(), &last);
+    // The undo of an addition needs the promotion too, because the new address is the first of its subnet by then.
+    if matches!(removals.first(), Some(Step::SetSysctl { .. })) {
+        steps.push(removals.remove(0));
+    }
+    [steps, additions, removals].concat()
 }
 
 /// Splits off the last steps of [`plan_replacement`]. They should run after all that may fail, because no undo
