@@ -160,6 +160,10 @@ impl<'a> Machine<'a> {
     pub fn read_facts(&self) -> Facts {
         let kernel = routers::beside(self.host.kernel(), &self.host);
         let mut lines = Snapshot::default().difference(&kernel);
+        // A router keeps the chain for each number of backends that a service has had.
+        lines.retain(|line| {
+            !line.contains("netpipe-services") || line.contains(" : ") && !line.contains("one_of_")
+        });
         lines.extend(self.host.sh(LINK_DETAILS).lines().map(str::to_owned));
         let export = self.call("export --json").run().status(0).json();
         add_leaves("export", &export, &mut lines);

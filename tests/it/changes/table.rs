@@ -111,9 +111,11 @@ pub const WITH_IPV6: Group = Group {
 pub const IN_TENANT: Group = Group {
     features: &["nftables"],
     before: &[
-        TENANT,
+        // In the order of the file, so that the tenants get the same numbers.
         "network lab tenant=emca subnet=10.9.0.0/24",
-        MEMBER,
+        TENANT,
+        // A service outlives its last backend, so both exist from the start.
+        "attach db link=net:shop address=auto service=api+www",
         "attach app link=net:lab address=auto",
     ],
     subject: "attach web link=net:shop address=auto",

@@ -165,9 +165,10 @@ fn keep_addresses(
     record: &AttachmentRecord,
     pool: &mut NetworkSpec,
 ) -> Vec<IpNetwork> {
-    let before = record.replaces.as_deref().filter(|before| {
-        before.network == record.network && (before.auto || record.before_update().is_some())
-    });
+    let before = record
+        .replaces
+        .as_deref()
+        .filter(|before| before.network == record.network);
     let mut kept = Vec::new();
     pool.subnets.retain(|subnet| {
         let address = before
@@ -187,6 +188,9 @@ pub(super) fn find_kept_address(
     record: &AttachmentRecord,
     subnet: IpNetwork,
 ) -> Option<IpAddr> {
+    if !record.auto {
+        return None;
+    }
     let given = Vec::from_iter(request.given_ips().chain(request.all_gateways()));
     let is_static = |ip: &IpAddr| {
         record
@@ -291,7 +295,15 @@ fn in_use(
             .attachment(&ctx.owner(&site.place.target, ifname))?;
         used.extend(known.into_iter().flat_map(|record| record.gateways));
     }
-    used.extend(site.inside.addresses.iter().map(|held| held.ip.ip()));
+    let own_link = own
+        .and_then(|owner| site.inside.link(&owner.ifname))
+        .map(|link| link.index);
+    let elsewhere = site
+        .inside
+        .addresses
+        .iter()
+        .filter(|held| Some(held.link) != own_link);
+    used.extend(elsewhere.map(|held| held.ip.ip()));
     // The host is not on a routed network.
     if request.link.kind != Some(LinkKind::Routed) {
         used.extend(occupied::of_host(ctx, &mut site.host)?);
