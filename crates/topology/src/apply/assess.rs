@@ -430,11 +430,11 @@ fn judge(
         .differences(&wanted_lists(survey, request, record));
     let services = wanted_services(survey, request, record);
     relisted.extend(ServiceName::difference(&record.service_names(), &services));
-    // Addresses and services have routes that come and go with them.
-    let changes_routes = is_exact
-        && (found.adds_addresses() || services != record.service_names())
+    // Unlike a repeated attach, this also changes the routes of addresses and services, and is finished after a crash.
+    let changes_in_place = is_exact
+        && (found.adds_addresses() || !relisted.is_empty())
         && omitted::can_keep_link(request, record, &survey.network_specs());
-    if !found.conflicts.is_empty() || changes_routes {
+    if !found.conflicts.is_empty() || changes_in_place {
         if may_replace(survey, request, record) {
             let missing = lacks(&found);
             relisted.extend(reshaped(request, record, survey.prunes(own)));
