@@ -3,6 +3,7 @@
 //! They are right for any state between the two records. So the same plan finishes an interrupted change, and with the
 //! records swapped it undoes one.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
@@ -166,9 +167,15 @@ pub fn plan_addresses(
     let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
         old.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
-    // The kernel would strip the source from these routes (`rt6_remove_prefsrc` in net/ipv6/route.c).
+    let demoted = find_demoted_addresses(before, after, missing, inside);
+
+    // The kernel would drop these routes, or strip their source (`rt6_remove_prefsrc` in net/ipv6/route.c).
     let sourced = inside.routes.iter().filter(|route| {
-        !route.multipath && resized.iter().any(|own| Some(own.ip()) == route.source)
+        !route.multipath
+            && resized
+                .iter()
+                .chain(&demoted)
+                .any(|own| Some(own.ip()) == route.source)
     });
     let sourced = Vec::from_iter(sourced.filter_map(|route| {
         Some(DevRoute {
@@ -184,16 +191,50 @@ pub fn plan_addresses(
             .iter()
             .map(|ip| Step::add_address(Side::Target, dev, *ip)),
     );
-    steps.extend(sourced.into_iter().map(Step::AddRoute));
     steps.extend(old.iter().map(delete));
+    for ip in &demoted {
+        steps.extend([delete(ip), Step::add_address(Side::Target, dev, *ip)]);
+    }
+    steps.extend(sourced.into_iter().map(Step::AddRoute));
 
     let key = format_promotion_key(dev.as_str());
-    if old.iter().any(IpNetwork::is_ipv4) && inside.sysctls.get(&key).is_some_and(|it| it == "0") {
+    if old.iter().chain(&demoted).any(IpNetwork::is_ipv4)
+        && inside.sysctls.get(&key).is_some_and(|it| it == "0")
+    {
         let promote = Step::set(Side::Target, Sysctl::new(key, "1"), "0");
         steps.extend(promote.inverse());
         steps.insert(0, promote);
     }
     steps
+}
+
+/// The IPv4 addresses that would stay ahead of the one that is to be their subnet's source address. The kernel cannot
+/// reorder addresses, so they are added again, but only by a change of addresses.
+fn find_demoted_addresses(
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    missing: &[IpNetwork],
+    inside: &Inside,
+) -> Vec<IpNetwork> {
+    let [old, new] = [before, after]
+        .map(|it| BTreeSet::from_iter(it.addresses.iter().filter(|ip| ip.is_ipv4())));
+    let Some(link) = inside.link(&after.owner.ifname).filter(|_| old != new) else {
+        return Vec::new();
+    };
+
+    let present = inside.addresses_of(link.index).map(|it| it.ip);
+    let order = Vec::from_iter(present.chain(missing.iter().copied()));
+    let mut demoted = Vec::new();
+    for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
+        let first = after
+            .addresses
+            .iter()
+            .find(|it| it.prefix() == ip.prefix() && it.contains(ip.ip()));
+        if first.is_some_and(|first| order[position + 1..].contains(first)) {
+            demoted.push(*ip);
+        }
+    }
+    demoted
 }
 
 /// The part of what `before` has displaced in the target that `after` displaces too.

@@ -167,8 +167,13 @@ fn update(ctx: &Context, tenant: &TenantName, given: &[&AttachmentRecord]) -> Re
         seen.chains.extend(pieces.chains);
         seen.elements.extend(pieces.elements);
     }
+    // An interrupted change may have removed the chains, but not the table.
+    let had_lists = given
+        .iter()
+        .filter_map(|it| it.before_update())
+        .any(|it| !it.lists().is_empty());
     let is_last = wanted.chains.is_empty()
-        && !seen.chains.is_empty()
+        && (had_lists || !seen.chains.is_empty())
         && table.size <= access::wanted::bare_size() + seen.chains.len();
     drop(table);
     // The last patch is applied too, because it deletes the tracked connections of its addresses.
