@@ -172,6 +172,7 @@ pub fn plan_addresses(
     // The kernel would drop these routes, or strip their source (`rt6_remove_prefsrc` in net/ipv6/route.c).
     let sourced = inside.routes.iter().filter(|route| {
         !route.multipath
+            && !route.is_from_kernel()
             && resized
                 .iter()
                 .chain(&demoted)
