@@ -104,8 +104,9 @@ impl SecuredPort {
         for (rules, dhcp_server, dhcp_client) in [(&mut ipv4, 67, 68), (&mut ipv6, 547, 546)] {
             rules.push(vec![Port(Udp, End::Source, dhcp_server), Drop]);
             rules.push(vec![Port(Udp, End::Destination, dhcp_client), Drop]);
-            // This fails if the frame ends before the transport header.
-            rules.push(vec![Bits(0, vec![0], vec![0]), Accept]);
+            // Neither matches if the frame ends before the transport header. One rule with an empty mask would
+            // do the same, but nft 1.1 cannot load that from a saved ruleset.
+            rules.extend([0, 0x80].map(|bit| vec![Bits(0, vec![0x80], vec![bit]), Accept]));
         }
         let all = [sources, rare, vec![vec![Drop]]].concat();
         [

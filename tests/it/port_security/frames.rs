@@ -67,6 +67,7 @@ fn samples(mac: Mac) -> [Vec<Sample>; 2] {
     let allowed = vec![
         ("TCP", own4(6, &[0; 20])),
         ("UDP", own4(17, &udp(9, 9))),
+        ("UDP from a high port", own4(17, &udp(50_000, 9))),
         ("a fragment that looks like DHCP", ipv4(mac, "10.0.0.5", 17, 9, &udp(67, 68))),
         ("a DHCP request", ipv4(mac, "0.0.0.0", 17, 0, &udp(68, 67))),
         ("ARP", arp(mac, "10.0.0.5")),
@@ -179,6 +180,8 @@ fn only_the_containers_own_frames_pass() {
         true
     );
 
+    // Older versions of nft load a field of no bits, and newer ones refuse the whole ruleset.
+    host.sh("! nft list ruleset | grep -E '@(ll|nh|th),[0-9]+,0 '");
     // nft writes its own expressions when it restores a saved ruleset.
     host.sh("saved=$(nft list ruleset) && nft flush ruleset && echo \"$saved\" | nft -f -");
     assert_secured(&web, &peer);
