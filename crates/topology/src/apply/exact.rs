@@ -78,15 +78,6 @@ impl ExactObject {
         let records = ctx.registry()?.of_target(&place.target)?;
         let record = select_attachment(&request, &records)?;
 
-        if record.is_none() && request.ifname.is_none() {
-            for refusal in records
-                .iter()
-                .filter_map(|it| ctx.origin.may_change(it).err())
-            {
-                let remedy = refusal.hints().join("; ");
-                ctx.warn(format!("{refusal}, so it stays; to remove it: {remedy}"));
-            }
-        }
         if let Some(record) = record {
             ctx.origin
                 .may_change(record)
