@@ -155,6 +155,8 @@ fn removing_a_host_prints_how_to_remove_it_from_tunnels() {
             .status(0);
     }
 
+    // VXLAN learns from any sender, so the removed host must be silent.
+    scene.site(2).host.sh("ip link set wan down");
     let printed = scene.netpipe(1, "host del h2").status(0).out;
     for command in ["tunnel peer del wan 192.0.2.2", "tunnel del pair"] {
         assert!(
