@@ -248,7 +248,7 @@ fn without_a_store_only_what_packets_prove_is_told() {
                 .split_once("--mtu ")
                 .unwrap()
                 .1
-                .split_once(',')
+                .split_once(" and --exact")
                 .unwrap()
                 .0;
             let remote = site.wan.hosts[1].ip(true);
@@ -379,7 +379,7 @@ fn open_vswitch_has_its_keys_compared_and_its_loops_found() {
     site.is_well();
     site.wan.router("ip link set to2 mtu 1400");
     let hint = site.tells("problems", "carries only 1400");
-    let (_, options) = hint.split_once("with its --ifname and ").unwrap();
+    let (_, options) = hint.split_once("`attach` command with ").unwrap();
     site.ok(
         1,
         &format!("attach netns:a1 ovs0 10.0.0.1/24 --vlan 10 --ifname eth1 {options}"),
