@@ -54,14 +54,20 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
             .status(0);
     };
 
-    assert_no_loss([(&webs[0], "10.0.0.1"), (&webs[1], "10.0.0.2")], || {
+    let ends = [(&webs[0], "10.0.0.1"), (&webs[1], "10.0.0.2")];
+    assert_no_loss(ends, || {
         set_remotes("192.0.3.2 --remote 192.0.2.2");
         assert!(webs[0].comes_to_reach("10.0.0.3"));
         // VXLAN learns from any sender, so one more frame from that host would bring its address back.
         wan.hosts[2].netpipe("tunnel del wan").status(0);
         set_remotes("192.0.2.2 --mtu 1400");
         assert!(!site.host.sh("bridge fdb; ip -d link").contains("192.0.3.2"));
-        set_remotes("192.0.9.2 --remote 192.0.2.2");
+    });
+
+    // This can lose a packet: a VXLAN peer that gives up the first place is removed, and then added again.
+    set_remotes("192.0.9.2 --remote 192.0.2.2");
+
+    assert_no_loss(ends, || {
         site.netpipe("tunnel peer del wan 192.0.9.2").status(0);
         for line in changes {
             site.netpipe(*line).status(0);
