@@ -214,6 +214,7 @@ mod tests {
     use super::{Listener, Transport, bind, fs, reserve};
 
     #[test]
+    #[ignore = "needs root; scripts/test runs it"]
     fn without_udp_diag_servers_are_found_and_reserved_ports_are_not() {
         for at in ["127.0.0.1:0", "0.0.0.0:0"].map(|at| at.parse().unwrap()) {
             let on_loopback = bind(Transport::Udp, at, 1, false).unwrap();
