@@ -140,7 +140,7 @@ pub fn of_host(host: &str) -> [Vec<u8>; 9] {
 }
 
 /// Says that a host has taken its records to another store, so that those written before are outdated.
-pub fn moved(host: &str) -> Vec<u8> {
+pub fn moved_host(host: &str) -> Vec<u8> {
     key(["moved", host])
 }
 

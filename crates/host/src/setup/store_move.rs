@@ -266,7 +266,10 @@ impl StoreMove {
                 import_records(kv, &ctx.host, &late, NEW_STORE, &mut ImportLog::default())?;
             }
 
-            let moved = Op::put(keys::moved(&self.former.host), ctx.store_id()?.to_string());
+            let moved = Op::put(
+                keys::moved_host(&self.former.host),
+                ctx.store_id()?.to_string(),
+            );
             open_for_writing(&self.former)?.txn(&Txn::all([moved]))?;
         }
         discard_traces_of_other_store(ctx)
@@ -315,7 +318,7 @@ fn read_records(former: &Context) -> Result<Pairs> {
     // The last host to leave takes the networks that nobody uses.
     let mut is_last = true;
     for name in host::names(kv)? {
-        is_last &= name == former.host || kv.get(&keys::moved(&name))?.is_some();
+        is_last &= name == former.host || kv.get(&keys::moved_host(&name))?.is_some();
     }
     keep_own_records(&mut records, &former.host, is_last, &BTreeSet::new())?;
     Ok(records)
@@ -326,7 +329,7 @@ fn read_records(former: &Context) -> Result<Pairs> {
 fn find_outdated(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
     let own_id = ctx.store_id()?.to_string();
     let Some(moved) = kv
-        .get(&keys::moved(&ctx.host))?
+        .get(&keys::moved_host(&ctx.host))?
         .filter(|pair| pair.value == own_id.as_bytes())
     else {
         return Ok(Vec::new());
