@@ -158,12 +158,12 @@ impl Run for Compose {
             }
             Command::List => list(ctx, project.as_ref(), out),
             Command::Up(wanted) => {
-                let (project, segment) = (named(project)?, wanted.options.segment()?);
-                match wanted.service.dry_run {
-                    true => out.commands(Ok(options::commands(&wanted.options, &segment))),
-                    false => {
-                        provider::up(ctx, &project, &wanted.service.service, &segment).map(send)
-                    }
+                let project = named(project)?;
+                let segment = wanted.options.segment()?;
+                if wanted.service.dry_run {
+                    out.commands(Ok(options::commands(&wanted.options, &segment)))
+                } else {
+                    provider::up(ctx, &project, &wanted.service.service, &segment).map(send)
                 }
             }
             Command::Down(Service { service, dry_run }) => match dry_run {

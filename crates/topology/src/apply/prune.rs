@@ -131,13 +131,12 @@ fn attachments(
         let requests: Vec<_> = items.iter().map(|item| resolved(survey, item)).collect();
         let records = survey.attachments.get(&name).map(Vec::as_slice);
         let records = records.unwrap_or_default();
-        let kept = match requests.iter().all(Result::is_ok) {
-            true => pair(survey, &requests, records)
-                .into_iter()
-                .flatten()
-                .collect(),
+        let kept = if requests.iter().all(Result::is_ok) {
+            let paired = pair(survey, &requests, records);
+            paired.into_iter().flatten().collect()
+        } else {
             // An invalid request must not cause a removal.
-            false => (0..records.len()).collect(),
+            (0..records.len()).collect()
         };
         named.push((name, kept));
     }
