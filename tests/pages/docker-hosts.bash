@@ -75,7 +75,16 @@ power_on() {
 }
 
 # daemon HOST NAME COMMAND…
-daemon() { on "$1" setsid --fork "${@:3}" >>"$WORK/$1-$2.log" 2>&1; }
+# shellcheck disable=SC2016 # the inner shell expands it
+daemon() { on "$1" setsid --fork sh -c 'echo $$ >"$0"; exec "$@"' "$WORK/$1-$2.pid" "${@:3}" >>"$WORK/$1-$2.log" 2>&1; }
+
+# stop_daemon HOST NAME
+stop_daemon() {
+  local pid
+  pid=$(<"$WORK/$1-$2.pid")
+  on "$1" kill "$pid"
+  retry on "$1" test ! -e "/proc/$pid" >/dev/null
+}
 
 # All hosts may share one slow processor, so the members are patient with each other.
 start_member() { daemon "$1" member env ETCD_HEARTBEAT_INTERVAL=400 ETCD_ELECTION_TIMEOUT=4000 netpipe kv serve; }

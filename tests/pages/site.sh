@@ -149,11 +149,25 @@ shows ' 0 packets received' inside h1 acme 'ping -c 1 -W 1 10.0.0.2 || true'
 answered on h2 netpipe attach site-acme-1 net:acme 10.0.0.2/24 --alias web-h2 --exact
 is_isolated h2
 
-say "h2 gets the address 192.0.2.4 for its tunnel"
-# The member of the store keeps the old address.
-on h2 ip address add 192.0.2.4/24 dev eth0
+say "h2 is renumbered to 192.0.2.4"
+# shellcheck disable=SC2016 # the page's command substitution has to run on h1 too
+answered block docs/site.md 'h1# netpipe kv member update' 's/\$\(/$(on h1 /' >/dev/null
+cp -a h1/etc/netpipe/tls h2/etc/netpipe
+on h2 sh -ec 'ip address del 192.0.2.2/24 dev eth0; ip address add 192.0.2.4/24 dev eth0'
+renumber='s/192\.0\.2\.2/192.0.2.4/g'
+for name in "${hosts[@]}"; do
+  echo "$name# netpipe setup --kv … --member -- …"
+  sed -i "$renumber" "$name/compose/site/.env"
+  retry on "$name" block docs/site.md '. ./.env' "$renumber" >/dev/null
+  # Under systemd, `setup` restarts both.
+  stop_daemon "$name" agent
+  stop_daemon "$name" member
+  start_member "$name"
+  start_agent "$name"
+done
+retry on h1 netpipe kv endpoint health >/dev/null
 answered block docs/site.md 'h2# netpipe tunnel add'
-for name in h1 h3; do omits 'remote 192\.0\.2\.2 ' on "$name" ip -d link >/dev/null; done
+for name in "${hosts[@]}"; do omits ' 192\.0\.2\.2 ' on "$name" ip -d link >/dev/null; done
 downloads_from h2
 no_ping_was_lost
 
