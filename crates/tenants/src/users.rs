@@ -75,7 +75,8 @@ fn update_users(
 }
 
 /// Ends one use of an object, and removes the object if it [ends with](ObjectUsage::ends_with) that user. Returns
-/// whether it did. The caller holds [`lock_users`], and has marked a service or Docker network as leaving.
+/// whether it did. The caller holds [`lock_users`], unless the object is a network, and has marked a service or Docker
+/// network as leaving.
 ///
 /// # Errors
 /// A conflict if attachments, ports or addresses keep it from being removed.

@@ -15,6 +15,8 @@ type VersionedPairs = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 #[derive(Default)]
 pub struct ImportLog {
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The revisions at which it has overwritten records that other hosts write too.
+    merged: BTreeMap<Vec<u8>, Revision>,
 }
 
 impl ImportLog {
@@ -46,7 +48,12 @@ impl ImportLog {
             let unused = network.map(|name| keys::addresses(&name));
             let unused =
                 unused.map(|prefix| Compare::missing(prefix.clone()).over(prefix_end(&prefix)));
-            kv.txn(&Txn::when(unused).then([op]))?;
+            // The previous value would erase what another host has changed since.
+            let unchanged = self
+                .merged
+                .get(key)
+                .map(|revision| Compare::mod_revision(key.clone(), *revision));
+            kv.txn(&Txn::when(unused.into_iter().chain(unchanged)).then([op]))?;
         }
         Ok(())
     }
@@ -88,8 +95,8 @@ pub fn import_records(
         all.sort_by_key(|(key, _)| !key.starts_with(&keys::networks()));
         for part in netpipe_store::batches(&all, MAX_TXN_OPS / 2, |(_, value)| value.len()) {
             // Renumbering may give an index entry a new key, which was not read.
-            let shared = part.iter().filter(|(key, _)| !keys::is_index(key));
-            let as_read = shared.map(|(key, _)| {
+            let read = part.iter().filter(|(key, _)| !keys::is_index(key));
+            let as_read = read.map(|(key, _)| {
                 Compare::mod_revision(key.clone(), stored.get(key).map_or(0, |entry| entry.0))
             });
             let txn = Txn::when(as_read.chain([unchanged_since(keys::networks(), revision)]));
@@ -101,10 +108,50 @@ pub fn import_records(
             revision = done.revision;
             for (key, _) in part {
                 let before = stored.get(key).map(|entry| entry.1.clone());
+                let is_shared = keys::parse_network(key).is_some() || *key == keys::fabric_ports();
+                if is_shared && before.is_some() {
+                    log.merged.insert(key.clone(), revision);
+                }
                 log.before.push((key.clone(), before));
             }
         }
         return Ok(());
     }
     Err(Error::failed("other hosts keep changing the store").hint("try again"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use netpipe_store::LocalKv;
+
+    fn encode_network(user: &str) -> Vec<u8> {
+        format!(r#"{{"version":1,"subnets":[],"gateways":[],"ranges":[],"exclude":[],"users":["{user}"]}}"#).into()
+    }
+
+    #[test]
+    fn an_undo_spares_what_another_host_has_changed_since() {
+        let directory = tempfile::tempdir().unwrap();
+        let kv = LocalKv::open(directory.path()).unwrap();
+        let [quiet, busy] = ["quiet", "busy"].map(|it| keys::network(&it.parse().unwrap()));
+        let mut own = Pairs::new();
+        for key in [&quiet, &busy] {
+            kv.put(key, &encode_network("first")).unwrap();
+            own.insert(key.clone(), encode_network("own"));
+        }
+
+        let mut log = ImportLog::default();
+        import_records(&kv, "h", &own, "the store", &mut log).unwrap();
+        kv.put(&busy, &encode_network("later")).unwrap();
+        log.undo(&kv).unwrap();
+
+        assert_eq!(
+            kv.get(&quiet).unwrap().unwrap().value,
+            encode_network("first")
+        );
+        assert_eq!(
+            kv.get(&busy).unwrap().unwrap().value,
+            encode_network("later")
+        );
+    }
 }

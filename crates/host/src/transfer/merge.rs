@@ -16,7 +16,7 @@ const MAX_LISTED: usize = 20;
 
 type Networks = Vec<(NetworkName, NetworkRecord)>;
 
-/// Whether a key of the host's local store moves with the host. The index of agents, for example, is not.
+/// Whether a key of the host's local store moves with the host. The index of agents, for example, does not.
 pub fn is_imported(host: &str, key: &[u8]) -> bool {
     let shared = [keys::networks(), keys::all_addresses()];
     shared
@@ -99,7 +99,7 @@ pub fn merge(host: &str, own: &Pairs, stored: &Pairs, place: &str) -> Result<Pai
                 .extend((count > MAX_LISTED).then(|| format!("and {} more", count - MAX_LISTED)));
             Err(Error::conflict(format!("this host's records conflict with {place}'s:\n  {}", conflicts.join("\n  ")))
                 .hint("remove or change these here (`netpipe network list`, `netpipe ip list`), and try again")
-.hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
+                .hint("the address of a container is free some 10 seconds after `docker rm -f NAME`"))
         }
     }
 }
@@ -130,6 +130,8 @@ fn add_network(
             .kept_off
             .retain(|entry| !existing.kept_off.contains(entry));
         existing.kept_off.extend(record.kept_off);
+        // Without it, the members from earlier releases that still lag would never follow.
+        existing.original = existing.original.take().or(record.original);
         existing.sharing.permanent |= record.sharing.permanent;
         for topology in record.sharing.topologies {
             if !existing.sharing.topologies.contains(&topology) {
