@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::view::view;
 use super::{Run, exact, ip};
+use netpipe_attach::network_change;
 use netpipe_attach::stray;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, columns};
@@ -203,7 +204,8 @@ impl Add {
         let kept_exit = known.spec.exit.clone().filter(|_| !self.no_exit);
         let lists = request.spec.lists().or(kept);
         let exit = request.spec.exit.clone().or(kept_exit);
-        defaults::set(ctx, &self.name, &known, lists, exit, self.options.ipv6).map(Some)
+        network_change::set_defaults(ctx, &self.name, &known, lists, exit, self.options.ipv6)
+            .map(Some)
     }
 
     /// Adds the network, and returns whether it is new.

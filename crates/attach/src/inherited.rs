@@ -1,13 +1,19 @@
 //! Compares an attachment's record with the current settings of its network.
 
+use ipnetwork::IpNetwork;
+
+use crate::link::nic;
 use crate::multihomed;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_host::address::{self, neighbours, occupied};
+use netpipe_plan::update::find_freed_addresses;
 use netpipe_registry::inherited::MemberSettings;
+use netpipe_registry::pool::Pool;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::{NetworkSpec, listed};
+use netpipe_registry::segment::Segment;
+use netpipe_spec::{LinkKind, NetworkSpec, listed};
 use netpipe_tenants::ipam::{members, network};
-use netpipe_tenants::served;
 
 /// An attachment's registered network. One that a newer release has written does not stop a repair.
 pub(crate) fn read_network(ctx: &Context, record: &AttachmentRecord) -> Option<NetworkRecord> {
@@ -15,11 +21,31 @@ pub(crate) fn read_network(ctx: &Context, record: &AttachmentRecord) -> Option<N
     ctx.registry().ok()?.network_record(name).ok()?
 }
 
-/// The record that a member of `network` should have, or none if it is up to date.
+/// The record that a member of `network` should have, or none if it is up to date. A new subnet stands in for the
+/// address that `auto` will choose in it.
 pub(crate) fn plan_update(
     ctx: &Context,
     record: &AttachmentRecord,
     network: &NetworkRecord,
+) -> Result<Option<AttachmentRecord>> {
+    plan_with_addresses(ctx, record, network, &list_missing_subnets(record, network))
+}
+
+pub(crate) fn list_missing_subnets(
+    record: &AttachmentRecord,
+    network: &NetworkRecord,
+) -> Vec<IpNetwork> {
+    let inherited = members::find_inheritance(record, network.original.as_deref());
+    inherited.map_or_else(Vec::new, |it| {
+        members::list_missing_subnets(record, &it, &network.spec)
+    })
+}
+
+fn plan_with_addresses(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: &NetworkRecord,
+    added: &[IpNetwork],
 ) -> Result<Option<AttachmentRecord>> {
     let spec = &network.spec;
     let settings = MemberSettings::from(spec);
@@ -31,7 +57,7 @@ pub(crate) fn plan_update(
         return Ok(None);
     }
 
-    let mut updated = members::inherit_settings(record, &inherited, spec);
+    let mut updated = members::inherit_settings(record, &inherited, spec, added);
     if record.has_port_security() && !updated.has_port_security() {
         // Another network in the same bridge and VLAN may still ask for it.
         let all = ctx.registry()?.readable_networks()?;
@@ -42,14 +68,13 @@ pub(crate) fn plan_update(
             updated.port_security = record.port_security;
         }
     }
-    if updated == *record {
+    // A member without routes still has the gateway as its DNS server.
+    if updated == *record
+        && members::find_moved_gateway(record, &inherited.settings, spec).is_none()
+    {
         return Ok(None);
     }
 
-    if updated.addresses != record.addresses {
-        let old = inherited.settings.apply_addressing(spec);
-        replace_implied_routes(&mut updated, record, &old, spec);
-    }
     if updated.gateways.is_empty() {
         updated.metric.take_if(|it| *it == multihomed::BEHIND);
     } else if record.gateways.is_empty() {
@@ -68,14 +93,99 @@ pub(crate) fn plan_update(
     Ok(Some(updated))
 }
 
-/// Brings a record up to date with its stored network. Writes nothing.
-pub(crate) fn update_record(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
-    if let Some(network) = read_network(ctx, record)
-        && let Some(updated) = plan_update(ctx, record, &network)?
-    {
+/// How `auto` chooses a member's addresses in a new family.
+#[derive(Default)]
+pub(crate) struct AddressChoice<'a> {
+    /// The addresses that it had before a change that is being undone.
+    pub former: &'a [IpNetwork],
+    /// How often another process was faster.
+    pub lost: u32,
+}
+
+/// Brings a record up to date with its stored network. Writes nothing, so the caller reserves new addresses.
+///
+/// # Errors
+/// Also while probes are due: the caller has them sent, and tries again.
+pub(crate) fn update_record(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    choice: &AddressChoice<'_>,
+) -> Result<()> {
+    let Some(network) = read_network(ctx, record) else {
+        return Ok(());
+    };
+    let mut pool = network.spec.clone();
+    pool.subnets = list_missing_subnets(record, &network);
+
+    let added = choose_addresses(ctx, record, &pool, choice)?;
+    if let Some(updated) = plan_with_addresses(ctx, record, &network, &added)? {
         *record = updated;
     }
     Ok(())
+}
+
+/// The same for a link that is recreated. A container starts without the shared store too, but gets no new address.
+pub(crate) fn update_for_rebuild(ctx: &Context, record: &mut AttachmentRecord) -> Result<()> {
+    let needs_address = |network| !list_missing_subnets(record, &network).is_empty();
+    if ctx.records.is_offline() && read_network(ctx, record).is_some_and(needs_address) {
+        return Ok(());
+    }
+    update_record(ctx, record, &AddressChoice::default())
+}
+
+/// A free address in each subnet of `network`.
+fn choose_addresses(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    network: &NetworkSpec,
+    choice: &AddressChoice<'_>,
+) -> Result<Vec<IpNetwork>> {
+    let Some(name) = record
+        .network
+        .as_ref()
+        .filter(|_| !network.subnets.is_empty())
+    else {
+        return Ok(Vec::new());
+    };
+    let mut former = choice.former.to_vec();
+    former.retain(|own| network.subnets.iter().any(|it| it.contains(own.ip())));
+    if choice.lost == 0 && !former.is_empty() {
+        return Ok(former);
+    }
+
+    let registry = ctx.registry()?;
+    let networks = registry.readable_networks()?;
+    let mut beside = address::spaces(ctx, &networks, Segment::of(record).as_ref(), None)?;
+    beside.retain(|space| space != name);
+
+    let mut host = ctx.host_netlink()?;
+    let mut used = record.gateways.clone();
+    used.extend(ctx.probes.taken());
+    for (_, other) in networks.iter().filter(|(name, _)| beside.contains(name)) {
+        used.extend(&other.gateways);
+    }
+    if record.kind != LinkKind::Routed {
+        used.extend(occupied::of_host(ctx, &mut host)?);
+    }
+
+    let pool = Pool {
+        beside: &beside,
+        from_top: ctx.records.awaits_hosts()?,
+        ..Pool::new(name, network, &used)
+    };
+    let chosen = pool.choose(&registry, choice.lost)?;
+
+    // A NIC that is not on the host cannot probe.
+    if let Ok(link) = nic::attach_point_of_record(ctx, &mut host, record) {
+        neighbours::check_again(
+            ctx,
+            &mut host,
+            record,
+            &link,
+            chosen.iter().map(IpNetwork::ip),
+        )?;
+    }
+    Ok(chosen)
 }
 
 /// Whether the network has moved to another bridge or VLAN without this member, as after a killed `apply`.
@@ -93,33 +203,6 @@ pub(crate) fn is_left_behind(
     Ok(has_left(&network.spec) && has_left(&network::with_link_name(ctx, network.spec.clone())?))
 }
 
-/// Replaces the routes that depend on the size of a served network's subnets.
-fn replace_implied_routes(
-    updated: &mut AttachmentRecord,
-    before: &AttachmentRecord,
-    old: &NetworkSpec,
-    new: &NetworkSpec,
-) {
-    let old_inside = served::routes_inside(old);
-    let old_answers = multihomed::answers(before, old);
-    let had_answers = before.routes.iter().any(|it| old_answers.contains(it));
-    updated
-        .routes
-        .retain(|it| !old_inside.contains(it) && !old_answers.contains(it));
-
-    let mut inside = served::routes_inside(new);
-    let addresses = &updated.addresses;
-    inside.retain(|route| {
-        addresses
-            .iter()
-            .any(|it| it.contains(route.destination.ip()))
-    });
-    updated.routes.splice(..0, inside);
-    if had_answers {
-        multihomed::add_answers(updated, new);
-    }
-}
-
 /// What a member gets by following its network, such as `the gateway 10.0.0.2`.
 pub(crate) fn describe_update(before: &AttachmentRecord, after: &AttachmentRecord) -> String {
     let mut parts = Vec::new();
@@ -128,7 +211,14 @@ pub(crate) fn describe_update(before: &AttachmentRecord, after: &AttachmentRecor
         .iter()
         .filter(|it| !before.addresses.contains(it))
     {
-        parts.push(format!("the address {address}"));
+        if before.addresses.iter().any(|it| it.ip() == address.ip()) {
+            parts.push(format!("the address {address}"));
+        } else {
+            parts.push(format!("an address in {address}"));
+        }
+    }
+    for address in find_freed_addresses(before, after) {
+        parts.push(format!("no address in place of {address}"));
     }
     match after.gateways.as_slice() {
         same if same == before.gateways => {}
@@ -138,6 +228,9 @@ pub(crate) fn describe_update(before: &AttachmentRecord, after: &AttachmentRecor
     if after.port_security != before.port_security {
         let negation = if after.has_port_security() { "" } else { "no " };
         parts.push(format!("{negation}port security"));
+    }
+    if parts.is_empty() {
+        return "the new gateway".into();
     }
     listed(parts)
 }

@@ -26,9 +26,10 @@ pub mod fabric_port;
 mod inherited;
 pub mod inspect;
 pub mod link;
-pub mod multihomed;
 pub mod network_change;
 pub mod publish;
 pub mod services;
 pub mod shape;
 pub mod stray;
+
+pub use netpipe_tenants::multihomed;

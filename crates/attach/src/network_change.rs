@@ -5,17 +5,21 @@
 
 use std::collections::BTreeSet;
 
+use ipnetwork::IpNetwork;
+
 use crate::attach::member::admit_subnets;
 use crate::change::update::edit_attachment;
-use crate::inherited::{self, describe_update, plan_update};
-use netpipe_base::{Error, Result};
+use crate::inherited::{self, AddressChoice, describe_update, plan_update};
+use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_host::address::neighbours;
+use netpipe_registry::TRIES;
 use netpipe_registry::query::Having;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
 use netpipe_resolve::Inside;
-use netpipe_spec::{NetworkName, listed, shown};
-use netpipe_tenants::ipam::change;
+use netpipe_spec::{Exit, Lists, NetworkName, listed, shown};
+use netpipe_tenants::ipam::{change, defaults, members};
 
 /// Replaces a network that is still as the caller saw it, and changes its members in place: all or nothing. The
 /// caller itself moves the members in `moving` to the network's new bridge or VLAN, and holds no lock.
@@ -26,7 +30,8 @@ pub fn change_network(
     after: &NetworkRecord,
     moving: &[Owner],
 ) -> Result<()> {
-    let update = |ctx: &Context| update_members(ctx, name);
+    let former = ctx.registry()?.select(&[Having::Network(name)])?;
+    let update = |ctx: &Context| update_or_restore_members(ctx, name, &former);
     change::replace_network(ctx, name, before, after, moving, &update)?;
     netpipe_host::setup::refresh(ctx);
 
@@ -38,11 +43,32 @@ pub fn change_network(
     if before.spec.subnets != after.spec.subnets
         || change::affects_members(&before.spec, &after.spec)
     {
-        warn_of_unchanged_members(ctx, name, before).unwrap_or_else(|error| {
-            ctx.warn(format!("cannot check the members of `{name}`: {error}"));
-        });
+        warn_of_members(ctx, name, before);
     }
     Ok(())
+}
+
+/// Like [`defaults::set`], and with `ipv6` the members get their addresses.
+pub fn set_defaults(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    lists: Lists,
+    exit: Option<Exit>,
+    ipv6: bool,
+) -> Result<bool> {
+    let update = |ctx: &Context| {
+        if ipv6 {
+            update_members(ctx, name)
+        } else {
+            Ok(())
+        }
+    };
+    let has_changed = defaults::set(ctx, name, before, lists, exit, ipv6, &update)?;
+    if ipv6 && has_changed {
+        warn_of_members(ctx, name, before);
+    }
+    Ok(has_changed)
 }
 
 /// One line for each member on this host that differs from `network`.
@@ -74,39 +100,99 @@ fn is_half_updated(member: &AttachmentRecord) -> bool {
 
 /// Makes this host's members match the stored network.
 pub fn update_members(ctx: &Context, name: &NetworkName) -> Result<()> {
+    update_or_restore_members(ctx, name, &[])
+}
+
+/// A member that regains an address family gets its address in `former` back.
+fn update_or_restore_members(
+    ctx: &Context,
+    name: &NetworkName,
+    former: &[AttachmentRecord],
+) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
     };
 
-    for member in registry.select(&[Having::Network(name)])? {
+    // New addresses come in the order of the existing ones.
+    let mut members = registry.select(&[Having::Network(name)])?;
+    members.sort_by_key(|it| it.addresses.first().map(IpNetwork::ip));
+    for member in members {
+        let former = former
+            .iter()
+            .find(|it| it.owner == member.owner)
+            .unwrap_or(&member);
         let Owner { target, ifname, .. } = &member.owner;
-        update_member(ctx, &member, &network).map_err(|error| {
+        update_member(ctx, &member, &network, &former.addresses).map_err(|error| {
             error.while_doing(&format!("`{ifname}` of `{target}` cannot follow"))
         })?;
     }
     Ok(())
 }
 
-fn update_member(ctx: &Context, member: &AttachmentRecord, network: &NetworkRecord) -> Result<()> {
+fn update_member(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    network: &NetworkRecord,
+    former: &[IpNetwork],
+) -> Result<()> {
     let updated = plan_update(ctx, member, network)?;
     if let Some(updated) = &updated {
         refuse_route_conflicts(ctx, member, updated)?;
     }
-    if is_half_updated(member) || updated.is_some() {
-        edit_attachment(ctx, &member.owner, |it| inherited::update_record(ctx, it))?;
+    if !is_half_updated(member) && updated.is_none() {
+        return Ok(());
     }
-    Ok(())
+
+    let mut choice = AddressChoice { former, lost: 0 };
+    loop {
+        let mut chosen = Vec::new();
+        let edited = edit_attachment(ctx, &member.owner, |record| {
+            inherited::update_record(ctx, record, &choice)?;
+            chosen.clone_from(&record.addresses);
+            Ok(())
+        });
+        let Err(error) = edited else {
+            return Ok(());
+        };
+
+        // The agents of all hosts choose at the same moment.
+        if error.kind() == Kind::Conflict
+            && choice.lost < TRIES
+            && is_taken_by_other(ctx, member, &chosen)?
+        {
+            choice.lost += 1;
+        } else if !neighbours::ask(ctx)? {
+            return Err(error);
+        }
+    }
 }
 
-/// Refuses a larger subnet that the target already routes elsewhere, as a new attachment would.
+fn is_taken_by_other(
+    ctx: &Context,
+    member: &AttachmentRecord,
+    addresses: &[IpNetwork],
+) -> Result<bool> {
+    for ip in addresses.iter().map(IpNetwork::ip) {
+        if let Some(name) = &member.network
+            && !member.holds(Some(name), ip)
+            && ctx.registry()?.is_taken(name, ip)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Refuses a new or larger subnet that the target already routes elsewhere, as a new attachment would.
 fn refuse_route_conflicts(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
 ) -> Result<()> {
-    let pairs = member.addresses.iter().zip(&updated.addresses);
-    let grown = Vec::from_iter(pairs.filter(|(old, new)| new.prefix() < old.prefix()));
+    let find_old = |new: IpNetwork| member.addresses.iter().find(|it| it.ip() == new.ip());
+    let mut grown = updated.addresses.clone();
+    grown.retain(|new| find_old(*new).is_none_or(|old| new.prefix() < old.prefix()));
     if grown.is_empty() {
         return Ok(());
     }
@@ -120,8 +206,9 @@ fn refuse_route_conflicts(
     let (inside, _) = Inside::read(&place.netns, |_| Vec::new())?;
     let check = |address| inside.check_free(address, &member.owner.ifname, member.same_subnet);
     // A later interface may share the subnet on purpose.
-    for (_, new) in grown.into_iter().filter(|(old, _)| check(**old).is_ok()) {
-        check(*new)
+    grown.retain(|new| find_old(*new).is_none_or(|old| check(*old).is_ok()));
+    for new in grown {
+        check(new)
             .map_err(|error| error.hint_instead("remove that route, or detach the container"))?;
     }
     Ok(())
@@ -140,15 +227,17 @@ pub(crate) fn repair_member(ctx: &Context, member: &AttachmentRecord) -> Result<
             "apply the topology again, or run: netpipe attach {target} net:{name} -i {ifname} --exact"
         )));
     }
-    update_member(ctx, member, &network)
+    update_member(ctx, member, &network, &[])
 }
 
-/// Tells of the members that this process has not brought up to date.
-fn warn_of_unchanged_members(
-    ctx: &Context,
-    name: &NetworkName,
-    before: &NetworkRecord,
-) -> Result<()> {
+/// Tells of the members that this process has not brought fully up to date.
+fn warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) {
+    if let Err(error) = try_warn_of_members(ctx, name, before) {
+        ctx.warn(format!("cannot check the members of `{name}`: {error}"));
+    }
+}
+
+fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord) -> Result<()> {
     let registry = ctx.registry()?;
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
@@ -159,7 +248,15 @@ fn warn_of_unchanged_members(
     let mut hosts = BTreeSet::new();
     let mut other_prefix = BTreeSet::new();
     let mut missing_family = BTreeSet::new();
-    for member in registry.list_members_anywhere(name)? {
+    let mut new_resolver = BTreeSet::new();
+    let old_settings = (&before.spec).into();
+    for member in change::list_affected_members(ctx, name, before, &network.spec)? {
+        if member.container.is_some()
+            && members::find_moved_gateway(&member, &old_settings, &network.spec).is_some()
+        {
+            new_resolver.insert(member.owner.target.to_string());
+        }
+
         let updated = plan_update(ctx, &member, &network)?;
         if updated.is_some() {
             hosts.insert(shown(&member.owner.host));
@@ -174,7 +271,7 @@ fn warn_of_unchanged_members(
             {
                 other_prefix.insert(member.owner.target.to_string());
             }
-            if member.auto && addresses.iter().all(|it| it.is_ipv4() != subnet.is_ipv4()) {
+            if member.auto && !members::has_family_of(addresses, subnet.ip()) {
                 missing_family.insert(member.owner.target.to_string());
             }
         }
@@ -191,7 +288,11 @@ fn warn_of_unchanged_members(
         ),
         (
             missing_family,
-            "get an address in the new subnet only when they are detached and attached again:",
+            "get no address in the new subnet, because of their --subnet, their MTU, or an engine that must restart them:",
+        ),
+        (
+            new_resolver,
+            "have a new DNS server, so restart programs that read resolv.conf only once, such as nginx, in",
         ),
     ] {
         if !names.is_empty() {

@@ -57,6 +57,9 @@ pub struct Inheritance {
     /// The static addresses beside those that `auto` chose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_addresses: Vec<IpAddr>,
+    /// Whether `--subnet` has told `auto` where to choose.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub own_subnets: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_gateways: Vec<IpAddr>,
     /// Whether it declines the network's default route.
@@ -72,6 +75,7 @@ impl Inheritance {
         Self {
             settings: network.into(),
             own_addresses: beside_auto.map(|address| address.ip.ip()).collect(),
+            own_subnets: !request.subnets.is_empty(),
             own_gateways: request.all_gateways(),
             own_routes: request.own_routes,
             own_port_security: request.port_security,

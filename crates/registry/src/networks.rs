@@ -255,11 +255,16 @@ impl Registry<'_> {
         Ok(first.and_then(|pair| keys::parse_network(&pair.key)))
     }
 
-    /// Refuses a network whose subnets would lack an address that is taken in it.
-    pub fn refuse_outside(&self, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    /// Refuses a network whose subnets would lack an address that is taken in it, and not about to be `released`.
+    pub fn refuse_outside(
+        &self,
+        name: &NetworkName,
+        spec: &NetworkSpec,
+        released: &[IpAddr],
+    ) -> Result<()> {
         let outside = self.taken(Some(name))?.into_iter().find(|(_, ip, _)| {
             let mut subnets = spec.subnets.iter();
-            !subnets.any(|subnet| subnet.contains(*ip))
+            !subnets.any(|subnet| subnet.contains(*ip)) && !released.contains(ip)
         });
         if let Some((_, ip, _)) = outside {
             return Err(Error::conflict(format!(
@@ -284,7 +289,7 @@ impl Registry<'_> {
         before: &NetworkRecord,
         after: &NetworkRecord,
     ) -> Result<()> {
-        self.refuse_outside(name, &after.spec)?;
+        self.refuse_outside(name, &after.spec, &[])?;
         let key = keys::network(name);
         let read = AsRead::new(key.clone(), before)?;
         let txn = Txn::all([Op::put(key, encode(after)?)]);

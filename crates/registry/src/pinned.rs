@@ -36,7 +36,7 @@ fn an_attachment() {
         "host_ifname":"np1","host_mac":"02:00:00:00:00:01","mac":"02:00:00:00:00:02","mtu":1500,
         "network":"lan","inherited":{"settings":{"bridge":"br0","vlan":10,"subnets":["10.0.0.0/24"],
         "gateways":["10.0.0.1"],"default_route":true,"port_security":true},
-        "own_addresses":["10.0.0.5"],"own_gateways":["10.0.0.1"],"own_routes":true,
+        "own_addresses":["10.0.0.5"],"own_subnets":true,"own_gateways":["10.0.0.1"],"own_routes":true,
         "own_port_security":true},
         "compose":{"project":"shop","service":"app","job_of":["app"],"has_volume":true},
         "addresses":["10.0.0.5/24"],"reserved":["10.0.0.5"],

@@ -5,6 +5,7 @@
 //! searches the JSON of records.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::found::{AttachmentList, read};
@@ -167,6 +168,24 @@ impl Registry<'_> {
         let mut all = AttachmentList::of(&pairs);
         all.records.retain(|it| having.accepts(it) && !it.detaching);
         Ok(all)
+    }
+
+    /// The attachments of all hosts that have an address in a network. No other attachment is read.
+    ///
+    /// # Errors
+    /// If one of them is unreadable.
+    pub fn list_addressed_members(&self, network: &NetworkName) -> Result<Vec<AttachmentRecord>> {
+        let mut owners = BTreeSet::new();
+        for (_, _, held) in self.taken(Some(network))? {
+            owners.extend(held.holders().into_iter().filter_map(|it| it.owner));
+        }
+
+        let mut members = Vec::new();
+        for pair in self.ranges(owners.iter().map(keys::attachment).map(RangeRequest::key))? {
+            members.push(read(&pair.key, &pair.value)?);
+        }
+        members.retain(|member| Having::Network(network).accepts(member));
+        Ok(members)
     }
 
     /// A network's attachments on all hosts, also those without an address. Reading them costs as much as all

@@ -68,9 +68,11 @@ fn items(there: &Contents) -> BTreeSet<Item> {
 /// Whether an item must be deleted before a wanted address is added.
 fn obstructs_address(item: &Item, wanted: &BTreeSet<Item>) -> bool {
     let obstructs = |other: &Item| match (item, other) {
-        // A link cannot have one IPv6 address with two prefix lengths.
+        // A link cannot have one IPv6 address with two prefix lengths, and the first IPv4 address of a subnet takes
+        // the later ones along when it goes (`__inet_del_ifa` in net/ipv4/devinet.c).
         (Item::Address(link, old), Item::Address(on, new)) => {
-            old.is_ipv6() && on == link && new.ip() == old.ip()
+            let is_same_subnet = old.prefix() == new.prefix() && old.contains(new.ip());
+            on == link && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
         }
         // The new route to the subnet would replace this one, and leave the kernel's beside it.
         (Item::Route(old), Item::Address(_, new)) => {
@@ -142,9 +144,30 @@ impl Comparison {
         changes
     }
 
+    /// Deletes what is in the way of the wanted addresses.
+    fn remove_obstacles(&mut self) -> Vec<Change> {
+        let is_obstacle = |item: &Item| obstructs_address(item, &self.wanted);
+        let obstacles = Vec::from_iter(self.has.extract_if(.., is_obstacle));
+
+        // The kernel drops a link's IPv4 routes with its last IPv4 address.
+        let is_ipv4 = |item: &&Item| matches!(item, Item::Address(_, ip) if ip.is_ipv4());
+        for link in obstacles.iter().filter(is_ipv4).map(Item::link) {
+            if !self.has.iter().filter(is_ipv4).any(|it| it.link() == link) {
+                self.has.retain(|it| {
+                    it.link() != link || !matches!(it, Item::Route(route) if route.to.is_ipv4())
+                });
+            }
+        }
+        obstacles
+            .iter()
+            .map(|item| Change::delete(&self.within, item))
+            .collect()
+    }
+
     /// All other differences. Unless the other hosts are known for certain, what leads to them stays.
     pub fn rest(mut self, is_current: bool) -> Vec<Change> {
-        let is_on_new = |item: &Item| item.link().is_some_and(|link| self.new.contains(link));
+        let new = std::mem::take(&mut self.new);
+        let is_on_new = |item: &Item| item.link().is_some_and(|link| new.contains(link));
         self.has.retain(|item| !is_on_new(item));
         let is_far = |item: &Item| {
             item.link()
@@ -152,9 +175,7 @@ impl Comparison {
         };
         let slots =
             |all: &BTreeSet<Item>| all.iter().filter_map(Item::slot).collect::<BTreeSet<_>>();
-        let is_obstacle = |item: &Item| obstructs_address(item, &self.wanted);
-        let obstacles = self.has.extract_if(.., is_obstacle);
-        let mut changes = Vec::from_iter(obstacles.map(|item| Change::delete(&self.within, &item)));
+        let mut changes = self.remove_obstacles();
         let taken = if is_current {
             BTreeSet::new()
         } else {

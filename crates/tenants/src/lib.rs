@@ -20,6 +20,7 @@ pub mod ipam;
 pub mod lagging;
 pub mod lookup;
 pub mod mesh;
+pub mod multihomed;
 pub mod nat;
 mod patched;
 pub mod ports;

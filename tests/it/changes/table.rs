@@ -318,6 +318,7 @@ pub const LAN_NETWORK: Group = Group {
     faulted: &[
         "gateway=10.0.0.1+fd00::1 default-route > gateway=10.0.0.254+fd00::fe default-route",
         "subnet=10.0.0.0/23+fd00::/60",
+        "subnet=10.0.0.0/24 exclude=10.0.0.1",
         "port-security",
     ],
     ..EMPTY
@@ -328,7 +329,12 @@ pub const TENANT_NETWORK: Group = Group {
     subject: TENANT,
     after: &[MEMBER],
     rows: &["out=none > out=internet", "exit=192.0.2.9 > exit=192.0.2.1"],
-    faulted: &["in=web > in=none", "subnet=10.0.0.0/23"],
+    faulted: &[
+        "in=web > in=none",
+        "subnet=10.0.0.0/23",
+        "subnet=10.0.0.0/24+fd00::/64",
+        "exclude=10.0.0.1 gateway=10.0.0.1 > exclude=10.0.0.1 gateway=10.0.0.99",
+    ],
     ..EMPTY
 };
 

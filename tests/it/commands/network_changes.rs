@@ -117,7 +117,7 @@ fn a_served_network_grows_like_a_fresh_one() {
 }
 
 #[test]
-fn a_tenants_gateway_stays_while_it_has_members() {
+fn a_tenants_gateway_stays_unless_another_is_specified() {
     let host = create_host("network add n --tenant t --subnet 10.0.1.0/24");
     host.netpipe("attach host net:n").status(0);
     attach(&host, "api", "--service api -p 8080:80");
@@ -130,11 +130,112 @@ fn a_tenants_gateway_stays_while_it_has_members() {
         .stdout_has("there already");
 
     let before = host.snapshot();
-    for option in ["--gateway 10.0.0.1", "--internal", "--layer2"] {
+    for option in ["--internal", "--layer2"] {
         host.netpipe(format!("{grow} {option}"))
             .stderr_has("cannot follow");
     }
     before.assert_same(&host.snapshot());
+}
+
+/// Takes a network through several addressings, and compares its members with fresh ones after each.
+fn compare_addressings(kind: &str, options: &str) {
+    let create = |command: &str| {
+        let host = create_host(command);
+        attach(&host, "api", options);
+        host
+    };
+    let host = create(&format!(
+        "network add n {kind} --subnet 10.0.0.0/24 --gateway 10.0.0.1"
+    ));
+
+    for (subnets, gateways) in [
+        ("10.0.0.0/24,fd00::/64", "10.0.0.1,fd00::1"),
+        ("10.0.0.0/24,fd00::/64", "10.0.0.99,fd00::99"),
+        ("10.0.0.0/24", "10.0.0.1"),
+    ] {
+        let ranges = subnets
+            .replace(".0/24", ".2-10.0.0.9")
+            .replace("/64", "2-fd00::9");
+        let command = format!(
+            "network add n {kind} --subnet {subnets} --gateway {gateways} --range {ranges} --exact"
+        );
+        host.netpipe(&command).status(0);
+        host.netpipe("check").status(0);
+
+        let fresh = create(&command);
+        for name in ["web", "api"] {
+            assert_eq!(
+                read_addressing(&host.known(name)),
+                read_addressing(&fresh.known(name)),
+                "{command}"
+            );
+        }
+        let list_addresses = "ip -o address show scope global | awk '{print $4}' | sort";
+        assert_eq!(host.sh(list_addresses), fresh.sh(list_addresses));
+        for address in gateways.split(',').chain(["10.0.0.3"]) {
+            assert!(
+                host.known("web").comes_to_reach(address),
+                "{command}: {address}"
+            );
+        }
+    }
+    host.netpipe("ip list n").stdout_lacks("fd00");
+}
+
+#[test]
+fn routed_members_follow_families_and_gateways() {
+    compare_addressings("--tenant t", "--service api -p 8080:80");
+}
+
+#[test]
+fn layer2_members_follow_families_and_gateways() {
+    compare_addressings("--tenant t --layer2", "--default-route");
+}
+
+#[test]
+fn members_behind_nat_follow_families_and_gateways() {
+    compare_addressings("--bridge br0 --nat", "-p 8080:80");
+}
+
+#[test]
+fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
+    let add = "network add n --tenant t --subnet 10.0.0.0/24";
+    let host = create_host(add);
+    host.netpipe("attach host net:n").status(0);
+    let fixed = attach(&host, "fixed", "10.0.0.9/24");
+    let narrow = attach(&host, "narrow", "--subnet 10.0.0.0/24");
+
+    run_without_loss(&host, "10.0.0.2", "network add n --ipv6");
+    assert!(read_addressing(&host.known("web")).contains("::2/64"));
+    for member in [fixed, narrow] {
+        assert!(!read_addressing(&member).contains("default via fd"));
+    }
+    host.netpipe("check").status(0);
+
+    run_without_loss(&host, "10.0.0.2", &format!("{add} --exact"));
+    host.netpipe("ip list n").stdout_lacks("::");
+    host.netpipe(format!("{add} --gateway 10.0.0.99 --exact"))
+        .status(0);
+    host.netpipe("check").status(0);
+    assert!(host.known("web").comes_to_reach("10.0.0.99"));
+}
+
+#[test]
+fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
+    let host = create_host(SMALL);
+    attach(&host, "api", "");
+    host.netpipe("detach netns:web").status(0);
+    let change = "network add n --bridge br0 --subnet 10.0.0.0/24 --exact";
+
+    let before = host.snapshot();
+    for point in 1.. {
+        let run = host.call(change).fault(&format!("fail:{point}")).run();
+        if run.code() == Some(0) {
+            break;
+        }
+        run.stderr_has("nothing has changed");
+        before.assert_same(&host.snapshot());
+    }
 }
 
 #[test]

@@ -1,11 +1,15 @@
 //! One host changes a network that has members on another.
 
+use std::os::unix::process::ExitStatusExt;
+
 use super::Scene;
-use crate::commands::network_changes::{LARGE, SMALL, is_large};
+use crate::commands::network_changes::{LARGE, SMALL, is_large, read_addressing};
 use crate::converge::agent::Agent;
 use crate::support::Container;
 use crate::support::poll::until;
 use crate::support::server::Etcd35;
+
+const IPV4_ONLY: &str = "network add n --bridge br0 --subnet 10.0.0.0/24 --exact";
 
 fn create_remote_member() -> (Scene, Container) {
     let scene = Scene::new(Etcd35, 2);
@@ -57,4 +61,84 @@ fn a_member_that_starts_again_gets_the_new_settings() {
     let web = host.container("web");
     scene.netpipe(2, "attach netns:web net:n").status(0);
     assert!(is_large(&web));
+}
+
+#[test]
+fn a_member_that_starts_again_follows_the_families() {
+    let (scene, mut web) = create_remote_member();
+    let host = &scene.site(2).host;
+    for (change, has_ipv6) in [(IPV4_ONLY, false), (LARGE, true)] {
+        host.remove(web);
+        scene.netpipe(1, change).status(0);
+
+        web = host.container("web");
+        scene.netpipe(2, "attach netns:web net:n").status(0);
+        assert_eq!(read_addressing(&web).contains("fd00::"), has_ipv6);
+        assert_eq!(
+            scene.netpipe(1, "ip list n").out.contains("fd00::"),
+            has_ipv6
+        );
+        scene.netpipe(2, "check").status(0);
+    }
+}
+
+#[test]
+fn the_next_agent_finishes_the_change_of_a_killed_one() {
+    let (scene, web) = create_remote_member();
+    let variables = [("NETPIPE_HOST", "h2"), ("NETPIPE_KV", &scene.url())];
+
+    for point in [1, 3, 5] {
+        scene.netpipe(1, IPV4_ONLY).status(0);
+        scene.netpipe(2, "check --repair").status(0);
+        scene.netpipe(1, LARGE).status(0);
+
+        let mut killed = scene
+            .call(2, "agent")
+            .fault(&format!("kill:{point}"))
+            .spawn_piped();
+        until("the agent is killed", || {
+            killed.try_wait().unwrap().is_some()
+        });
+        assert_eq!(killed.wait().unwrap().signal(), Some(9));
+        let record = scene.etcdctl("get --prefix /netpipe/v1/attachments/h2/");
+        assert!(record.contains("replaces"), "{point}: {record}");
+
+        let _agent = Agent::start_with(&scene.site(2).host, &variables);
+        until("the member follows", || {
+            is_large(&web) && scene.netpipe(2, "check").code() == Some(0)
+        });
+        assert_eq!(
+            scene.netpipe(1, "ip list n").out.matches("fd00::").count(),
+            1
+        );
+    }
+}
+
+#[test]
+fn a_change_of_addressing_reads_only_the_holders_of_addresses() {
+    let (scene, _web) = create_remote_member();
+    // Whoever reads this record fails.
+    scene.etcdctl(r#"put /netpipe/v1/attachments/h3/db/eth1 {"network":"n"}"#);
+    scene.netpipe(1, LARGE).status(0).stderr_has("on h2");
+    scene
+        .netpipe(1, LARGE.replace("br0", "br1"))
+        .stderr_has("h3/db/eth1");
+}
+
+#[test]
+fn another_host_gives_up_the_old_gateway_of_a_network_with_nat() {
+    let scene = Scene::new(Etcd35, 2);
+    let host = &scene.site(2).host;
+    let web = host.container("web");
+    let add = "network add n --bridge br0 --nat --subnet 10.0.0.0/24";
+    scene.netpipe(1, add).status(0);
+    scene.netpipe(2, "attach netns:web net:n").status(0);
+
+    scene
+        .netpipe(1, format!("{add} --gateway 10.0.0.99 --exact"))
+        .status(0);
+    scene.netpipe(2, "check --repair").status(0);
+    assert!(read_addressing(&web).contains("default via 10.0.0.99"));
+    assert!(web.comes_to_reach("10.0.0.99"));
+    assert!(!host.sh("ip address").contains("10.0.0.1/"));
 }

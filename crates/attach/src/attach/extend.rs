@@ -36,6 +36,9 @@ fn extended(
             .own_addresses
             .extend(added.iter().map(IpNetwork::ip));
     }
+    if let Some(inherited) = pending.inherited.as_mut().filter(|_| difference.auto) {
+        inherited.own_subnets = !request.subnets.is_empty();
+    }
     pending.auto |= difference.auto;
     pending.adding = added.to_vec();
     pending

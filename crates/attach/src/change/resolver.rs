@@ -146,6 +146,32 @@ pub fn forget(ctx: &Context, former: &AttachmentRecord) {
     guard::hide_others(ctx, former);
 }
 
+/// Lists the new gateway of a served network in the place of the old one.
+pub(super) fn follow_gateway(ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord) {
+    let [old, new] = [before, after].map(|record| {
+        let inherited = record.inherited.as_ref();
+        inherited.map_or(&record.gateways, |it| &it.settings.gateways)
+    });
+    // The target is locked, so its engine must not be asked for the file.
+    let knows_file = before.described_in.is_some() || before.resolv_conf.is_some();
+    if old == new || !knows_file || server::served(ctx, after).is_none() {
+        return;
+    }
+
+    let reached = new
+        .iter()
+        .filter(|ip| after.addresses.iter().any(|it| it.contains(**ip)));
+    if let Some(server) = reached.min_by_key(|ip| ip.is_ipv6())
+        && let Some(file) = file_of(ctx, before)
+    {
+        edit(ctx, &file, |conf| {
+            if let Some(listed) = conf.listed.as_mut().filter(|it| old.contains(&it.server)) {
+                listed.server = *server;
+            }
+        });
+    }
+}
+
 fn edit(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) {
     if let Err(error) = ResolvConf::edit(file, edit)
         && error.kind() != ErrorKind::NotFound

@@ -256,6 +256,7 @@ impl<'p> PreparedUpdate<'p> {
             resize_bridge(ctx, &pending.link)?;
         }
         forget_connections(ctx, before, pending)?;
+        resolver::follow_gateway(ctx, before, pending);
 
         let registry = ctx.registry()?;
         for (other, heir) in &self.plan.heirs {

@@ -32,9 +32,11 @@ pub fn port_items(
     let is_used = |ip: &&IpAddr| addresses.iter().any(|own| own.contains(**ip));
     let used = gateways.iter().filter(is_used);
     items.extend(used.map(|ip| Item::Address(port.clone(), (*ip).into())));
+    // A container may still have IPv6 after its network has lost it, and the router has turned it off.
     items.extend(
         addresses
             .iter()
+            .filter(|own| own.is_ipv4() || gateways.iter().any(IpAddr::is_ipv6))
             .map(|own| route(own.ip().into(), Some(port), None)),
     );
     items

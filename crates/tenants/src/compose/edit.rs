@@ -290,6 +290,7 @@ impl ServiceEdit<'_> {
                     None => return Ok(()),
                     Some(known) if others.is_empty() => {
                         return admit_change(ctx, name, &known, spec, &[])
+                            .map(drop)
                             .map_err(|error| error.hint(format!("or {DOWN_FIRST}")));
                     }
                     Some(_) => false,

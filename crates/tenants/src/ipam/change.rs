@@ -5,12 +5,14 @@ use std::net::IpAddr;
 use ipnetwork::IpNetwork;
 
 use super::members::{
-    choose_original, find_inheritance, find_subnet, inherit_settings, is_left_behind,
+    choose_original, find_inheritance, find_moved_gateway, find_subnet, has_family_of,
+    is_left_behind, preview_settings,
 };
 use super::{network, register, stopped};
 use crate::{access, exit};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_plan::update::find_freed_addresses;
 use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::inherited::MemberSettings;
 use netpipe_registry::keys;
@@ -36,16 +38,18 @@ pub fn replace_network(
 
     stopped::changing(ctx, |freed| {
         let admit = |new: &NetworkSpec| {
-            admit_change(ctx, name, before, new, moving)?;
+            let released = admit_change(ctx, name, before, new, moving)?;
             if old.why_unrouted().is_none()
                 && (old.tenant != new.tenant || new.why_unrouted().is_some())
             {
                 freed.remove_services(&[name], |_| true)?;
             }
             if old.is_served() {
-                freed.make_way(&[name], |ip| find_subnet(&new.subnets, ip).is_none())?;
+                freed.make_way(&[name], |ip| {
+                    find_subnet(&new.subnets, ip).is_none() && !released.contains(&ip)
+                })?;
             }
-            ctx.registry()?.refuse_outside(name, new)?;
+            ctx.registry()?.refuse_outside(name, new, &released)?;
             admit_new_gateways(ctx, name, old, new)
         };
         let request = after.spec.clone().into();
@@ -72,8 +76,34 @@ pub fn find_original_settings(
     if !affects_members(&before.spec, new) {
         return Ok(before.original.clone());
     }
-    let members = ctx.registry()?.list_members_anywhere(name)?;
+    let members = list_affected_members(ctx, name, before, new)?;
     Ok(choose_original(before, &members).map(Box::new))
+}
+
+/// The members on all hosts that a change may concern.
+pub fn list_affected_members(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new: &NetworkSpec,
+) -> Result<Vec<AttachmentRecord>> {
+    if affects_unaddressed_members(before, new) {
+        // No key leads from a network to them.
+        return ctx.registry()?.list_members_anywhere(name);
+    }
+    ctx.registry()?.list_addressed_members(name)
+}
+
+/// Whether a change concerns members without an address. A routed network has none.
+fn affects_unaddressed_members(before: &NetworkRecord, new: &NetworkSpec) -> bool {
+    let old = &before.spec;
+    let changes_ports = |it: &MemberSettings| {
+        it.bridge != new.bridge || it.vlan != new.vlan || it.port_security != new.port_security
+    };
+    !old.is_routed()
+        && (describe_router_change(old, new).is_some()
+            || changes_ports(&old.into())
+            || before.original.as_deref().is_some_and(changes_ports))
 }
 
 /// Refuses the new gateways of a network if containers have those addresses.
@@ -88,13 +118,17 @@ pub fn admit_new_gateways(
     network::admit_gateways(ctx, name, new, &gateways)
 }
 
-/// Whether existing members may have to change. They need not for ranges, access lists or a further subnet.
+/// Whether existing members may have to change. They need not for ranges, access lists or a family's further subnet.
 pub fn affects_members(old: &NetworkSpec, new: &NetworkSpec) -> bool {
     describe_router_change(old, new).is_some()
         || changes_segment(old, new)
         || old.port_security != new.port_security
         || old.gives_default_route() != new.gives_default_route()
         || old.subnets.iter().any(|it| changes_subnet(old, new, *it))
+        || new
+            .subnets
+            .iter()
+            .any(|it| !has_family_of(&old.subnets, it.ip()))
 }
 
 fn changes_segment(old: &NetworkSpec, new: &NetworkSpec) -> bool {
@@ -121,18 +155,19 @@ fn describe_router_change(old: &NetworkSpec, new: &NetworkSpec) -> Option<&'stat
 }
 
 /// Refuses a change that a member on any host, or a network of Docker's, could not follow. Changes nothing.
+/// Returns the addresses that the members will release.
 pub fn admit_change(
     ctx: &Context,
     name: &NetworkName,
     before: &NetworkRecord,
     new: &NetworkSpec,
     moving: &[Owner],
-) -> Result<()> {
+) -> Result<Vec<IpAddr>> {
     let old = &network::with_link_name(ctx, before.spec.clone())?;
     access::admit::admit_defaults(ctx, name, Some(old), new)?;
     exit::admit::admit(ctx, name, new)?;
     if !affects_members(old, new) {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     if let Some(bridge) = new.bridge.as_ref().filter(|_| old.bridge != new.bridge) {
@@ -144,16 +179,30 @@ pub fn admit_change(
     refuse_docker_networks(ctx, name, old, new)?;
     refuse_docker_pools(name, before, new)?;
 
-    let members = ctx.registry()?.list_members_anywhere(name)?;
+    let members = list_affected_members(ctx, name, before, new)?;
     let original = choose_original(before, &members);
+    let mut released = Vec::new();
     for member in members {
         if moving.contains(&member.owner) {
             continue;
         }
         let inherited = find_inheritance(&member, original.as_ref()).unwrap_or_default();
-        let updated = inherit_settings(&member, &inherited, new);
+        let updated = preview_settings(&member, &inherited, new);
         let overlap = find_overlap(ctx, &member, &updated)?;
-        if let Some(obstacle) = find_obstacle(&member, &updated, old, new).or(overlap) {
+        let lost = find_freed_addresses(&member, &updated);
+        released.extend(lost.iter().map(IpNetwork::ip));
+
+        // An older agent would change the router, but not its members.
+        let may_not_follow = member.inherited.is_none() && member.owner.host != ctx.host;
+        let must_follow =
+            !lost.is_empty() || find_moved_gateway(&member, &old.into(), new).is_some();
+        let too_old = (may_not_follow && must_follow)
+            .then(|| "was attached by a release that cannot follow this change".into());
+
+        if let Some(obstacle) = find_obstacle(&member, &updated, old, new)
+            .or(overlap)
+            .or(too_old)
+        {
             let error = explain_obstacle(ctx, name, &member, &obstacle);
             return Err(match (&old.tenant, &new.tenant) {
                 (Some(tenant), None) => error.hint_instead(format!(
@@ -163,7 +212,7 @@ pub fn admit_change(
             });
         }
     }
-    Ok(())
+    Ok(released)
 }
 
 /// Why a member cannot follow, as the end of a sentence.
@@ -185,7 +234,7 @@ fn find_obstacle(
         return Some(format!("would stay behind in {vlan}`{}`", member.link));
     }
 
-    let mut addresses = member.addresses.iter();
+    let mut addresses = updated.addresses.iter();
     if let Some(why) = addresses.find_map(|it| find_address_obstacle(member, it.ip(), old, new)) {
         return Some(why);
     }
@@ -193,10 +242,32 @@ fn find_obstacle(
     let reaches = |record: &AttachmentRecord, ip| find_subnet(&record.addresses, ip).is_some();
     let next_hops = updated.routes.iter().filter_map(|route| route.via);
     let mut routers = next_hops.chain(updated.gateways.iter().copied());
-    if let Some(ip) = routers.find(|ip| reaches(member, *ip) && !reaches(updated, *ip)) {
+    let has_moved =
+        |ip| old.is_served() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
+    if let Some(ip) =
+        routers.find(|ip| has_moved(*ip) || reaches(member, *ip) && !reaches(updated, *ip))
+    {
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
-    if member.default_route && updated.gateways.len() < member.gateways.len() {
+
+    let loses_family =
+        |ip| has_family_of(&member.addresses, ip) && !has_family_of(&updated.addresses, ip);
+    if let Some(port) = member
+        .publish
+        .iter()
+        .find(|it| it.address.is_some_and(loses_family))
+    {
+        return Some(format!("would have no address for its port {port}"));
+    }
+    let loses_gateway = |ip: &IpAddr| {
+        !loses_family(*ip)
+            && updated
+                .gateways
+                .iter()
+                .all(|it| it.is_ipv4() != ip.is_ipv4())
+    };
+    let loses_all = updated.gateways.is_empty() && !member.gateways.is_empty();
+    if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
         return Some("needs the gateway for its --default-route".into());
     }
     let secured = updated.config().check_port_security(Some(member.kind));
@@ -220,7 +291,7 @@ fn find_overlap(
             let mut own = record.addresses.iter();
             own.any(|own| other.all_addresses().any(|it| overlap(*own, *it)))
         };
-        if overlaps(updated) && !overlaps(member) {
+        if other.network != member.network && overlaps(updated) && !overlaps(member) {
             return Ok(Some(format!(
                 "would overlap the subnet of its `{}`",
                 other.owner.ifname
@@ -236,7 +307,7 @@ fn find_address_obstacle(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    let old_subnet = find_subnet(&old.subnets, ip).filter(|it| changes_subnet(old, new, *it))?;
+    find_subnet(&old.subnets, ip).filter(|it| changes_subnet(old, new, *it))?;
     let Some(subnet) = find_subnet(&new.subnets, ip) else {
         return Some(format!("its address {ip} would be in no subnet"));
     };
@@ -244,9 +315,6 @@ fn find_address_obstacle(
     let has_broadcast = ip.is_ipv4() && subnet.prefix() < 31;
     if has_broadcast && [subnet.network(), subnet.broadcast()].contains(&ip) {
         return Some(format!("{ip} would be no host address of {subnet}"));
-    }
-    if old.is_served() && old.gateway_for(old_subnet) != new.gateway_for(subnet) {
-        return Some("cannot follow to another gateway, which is also its DNS server".into());
     }
     let engine = &member.engine_network.as_ref()?.name;
     Some(format!(
@@ -358,4 +426,43 @@ pub fn refuse_stranding_docker(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ipam::members::tests::{create_member, create_network};
+
+    #[test]
+    fn only_a_further_subnet_of_a_family_leaves_members_alone() {
+        let affects = |new| affects_members(&create_network("10.0.0.1/24"), &create_network(new));
+        assert!(!affects("10.0.0.1/24 10.1.0.1/24"));
+        for new in ["10.0.0.1/23", "10.0.0.9/24", "10.0.0.1/24 fd00::1/64"] {
+            assert!(affects(new), "{new}");
+        }
+    }
+
+    #[test]
+    fn a_member_keeps_what_it_depends_on() {
+        let old = create_network("10.0.0.1/24 fd00::1/64");
+        let (mut member, inherited) = create_member(&old, "10.0.0.127/24 fd00::2/64");
+        member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
+        member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
+
+        for (new, why) in [
+            ("10.0.0.1/23 fd00::9/64", "none"),
+            ("10.0.0.1/25 fd00::1/64", "no host address"),
+            ("10.0.0.1/26 fd00::1/64", "in no subnet"),
+            ("10.0.0.9/24 fd00::1/64", "its own gateway"),
+            ("10.0.0.1/24", "for its port"),
+        ] {
+            let new = create_network(new);
+            let updated = preview_settings(&member, &inherited, &new);
+            let found = find_obstacle(&member, &updated, &old, &new);
+            assert!(
+                found.as_deref().unwrap_or("none").contains(why),
+                "{why}: {found:?}"
+            );
+        }
+    }
 }

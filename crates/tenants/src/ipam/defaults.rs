@@ -12,6 +12,7 @@ use netpipe_spec::{Exit, Lists, NetworkName, NetworkRequest, NetworkSpec, shown}
 
 /// Gives a network that is still as the caller saw it exactly these defaults and this exit, all or nothing.
 /// With `ipv6`, it gets a free IPv6 subnet unless it has one. Returns whether it has changed.
+/// `update_members` is that of [`change::replace_network`].
 pub fn set(
     ctx: &Context,
     name: &NetworkName,
@@ -19,6 +20,7 @@ pub fn set(
     lists: Lists,
     exit: Option<Exit>,
     ipv6: bool,
+    update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<bool> {
     while_doing(&format!("cannot change network `{name}`"), || {
         lists.check_network(Some((name, &before.spec)))?;
@@ -32,7 +34,7 @@ pub fn set(
             refuse_declared(ctx, name)?;
         }
         // Unchanged lists are written too, which completes a change that was killed.
-        change::replace_network(ctx, name, before, &after, &[], &|_| Ok(()))?;
+        change::replace_network(ctx, name, before, &after, &[], update_members)?;
         // A network that was removed with its last Docker network would come back without them.
         register::keep(ctx, name)?;
         netpipe_host::setup::refresh(ctx);

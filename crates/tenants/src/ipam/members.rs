@@ -4,9 +4,10 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::multihomed::replace_implied_routes;
 use netpipe_registry::inherited::{Inheritance, MemberSettings};
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
-use netpipe_spec::NetworkSpec;
+use netpipe_spec::{LEAST_MTU_OF_IPV6, NetworkSpec};
 
 /// What a member has taken from its network. Releases up to 0.5.0 did not record that, so whatever equals the
 /// network's `original` settings counts as taken. None if such a member's network has never changed.
@@ -25,6 +26,7 @@ pub fn find_inheritance(
     Some(Inheritance {
         settings: original.clone(),
         own_addresses: Vec::new(),
+        own_subnets: false,
         own_gateways,
         own_routes: original.default_route && record.gateways.is_empty(),
         own_port_security: record.has_port_security() && !original.port_security,
@@ -49,7 +51,7 @@ pub(super) fn choose_original(
     let lags = |member: &AttachmentRecord| {
         let inherited = find_inheritance(member, Some(original)).unwrap_or_default();
         is_left_behind(member, original, &network.spec)
-            || inherit_settings(member, &inherited, &network.spec) != *member
+            || preview_settings(member, &inherited, &network.spec) != *member
     };
     if unrecorded.any(lags) {
         return Some(original.clone());
@@ -69,18 +71,80 @@ pub fn is_left_behind(record: &AttachmentRecord, old: &MemberSettings, new: &Net
     is_in_old && (old.bridge != new.bridge || old.vlan != new.vlan)
 }
 
-/// The record with the prefix lengths, gateways and port security that the network gives now.
+pub fn has_family_of(all: &[IpNetwork], ip: IpAddr) -> bool {
+    all.iter().any(|it| it.is_ipv4() == ip.is_ipv4())
+}
+
+/// Whether the network decides in which address families a member is. An engine would not learn of a change.
+fn follows_families(record: &AttachmentRecord, inherited: &Inheritance) -> bool {
+    record.auto && !inherited.own_subnets && record.engine_network.is_none()
+}
+
+/// The subnets of a new address family in which `auto` has yet to choose.
+pub fn list_missing_subnets(
+    record: &AttachmentRecord,
+    inherited: &Inheritance,
+    network: &NetworkSpec,
+) -> Vec<IpNetwork> {
+    let mut subnets = network.subnets.clone();
+    subnets.retain(|subnet| {
+        follows_families(record, inherited)
+            && !has_family_of(&inherited.settings.subnets, subnet.ip())
+            && !record.all_addresses().any(|it| subnet.contains(it.ip()))
+            && (subnet.is_ipv4() || record.mtu >= LEAST_MTU_OF_IPV6)
+    });
+    subnets
+}
+
+/// The member's gateway that netpipe no longer provides, if any.
+pub fn find_moved_gateway(
+    record: &AttachmentRecord,
+    old: &MemberSettings,
+    network: &NetworkSpec,
+) -> Option<IpAddr> {
+    old.gateways.iter().copied().find(|ip| {
+        network.is_served()
+            && !network.gateways.contains(ip)
+            && find_subnet(&record.addresses, *ip).is_some()
+    })
+}
+
+/// Like [`inherit_settings`], but each missing subnet stands in for the address that `auto` will choose in it.
+pub(super) fn preview_settings(
+    record: &AttachmentRecord,
+    inherited: &Inheritance,
+    network: &NetworkSpec,
+) -> AttachmentRecord {
+    let missing = list_missing_subnets(record, inherited, network);
+    inherit_settings(record, inherited, network, &missing)
+}
+
+/// The record with the addresses, routes and port security that the network gives now. `added` has an address for
+/// each of [`list_missing_subnets`].
 pub fn inherit_settings(
     record: &AttachmentRecord,
     inherited: &Inheritance,
     network: &NetworkSpec,
+    added: &[IpNetwork],
 ) -> AttachmentRecord {
     let mut updated = record.clone();
 
     // Docker sets the addresses and routes of its own endpoints.
     if !record.is_dockers() {
         inherit_prefixes(&mut updated, inherited, network);
+        drop_lost_family(&mut updated, inherited, network);
+        updated.addresses.extend(added);
+        if !added.is_empty() {
+            sort_addresses(&mut updated, inherited, network);
+        }
         inherit_gateways(&mut updated, record, inherited, network);
+
+        if updated.addresses != record.addresses
+            || find_moved_gateway(record, &inherited.settings, network).is_some()
+        {
+            let old = inherited.settings.apply_addressing(network);
+            replace_implied_routes(&mut updated, record, &old, network);
+        }
     }
 
     if network.port_security && !inherited.settings.port_security {
@@ -90,6 +154,41 @@ pub fn inherit_settings(
         updated.port_security.take_if(|is_on| *is_on);
     }
     updated
+}
+
+/// Removes what `auto` chose in a family that the network has lost, unless that is all that the member has.
+fn drop_lost_family(record: &mut AttachmentRecord, inherited: &Inheritance, network: &NetworkSpec) {
+    // `auto` chooses one address in a subnet, and older records do not say which of several.
+    let is_automatic = |ip| {
+        let subnet = find_subnet(&inherited.settings.subnets, ip);
+        let count = |subnet: IpNetwork| {
+            record
+                .addresses
+                .iter()
+                .filter(|it| subnet.contains(it.ip()))
+                .count()
+        };
+        subnet.map(count) == Some(1)
+            && !inherited.own_addresses.contains(&ip)
+            && !record.reserved.contains(&ip)
+    };
+
+    let mut kept = record.addresses.clone();
+    kept.retain(|it| has_family_of(&network.subnets, it.ip()) || !is_automatic(it.ip()));
+    if follows_families(record, inherited) && !kept.is_empty() {
+        record.addresses = kept;
+    }
+}
+
+/// A new attachment has its static addresses first, and then the others in the order of the subnets.
+fn sort_addresses(record: &mut AttachmentRecord, inherited: &Inheritance, network: &NetworkSpec) {
+    record.addresses.sort_by_key(|address| {
+        let position = network
+            .subnets
+            .iter()
+            .position(|it| it.contains(address.ip()));
+        position.filter(|_| !inherited.own_addresses.contains(&address.ip()))
+    });
 }
 
 /// A prefix length that the user has typed stays, except in a routed network, which allows only its own.
@@ -133,5 +232,91 @@ fn inherit_gateways(
         if gateways.iter().all(|ip| ip.is_ipv4() != gateway.is_ipv4()) {
             gateways.push(gateway);
         }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use netpipe_spec::commas;
+
+    /// A tenant's network with these gateways, each with the prefix length of its subnet.
+    pub fn create_network(gateways: &str) -> NetworkSpec {
+        let mut spec = NetworkSpec {
+            tenant: "acme".parse().ok(),
+            ..NetworkSpec::default()
+        };
+        for word in gateways.split(' ') {
+            let gateway: IpNetwork = word.parse().unwrap();
+            spec.gateways.push(gateway.ip());
+            spec.subnets
+                .push(IpNetwork::new(gateway.network(), gateway.prefix()).unwrap());
+        }
+        spec
+    }
+
+    pub fn create_member(
+        network: &NetworkSpec,
+        addresses: &str,
+    ) -> (AttachmentRecord, Inheritance) {
+        let record = json!({
+            "version": 1, "host": "h", "target": "web", "ifname": "eth0", "state": "active", "boot_id": "b",
+            "netns_cookie": 1, "kind": "bridge", "link": "br0", "mac": "02:00:00:00:00:02", "mtu": 1500,
+            "auto": true, "addresses": Vec::from_iter(addresses.split(' ')), "gateways": network.gateways,
+        });
+        let record = from_value(record).unwrap();
+        let inherited = find_inheritance(&record, Some(&network.into())).unwrap();
+        (record, inherited)
+    }
+
+    #[test]
+    fn only_an_unrestricted_auto_gains_a_family() {
+        let (mut member, mut inherited) =
+            create_member(&create_network("10.0.0.1/24"), "10.0.0.2/24");
+        let network = create_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
+        assert_eq!(
+            commas(&list_missing_subnets(&member, &inherited, &network)),
+            "fd00::/64"
+        );
+
+        for (auto, own_subnets, mtu) in [
+            (false, false, 1500),
+            (true, true, 1500),
+            (true, false, 1279),
+        ] {
+            member.auto = auto;
+            member.mtu = mtu;
+            inherited.own_subnets = own_subnets;
+            assert_eq!(list_missing_subnets(&member, &inherited, &network), []);
+        }
+    }
+
+    #[test]
+    fn a_lost_family_takes_only_what_auto_chose() {
+        let old = create_network("10.0.0.1/24 fd00::1/64");
+        for (addresses, count) in [
+            ("10.0.0.2/24 fd00::2/64", 1),
+            ("10.0.0.2/24 fd00::2/64 fd00::9/64", 3),
+            ("fd00::2/64", 1),
+        ] {
+            let (member, inherited) = create_member(&old, addresses);
+            let updated = preview_settings(&member, &inherited, &create_network("10.0.0.1/24"));
+            assert_eq!(updated.addresses, member.addresses[..count]);
+        }
+    }
+
+    #[test]
+    fn a_change_and_its_reverse_restore_the_record() {
+        let old = create_network("10.0.0.1/24");
+        let (member, mut inherited) = create_member(&old, "10.0.0.2/24");
+        let new = create_network("10.0.1.1/23 fd00::1/64");
+        let updated = inherit_settings(&member, &inherited, &new, &["fd00::2/64".parse().unwrap()]);
+        assert_eq!(commas(&updated.addresses), "10.0.0.2/23,fd00::2/64");
+        assert_eq!(updated.gateways, new.gateways);
+
+        inherited.settings = (&new).into();
+        assert_eq!(preview_settings(&updated, &inherited, &old), member);
     }
 }

@@ -83,9 +83,16 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<Exit>) -> Result<
         .filter(|(_, it)| it.spec.tenant.as_ref() == Some(name));
     // The change makes its network permanent, so one that is permanent already is the first choice.
     match own.min_by_key(|(_, record)| record.is_declared()) {
-        Some((network, record)) => {
-            defaults::set(ctx, network, record, record.spec.lists(), exit, false).map(drop)
-        }
+        Some((network, record)) => defaults::set(
+            ctx,
+            network,
+            record,
+            record.spec.lists(),
+            exit,
+            false,
+            &|_| Ok(()),
+        )
+        .map(drop),
         None => find(ctx, name).map(drop),
     }
 }

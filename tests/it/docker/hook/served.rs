@@ -81,6 +81,27 @@ for name in running stopped; do
   $netpipe check $name
 done
 docker rm -f running stopped
+
+shop='network add shop --tenant acme --exact'
+$netpipe $shop --subnet 10.1.0.0/24
+$netpipe agent >agent.log 2>&1 &
+trap 'kill $!; wait' EXIT
+soon '$netpipe agent status'
+docker run -d --name web --network none --device netpipe/net=shop local/busybox httpd -f
+# Beside Docker's own network, a port answers through a routing table.
+docker run -d --name db --hostname db --device netpipe/net=shop --label netpipe.publish=8080:80 \
+  local/busybox httpd -f -h /etc
+docker exec web grep -x 'nameserver 10.1.0.1' /etc/resolv.conf
+docker stop -t 0 db
+$netpipe $shop --subnet 10.1.0.0/23,fd01::/64 --gateway 10.1.1.1
+docker start db
+docker exec db sh -ec 'ip address | grep 10.1.0.3/23; ip address | grep fd01::3/64'
+serves 8080 db
+docker exec web grep -x 'nameserver 10.1.1.1' /etc/resolv.conf
+soon 'docker exec web nslookup -type=aaaa db. | grep fd01::3'
+$netpipe check web
+$netpipe check db
+docker rm -f web db
 "#;
 
 #[test]
@@ -90,7 +111,7 @@ fn a_device_gives_the_way_out_and_a_label_the_ports() {
 
 #[test]
 fn running_and_stopped_containers_follow_their_network() {
-    run_script(&[BEGIN, CHANGED_NETWORK]);
+    run_script(&[BEGIN, LAN, CHANGED_NETWORK]);
 }
 
 fn run_script(parts: &[&str]) {

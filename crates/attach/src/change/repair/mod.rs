@@ -11,7 +11,7 @@ use crate::link::{displaced, names, nic, phys, steps, veth};
 use crate::services::{backend, health};
 use crate::{dhcp, inherited};
 use in_place::{mending, mending_far};
-use netpipe_base::{Error, Result};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::targets::old_netns;
 use netpipe_context::targets::site::{Far, Site};
@@ -21,6 +21,7 @@ use netpipe_host::bridge::filtering;
 use netpipe_host::dns::guard;
 use netpipe_host::firewall;
 use netpipe_plan::kind::ovs;
+use netpipe_plan::update::find_freed_addresses;
 use netpipe_plan::{Step, default_routes, lease, policy_step, port_security, teardown};
 use netpipe_registry::record::{AttachmentRecord, State};
 use netpipe_resolve::Inside;
@@ -258,16 +259,16 @@ fn rebuild(
     let lock = ctx.lock_bridge(&record.link)?;
     let mut pending = renewed(ctx, site, record)?;
     // The network may have changed while the container was stopped.
-    inherited::update_record(ctx, &mut pending)?;
+    inherited::update_for_rebuild(ctx, &mut pending)?;
     let mut steps = taking_down(ctx, site, record, &mut pending)?;
     let found = attach_point(ctx, site, record, &mut pending)?;
-    let own = record.addresses.iter().map(|ip| ip.ip());
+    let own = pending.addresses.iter().map(|ip| ip.ip());
     neighbours::check_again(ctx, &mut site.host, record, &found, own)?;
     let same_netns = record.is_of(ctx.boot_id()?, site.inside.cookie);
     if same_netns {
         forget_link(&mut site.inside, record);
     }
-    for address in &record.addresses {
+    for address in &pending.addresses {
         site.inside
             .check_free(*address, &record.owner.ifname, record.same_subnet)?;
     }
@@ -284,13 +285,19 @@ fn rebuild(
         pending: &pending,
         known: Some(record),
         // Lost addresses are reserved again, which fails if another attachment has them by now.
-        fresh: ctx.registry()?.lost(record)?,
+        fresh: ctx.registry()?.lost(&pending)?,
     };
     if !same_netns {
         // The old link would answer for the same MAC and addresses.
         old_netns::leave(ctx, record)?;
     }
-    transaction::install(ctx, site, &steps, reservation, Some(lock))?.map_err(Error::from)
+    let active = transaction::install(ctx, site, &steps, reservation, Some(lock))??;
+
+    let freed = find_freed_addresses(record, &pending);
+    if !freed.is_empty() {
+        ctx.registry()?.free(&active, &freed)?;
+    }
+    Ok(active)
 }
 
 /// Frees the name and addresses of a veth pair's far end. Returns the steps that remove its

@@ -199,7 +199,7 @@ fn admit_edit(
     let mut moving = list_moving_members(survey, &known.spec, wanted);
     let owners = survey.attachments.values().flatten().map(|it| &it.owner);
     moving.extend(owners.filter(|it| leaving.detaches(it)).cloned());
-    change::admit_change(ctx, name, known, wanted, &moving)?;
+    let released = change::admit_change(ctx, name, known, wanted, &moving)?;
     // A command easily omits a tenant that was only implied.
     if survey.options.prune == Prune::Settings {
         change::refuse_stranding_docker(ctx, name, &known.spec, wanted)?;
@@ -207,7 +207,7 @@ fn admit_edit(
 
     // Pruning frees addresses, and so does a served network, whose stopped containers make way.
     if moving.is_empty() && !known.spec.is_served() {
-        ctx.registry()?.refuse_outside(name, wanted)?;
+        ctx.registry()?.refuse_outside(name, wanted, &released)?;
         change::admit_new_gateways(ctx, name, &known.spec, wanted)?;
     }
     Ok(())

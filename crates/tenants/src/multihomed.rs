@@ -9,11 +9,11 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::served;
 use netpipe_plan::Step;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_spec::{Attachment, IfName, NetworkSpec, RouteSpec, birth_group, everywhere};
-use netpipe_tenants::served;
 
 /// The routing table for answers from published ports: `np` as a number.
 const ANSWERS: u32 = 0x6e70;
@@ -102,6 +102,52 @@ pub fn add_service_routes(
     }
 }
 
+/// Replaces the routes that netpipe has derived from a served network's subnets and gateways.
+pub(crate) fn replace_implied_routes(
+    updated: &mut AttachmentRecord,
+    before: &AttachmentRecord,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) {
+    let list_tables = |record: &AttachmentRecord, spec| {
+        [
+            table_of(record.addresses.iter().copied(), spec, ANSWERS),
+            answers(record, spec),
+        ]
+    };
+    for (old_table, new_table) in list_tables(before, old)
+        .into_iter()
+        .zip(list_tables(updated, new))
+    {
+        if let Some(start) = updated.routes.iter().position(|it| old_table.contains(it)) {
+            updated.routes.retain(|it| !old_table.contains(it));
+            updated.routes.splice(start..start, new_table);
+        }
+    }
+
+    let addresses = &updated.addresses;
+    let old_inside = served::routes_inside(old);
+    let mut inside = served::routes_inside(new);
+    inside.retain(|route| {
+        addresses
+            .iter()
+            .any(|it| it.contains(route.destination.ip()))
+    });
+    updated.routes.retain(|it| !old_inside.contains(it));
+    updated.routes.splice(..0, inside);
+
+    updated.routes.retain_mut(|route| {
+        if !leads_to_service(route) {
+            return true;
+        }
+        let own = addresses
+            .iter()
+            .find(|it| it.is_ipv4() == route.destination.is_ipv4());
+        route.via = own.and_then(|it| new.gateway_for(*it));
+        route.via.is_some()
+    });
+}
+
 /// A table that leads all packets from these addresses to the network's gateways.
 fn table_of(
     addresses: impl Iterator<Item = IpNetwork>,
@@ -130,7 +176,7 @@ fn table_of(
 pub const BEHIND: u32 = 1536;
 
 /// The interfaces of a target whose ports depend on the main table's default route.
-pub(crate) fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
+pub fn dependent(records: &[AttachmentRecord]) -> impl Iterator<Item = &AttachmentRecord> {
     let has_table = |one: &AttachmentRecord| one.routes.iter().any(|route| route.table.is_some());
     let all = records.iter();
     all.filter(move |one| !one.publish.is_empty() && !has_table(one))
