@@ -73,7 +73,9 @@ fn records_follow_the_host_and_removed_ones_do_not_return() {
         host.netpipe(next_change).status(0);
     }
 
-    move_to(&host, &one.url).status(0);
+    move_to(&host, &one.url)
+        .status(0)
+        .stderr_has("left it: network idle, 10.0.0.9 in lan;");
     host.netpipe("ip list").status(0).stdout_lacks("web");
     host.netpipe("check").status(0);
 }
@@ -107,9 +109,15 @@ fn a_conflict_or_a_dry_run_changes_nothing() {
         &format!("{} --member -- --data-dir data", stopped.url),
     )
     .status(1)
-    .stderr_has("start that store first");
+    .stderr_has("start that store first")
+    .stderr_has("without the --kv options");
     assert!(!host.directory().join("etc").exists());
     before.assert_same(&host.snapshot());
+
+    let records = list_records(&host);
+    let only_member = setup_line(&host, "--member -- --data-dir data").replace("--kv ", "");
+    host.netpipe(only_member).status(0);
+    assert_eq!(list_records(&host), records);
 }
 
 #[test]

@@ -77,6 +77,17 @@ fn warn_of_unreadable(ctx: &Context, error: &Error) {
     ));
 }
 
+fn refuse_unreachable_store(error: Error, member: Option<&MemberSettings>) -> Error {
+    let error = error
+        .while_doing("cannot bring this host's records into the new store")
+        .hint("nothing was changed: start that store first");
+    if member.is_some() {
+        return error
+            .hint("to start only this host's member, repeat the command without the --kv options");
+    }
+    error
+}
+
 impl StoreMove {
     /// Checks that the new store can take the records, and changes nothing. None if there is nothing to move.
     pub fn prepare(
@@ -101,9 +112,7 @@ impl StoreMove {
                     if records.is_empty() || is_kept_by_member(&former, file, member) {
                         return Ok(None);
                     }
-                    return Err(error
-                        .while_doing("cannot bring this host's records into the new store")
-                        .hint("nothing was changed: start that store first"));
+                    return Err(refuse_unreachable_store(error, member));
                 }
                 opened => opened?,
             };
@@ -132,6 +141,7 @@ impl StoreMove {
             .refuse_conflicts(ctx, kv)
             .map_err(|error| error.hint("nothing was changed"))?;
         planned.warn_of_leftovers(ctx)?;
+        planned.warn_of_returning_records(ctx, kv)?;
         // The new store was just found to lack the host's changes, which the move mends.
         ctx.records.warnings();
         Ok(Some(planned))
@@ -183,6 +193,29 @@ impl StoreMove {
         }
         if !left.is_empty() {
             ctx.warn(format!("networks in which this host has no address stay with the other hosts of the former store: {}", listed(&left)));
+        }
+        Ok(())
+    }
+
+    /// Networks and reservations of a shared store belong to all of its users, so a host that returns finds those
+    /// again that it has deleted meanwhile.
+    fn warn_of_returning_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+        let Some(departure) = self.outdated.last().filter(|_| ctx.records.is_shared()) else {
+            return Ok(());
+        };
+        let mut pairs = kv.prefix(&keys::networks())?;
+        pairs.extend(kv.prefix(&keys::all_addresses())?);
+        pairs.retain(|pair| {
+            pair.create_revision < departure.mod_revision && !self.records.contains_key(&pair.key)
+        });
+
+        let returning = Vec::from_iter(pairs.iter().filter_map(describe_shared_record));
+        if !returning.is_empty() {
+            ctx.warn(format!(
+                "the new store still has these from before this host left it: {}; remove unwanted \
+                 ones with `netpipe network del` and `netpipe ip release`",
+                listed(&returning)
+            ));
         }
         Ok(())
     }
@@ -274,6 +307,18 @@ impl StoreMove {
         }
         discard_traces_of_other_store(ctx)
     }
+}
+
+/// Names a network or a reservation.
+fn describe_shared_record(pair: &KeyValue) -> Option<String> {
+    if let Some(name) = keys::parse_network(&pair.key) {
+        return Some(format!("network {name}"));
+    }
+    let (network, ip) = keys::parse_address(&pair.key)?;
+    let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
+    let is_reservation =
+        record.host().is_none() && record.of.is_none() && record.service().is_none();
+    is_reservation.then(|| format!("{ip} in {network}"))
 }
 
 /// A shared store replaces the copy of another one by itself.
