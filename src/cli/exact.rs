@@ -11,7 +11,7 @@ use netpipe_topology::apply::{Action, ExactObject, ExactResult};
 pub fn print_preview(ctx: &Context, object: &ExactObject, out: &Output) -> Result<()> {
     let preview = object.preview(ctx)?;
     if !preview.differences.is_empty() {
-        out.line("# would remove or correct:");
+        out.line("# would correct these differences:");
     }
     for difference in &preview.differences {
         out.line(&format!("#   {difference}"));
@@ -35,7 +35,7 @@ pub fn print_result(result: &ExactResult, mut view: Value, object: &str, out: &O
 
 pub fn print_differences(differences: &[String], out: &Output) {
     if !differences.is_empty() {
-        out.line("  removed or corrected:");
+        out.line("  these differences are now corrected:");
     }
     for difference in differences {
         out.line(&format!("    {difference}"));
