@@ -83,3 +83,31 @@ fn shaping_stays_because_attach_cannot_name_it() {
         assert!(queues.contains("rate 10Mbit"), "{queues}");
     }
 }
+
+#[test]
+fn a_service_goes_when_its_last_backend_drops_it() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    host.netpipe("network add shop --tenant acme --subnet 10.0.0.0/24")
+        .status(0);
+    for name in ["web", "db"] {
+        host.container(name);
+        host.netpipe(format!("attach netns:{name} net:shop --service former"))
+            .status(0);
+    }
+
+    host.netpipe("attach netns:web net:shop --service current --exact")
+        .status(0);
+    host.netpipe("service list").status(0).stdout_has("former");
+
+    host.netpipe("attach netns:db net:shop --exact").status(0);
+    for list in ["service list", "ip list"] {
+        host.netpipe(list)
+            .status(0)
+            .stdout_has("current")
+            .stdout_lacks("former");
+    }
+    host.netpipe("check").status(0);
+}

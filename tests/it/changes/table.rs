@@ -114,7 +114,6 @@ pub const IN_TENANT: Group = Group {
         // In the order of the file, so that the tenants get the same numbers.
         "network lab tenant=emca subnet=10.9.0.0/24",
         TENANT,
-        // A service outlives its last backend, so both exist from the start.
         "attach db link=net:shop address=auto service=api+www",
         "attach app link=net:lab address=auto",
     ],
@@ -122,6 +121,7 @@ pub const IN_TENANT: Group = Group {
     rows: &[
         "alias=a+b > alias=b",
         "service=api > service=www",
+        "service=alone",
         "out=none > out=internet",
         "mtu=1400",
         "metric=5 > metric=6",

@@ -15,6 +15,7 @@ mod preview;
 mod prune;
 mod repairs;
 mod run;
+mod services;
 mod settle;
 mod shared;
 mod survey;
@@ -226,6 +227,7 @@ pub fn apply(
     let mut plans = assess::attachments(&survey, &mut report);
     run::hand_over(ctx, &mut plans);
     run::attachments(ctx, plans, options, &mut report, progress);
+    services::remove_dropped(&survey, &report);
     later.make(ctx, &mut report);
     leaving.late(ctx, &mut report);
     if options.prune != Prune::Settings || !topology.bridges.is_empty() {

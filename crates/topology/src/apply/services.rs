@@ -1,0 +1,50 @@
+//! Removes a service whose last backend no longer names it.
+//!
+//! A backend that is only detached or stopped may come back, so its service keeps its address until `gc`.
+
+use std::collections::BTreeSet;
+
+use super::survey::Survey;
+use super::{Fate, Prune, Report};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_registry::service::ServiceId;
+use netpipe_tenants::services::admit;
+
+/// `survey` has the attachments as they were before the changes of `report`. Those changes are complete, so a failure
+/// is only a warning.
+pub(super) fn remove_dropped(survey: &Survey<'_>, report: &Report) {
+    let dropped = list_dropped(survey, report);
+    if dropped.is_empty() || survey.options.prune == Prune::No {
+        return;
+    }
+
+    if let Err(error) = remove_unused(survey.ctx, &dropped) {
+        survey.ctx.warn(format!(
+            "a service without backends may remain until `netpipe gc`: {error}"
+        ));
+    }
+}
+
+fn list_dropped(survey: &Survey<'_>, report: &Report) -> BTreeSet<ServiceId> {
+    let mut dropped = BTreeSet::new();
+    for (_, fate) in &report.changes {
+        if let Fate::Attached(outcome) = fate
+            && let after = &outcome.record
+            && let Some(records) = survey.attachments.get(&after.owner.target)
+            && let Some(before) = records.iter().find(|record| record.owner == after.owner)
+        {
+            let kept = BTreeSet::from_iter(after.service_ids());
+            dropped.extend(before.service_ids().filter(|id| !kept.contains(id)));
+        }
+    }
+    dropped
+}
+
+fn remove_unused(ctx: &Context, services: &BTreeSet<ServiceId>) -> Result<()> {
+    // A store that was just restored may still lack the backends of other hosts.
+    if !ctx.records.awaits_hosts()? {
+        admit::remove_unused(ctx, |id| services.contains(id), &[])?;
+    }
+    Ok(())
+}
