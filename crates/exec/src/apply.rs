@@ -143,20 +143,19 @@ impl<'a> Executor<'a> {
 
     fn secure(&mut self, port: &SecuredPort) -> Result<()> {
         // Frames that tc sends through an ifb skip the table (`skb_skip_tc_classify`). CNI's `bandwidth` would do
-        // that, but fails if this qdisc exists. An error means that it exists already, or that the kernel has none.
+        // that, but fails if this qdisc exists. A link that is up drops frames while its qdiscs change
+        // (`dev_deactivate` in `qdisc_graft`, net/sched/sch_api.c), so only a new port gets one, and keeps it.
         let name = &port.name;
-        let _ = self.with_link(Side::Host, name, qdisc::set_ingress)?;
+        if port.is_chained
+            && !matches!(link::find(self.host, name.as_str()), Ok(Some(link)) if link.up)
+        {
+            // An error means that it exists already, or that the kernel has none.
+            let _ = self.with_link(Side::Host, name, qdisc::set_ingress)?;
+        }
+
         let written = PortTable(name).write(&port.chains());
         let written = written.or_failed(|| format!("cannot enforce port security on `{name}`"));
         written.map_err(|error| error.hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
-    }
-
-    fn unsecure_port(&mut self, name: &IfName) -> Result<()> {
-        // An error means that the port has no such qdisc.
-        let _ = self.with_link(Side::Host, name, qdisc::delete_ingress)?;
-        PortTable(name)
-            .delete()
-            .or_failed(|| format!("cannot remove the port security of `{name}`"))
     }
 
     /// Does one step; whether it changed anything, so that undo takes back no more than
@@ -187,7 +186,10 @@ impl<'a> Executor<'a> {
             Step::AddRules(rules) => add_rules(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_all(rules).map(|()| true),
             Step::SecurePort { port, .. } => self.secure(port).map(|()| true),
-            Step::UnsecurePort(port) => self.unsecure_port(&port.name).map(|()| true),
+            Step::UnsecurePort(port) => PortTable(&port.name)
+                .delete()
+                .map(|()| true)
+                .or_failed(|| format!("cannot remove the port security of `{}`", port.name)),
             // Its undo is needed even if there was no table yet.
             Step::DelUnusedPortTable(port) => PortTable(port)
                 .delete_unused(self.host)

@@ -23,6 +23,8 @@ const ICMP6: u8 = 58;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecuredPort {
     pub name: IfName,
+    /// Whether other CNI plugins may run after netpipe.
+    pub is_chained: bool,
     mac: Mac,
     addresses: Vec<IpAddr>,
 }
@@ -39,6 +41,7 @@ impl SecuredPort {
         let addresses = own.chain([link_local]).collect();
         Some(Self {
             name,
+            is_chained: record.engine_network.iter().any(|it| it.is_chained()),
             mac,
             addresses,
         })

@@ -334,19 +334,6 @@ pub fn set_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
     replace(netlink, place, "ingress", Vec::new())
 }
 
-/// Deletes the ingress qdisc, unless somebody has added filters to it.
-pub fn delete_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
-    let filters = RouteNetlinkMessage::GetTrafficFilter(message(link, 0, 0xffff_0000));
-    if !netlink.dump_with(&filters, |_| Some(()))?.is_empty() {
-        return Ok(false);
-    }
-
-    let mut place = message(link, 0xffff_0000, 0xffff_fff1);
-    // With the kind, the kernel refuses to delete another program's `clsact`.
-    place.attributes.push(TcAttribute::Kind("ingress".into()));
-    delete(netlink, place)
-}
-
 /// Takes the root of a link away, with all below it: the kernel's default comes back. Whether
 /// it was there.
 pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {

@@ -269,8 +269,7 @@ fn members_follow_port_security_unless_they_have_chosen() {
     attach(&host, "never", "--no-port-security");
 
     for (option, ports) in [("--port-security", 3), ("", 1), ("--port-security", 3)] {
-        host.netpipe(format!("{SMALL} {option} --exact")).status(0);
-        assert!(host.known("db").reaches("10.0.0.2"));
+        run_without_loss(&host, "10.0.0.2", &format!("{SMALL} {option} --exact"));
         assert_eq!(count_secured_ports(&host), ports);
         host.netpipe("check").status(0);
     }

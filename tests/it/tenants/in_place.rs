@@ -40,7 +40,7 @@ fn a_published_port_can_be_closed() {
 fn a_connection_that_a_change_does_not_concern_loses_no_packet() {
     for (network, special) in NETWORKS
         .into_iter()
-        .zip(["--in any --out none", "--alias api"])
+        .zip(["--in any --out none", "--port-security"])
     {
         let mut site = Site::new();
         site.network("shop", "10.1.0.0", network);
