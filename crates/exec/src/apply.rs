@@ -180,6 +180,8 @@ impl<'a> Executor<'a> {
             } => self.del_link(*side, name, *mac, mark.as_deref()),
             Step::DelLinks { names } => self.del_links(names),
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
+            Step::AddStandIn { dev, ip } => self.add_stand_in(dev, *ip),
+            Step::DelStandIn { dev, ip } => self.delete_stand_in(dev, *ip),
             Step::AddRoute(wanted) => self.route(wanted, true),
             Step::DelRoute(wanted) => self.route(wanted, false),
             Step::SetSysctl { side, setting, .. } => self.set(*side, setting).map(|()| true),

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use crate::stand_in::LIFETIME;
 use crate::step::VethPair;
 use crate::{DevRoute, Side, Step};
 use netpipe_spec::{BridgeFlag, IfName};
@@ -62,6 +63,10 @@ impl Step {
             }
             Self::DelAddress { side, dev, ip } => {
                 format!("{}ip address del {ip} dev {dev}", prefix(*side, enter))
+            }
+            Self::AddStandIn { dev, ip } => format_stand_in(enter, dev, (*ip).into()),
+            Self::DelStandIn { dev, ip } => {
+                Self::del_address(Side::Target, dev, (*ip).into()).command(enter)
             }
             Self::AddRoute(route) => format!("{enter} {}", route_command("add", route)),
             Self::DelRoute(route) => format!("{enter} {}", route_command("del", route)),
@@ -171,6 +176,12 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
          {master} {up} type veth peer name {ifname} address {mac} mtu {mtu} \
          numtxqueues 1 numrxqueues 1 netns {netns}"
     )
+}
+
+fn format_stand_in(enter: &str, dev: &IfName, ip: IpNetwork) -> String {
+    let nodad = if ip.is_ipv6() { " nodad" } else { "" };
+    let lifetimes = format!("valid_lft {LIFETIME} preferred_lft {LIFETIME}");
+    format!("{enter} ip address replace {ip} dev {dev} {lifetimes} noprefixroute{nodad}")
 }
 
 fn route_command(verb: &str, DevRoute { dev, route }: &DevRoute) -> String {

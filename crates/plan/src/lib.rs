@@ -21,6 +21,7 @@ pub mod port_security;
 pub mod router;
 pub mod router_step;
 pub mod shape;
+pub mod stand_in;
 pub mod step;
 pub mod teardown;
 pub mod tunnel;

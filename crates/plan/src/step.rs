@@ -134,6 +134,16 @@ pub enum Step {
         dev: IfName,
         ip: IpNetwork,
     },
+    /// Adds a [temporary copy](crate::stand_in) of an address in the target, and waits until it is usable.
+    AddStandIn {
+        dev: IfName,
+        ip: IpAddr,
+    },
+    /// Deletes that copy once the real address is usable.
+    DelStandIn {
+        dev: IfName,
+        ip: IpAddr,
+    },
     AddRoute(DevRoute),
     DelRoute(DevRoute),
     /// Lets a bridge's own traffic pass the host's firewall: one transaction.
@@ -229,13 +239,13 @@ impl Step {
         }
     }
 
-    /// Turns a switch on.
     /// Marks a link that was created in the group of that mark.
     pub fn mark_newborn(side: Side, name: &IfName, mark: String) -> Self {
         let name = name.clone();
         Self::Nic(NicStep::Mark { side, name, mark })
     }
 
+    /// Turns a switch on.
     pub fn flag(name: &IfName, flag: BridgeFlag) -> Self {
         let (name, on) = (name.clone(), true);
         Self::SetFlag { name, flag, on }
@@ -291,6 +301,8 @@ impl Step {
             Self::AddLink(link) => link.inverse(),
             Self::AddAddress { side, dev, ip } => Self::DelAddress { side, dev, ip },
             Self::DelAddress { side, dev, ip } => Self::AddAddress { side, dev, ip },
+            Self::AddStandIn { dev, ip } => Self::DelStandIn { dev, ip },
+            Self::DelStandIn { dev, ip } => Self::AddStandIn { dev, ip },
             Self::AddRoute(route) => Self::DelRoute(route),
             Self::DelRoute(route) => Self::AddRoute(route),
             Self::AddRules(rules) => Self::DelRules(rules),

@@ -10,6 +10,7 @@ use ipnetwork::IpNetwork;
 
 use crate::port_security::{self, SecuredPort};
 use crate::router::{Item, port_items};
+use crate::stand_in::{self, StandIns};
 use crate::{DevRoute, RouterStep, Side, Step, Within, default_routes, teardown};
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentRecord, Saved};
@@ -152,13 +153,22 @@ pub fn format_promotion_key(dev: &str) -> String {
     format!("net/ipv4/conf/{dev}/promote_secondaries")
 }
 
+#[derive(Debug)]
+pub struct AddressSteps {
+    /// These precede every change of the link's routes.
+    pub add_stand_ins: Vec<Step>,
+    pub changes: Vec<Step>,
+    /// These follow the last new route.
+    pub delete_stand_ins: Vec<Step>,
+}
+
 /// Adds the `missing` addresses and then deletes the old ones, because a link without an address loses its routes.
 pub fn plan_addresses(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
     missing: &[IpNetwork],
     inside: &Inside,
-) -> Vec<Step> {
+) -> AddressSteps {
     let dev = &after.owner.ifname;
     let delete = |ip: &IpNetwork| Step::del_address(Side::Target, dev, *ip);
     let old = before.addresses.iter();
@@ -169,14 +179,12 @@ pub fn plan_addresses(
 
     let demoted = find_demoted_addresses(before, after, missing, inside);
 
-    // The kernel would drop these routes, or strip their source (`rt6_remove_prefsrc` in net/ipv6/route.c).
+    // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c).
     let sourced = inside.routes.iter().filter(|route| {
         !route.multipath
             && !route.is_from_kernel()
-            && resized
-                .iter()
-                .chain(&demoted)
-                .any(|own| Some(own.ip()) == route.source)
+            && route.metric != stand_in::METRIC
+            && resized.iter().any(|own| Some(own.ip()) == route.source)
     });
     let sourced = Vec::from_iter(sourced.filter_map(|route| {
         Some(DevRoute {
@@ -184,6 +192,21 @@ pub fn plan_addresses(
             route: route.clone(),
         })
     }));
+
+    let mut stand_ins = StandIns::default();
+    for it in &sourced {
+        stand_ins.cover_route(&it.dev, it.route.clone());
+    }
+    for address in &resized {
+        cover_resized_address(&mut stand_ins, *address, before, after);
+    }
+    for address in find_disturbed_addresses(dev, &old, &demoted, inside) {
+        // With a second prefix length, the address is its own stand-in.
+        if !missing.contains(&address.ip().into()) {
+            stand_ins.cover_address(dev, address);
+        }
+    }
+    let (add_stand_ins, delete_stand_ins) = stand_ins.plan(dev, inside);
 
     let mut steps = Vec::from_iter(sourced.iter().cloned().map(Step::DelRoute));
     steps.extend(resized.iter().map(delete));
@@ -206,7 +229,62 @@ pub fn plan_addresses(
         steps.extend(promote.inverse());
         steps.insert(0, promote);
     }
-    steps
+    AddressSteps {
+        add_stand_ins,
+        changes: steps,
+        delete_stand_ins,
+    }
+}
+
+/// Covers the part of an IPv6 subnet that both records have, with the routes that lead it through a router.
+fn cover_resized_address(
+    stand_ins: &mut StandIns,
+    old: IpNetwork,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) {
+    let dev = &after.owner.ifname;
+    let narrower = after
+        .addresses
+        .iter()
+        .find(|new| new.ip() == old.ip() && new.prefix() > old.prefix());
+    let (common, record) = narrower.map_or((old, before), |new| (*new, after));
+
+    stand_ins.cover_address(dev, common);
+    for route in list_main_routes(record) {
+        let is_within =
+            route.destination.prefix() > common.prefix() && common.contains(route.destination.ip());
+        if is_within && route.gateway.is_none_or(|ip| common.contains(ip)) {
+            stand_ins.cover_route(dev, route);
+        }
+    }
+}
+
+/// The IPv4 addresses that stay, but are added again or lose the first address of their subnet.
+fn find_disturbed_addresses(
+    dev: &IfName,
+    deleted: &[IpNetwork],
+    demoted: &[IpNetwork],
+    inside: &Inside,
+) -> Vec<IpNetwork> {
+    let present = inside
+        .link(dev)
+        .into_iter()
+        .flat_map(|link| inside.addresses_of(link.index));
+    let present = Vec::from_iter(present.map(|it| it.ip).filter(IpNetwork::is_ipv4));
+    let is_disturbed = |ip: &IpNetwork| {
+        let first = find_first_of_subnet(&present, *ip);
+        demoted.contains(ip) || first.is_some_and(|it| deleted.contains(it) || demoted.contains(it))
+    };
+
+    let staying = present.iter().filter(|ip| !deleted.contains(ip));
+    staying.copied().filter(is_disturbed).collect()
+}
+
+fn find_first_of_subnet(addresses: &[IpNetwork], member: IpNetwork) -> Option<&IpNetwork> {
+    addresses
+        .iter()
+        .find(|it| it.prefix() == member.prefix() && it.contains(member.ip()))
 }
 
 /// The IPv4 addresses that would stay ahead of the one that is to be their subnet's source address. The kernel cannot
@@ -227,10 +305,7 @@ fn find_demoted_addresses(
     let order = Vec::from_iter(present.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
     for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
-        let first = after
-            .addresses
-            .iter()
-            .find(|it| it.prefix() == ip.prefix() && it.contains(ip.ip()));
+        let first = find_first_of_subnet(&after.addresses, *ip);
         if first.is_some_and(|first| order[position + 1..].contains(first)) {
             demoted.push(*ip);
         }

@@ -135,15 +135,46 @@ pub fn add_for(
     replace: bool,
 ) -> KernelResult<()> {
     let mut message = message(link, ip);
-    let mut info = CacheInfo::default();
-    info.ifa_valid = valid;
-    info.ifa_preferred = preferred;
-    message.attributes.push(AddressAttribute::CacheInfo(info));
+    message.attributes.push(encode_lifetimes(valid, preferred));
     let manner = if replace { NLM_F_REPLACE } else { NLM_F_EXCL };
     netlink.change(
         &RouteNetlinkMessage::NewAddress(message),
         NLM_F_CREATE | manner,
     )
+}
+
+/// Adds or renews a single address that expires, and has no route in the main table.
+pub fn add_stand_in(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    ip: IpAddr,
+    seconds: u32,
+) -> KernelResult<()> {
+    let mut flags = AddressFlags::Noprefixroute;
+    flags.set(AddressFlags::Nodad, ip.is_ipv6());
+
+    let mut message = message(link, ip.into());
+    message.attributes.retain(|it| {
+        matches!(
+            it,
+            AddressAttribute::Address(_) | AddressAttribute::Local(_)
+        )
+    });
+    message.attributes.extend([
+        AddressAttribute::Flags(flags),
+        encode_lifetimes(seconds, seconds),
+    ]);
+    netlink.change(
+        &RouteNetlinkMessage::NewAddress(message),
+        NLM_F_CREATE | NLM_F_REPLACE,
+    )
+}
+
+fn encode_lifetimes(valid: u32, preferred: u32) -> AddressAttribute {
+    let mut info = CacheInfo::default();
+    info.ifa_valid = valid;
+    info.ifa_preferred = preferred;
+    AddressAttribute::CacheInfo(info)
 }
 
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<bool> {

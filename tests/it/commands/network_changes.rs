@@ -92,7 +92,7 @@ fn members_follow_a_new_prefix_and_gateway_without_losing_a_packet() {
     host.netpipe(LARGE).status(0).stdout_has("there already");
 
     run_without_loss(&host, "fd00::2", &LARGE.replace("::ff", "::fe"));
-    host.netpipe(format!("{SMALL} --exact")).status(0);
+    run_without_loss(&host, "fd00::2", &format!("{SMALL} --exact"));
     before.assert_same(&host.snapshot());
 }
 

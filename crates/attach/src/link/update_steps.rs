@@ -219,10 +219,16 @@ fn plan_addressing(
         }
     }
 
-    steps.extend(update::plan_addresses(before, after, &missing, &inside));
-    steps.extend(routing);
-    steps.extend(old_tables);
-    Ok(steps)
+    let addresses = update::plan_addresses(before, after, &missing, &inside);
+    Ok([
+        addresses.add_stand_ins,
+        steps,
+        addresses.changes,
+        routing,
+        old_tables,
+        addresses.delete_stand_ins,
+    ]
+    .concat())
 }
 
 /// Turns IPv6 off again on a link that had it only for its addresses.

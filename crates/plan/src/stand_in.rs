@@ -1,0 +1,117 @@
+//! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real ones.
+//!
+//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address. And when the first
+//! IPv4 address of a subnet goes, the routes of all others are missing for a moment (`__inet_del_ifa` in
+//! net/ipv4/devinet.c).
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use ipnetwork::IpNetwork;
+
+use crate::router::names::prefixed;
+use crate::{DevRoute, Step};
+use netpipe_registry::record::IPV6_OF_LOOPBACK;
+use netpipe_resolve::Inside;
+use netpipe_spec::IfName;
+use netpipe_sys::addr::Address;
+use netpipe_sys::route::Route;
+
+/// The seconds after which the kernel deletes an address that a killed change has left behind.
+pub const LIFETIME: u32 = 60;
+
+/// Identifies a stand-in route, and lets the real route win.
+pub(crate) const METRIC: u32 = 0x7fff_6e70;
+
+/// `LOOPBACK_IFINDEX` in include/net/flow.h.
+const LOOPBACK: u32 = 1;
+
+#[derive(Debug, Default)]
+pub(crate) struct StandIns {
+    addresses: Vec<IpAddr>,
+    routes: Vec<DevRoute>,
+}
+
+impl StandIns {
+    /// Keeps an address and its subnet reachable.
+    pub fn cover_address(&mut self, dev: &IfName, address: IpNetwork) {
+        if !self.addresses.contains(&address.ip()) {
+            self.addresses.push(address.ip());
+        }
+        let mut route = Route::new(prefixed(address.network(), address.prefix()), None, 0, None);
+        route.source = Some(address.ip()).filter(IpAddr::is_ipv4);
+        self.cover_route(dev, route);
+    }
+
+    /// Only the first route to a destination counts.
+    pub fn cover_route(&mut self, dev: &IfName, mut route: Route) {
+        if self
+            .routes
+            .iter()
+            .all(|it| it.route.destination != route.destination)
+        {
+            route.metric = METRIC;
+            self.routes.push(DevRoute {
+                dev: dev.clone(),
+                route,
+            });
+        }
+    }
+
+    /// The steps that add the stand-ins of `dev`, and those that delete them and any that a killed change has left.
+    pub fn plan(mut self, dev: &IfName, inside: &Inside) -> (Vec<Step>, Vec<Step>) {
+        let Some(link) = inside.link(dev) else {
+            return Default::default();
+        };
+        // A link cannot have one IPv6 address twice.
+        let choose_link = |ip: IpAddr| if ip.is_ipv4() { link.index } else { LOOPBACK };
+        let find_name = |index| inside.name_of(index)?.parse::<IfName>().ok();
+        let can_carry_ipv6 = link.carrier
+            && inside
+                .sysctls
+                .get(IPV6_OF_LOOPBACK)
+                .is_none_or(|it| it == "0");
+
+        let mut adding = Vec::new();
+        for ip in self.addresses {
+            let mut present = inside.addresses_of(choose_link(ip));
+            let has_copy = present.any(|it| {
+                it.ip.ip() == ip && (ip.is_ipv6() || it.ip == ip.into()) && !is_stand_in(it)
+            });
+            if !has_copy && (ip.is_ipv4() || can_carry_ipv6) {
+                adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
+            }
+        }
+
+        // A wide route must not take the traffic of a narrow one that is yet to come.
+        self.routes
+            .sort_by_key(|it| Reverse(it.route.destination.prefix()));
+        let left = Vec::from_iter(inside.routes.iter().filter(|it| it.metric == METRIC));
+        self.routes.retain(|new| {
+            left.iter()
+                .all(|it| it.destination != new.route.destination)
+        });
+        if link.up {
+            adding.extend(self.routes.into_iter().map(Step::AddRoute));
+        }
+
+        let mut deleting = Vec::new();
+        for route in left.into_iter().cloned() {
+            deleting
+                .extend(find_name(route.link).map(|dev| Step::DelRoute(DevRoute { dev, route })));
+        }
+        deleting.extend(adding.iter().rev().filter_map(Step::inverse));
+        for address in inside.addresses.iter().filter(|it| is_stand_in(it)) {
+            let ip = address.ip.ip();
+            if address.link == choose_link(ip) {
+                deleting.extend(find_name(address.link).map(|dev| Step::DelStandIn { dev, ip }));
+            }
+        }
+        (adding, deleting)
+    }
+}
+
+fn is_stand_in(address: &Address) -> bool {
+    let (valid, _) = address.left;
+    address.ip == address.ip.ip().into() && !address.prefix_route && valid <= LIFETIME
+}
