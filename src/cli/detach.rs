@@ -105,7 +105,7 @@ impl Run for Detach {
             DetachScope::NoInterface(target) => {
                 let outcome = Outcome {
                     removed: Vec::new(),
-                    others: detach::attached(ctx, &target)?,
+                    others: detach::list_ifnames(ctx, &target)?,
                 };
                 (target.to_string(), outcome)
             }

@@ -24,6 +24,7 @@ fn a_bridge_that_was_made_anew_since_the_plan_is_found_by_its_name() {
             bridge: Some(bridge.parse().unwrap()),
             master,
             mtu: 1500,
+            host_mtu: 1500,
             ifname: format!("eth{n}").parse().unwrap(),
             mac: Mac([2, 0, 0, 0, 1, n]),
         })

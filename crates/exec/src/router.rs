@@ -81,6 +81,7 @@ fn run(netlink: &mut NetlinkSocket, step: &RouterStep, peer: Option<&Netns>) -> 
                 up: true,
                 mac: *port_mac,
                 mtu: *mtu,
+                peer_mtu: *mtu,
                 peer_name: name,
                 peer_mac: *mac,
                 peer_netns: peer.as_fd(),

@@ -31,6 +31,7 @@ impl Executor<'_> {
             up: false,
             mac: pair.mac,
             mtu: pair.mtu,
+            peer_mtu: pair.mtu,
             peer_name: &pair.peer_ifname,
             peer_mac: pair.peer_mac,
             peer_netns: far.as_fd(),

@@ -163,6 +163,7 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
         bridge,
         master: _,
         up,
+        host_mtu,
         mtu,
         ifname,
         mac,
@@ -172,7 +173,7 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
     let master = master.unwrap_or_default();
     let up = if *up { "up" } else { "down" };
     format!(
-        "ip link add {host_ifname} address {host_mac} mtu {mtu} numtxqueues 1 numrxqueues 1\
+        "ip link add {host_ifname} address {host_mac} mtu {host_mtu} numtxqueues 1 numrxqueues 1\
          {master} {up} type veth peer name {ifname} address {mac} mtu {mtu} \
          numtxqueues 1 numrxqueues 1 netns {netns}"
     )

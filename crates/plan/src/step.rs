@@ -37,6 +37,7 @@ pub struct VethPair {
     /// Whether the host's end is up from the start.
     pub up: bool,
     pub mtu: u32,
+    pub host_mtu: u32,
     pub ifname: IfName,
     pub mac: Mac,
 }

@@ -34,8 +34,13 @@ pub fn plan_host_side(
         steps.extend(SecuredPort::of(before).map(Step::UnsecurePort));
     }
     if let Some(port) = &after.host_ifname {
-        if before.mtu != after.mtu {
-            steps.push(Step::set_mtu(Side::Host, port, after.mtu, before.mtu));
+        if before.port_mtu() != after.port_mtu() {
+            steps.push(Step::set_mtu(
+                Side::Host,
+                port,
+                after.port_mtu(),
+                before.port_mtu(),
+            ));
         }
         for &flag in before.bridge_flags.iter().chain(&after.bridge_flags) {
             let on = after.bridge_flags.contains(&flag);
@@ -331,4 +336,120 @@ pub fn keep_displaced(before: &AttachmentRecord, after: &AttachmentRecord) -> Sa
         .sysctls
         .retain(|it| after.needs(&it.key).is_some() || before.needs(&it.key).is_none());
     saved
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use netpipe_sys::addr::Address;
+    use netpipe_sys::link::Link;
+
+    fn build_record(addresses: &str) -> AttachmentRecord {
+        let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth1","state":"active","boot_id":"b",
+            "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500}"#;
+        let mut record: AttachmentRecord = serde_json::from_str(text).unwrap();
+        record.addresses = addresses.split(' ').map(|it| it.parse().unwrap()).collect();
+        record
+    }
+
+    fn build_target(record: &AttachmentRecord) -> Inside {
+        let links = [(1, "lo"), (2, "eth1")].map(|(index, name)| Link {
+            index,
+            name: name.into(),
+            up: true,
+            carrier: true,
+            ..Link::default()
+        });
+        let addresses = record.addresses.iter().map(|&ip| Address {
+            link: 2,
+            ip,
+            tentative: false,
+            duplicate: false,
+            prefix_route: true,
+            link_scope: false,
+            temporary: false,
+            left: (u32::MAX, u32::MAX),
+        });
+        Inside {
+            links: links.into(),
+            addresses: addresses.collect(),
+            ..Inside::default()
+        }
+    }
+
+    #[test]
+    fn only_an_address_that_the_kernel_rebuilds_gets_a_stand_in() {
+        for (old, new, expected) in [
+            ("10.0.0.5/24", "10.0.0.7/24", ""),
+            ("10.0.0.5/24", "10.0.0.5/23", ""),
+            ("10.0.0.5/24 10.0.0.7/24", "10.0.0.5/24", ""),
+            (
+                "10.0.0.5/24 10.0.0.7/24",
+                "10.0.0.7/24",
+                "eth1 10.0.0.7, 10.0.0.0/24",
+            ),
+            (
+                "10.0.0.5/24",
+                "10.0.0.7/24 10.0.0.5/24",
+                "eth1 10.0.0.5, 10.0.0.0/24",
+            ),
+            ("fd00::5/64", "fd00::5/60", "lo fd00::5, fd00::/64"),
+            ("fd00::5/60", "fd00::5/64", "lo fd00::5, fd00::/64"),
+        ] {
+            let [before, after] = [old, new].map(build_record);
+            let mut missing = after.addresses.clone();
+            missing.retain(|ip| !before.addresses.contains(ip));
+
+            let steps = plan_addresses(&before, &after, &missing, &build_target(&before));
+            let added = Vec::from_iter(steps.add_stand_ins.iter().map(|step| match step {
+                Step::AddStandIn { dev, ip } => format!("{dev} {ip}"),
+                Step::AddRoute(it) => it.route.destination.to_string(),
+                other => panic!("{other:?}"),
+            }));
+            assert_eq!(added.join(", "), expected, "{old} to {new}");
+            assert_eq!(steps.delete_stand_ins.len(), added.len());
+        }
+    }
+
+    #[test]
+    fn a_foreign_route_is_stale_only_if_it_loses_its_gateway_or_source() {
+        let before = build_record("10.0.0.5/24");
+        let mut inside = build_target(&before);
+        let route = Route::new(
+            "10.7.0.0/24".parse().unwrap(),
+            "10.0.0.1".parse().ok(),
+            2,
+            None,
+        );
+        inside.routes.push(route.clone());
+        inside.routes.push(Route {
+            source: "10.0.0.5".parse().ok(),
+            metric: 1,
+            ..route
+        });
+
+        for (new, count) in [("10.0.0.5/23", 0), ("10.0.0.7/24", 1), ("10.1.0.5/24", 2)] {
+            assert_eq!(
+                find_stale_routes(&before, &build_record(new), &inside).len(),
+                count,
+                "{new}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_displaced_default_route_returns_when_the_gateway_goes() {
+        let mut before = build_record("10.0.0.5/24");
+        before.gateways.push("10.0.0.1".parse().unwrap());
+        before.saved.routes.push(DevRoute {
+            dev: IfName::eth(0),
+            route: Route::new("0.0.0.0/0".parse().unwrap(), None, 3, None),
+        });
+
+        assert_eq!(keep_displaced(&before, &before), before.saved);
+        assert_eq!(
+            keep_displaced(&before, &build_record("10.0.0.5/24")),
+            Saved::default()
+        );
+    }
 }

@@ -136,6 +136,9 @@ pub struct AttachmentRecord {
     /// Whether the user chose the MTU, which otherwise follows the bridge; earlier releases did not say.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
+    /// The least MTU of the host's end, if a smaller one would cost the bridge its IPv6 addresses.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub least_port_mtu: Option<u32>,
     /// The network its addresses belong to, unless they are not registered.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub network: Option<NetworkName>,
@@ -240,6 +243,11 @@ pub struct AttachmentRecord {
 pub const IPV6_OF_LOOPBACK: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
+    /// The MTU of the host's end.
+    pub fn port_mtu(&self) -> u32 {
+        self.mtu.max(self.least_port_mtu.unwrap_or(0))
+    }
+
     /// A pending record with everything that is stored as requested. The caller fills in what
     /// depends on the host and the target.
     pub fn new(request: &Attachment, owner: Owner, kind: LinkKind, mac: Mac, mtu: u32) -> Self {
@@ -294,6 +302,7 @@ impl AttachmentRecord {
             host_mac: None,
             asked_mtu: None,
             own_mtu: Some(request.mtu.is_some()),
+            least_port_mtu: None,
             network: None,
             inherited: None,
             tenant: None,

@@ -185,6 +185,7 @@ pub struct NewVeth<'a> {
     /// Its hardware address: set at creation, for udev rewrites one that is not.
     pub mac: Mac,
     pub mtu: u32,
+    pub peer_mtu: u32,
     pub peer_name: &'a IfName,
     pub peer_mac: Mac,
     pub peer_netns: BorrowedFd<'a>,
@@ -198,7 +199,7 @@ pub struct NewVeth<'a> {
 pub fn add_veth(netlink: &mut NetlinkSocket, veth: &NewVeth<'_>) -> KernelResult<Option<u32>> {
     let one_queue = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
     let mut peer = named(veth.peer_name)
-        .mtu(veth.mtu)
+        .mtu(veth.peer_mtu)
         .address(veth.peer_mac.0.to_vec())
         .setns_by_fd(veth.peer_netns.as_raw_fd())
         .build();

@@ -1,6 +1,6 @@
 //! Changes of an attachment that keep its interface, and the warnings of commands that leave something behind.
 
-use crate::support::{Host, Run, scene};
+use crate::support::{Host, Run, needs, scene};
 
 fn attach_web(host: &Host, arguments: &str) -> Run {
     host.netpipe(format!("attach netns:web {arguments}"))
@@ -14,6 +14,13 @@ fn list_addresses(host: &Host) -> String {
 
 fn read_ifindex(host: &Host) -> String {
     host.sh("ip -n web -o link show eth1 | cut -d : -f 1,2")
+}
+
+fn list_mtus(host: &Host) -> String {
+    let links = "ip link show br0; ip -n web link show eth1; ip -n db link show eth1";
+    host.sh(&format!("({links}) | awk '/mtu/ {{print $5}}' | xargs"))
+        .trim()
+        .into()
 }
 
 #[test]
@@ -170,14 +177,109 @@ fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
     let host = Host::new();
     host.container("web");
     host.netpipe("bridge add br0").status(0);
-    host.netpipe("bridge add br1 --address fd00::1/64")
-        .status(0);
     attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
     attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
     host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
         .stdout("0\n");
+    host.known("web")
+        .try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")
+        .stdout("0\n");
+}
 
-    let before = host.snapshot();
-    attach_web(&host, "br1 10.0.0.5/24 --mtu 1200 --exact").stderr_has("1280");
-    before.assert_same(&host.snapshot());
+#[test]
+fn a_narrow_port_costs_its_bridge_no_ipv6_address() {
+    let host = Host::new();
+    let web = host.container("web");
+    host.netpipe("bridge add br0 --address fd00::1/64")
+        .status(0);
+    host.sh("ip link add br1 up type bridge && ip address add fd01::1/64 dev br1 nodad");
+
+    for (bridge, mtu, option) in [
+        ("br0", 1200, ""),
+        ("br0", 1100, "--exact"),
+        ("br1", 1200, "--exact"),
+    ] {
+        attach_web(&host, &format!("{bridge} 10.0.0.5/24 --mtu {mtu} {option}")).status(0);
+        host.netpipe("check").status(0);
+        web.sh("ip link del eth1");
+        host.netpipe("check --repair").status(0);
+
+        web.try_sh("ip link show eth1")
+            .stdout_has(&format!("mtu {mtu}"));
+        host.try_sh("ip -6 address")
+            .stdout_has("fd00::1/64")
+            .stdout_has("fd01::1/64");
+    }
+}
+
+#[test]
+fn a_neighbour_follows_the_mtu_that_it_has_inherited() {
+    for (old, option, new) in [
+        (1400, "", 1500),
+        (9000, "", 1500),
+        (1400, "--mtu 9000", 9000),
+        (1200, "", 1500),
+        (1400, "--mac U:web", 1500),
+    ] {
+        let host = Host::new();
+        host.container("web");
+        let db = host.container("db");
+        attach_web(&host, &format!("br0 10.0.0.5/24 --mtu {old}")).status(0);
+        host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
+
+        attach_web(&host, &format!("br0 10.0.0.6/24 {option} --exact")).status(3);
+        let change = format!("br0 10.0.0.5/24 {option} --exact");
+        attach_web(&host, &format!("{change} --dry-run"))
+            .stdout_has(&format!("netns:db ip link set eth1 mtu {new}"));
+        assert_eq!(list_mtus(&host), format!("{old} {old} {old}"), "{option}");
+
+        attach_web(&host, &change).status(0);
+        assert_eq!(
+            list_mtus(&host),
+            format!("{new} {new} {new}"),
+            "{old} {option}"
+        );
+        db.try_sh("cat /proc/sys/net/ipv6/conf/eth1/accept_ra")
+            .stdout("0\n");
+        host.try_sh("cat /proc/sys/net/ipv6/conf/br0/accept_ra")
+            .stdout("0\n");
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_dropped_mtu_that_equals_the_default_follows_the_bridge_again() {
+    let host = Host::new();
+    host.container("web");
+    host.container("db");
+    host.netpipe("bridge add br0").status(0);
+    attach_web(&host, "br0 10.0.0.5/24 --mtu 1500").status(0);
+    host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
+
+    attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
+    host.netpipe("attach netns:db br0 10.0.0.6/24 --mtu 1500 --exact")
+        .status(0);
+    host.netpipe("bridge add br0 --mtu 9000 --exact").status(0);
+    assert_eq!(list_mtus(&host), "9000 9000 1500");
+}
+
+#[test]
+fn port_security_leaves_the_qdiscs_of_a_running_port_alone() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let host = Host::new();
+    host.container("web");
+    let line = "br0 10.0.0.5/24 --host-ifname end0 --exact";
+    let show = "tc qdisc show dev end0; tc filter show dev end0 ingress";
+    attach_web(&host, line).status(0);
+
+    let before = host.sh(show);
+    attach_web(&host, &format!("{line} --port-security")).status(0);
+    assert_eq!(host.sh(show), before);
+
+    host.sh("tc qdisc add dev end0 ingress && tc filter add dev end0 ingress u32 match u32 0 0 flowid 1:1");
+    let before = host.sh(show);
+    attach_web(&host, line).status(0);
+    assert_eq!(host.sh(show), before);
 }

@@ -52,7 +52,7 @@ fn count_secured_ports(host: &Host) -> usize {
 }
 
 /// Runs a command while `db` sends datagrams to an address of `web`, each of which must arrive.
-fn run_without_loss(host: &Host, address: &str, command: &str) {
+pub fn run_without_loss(host: &Host, address: &str, command: &str) {
     let ip: IpAddr = address.parse().unwrap();
     let db = host.known("db");
     assert!(db.comes_to_reach(address));

@@ -5,6 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use super::site::{Site, published};
+use crate::commands::network_changes::{read_addressing, run_without_loss};
+use crate::support::Host;
 
 const ATTACH: &str = "attach netns:web net:shop 10.1.0.5/24 fd00:10:1::5/64";
 const NETWORKS: [&str; 2] = ["--tenant acme", "--bridge br0 --nat"];
@@ -94,4 +96,84 @@ fn a_first_port_answers_although_a_later_interface_had_the_default_route() {
         .netpipe(format!("{ATTACH} {} --exact", published("8080:80")))
         .status(0);
     site.holds("far 192.168.7.2:8080 web");
+}
+
+/// Kills a change, and its reversal, after each step. `db` must reach `address` of `web` in each of these states.
+fn assert_reachable_at_each_step(host: &Host, address: &str, commands: [String; 2]) {
+    let [web, db] = ["web", "db"].map(|name| host.known(name));
+    let results = commands.each_ref().map(|command| {
+        host.netpipe(command).status(0);
+        read_addressing(&web)
+    });
+    assert!(db.comes_to_reach(address));
+
+    for step in 1.. {
+        let mut is_complete = true;
+        for (command, result) in commands.iter().zip(&results) {
+            let fault = format!("kill:{step}");
+            let child = host
+                .call(command)
+                .env("NETPIPE_FAULT", &fault)
+                .spawn_piped();
+            is_complete &= child.wait_with_output().unwrap().status.code().is_some();
+            assert!(db.reaches(address), "{fault} in {command}");
+
+            host.netpipe(command).status(0);
+            assert_eq!(read_addressing(&web), *result, "{fault} in {command}");
+        }
+        if is_complete {
+            break;
+        }
+    }
+}
+
+#[test]
+fn an_address_stays_reachable_while_it_is_reordered_or_resized() {
+    for (address, old, new) in [
+        ("10.0.0.5", "10.0.0.5/24", "10.0.0.4/24 10.0.0.5/24"),
+        ("fd00::5", "fd00::5/64", "fd00::5/60"),
+    ] {
+        let host = Host::new();
+        host.container("web");
+        host.container("db");
+        host.netpipe("attach netns:db br0 10.0.0.9/24 fd00::9/64")
+            .status(0);
+
+        let commands = [old, new].map(|it| format!("attach netns:web br0 {it} --exact"));
+        assert_reachable_at_each_step(&host, address, commands);
+    }
+}
+
+#[test]
+fn a_routed_member_stays_reachable_while_its_ipv6_subnet_is_resized() {
+    let host = Host::new();
+    let commands = [60, 64]
+        .map(|length| format!("network add shop --tenant acme --subnet fd00::/{length} --exact"));
+    host.netpipe(&commands[1]).status(0);
+    for name in ["web", "db"] {
+        host.container(name);
+        host.netpipe(format!("attach netns:{name} net:shop"))
+            .status(0);
+    }
+
+    for command in commands {
+        run_without_loss(&host, "fd00::2", &command);
+    }
+}
+
+#[test]
+fn the_host_cannot_change_to_a_subnet_that_it_routes_elsewhere() {
+    let site = Site::new();
+    site.network("shop", "10.1.0.0", "--tenant acme");
+    let host = &site.host;
+    host.netpipe("attach host net:shop fd00:10:1::5/64")
+        .status(0);
+    host.sh("ip link add lan up type bridge && ip address add 10.1.0.200/24 dev lan");
+
+    host.netpipe("attach host net:shop 10.1.0.5/24 --exact")
+        .status(3)
+        .stderr_has("already routes subnet 10.1.0.0/24");
+    host.try_sh("ip address")
+        .stdout_has("fd00:10:1::5/")
+        .stdout_lacks("10.1.0.5/");
 }

@@ -14,7 +14,7 @@ use crate::services::{health, offer};
 use netpipe_base::{Error, Result};
 use netpipe_context::targets::site::{Far, Site};
 use netpipe_context::{Context, Origin, links};
-use netpipe_host::bridge::filtering;
+use netpipe_host::bridge::{filtering, host_bridge};
 use netpipe_host::manager;
 use netpipe_plan::{Step, default_routes, kind, policy_step};
 use netpipe_registry::ends::{Home, PeerEnd};
@@ -26,7 +26,9 @@ use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_registry::segment::Networks;
 use netpipe_resolve::host::{AttachPoint, Bridge};
 use netpipe_resolve::{Inside, Place};
-use netpipe_spec::{Attachment, BridgeFlag, IfName, LinkKind, Mac, NetworkSpec, NicMode};
+use netpipe_spec::{
+    Attachment, BridgeFlag, IfName, LEAST_MTU_OF_IPV6, LinkKind, Mac, NetworkSpec, NicMode,
+};
 use netpipe_sys::firewall::BridgeRule;
 use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
@@ -75,6 +77,26 @@ fn owner(
     Ok(owner)
 }
 
+/// A bridge falls to the MTU of its narrowest port, and below 1280 the kernel deletes its IPv6 addresses
+/// (`addrconf_notify` in net/ipv6/addrconf.c).
+fn find_least_port_mtu(
+    site: &mut Site<'_>,
+    attach_point: &AttachPoint,
+    mtu: u32,
+) -> Result<Option<u32>> {
+    if mtu < LEAST_MTU_OF_IPV6
+        && let AttachPoint::Bridge(Bridge::Existing(bridge)) = attach_point
+    {
+        let addresses =
+            host_bridge::own_addresses(&links::addresses(&mut site.host)?, bridge.index);
+        return Ok(addresses
+            .iter()
+            .any(|it| it.ip.is_ipv6())
+            .then_some(LEAST_MTU_OF_IPV6));
+    }
+    Ok(None)
+}
+
 impl Draft {
     /// Drafts the record for a request in a target that has `records`. Chooses names, and reserves
     /// nothing.
@@ -117,6 +139,7 @@ impl Draft {
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
             host_ifname: free_host_ifname(site, request, &record)?,
+            least_port_mtu: find_least_port_mtu(site, &attach_point, record.mtu)?,
             filters: filtering::is_for_attachments(ctx, request, &attach_point)?,
             home: home.map(Box::new),
             rules: rules.clone(),
@@ -183,7 +206,7 @@ impl Draft {
         Ok(draft)
     }
 
-    pub(super) fn warn_of_revision(&self, before: &AttachmentRecord) -> Vec<String> {
+    pub(super) fn list_revision_warnings(&self, before: &AttachmentRecord) -> Vec<String> {
         let mut added = self.record.addresses.clone();
         added.retain(|address| !before.addresses.contains(address));
         let mut warnings = outside(

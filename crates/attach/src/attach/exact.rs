@@ -1,10 +1,12 @@
 //! Makes an attachment exactly as requested: in place if possible, and otherwise with a new link.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::slice::from_ref;
 use std::time::Duration;
 
 use super::compare::{counterpart, difference};
 use super::draft::{Common, Draft, Planned};
+use super::neighbour_mtu::NeighbourResize;
 use super::omitted::{can_keep_link, describe_surplus};
 use super::open::open;
 use super::{Change, Outcome, fresh, in_target, preview, replace, until_free, with_holder};
@@ -16,8 +18,6 @@ use netpipe_context::locks::Links;
 use netpipe_context::messages::commands;
 use netpipe_context::targets::site::Site;
 use netpipe_context::{Context, Origin};
-use netpipe_host::bridge::mtu::refuse_losing_ipv6;
-use netpipe_host::bridge::owner;
 use netpipe_plan::default_routes;
 use netpipe_plan::update::{find_freed_addresses, keep_displaced};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
@@ -25,46 +25,89 @@ use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{Attachment, LEAST_MTU_OF_IPV6, LinkKind};
 use netpipe_tenants::services;
 
+#[derive(Clone, Copy)]
+struct RequestedEdit<'a> {
+    request: &'a Attachment,
+    before: &'a AttachmentRecord,
+    /// All records of the target.
+    records: &'a [AttachmentRecord],
+}
+
 /// Changes the attachment that the request refers to, and removes the settings that the request omits.
 pub fn attach_exactly(
     ctx: &Context,
     request: &Attachment,
     wait: Option<Duration>,
 ) -> Result<Outcome> {
-    let result = in_target(ctx, request, wait, |mut site, request, records| {
-        let Some((record, _)) = counterpart(request, records) else {
-            return fresh(ctx, &mut site, request, records, None);
-        };
-        ctx.origin.may_change(record)?;
-
-        let mut record = record.clone();
-        let mut common = Common::read(ctx, Links::new())?;
-        if can_keep_link(request, &record, &common.networks)
-            && update::has_link(ctx, &site, &record)?
-        {
-            match repair::record(ctx, &mut site, &record, records) {
-                Ok(repaired) => {
-                    let was_repaired = repaired.is_some();
-                    record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
-                    let changed =
-                        change_in_place(ctx, &mut site, &mut common, request, &record, records)?;
-                    if let Some(mut outcome) = changed {
-                        if was_repaired && outcome.change == Change::Unchanged {
-                            outcome.change = Change::Repaired;
-                        }
-                        return Ok(outcome);
-                    }
-                }
-                Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
-                // The request may well remove the setting that cannot be restored.
-                Err(error) => tracing::debug!(%error, "the link cannot be repaired"),
-            }
+    let result = in_target(ctx, request, wait, |site, request, records| {
+        if let Some(resize) = plan_neighbours(ctx, request, records)? {
+            return Ok(Continue(resize));
         }
+        create_or_change(ctx, site, request, records).map(Break)
+    });
 
-        remove::recall_if_away(ctx, &mut site, request)?;
-        recreate_link(ctx, site, request, &record)
+    // The neighbours are locked without this target, so that two such commands cannot block each other.
+    let result = result.and_then(|progress| match progress {
+        Break(outcome) => Ok(outcome),
+        Continue(resize) => resize.run_before(ctx, || {
+            in_target(ctx, request, wait, |site, request, records| {
+                create_or_change(ctx, site, request, records)
+            })
+        }),
     });
     with_holder(ctx, request, result)
+}
+
+fn plan_neighbours(
+    ctx: &Context,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+) -> Result<Option<NeighbourResize>> {
+    match counterpart(request, records) {
+        Some((record, _)) if ctx.origin.may_change(record).is_ok() => {
+            NeighbourResize::plan(ctx, request, record)
+        }
+        _ => Ok(None),
+    }
+}
+
+fn create_or_change(
+    ctx: &Context,
+    mut site: Site<'_>,
+    request: &Attachment,
+    records: &[AttachmentRecord],
+) -> Result<Outcome> {
+    let Some((record, _)) = counterpart(request, records) else {
+        return fresh(ctx, &mut site, request, records, None);
+    };
+    ctx.origin.may_change(record)?;
+
+    let mut record = record.clone();
+    let mut common = Common::read(ctx, Links::new())?;
+    if can_keep_link(request, &record, &common.networks) && update::has_link(ctx, &site, &record)? {
+        match repair::record(ctx, &mut site, &record, records) {
+            Ok(repaired) => {
+                record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
+                let edit = RequestedEdit {
+                    request,
+                    before: &record,
+                    records,
+                };
+                if let Some(mut outcome) = change_in_place(ctx, &mut site, &mut common, edit)? {
+                    if repaired.is_some() && outcome.change == Change::Unchanged {
+                        outcome.change = Change::Repaired;
+                    }
+                    return Ok(outcome);
+                }
+            }
+            Err(error) if matches!(error.kind(), Kind::Interrupted(_)) => return Err(error),
+            // The request may well remove the setting that cannot be restored.
+            Err(error) => tracing::debug!(%error, "the link cannot be repaired"),
+        }
+    }
+
+    remove::recall_if_away(ctx, &mut site, request)?;
+    recreate_link(ctx, site, request, &record)
 }
 
 /// After a command, the new link still belongs to the topology or the container's label that has made the old one.
@@ -76,11 +119,6 @@ fn recreate_link(
 ) -> Result<Outcome> {
     if !matches!(ctx.origin, Origin::Typed(_)) {
         return replace(ctx, site, request, record);
-    }
-    // A bridge without an MTU of its own falls to that of its narrowest port.
-    let bridge = owner::of(ctx, &request.link.name)?.and_then(|it| it.made);
-    if let Some((bridge, mtu)) = bridge.filter(|it| it.mtu.is_none()).zip(request.mtu) {
-        refuse_losing_ipv6(&request.link.name, &bridge.addresses, mtu.0)?;
     }
 
     let mut request = request.clone();
@@ -97,13 +135,14 @@ fn change_in_place(
     ctx: &Context,
     site: &mut Site<'_>,
     common: &mut Common,
-    request: &Attachment,
-    before: &AttachmentRecord,
-    records: &[AttachmentRecord],
+    edit: RequestedEdit<'_>,
 ) -> Result<Option<Outcome>> {
+    let RequestedEdit {
+        request, before, ..
+    } = edit;
     let change = classify_change(ctx, request, before, common);
     until_free(ctx, site, request, |site| {
-        let Some(planned) = plan_change(ctx, site, common, request, before, records)? else {
+        let Some(planned) = plan_change(ctx, site, common, edit)? else {
             return Ok(Ok(None));
         };
         ctx.probes.complete()?;
@@ -148,10 +187,13 @@ fn plan_change(
     ctx: &Context,
     site: &mut Site<'_>,
     common: &mut Common,
-    request: &Attachment,
-    before: &AttachmentRecord,
-    records: &[AttachmentRecord],
+    edit: RequestedEdit<'_>,
 ) -> Result<Option<Planned>> {
+    let RequestedEdit {
+        request,
+        before,
+        records,
+    } = edit;
     let attach_point = match &before.home {
         Some(home) => AttachPoint::Nic(before.kind, home.link(&before.link)),
         None => common.segment(ctx, &mut site.host, request)?.attach_point,
@@ -168,14 +210,14 @@ fn plan_change(
         return Ok(None);
     }
 
-    let mut warnings = draft.warn_of_revision(before);
+    let mut warnings = draft.list_revision_warnings(before);
     let mut record = draft.record;
     record.saved = keep_displaced(before, &record);
     let mut site = Site::open(ctx, site.place, |inside| {
         update_steps::list_sysctls(before, &record, inside)
     })?;
     let plan = update_steps::plan_update(ctx, &mut site, &draft.attach_point, before, &record)?;
-    let steps = [plan.closing, plan.steps].concat();
+    let steps = [plan.before_tables, plan.steps].concat();
     warnings.extend(multihomed::cut(&steps, &others));
     Ok(Some(Planned {
         record,
@@ -184,7 +226,7 @@ fn plan_change(
     }))
 }
 
-fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
+pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     // A lease records its router only if it provides the default route.
     let [old_default, new_default] =
         [before, after].map(|it| (&it.gateways, it.default_route, it.metric));
@@ -203,12 +245,14 @@ fn needs_default_route_back(
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> bool {
-    let [did, does] =
+    let [needed_route, needs_route] =
         [before, after].map(|it| multihomed::dependent(from_ref(it)).next().is_some());
-    does && !did && default_routes::in_effect(before, others) != default_routes::recorded(before)
+    needs_route
+        && !needed_route
+        && default_routes::in_effect(before, others) != default_routes::recorded(before)
 }
 
-/// The steps of [`attach_exactly`], as commands. `may_leave` tells the addresses that will be free by then.
+/// The steps of [`attach_exactly`], as commands. `may_leave` selects the addresses that will be free by then.
 pub fn preview_exactly(
     ctx: &Context,
     request: &Attachment,
@@ -219,6 +263,8 @@ pub fn preview_exactly(
     let request = &veth::canonical(request, far.as_ref());
     let records = ctx.registry()?.of_target(&place.target)?;
     let mut site = open(ctx, &place, far, &[request], &records)?;
+    let resize = plan_neighbours(ctx, request, &records)?;
+    let mut lines = resize.map(|it| it.list_commands()).unwrap_or_default();
 
     if let Some((record, _)) = counterpart(request, &records)
         && can_keep_link(request, record, &common.networks)
@@ -227,14 +273,18 @@ pub fn preview_exactly(
             ctx,
             &mut site,
             &mut common,
-            request,
-            &record.activated(),
-            &records,
+            RequestedEdit {
+                request,
+                before: &record.activated(),
+                records: &records,
+            },
         )?
     {
         netpipe_host::address::foresee(ctx, &planned.record, &common.networks, may_leave)?;
         services::admit::foresee_record(ctx, &planned.record, &common.networks)?;
-        return Ok(commands(&planned.steps, &place.enter()));
+        lines.extend(commands(&planned.steps, &place.enter()));
+    } else {
+        lines.extend(preview(ctx, request, None, true, common)?);
     }
-    preview(ctx, request, None, true, common)
+    Ok(lines)
 }

@@ -10,6 +10,7 @@ mod gateway;
 pub mod group;
 mod leftovers;
 pub mod member;
+mod neighbour_mtu;
 pub mod omitted;
 pub mod open;
 pub mod pipework;
@@ -184,10 +185,10 @@ fn create_or_extend(
         return in_place(ctx, &mut site, request, record, records, difference);
     }
     remove::recall_if_away(ctx, &mut site, request)?;
-    match request.replace {
-        true => replace(ctx, site, &in_place_of(request, record), record),
-        false => Err(conflict(record, &difference)),
+    if !request.replace {
+        return Err(conflict(record, &difference));
     }
+    replace(ctx, site, &in_place_of(request, record), record)
 }
 
 /// The request that replaces an attachment, pinned to its interface.
@@ -211,12 +212,12 @@ pub fn anew(ctx: &Context, request: &Attachment, wait: Option<Duration>) -> Resu
 }
 
 /// Locks, recovers and opens a request's target, and runs `work` with its records.
-fn in_target(
+fn in_target<T>(
     ctx: &Context,
     request: &Attachment,
     wait: Option<Duration>,
-    work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<Outcome>,
-) -> Result<Outcome> {
+    work: impl FnOnce(Site<'_>, &Attachment, &[AttachmentRecord]) -> Result<T>,
+) -> Result<T> {
     let target = match ctx.origin.leaves_link_on_host() {
         true => "the container".to_owned(),
         false => format!("`{}`", request.target),

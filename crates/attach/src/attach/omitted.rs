@@ -150,11 +150,14 @@ pub fn describe_ignored_options(request: &Attachment, record: &AttachmentRecord)
 /// Describes the settings that have the requested value, but differ in whether they follow the bridge or the network.
 pub fn describe_pinned_values(request: &Attachment, record: &AttachmentRecord) -> Vec<String> {
     let mut diff = Diff::default();
-    match (record.own_mtu, request.mtu) {
-        (Some(true), None) => diff.conflict(true, "it has an MTU of its own"),
-        (Some(false), Some(_)) => diff.conflict(true, "it has no MTU of its own"),
-        _ => {}
-    }
+    diff.conflict(
+        record.own_mtu == Some(true) && request.mtu.is_none(),
+        "it has an MTU of its own",
+    );
+    diff.conflict(
+        record.own_mtu == Some(false) && request.mtu.is_some(),
+        "it has no MTU of its own",
+    );
     diff.conflict(
         record.auto && !request.wants_auto(),
         "its address is automatic",

@@ -3,8 +3,10 @@
 use serde_json::json;
 
 use super::addresses::{check_parts, narrowed, outside};
-use super::compare::{Difference, counterpart, difference};
+use super::compare::{Difference, blocks_new_link, counterpart, difference};
 use super::draft::{check_link, record};
+use super::exact::needs_new_link;
+use super::omitted::{can_keep_link, describe_pinned_values};
 use super::request::on_link;
 use super::served;
 use crate::link::names;
@@ -247,4 +249,49 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());
     let warning = "10.0.1.5/24 is in no subnet of network `lan`, which has 10.0.0.0/24";
     assert_eq!(outside(Some((&name, &lan)), &ips), [warning]);
+}
+
+#[test]
+fn only_some_changes_need_a_new_link() {
+    let before = drafted("br0 10.0.0.5/24").unwrap();
+    for (line, stays) in [
+        ("br0 10.0.0.7/24@10.0.0.1 --port-security", true),
+        ("br0 10.0.0.5/24 --mtu 1280", true),
+        ("br0 10.0.0.5/24 --mtu 1279", false),
+        ("br0 10.0.0.5/24 --vlan 7", false),
+        ("br0 10.0.0.5/24 --mac U:web", false),
+        ("br1 10.0.0.5/24", false),
+    ] {
+        let found = can_keep_link(&request(line), &before, &[])
+            && !needs_new_link(&before, &drafted(line).unwrap());
+        assert_eq!(found, stays, "{line}");
+    }
+}
+
+#[test]
+fn an_mtu_that_equals_the_default_differs_from_none() {
+    let lines = ["br0 10.0.0.5/24", "br0 10.0.0.5/24 --mtu 1500"];
+    for old in lines {
+        for new in lines {
+            let found = describe_pinned_values(&request(new), &drafted(old).unwrap());
+            assert_eq!(found.is_empty(), old == new);
+        }
+    }
+}
+
+#[test]
+fn a_shared_address_or_subnet_blocks_a_second_link() {
+    let record = drafted("br0 10.0.0.5/24").unwrap();
+    for (line, is_blocked) in [
+        ("br1 10.0.0.7/24", true),
+        ("br1 10.0.0.7/24 --same-subnet", false),
+        ("br1 10.0.0.5/24 --same-subnet", true),
+        ("br0 10.1.0.5/24", false),
+    ] {
+        assert_eq!(
+            blocks_new_link(&request(line), &record),
+            is_blocked,
+            "{line}"
+        );
+    }
 }

@@ -179,7 +179,7 @@ fn leave_host(
     }
     if record.kind == LinkKind::Bridge {
         // The bridge's MTU rises when its narrowest port goes.
-        mtu::restore_ra_guard(&ctx.uninterruptible(), &record.link, record.mtu)?;
+        mtu::restore_ra_guard(&ctx.uninterruptible(), &record.link, record.port_mtu())?;
     }
     if failed.is_empty() && record.nic.is_some() {
         let steps = leaving(ctx, host, record)?;

@@ -80,7 +80,10 @@ pub fn update_attachment(
     after.saved = update::keep_displaced(before, &after);
     let prepared = PreparedUpdate::plan(ctx, place, before, &after)?;
     let mut displaced = displaced::by_steps(&after, &prepared.plan.steps);
-    displaced.routes.retain(|it| it.dev != after.owner.ifname);
+    displaced.routes.retain(|it| {
+        let is_also_added = prepared.plan.steps.contains(&Step::AddRoute(it.clone()));
+        it.dev != after.owner.ifname && !is_also_added
+    });
     displaced
         .sysctls
         .retain(|it| after.needs(&it.key).is_some());
@@ -213,13 +216,13 @@ impl<'p> PreparedUpdate<'p> {
                 .is_some_and(|port| port.is_proven(Some(mac), Some(&after.mark()))),
             Err(_) => false,
         };
-        let closing = if has_lost_port {
+        let before_tables = if has_lost_port {
             Vec::from_iter(port_security::forget(before))
         } else {
             update::plan_host_side(Some(before), after)?
         };
         let plan = LinkUpdate {
-            closing,
+            before_tables,
             ..LinkUpdate::default()
         };
         Ok(Self { site: None, plan })
@@ -243,7 +246,8 @@ impl<'p> PreparedUpdate<'p> {
         pending: &AttachmentRecord,
     ) -> Result<AttachmentRecord> {
         // The plan for the other direction undoes these.
-        Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt).run(&self.plan.closing)?;
+        Executor::new(&mut ctx.host_netlink()?, None, &ctx.interrupt)
+            .run(&self.plan.before_tables)?;
         update_tables(ctx, before, pending, self.site.is_some())?;
 
         if let Some(site) = &mut self.site {

@@ -57,7 +57,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
         }
         if outcome.removed.is_empty() {
             refuse_mistaken(ctx, target, which)?;
-            outcome.others = attached(ctx, target)?;
+            outcome.others = list_ifnames(ctx, target)?;
         }
         Ok(outcome)
     })?;
@@ -72,7 +72,7 @@ pub fn detach(ctx: &Context, target: &Target, which: &Which) -> Result<Outcome> 
 }
 
 /// A target's interfaces: its own attachments, and the far ends of other targets' veth pairs.
-pub fn attached(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
+pub fn list_ifnames(ctx: &Context, target: &Target) -> Result<Vec<IfName>> {
     let (registry, name) = (ctx.registry()?, ctx.recorded(target)?);
     let own = registry.all_of_target(&name)?.records.into_iter();
     let far = registry.veths_to(&name)?.into_iter().map(|(end, _)| end);

@@ -241,8 +241,8 @@ fn end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Drift> {
     if !link.up {
         found.push(Drift::Down(name.clone()));
     }
-    if link.mtu != record.mtu {
-        found.push(Drift::Mtu(name.clone(), link.mtu, record.mtu));
+    if link.mtu != record.port_mtu() {
+        found.push(Drift::Mtu(name.clone(), link.mtu, record.port_mtu()));
     }
     found
 }

@@ -14,14 +14,14 @@ use netpipe_plan::{
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_resolve::host::AttachPoint;
-use netpipe_spec::Sysctl;
+use netpipe_spec::{LEAST_MTU_OF_IPV6, Sysctl};
 
 const IPV6_OF_NEW_LINKS: &str = "net/ipv6/conf/default/disable_ipv6";
 
 #[derive(Debug, Default)]
 pub struct LinkUpdate {
     /// The steps that precede the change of the access lists and published ports.
-    pub closing: Vec<Step>,
+    pub before_tables: Vec<Step>,
     pub steps: Vec<Step>,
     /// The target's other attachments that will have something else to restore, before and after.
     pub heirs: Vec<(AttachmentRecord, AttachmentRecord)>,
@@ -61,7 +61,7 @@ pub fn plan_update(
         _ => RouterPortSteps::default(),
     };
     let mut plan = LinkUpdate {
-        closing: [
+        before_tables: [
             update::plan_host_side(Some(before), after)?,
             router.before_lists,
         ]
@@ -164,6 +164,13 @@ fn plan_link_settings(
             link.mtu,
         ));
     }
+    // A link that regains IPv6 follows router advertisements again (`addrconf_notify` in net/ipv6/addrconf.c).
+    let regains_ipv6 = link.mtu < LEAST_MTU_OF_IPV6 && after.inner_mtu() >= LEAST_MTU_OF_IPV6;
+    if regains_ipv6 && before.mtu < LEAST_MTU_OF_IPV6 && inside.has_ipv6() {
+        let key = format!("net/ipv6/conf/{dev}/accept_ra");
+        steps.push(Step::set(Side::Target, Sysctl::new(key, "0"), "0"));
+    }
+
     let wanted = shape::wanted(after)?;
     let current = inside.root(link.index).ours();
     if (before.shape != after.shape || before.mtu != after.mtu) && !wanted.has_become(&current) {

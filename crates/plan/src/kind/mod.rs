@@ -65,6 +65,7 @@ fn pair(record: &AttachmentRecord, bridge: Option<IfName>, master: Option<u32>) 
         bridge,
         master,
         up: !record.has_port_security(),
+        host_mtu: record.port_mtu(),
         mtu: record.mtu,
         ifname: record.owner.ifname.clone(),
         mac: record.mac,
