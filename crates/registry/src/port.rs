@@ -9,7 +9,7 @@ use crate::host_address::{HostAddress, HostLink, Role};
 use crate::lifecycle::Lifecycle;
 use crate::single::Single;
 use crate::{keys, stored};
-use netpipe_spec::{IfName, Mac, Sysctl};
+use netpipe_spec::{IfName, Mac, Sysctl, TopologyName};
 use netpipe_sys::firewall::RouteRule;
 use netpipe_sys::verbatim::{VerbatimAddress, VerbatimRoute};
 
@@ -28,6 +28,9 @@ pub struct PortRecord {
     pub was_port: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub moved: Option<MovedConfig>,
+    /// The topology that added the port, and may prune it.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub topology: Option<TopologyName>,
 }
 
 /// The objects that a bridge took from its port, and their previous state.

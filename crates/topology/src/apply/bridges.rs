@@ -32,6 +32,8 @@ pub(super) struct Wanted {
     exact: Option<BridgeChange>,
     /// Plain ports that neither the file nor the host has any more.
     gone: Vec<IfName>,
+    /// Ports with a record of their own that pruning removes.
+    pruned: Vec<IfName>,
     repairs: Repairs,
     pub commands: Vec<String>,
 }
@@ -53,6 +55,12 @@ pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, 
             return None;
         }
         change.reasons.clone_from(&wanted.repairs.reasons);
+        change.reasons.extend(
+            wanted
+                .pruned
+                .iter()
+                .map(|nic| format!("it has the port `{nic}`")),
+        );
         change
             .reasons
             .extend(wanted.exact.iter().flat_map(|exact| exact.reasons.clone()));
@@ -84,6 +92,7 @@ fn wanted(survey: &Survey<'_>, item: &BridgeItem) -> Result<Wanted> {
         ports: Vec::new(),
         exact: None,
         gone: Vec::new(),
+        pruned: list_pruned_ports(survey, item)?,
         repairs: Repairs::default(),
         commands: Vec::new(),
     };
@@ -179,6 +188,18 @@ fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfNam
     Ok(gone)
 }
 
+fn list_pruned_ports(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<IfName>> {
+    if !survey.options.prune.removes_objects() {
+        return Ok(Vec::new());
+    }
+    let mut records = port::records_of(survey.ctx, &item.name)?;
+    records.retain(|record| {
+        survey.prunes(survey.is_own(record.topology.as_ref()))
+            && item.ports.iter().all(|port| port.name != record.nic)
+    });
+    Ok(records.into_iter().map(|record| record.nic).collect())
+}
+
 fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Result<()> {
     let records = port::records_of(ctx, &item.name)?;
     for port in &item.ports {
@@ -231,11 +252,15 @@ fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridg
 
 fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     let name = &wanted.name;
-    let mut all = match (&wanted.exact, &wanted.more) {
+    let mut all = Vec::new();
+    for nic in &wanted.pruned {
+        all.push(format!("netpipe bridge port del {name} {nic}"));
+    }
+    all.extend(match (&wanted.exact, &wanted.more) {
         (Some(exact), _) => exact.commands.clone(),
         (None, Some(more)) => bridge::dry_run(ctx, more)?,
         (None, None) => Vec::new(),
-    };
+    });
     let gone = wanted.gone.iter();
     all.extend(gone.map(|nic| format!("netpipe bridge port del {name} {nic}")));
     let mut repairs = wanted.repairs.commands(ctx)?;
@@ -265,6 +290,10 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
 
 /// The record changes before the repair, which would else restore what is about to go.
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
+    // These leave first: the bridge may have their MAC and MTU, and a new port may lead into the same LAN.
+    for nic in &wanted.pruned {
+        port::del(ctx, &wanted.name, nic)?;
+    }
     if let Some(more) = &wanted.more {
         if wanted.exact.is_some() {
             return change::set_exactly_with(ctx, more, || add_ports(ctx, wanted)).map(drop);

@@ -89,6 +89,7 @@ pub fn record(
         nic_up: nic.up,
         was_port,
         moved,
+        topology: ctx.origin.topology().cloned(),
     })
 }
 

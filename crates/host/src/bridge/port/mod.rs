@@ -120,6 +120,10 @@ fn make(
         managers::await_addresses(&record, &facts)?;
     }
     record.lifecycle.restoring = earlier.is_some();
+    // Restoring a port gives it no new owner.
+    if let Some(earlier) = earlier.filter(|_| is_repair || record.topology.is_some()) {
+        record.topology.clone_from(&earlier.topology);
+    }
     if record.was_port && record.moved.is_none() {
         // Someone else made it a port, so it needs no record.
         earlier.map_or(Ok(()), |earlier| ctx.registry()?.forget(earlier))?;
@@ -148,6 +152,15 @@ fn known(ctx: &Context, netlink: &mut NetlinkSocket, request: &Request) -> Resul
     };
     let facts = facts::read(ctx, netlink, &record.bridge, &record.nic)?;
     same(&record, request, &facts)?;
+
+    // A command makes a topology's port permanent.
+    if record.topology.is_some() && ctx.origin.topology().is_none() {
+        let permanent = PortRecord {
+            topology: None,
+            ..record.clone()
+        };
+        ctx.registry()?.swap(&record, &permanent)?;
+    }
     Ok(Some(Added {
         moved: record.moved,
         ..Added::default()
