@@ -3,16 +3,20 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use ipnetwork::IpNetwork;
+
 use crate::Executor;
 use crate::apply::add_rules;
+use crate::new_link::outlast;
 use crate::refusal::{absent_is_done, added, refused};
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_plan::{LanStep, Side};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::neighbour::{self, Question};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::signal::Interrupt;
 use netpipe_sys::verbatim::{self, VerbatimAddress};
-use netpipe_sys::{announce, firewall, link};
+use netpipe_sys::{addr, announce, firewall, link, route_source};
 
 impl Executor<'_> {
     /// Adding an address or route that exists, or deleting one that is missing, is no change, so
@@ -42,6 +46,11 @@ impl Executor<'_> {
             LanStep::RenewAddress { dev, address } => {
                 self.with_link(Side::Host, dev, |host, index| {
                     verbatim::replace_address(host, index, address).map(|()| true)
+                })?
+            }
+            LanStep::SetPrefix { dev, ip, before } => {
+                self.with_link(Side::Host, dev, |host, index| {
+                    set_prefix(host, index, *ip, *before).map(|()| true)
                 })?
             }
             LanStep::SetMac { name, mac, .. } => {
@@ -150,6 +159,29 @@ fn delete_address(
     Ok(deleted)
 }
 
+/// The kernel cannot change the prefix length of an IPv6 address, so the address is deleted and added again.
+fn set_prefix(
+    netlink: &mut NetlinkSocket,
+    link: u32,
+    ip: IpNetwork,
+    before: IpNetwork,
+) -> KernelResult<()> {
+    let routes = route_source::list_routes(netlink, ip.ip())?;
+    let mut replace_address = |old, new| {
+        addr::delete(netlink, link, old)?;
+        addr::add(netlink, link, new)?;
+        // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
+        routes.iter().try_for_each(|route| {
+            outlast(&Interrupt::default(), libc::EINVAL, || {
+                route_source::restore_source(netlink, route)
+            })
+        })
+    };
+
+    // The executor undoes only the steps that have succeeded.
+    replace_address(before, ip).or_else(|error| replace_address(ip, before).and(Err(error)))
+}
+
 fn explain(step: &LanStep, error: KernelError) -> Error {
     let what = match step {
         LanStep::AddAddress { dev, address } => {
@@ -157,6 +189,9 @@ fn explain(step: &LanStep, error: KernelError) -> Error {
         }
         LanStep::DelAddress { dev, address } => {
             format!("cannot take the address {} from `{dev}`", address.ip)
+        }
+        LanStep::SetPrefix { dev, ip, before } => {
+            format!("cannot change the address {before} of `{dev}` to {ip}")
         }
         LanStep::AddRoute { dev, route } => format!("cannot add the route `{route} dev {dev}`"),
         LanStep::DelRoute { dev, route } => format!("cannot delete the route `{route} dev {dev}`"),
@@ -171,6 +206,10 @@ fn explain(step: &LanStep, error: KernelError) -> Error {
         (libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL, LanStep::AddRoute { .. }) => {
             failed.hint("its next hop must be in a subnet of this interface")
         }
+        (libc::EHOSTUNREACH, LanStep::SetPrefix { ip, .. }) => failed.hint(format!(
+            "a route's gateway is outside the new subnet; see `ip -6 route show table all src {}`",
+            ip.ip()
+        )),
         _ => failed,
     }
 }

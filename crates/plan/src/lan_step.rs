@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use ipnetwork::IpNetwork;
+
 use crate::command::{announce_commands, del_rules_commands, family, lines};
 use netpipe_spec::{IfName, Mac};
 use netpipe_sys::firewall::RouteRule;
@@ -25,6 +27,12 @@ pub enum LanStep {
     RenewAddress {
         dev: IfName,
         address: VerbatimAddress,
+    },
+    /// Gives an IPv6 address another prefix length, and keeps it the source of its routes: several messages.
+    SetPrefix {
+        dev: IfName,
+        ip: IpNetwork,
+        before: IpNetwork,
     },
     /// Adds a route, before those of the same destination by other interfaces.
     AddRoute {
@@ -82,6 +90,11 @@ impl LanStep {
         Some(match self.clone() {
             Self::AddAddress { dev, address } => Self::DelAddress { dev, address },
             Self::DelAddress { dev, address } => Self::AddAddress { dev, address },
+            Self::SetPrefix { dev, ip, before } => Self::SetPrefix {
+                dev,
+                ip: before,
+                before: ip,
+            },
             Self::AddRoute { dev, route } => Self::DelRoute { dev, route },
             Self::DelRoute { dev, route } => Self::AddRoute { dev, route },
             Self::SetMac {
@@ -115,6 +128,9 @@ impl LanStep {
             Self::DelAddress { dev, address } => format!("ip address del {} dev {dev}", address.ip),
             Self::RenewAddress { dev, address } => {
                 format!("ip address replace {address} dev {dev}")
+            }
+            Self::SetPrefix { dev, ip, before } => {
+                format!("ip address del {before} dev {dev}\nip address add {ip} dev {dev} nodad")
             }
             Self::AddRoute { dev, route } => route_command("prepend", dev, route),
             Self::DelRoute { dev, route } => route_command("del", dev, route),

@@ -57,6 +57,7 @@ pub mod procfile;
 pub mod qdisc;
 pub mod reach;
 pub mod route;
+pub mod route_source;
 pub mod router;
 pub mod routing_rule;
 pub mod segment_probe;

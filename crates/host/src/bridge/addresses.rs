@@ -10,7 +10,7 @@ use netpipe_base::Result;
 use netpipe_context::messages::while_doing;
 use netpipe_context::undo::run_or_undo;
 use netpipe_context::{Context, links};
-use netpipe_plan::{Side, Step};
+use netpipe_plan::{LanStep, Side, Step};
 use netpipe_registry::host_address::{HostLink, Role};
 use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::Address;
@@ -123,15 +123,31 @@ pub(crate) fn plan_replacement(
     held: &[IpNetwork],
     leaving: &[IpNetwork],
     wanted: &[IpNetwork],
-    additions: Vec<Step>,
+    mut additions: Vec<Step>,
 ) -> Vec<Step> {
     let leaving = leaving
         .iter()
         .filter(|ip| held.contains(ip) && !wanted.contains(ip));
-    let (first, last): (Vec<IpNetwork>, Vec<_>) =
-        leaving.partition(|old| old.is_ipv6() && wanted.iter().any(|new| new.ip() == old.ip()));
 
-    let mut steps = removal(name, held, &first);
+    let mut steps = Vec::new();
+    let mut last = Vec::new();
+    for &before in leaving {
+        match wanted
+            .iter()
+            .find(|new| new.is_ipv6() && new.ip() == before.ip())
+        {
+            Some(&ip) => {
+                additions.retain(|step| added_by(step) != Some(ip.ip()));
+                steps.push(Step::Lan(LanStep::SetPrefix {
+                    dev: name.clone(),
+                    ip,
+                    before,
+                }));
+            }
+            None => last.push(before),
+        }
+    }
+
     let mut removals = removal(name, &[held, wanted].concat(), &last);
     // The undo of an addition needs the promotion too, because the new address is the first of its subnet by then.
     if matches!(removals.first(), Some(Step::SetSysctl { .. })) {

@@ -1,0 +1,96 @@
+//! Saves and restores the preferred source of IPv6 routes, which the kernel clears when that address is deleted
+//! (`fib6_remove_prefsrc` in net/ipv6/route.c).
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteNextHopFlags};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use crate::netlink::{KernelResult, NetlinkSocket};
+
+/// The unit of a route's remaining lifetime (`USER_HZ`).
+const TICKS_PER_SECOND: u32 = 100;
+
+#[derive(Debug)]
+pub struct SourcedRoute {
+    request: RouteMessage,
+    /// Whether it follows a route with the same destination and metric, which a replacement would hit instead.
+    follows_twin: bool,
+}
+
+/// The routes of all tables that would lose this source.
+pub fn list_routes(netlink: &mut NetlinkSocket, source: IpAddr) -> KernelResult<Vec<SourcedRoute>> {
+    let mut request = RouteMessage::default();
+    request.header.address_family = AddressFamily::Inet6;
+    let source = RouteAttribute::PrefSource(source.into());
+
+    let mut routes = Vec::new();
+    let mut previous_key = None;
+    for answer in netlink.dump(&RouteNetlinkMessage::GetRoute(request))? {
+        let RouteNetlinkMessage::NewRoute(route) = answer else {
+            continue;
+        };
+        let key = Some(read_key(&route));
+        // The kernel leaves routes with a next-hop object alone.
+        let has_object = route
+            .attributes
+            .iter()
+            .any(|attribute| matches!(attribute, RouteAttribute::NhId(_)));
+        if route.attributes.contains(&source) && !has_object {
+            routes.push(SourcedRoute {
+                request: build_request(route),
+                follows_twin: key == previous_key,
+            });
+        }
+        previous_key = key;
+    }
+    Ok(routes)
+}
+
+/// # Errors
+/// `EINVAL` while the address is tentative; `EHOSTUNREACH` if the route's gateway is no longer on the link.
+pub fn restore_source(netlink: &mut NetlinkSocket, route: &SourcedRoute) -> KernelResult<()> {
+    let request = RouteNetlinkMessage::NewRoute(route.request.clone());
+    if route.follows_twin {
+        netlink.delete(&RouteNetlinkMessage::DelRoute(route.request.clone()))?;
+        return netlink.change(&request, NLM_F_CREATE);
+    }
+    netlink.change(&request, NLM_F_CREATE | NLM_F_REPLACE)
+}
+
+/// What the kernel finds the route to replace by (`fib6_add_rt2node` in net/ipv6/ip6_fib.c).
+fn read_key(route: &RouteMessage) -> (u8, Vec<RouteAttribute>) {
+    use RouteAttribute::{Destination, Priority, Source, Table};
+    let mut key = route.attributes.clone();
+    key.retain(|attribute| {
+        matches!(
+            attribute,
+            Table(_) | Destination(_) | Source(_) | Priority(_)
+        )
+    });
+    (route.header.destination_prefix_length, key)
+}
+
+/// Drops the state that the kernel reports but does not accept, such as `linkdown`.
+fn build_request(mut route: RouteMessage) -> RouteMessage {
+    route.header.flags &= RouteFlags::Onlink;
+    route.attributes.retain_mut(|attribute| {
+        match attribute {
+            RouteAttribute::CacheInfo(info) if info.expires == 0 => return false,
+            RouteAttribute::CacheInfo(info) => {
+                // The field is signed: an expired route is listed until it is collected.
+                let ticks = i32::try_from(info.expires).map_or(1, i32::unsigned_abs);
+                *attribute = RouteAttribute::Expires(ticks.div_ceil(TICKS_PER_SECOND));
+            }
+            RouteAttribute::MultiPath(hops) => {
+                for hop in hops {
+                    hop.flags &= RouteNextHopFlags::Onlink;
+                }
+            }
+            _ => {}
+        }
+        true
+    });
+    route
+}
