@@ -50,9 +50,14 @@ impl Executor<'_> {
             OvsStep::AddPort { db, port } => self
                 .switch(hears, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
-            OvsStep::SetPort { db, port, before } => self
+            OvsStep::SetPort {
+                db,
+                port,
+                before,
+                replaces,
+            } => self
                 .switch(&uninterrupted, db, |client| {
-                    ovsdb::set_port(client, port, before)
+                    ovsdb::set_port(client, port, before, replaces.as_ref())
                 })
                 .map(|()| true),
             OvsStep::DelPort { db, name, mark } => self.switch(&uninterrupted, db, |client| {

@@ -11,7 +11,8 @@ use netpipe_plan::Side;
 use netpipe_plan::kind::bridge::is_ours;
 use netpipe_plan::tunnel_step::{LinkIdentity, NewTunnel, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
-use netpipe_sys::netlink::KernelError;
+use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
+use netpipe_sys::tunnel::SeenTunnel;
 use netpipe_sys::{fdb, link, new_link, route, tunnel};
 
 impl Executor<'_> {
@@ -84,16 +85,14 @@ impl Executor<'_> {
         let found = tunnel::find(self.host, name.as_str()).or_failed(cannot)?;
         let found =
             found.ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))?;
-        tunnel::set_remote(self.host, &found, remote).or_failed(cannot)?;
 
-        if let (TunnelKind::Vxlan, Some(before)) = (found.encap.kind, found.encap.remote) {
-            // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
-            if found.dev.is_some() {
-                fdb::delete(self.host, found.link.index, remote).or_failed(cannot)?;
+        match (found.encap.kind, found.encap.remote) {
+            (TunnelKind::Vxlan, Some(before)) => {
+                set_vxlan_remote(self.host, &found, remote, before)
             }
-            fdb::delete_learnt(self.host, found.link.index, before).or_failed(cannot)?;
+            _ => tunnel::set_remote(self.host, &found, remote),
         }
-        Ok(())
+        .or_failed(cannot)
     }
 
     fn rename_tunnel(&mut self, before: &IfName, wanted: &LinkIdentity) -> Result<()> {
@@ -161,10 +160,16 @@ impl Executor<'_> {
     }
 
     fn peer(&mut self, name: &IfName, host: IpAddr, add: bool) -> Result<bool> {
-        let done = self.with_link(Side::Host, name, |netlink, index| match add {
-            true => fdb::add(netlink, index, host).map(|()| true),
-            false => fdb::delete_learnt(netlink, index, host)
-                .and_then(|()| fdb::delete(netlink, index, host)),
+        let done = self.with_link(Side::Host, name, |netlink, index| {
+            let is_changed = if add {
+                fdb::add(netlink, index, host)?;
+                true
+            } else {
+                fdb::delete_learnt(netlink, index, host)?;
+                fdb::delete(netlink, index, host)?
+            };
+            // A killed `set_vxlan_remote` may have left one.
+            fdb::delete_spare(netlink, index, host).map(|_| is_changed)
         })?;
         match done {
             Err(error) if !add && error.is_absent() => Ok(false),
@@ -174,6 +179,28 @@ impl Executor<'_> {
             }),
         }
     }
+}
+
+/// Keeps the host `before` as a further peer. The kernel deletes its flood entry (`vxlan_changelink` in
+/// drivers/net/vxlan/vxlan_core.c), so a spare one covers the gap.
+fn set_vxlan_remote(
+    netlink: &mut NetlinkSocket,
+    found: &SeenTunnel,
+    remote: IpAddr,
+    before: IpAddr,
+) -> KernelResult<()> {
+    let index = found.link.index;
+    fdb::add_spare(netlink, index, before)?;
+    let outcome =
+        tunnel::set_remote(netlink, found, remote).and_then(|()| fdb::add(netlink, index, before));
+    fdb::delete_spare(netlink, index, before)?;
+    outcome?;
+
+    // The kernel's new entry names the device, so the host's entry as a further peer would stay beside it.
+    if found.dev.is_some() {
+        fdb::delete(netlink, index, remote)?;
+    }
+    Ok(())
 }
 
 fn explain(new: &NewTunnel, error: KernelError) -> Error {

@@ -42,7 +42,7 @@ pub enum TunnelStep {
         mark: Option<String>,
         group: u32,
     },
-    /// Points a link at another host.
+    /// Points a link at another host. VXLAN keeps the earlier one as a further peer, which takes several messages.
     SetRemote {
         name: IfName,
         kind: &'static str,
@@ -137,6 +137,21 @@ impl TunnelStep {
             Self::Add(tunnel) => add_command(tunnel),
             Self::Mark { name, alias } => format!("ip link set {name} group 0 alias '{alias}'"),
             Self::Del { name, .. } => format!("ip link del {name}"),
+            Self::SetRemote {
+                name,
+                kind: "vxlan",
+                remote,
+                before,
+            } => {
+                let keep = Self::AddPeer {
+                    name: name.clone(),
+                    host: *before,
+                };
+                format!(
+                    "ip link set {name} type vxlan remote {remote}\n{}",
+                    keep.command()
+                )
+            }
             Self::SetRemote {
                 name, kind, remote, ..
             } => format!("ip link set {name} type {kind} remote {remote}"),

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use libc::{NDA_CACHEINFO, NDA_DST, NDA_LLADDR, NDA_VLAN};
+use libc::{NDA_CACHEINFO, NDA_DST, NDA_LLADDR, NDA_PORT, NDA_VLAN};
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -46,6 +46,27 @@ pub fn add(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult
 
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<bool> {
     unset(netlink, link, Mac(EVERYBODY), host)
+}
+
+/// A second flood entry for a host. The kernel tells entries apart by their UDP port, and takes port 0 for the link's
+/// own (`vxlan_xmit_one` in drivers/net/vxlan/vxlan_core.c).
+fn build_spare_entry(link: u32, host: IpAddr) -> NeighbourMessage {
+    let mut entry = message(link, Some((Mac(EVERYBODY), host)));
+    let port = DefaultNla::new(NDA_PORT, vec![0; 2]);
+    entry.attributes.push(NeighbourAttribute::Other(port));
+    entry
+}
+
+/// Keeps flooded frames going to a host while its usual entry is missing. With both entries, it gets them twice.
+pub fn add_spare(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<()> {
+    let message = RouteNetlinkMessage::NewNeighbour(build_spare_entry(link, host));
+    netlink.change(&message, NLM_F_CREATE | NLM_F_APPEND)
+}
+
+pub fn delete_spare(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> KernelResult<bool> {
+    netlink.delete(&RouteNetlinkMessage::DelNeighbour(build_spare_entry(
+        link, host,
+    )))
 }
 
 /// Has a VXLAN link send the frames for a MAC to that host, and those for everybody to it too.

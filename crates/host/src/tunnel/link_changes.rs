@@ -10,7 +10,7 @@ use netpipe_plan::tunnel_step::LinkIdentity;
 use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::{self, Have};
-use netpipe_spec::{Encap, IfName};
+use netpipe_spec::{Encap, IfName, TunnelKind};
 
 /// A link that one of the two records names, with its state in the kernel.
 struct NamedLink {
@@ -31,6 +31,7 @@ pub(super) fn plan_steps(
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut is_moved = false;
+    let mut promoted = None;
     if before.ovs {
         for port in ovs_tunnel::ports_of(ctx, before)? {
             let is_elsewhere =
@@ -41,6 +42,9 @@ pub(super) fn plan_steps(
                     .links()
                     .into_iter()
                     .find(|link| link.name.as_str() == port.name);
+                if !is_elsewhere && port.encap.remote == after.encap.remote {
+                    promoted = link.as_ref().map(|link| link.name.clone());
+                }
                 steps.extend(link.map(|link| ovs_tunnel::delete(ctx, &link)));
             }
         }
@@ -55,7 +59,25 @@ pub(super) fn plan_steps(
     } else {
         plan_kernel_steps(before, after, read_links(ctx, before, after)?)
     });
+    if let Some(promoted) = promoted {
+        merge_port_handover(&mut steps, &promoted, &after.name);
+    }
     Ok(steps)
+}
+
+/// Open vSwitch neither renames a port nor accepts two with the same ends. So the port `to` takes a peer over in the
+/// transaction that deletes the port `from`, and the datapath's flows stay valid.
+fn merge_port_handover(steps: &mut Vec<Step>, from: &IfName, to: &IfName) {
+    let replaces = steps.iter_mut().find_map(|step| match step {
+        Step::Ovs(OvsStep::SetPort { port, replaces, .. }) if port.name == *to => Some(replaces),
+        _ => None,
+    });
+    if let Some(replaces) = replaces {
+        *replaces = Some(from.clone());
+        steps.retain(
+            |step| !matches!(step, Step::Ovs(OvsStep::DelPort { name, .. }) if name == from),
+        );
+    }
 }
 
 /// The step that removes the tunnel's earlier bridge, if that was automatic and is unused now.
@@ -161,14 +183,37 @@ fn plan_kernel_steps(
     }
     steps.extend(edits);
 
+    // After a kill, the former first peer may have only its spare flood entry, which looks like the usual one.
+    if has_first_remote && let Some(first) = states.first_mut() {
+        first
+            .peers
+            .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
+    }
+
     let additions = plan::steps(before, after, &states);
-    let Some(first) = states
+    match states
         .first()
         .filter(|have| plan::is_as_recorded(after, have))
-    else {
-        return [steps, additions].concat();
-    };
+    {
+        Some(first) => {
+            steps.extend(plan_removals(before, after, first));
+            steps.extend(addresses::plan_replacement(
+                &after.name,
+                &first.addresses,
+                &before.addresses,
+                &after.addresses,
+                additions,
+            ));
+        }
+        None => steps.extend(additions),
+    }
+    steps
+}
+
+/// Removes the peers and routes that only `before` has from the tunnel's first link.
+fn plan_removals(before: &TunnelRecord, after: &TunnelRecord, first: &Have) -> Vec<Step> {
     let name = &after.name;
+    let mut steps = Vec::new();
     for host in before
         .remotes()
         .filter(|host| first.peers.contains(host) && !after.has_remote(*host))
@@ -188,25 +233,24 @@ fn plan_kernel_steps(
             to,
         }));
     }
-    steps.extend(addresses::plan_replacement(
-        name,
-        &first.addresses,
-        &before.addresses,
-        &after.addresses,
-        additions,
-    ));
     steps
 }
 
 /// Plans the step, and enters its effect in `have`. A multicast group needs a new link.
 fn plan_new_remote(have: &mut Have, after: &TunnelRecord) -> Option<Step> {
+    // Changing a Geneve link pauses all links of its UDP port (`geneve_quiesce` in drivers/net/geneve.c). A bridge
+    // port has no routes to lose, so it is recreated instead.
+    if after.encap.kind == TunnelKind::Geneve && after.bridge.is_some() {
+        return None;
+    }
     let found = have.tunnel.as_mut()?;
     let before = found.encap.remote.filter(|ip| !ip.is_multicast())?;
     let remote = after.encap.remote.filter(|ip| !ip.is_multicast())?;
 
     found.encap.remote = Some(remote);
-    have.peers.retain(|peer| *peer != before);
-    have.peers.push(remote);
+    if after.encap.kind == TunnelKind::Vxlan {
+        have.peers.extend([before, remote]);
+    }
     Some(Step::Tunnel(TunnelStep::SetRemote {
         name: after.name.clone(),
         kind: after.encap.link_kind(),

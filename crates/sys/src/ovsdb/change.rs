@@ -185,11 +185,17 @@ pub fn set_bridge(
         &cannot,
         "see the log of ovs-vswitchd",
     )
-    .map_err(|error| taken_back(error, commit(client, &[operation(before)]).map(|_| true)))
+    .map_err(|error| taken_back(error, commit_undo(client, &[operation(before)])))
 }
 
-/// Changes a port in place, so that it keeps the settings that netpipe does not know.
-pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result<()> {
+/// Changes a port in place, so that it keeps the settings that netpipe does not know. The same transaction
+/// deletes the port that it `replaces`.
+pub fn set_port(
+    client: &mut Client,
+    port: &NewPort,
+    before: &NewPort,
+    replaces: Option<&IfName>,
+) -> Result<()> {
     let name = port.name.as_str();
     let updates = |to: &NewPort| {
         let mut row = json!({});
@@ -207,27 +213,40 @@ pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result
             json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
         })
     };
+    let mut operations = updates(port).to_vec();
+    if let Some(replaced) = replaces {
+        operations.extend(build_port_deletion(client, replaced, &port.mark)?);
+    }
+
     let cannot = format!("cannot change the port `{name}`");
-    let config = commit(client, &updates(port))?.map_err(|why| taken_or_failed(&cannot, why))?;
+    let config = commit(client, &operations)?.map_err(|why| taken_or_failed(&cannot, why))?;
     await_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
-        .map_err(|error| taken_back(error, commit(client, &updates(before)).map(|_| true)))
+        .map_err(|error| taken_back(error, commit_undo(client, &updates(before))))
 }
 
 /// Deletes a port that has this mark; whether it was there. Another port of that name is
 /// somebody else's, and stays. No signal ends the wait.
 pub fn delete_port(client: &mut Client, name: &IfName, mark: &str) -> Result<bool> {
     client.listen_to(&Interrupt::default());
+    match build_port_deletion(client, name, mark)? {
+        Some(deletion) => removed(client, &[deletion], name),
+        None => Ok(false),
+    }
+}
+
+/// The database drops a port's rows with the last reference to them (RFC 7047, 3.2, "isRoot").
+fn build_port_deletion(client: &mut Client, name: &IfName, mark: &str) -> Result<Option<Value>> {
     let Some((_, port)) = read::port_of(client, name.as_str())? else {
-        return Ok(false);
+        return Ok(None);
     };
     if !port.is_of(mark) {
         tracing::info!(%name, "another port has the name, so it stays");
-        return Ok(false);
+        return Ok(None);
     }
     let reference = value::row(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::from_set([reference])]]);
-    removed(client, &[mutate("Bridge", &condition, &delete)], name)
+    Ok(Some(mutate("Bridge", &condition, &delete)))
 }
 
 /// Deletes a bridge that has this mark, or with `only_unused` only if it has no port but
@@ -304,6 +323,13 @@ fn commit(client: &mut Client, operations: &[Value]) -> Result<Result<i64, Refus
         ))
         .hint("initialize it: ovs-vsctl --no-wait init")
     })
+}
+
+/// Commits the undo of a change. A refusal is a failure too, although it comes as a result (RFC 7047, 4.1.3).
+fn commit_undo(client: &mut Client, operations: &[Value]) -> Result<bool> {
+    commit(client, operations)?
+        .map(|_| true)
+        .or_failed(|| "cannot undo the change".into())
 }
 
 /// Commits a deletion. A deletion in the database is final, so a switch that does not follow causes
