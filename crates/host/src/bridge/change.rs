@@ -54,7 +54,7 @@ pub fn set_exactly_with(
         .before
         .as_ref()
         .is_none_or(|record| !record.owns_bridge());
-    let mut record = owner::noted(ctx, name, is_new, change.before.as_ref());
+    let mut record = owner::draft_record(ctx, name, is_new, change.before.as_ref());
     record.made = Some(change.after.clone());
     let new_addresses = addresses::new(ctx, wanted, &change.steps)?;
     ctx.registry()?.replace(change.before.as_ref(), &record)?;
@@ -127,7 +127,7 @@ pub fn plan_change(ctx: &Context, wanted: &NewBridge) -> Result<Option<BridgeCha
         };
         refuse_made_elsewhere(ctx, &present.boot_id, present.host_cookie)?;
 
-        let asked = owner::asked(ctx, wanted)?;
+        let asked = owner::build_settings(ctx, wanted)?;
         let replaced = find_replaced(ctx, name, &present, &asked)?;
         let reasons = describe_changes(&present, &asked, &replaced);
         if reasons.is_empty() {
@@ -233,7 +233,7 @@ fn read_settings(
         Some(made) => made,
         None => MadeBridge {
             compose: wanted.compose,
-            ..owner::asked(ctx, &NewBridge::plain(name))?
+            ..owner::build_settings(ctx, &NewBridge::plain(name))?
         },
     };
     present.stp |= runs_stp && !wanted.stp;

@@ -116,7 +116,7 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
 
 /// Drops the MTU that the removal of a tunnel would give back to the bridge, which a change has outdated. The caller
 /// holds the bridge's lock.
-pub(crate) fn forget_noted_mtus(ctx: &Context, bridge: &IfName) -> Result<()> {
+pub(crate) fn forget_saved_mtus(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
         if tunnel.bridge.as_ref() == Some(bridge)
@@ -200,15 +200,15 @@ impl MtuLimits {
         Ok(resized)
     }
 
-    /// Resizes the attachments and the routers' links whose present MTU is meant.
+    /// Resizes the attachments and the routers' links whose present MTU passes `selects_mtu`.
     pub fn resize_ports(
         &self,
         ctx: &Context,
         earlier: u32,
-        is_meant: impl Fn(u32) -> bool,
+        selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<()> {
         let mut resized = self.list_resized(ctx, earlier)?;
-        resized.retain(|(record, _)| is_meant(record.mtu));
+        resized.retain(|(record, _)| selects_mtu(record.mtu));
         for (record, mtu) in resized {
             match check_resizable(&record, mtu) {
                 Ok(()) => resize_attachment(ctx, &record, mtu)?,
@@ -222,7 +222,7 @@ impl MtuLimits {
         run_or_undo(
             ctx,
             &mut ctx.host_netlink()?,
-            &self.plan_router_links(ctx, is_meant)?,
+            &self.plan_router_links(ctx, selects_mtu)?,
         )
     }
 
@@ -230,12 +230,12 @@ impl MtuLimits {
     fn plan_router_links(
         &self,
         ctx: &Context,
-        is_meant: impl Fn(u32) -> bool,
+        selects_mtu: impl Fn(u32) -> bool,
     ) -> Result<Vec<Step>> {
         // A gateway must not lose its IPv6 address.
         let mtu = self.port_mtu().max(LEAST_MTU_OF_IPV6);
         let mut steps = Vec::new();
-        for port in self.ports.iter().filter(|port| is_meant(port.mtu)) {
+        for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
             if let Some((store, tenant)) = port.alias.as_deref().and_then(names::of_mark)
                 && store == ctx.store_id()?
                 && let Ok(name) = port.name.parse::<IfName>()

@@ -20,8 +20,8 @@ pub fn made_as<T>(
     make: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let before = of(ctx, &wanted.name)?;
-    let mut record = noted(ctx, &wanted.name, is_new, before.as_ref());
-    let asked = asked(ctx, wanted)?;
+    let mut record = draft_record(ctx, &wanted.name, is_new, before.as_ref());
+    let asked = build_settings(ctx, wanted)?;
     record.made = Some(match record.made.filter(|_| !is_new) {
         Some(earlier) => earlier.and(asked),
         None => asked,
@@ -37,14 +37,14 @@ pub fn without_addresses(
     remove: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let before = of(ctx, name)?;
-    let mut record = noted(ctx, name, false, before.as_ref());
+    let mut record = draft_record(ctx, name, false, before.as_ref());
     if let Some(made) = &mut record.made {
         made.addresses.retain(|ip| !leaving.contains(ip));
     }
     recorded(ctx, before.as_ref(), &record, remove)
 }
 
-pub(super) fn noted(
+pub(super) fn draft_record(
     ctx: &Context,
     name: &IfName,
     is_new: bool,
@@ -58,7 +58,7 @@ pub(super) fn noted(
     record
 }
 
-pub(super) fn asked(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
+pub(super) fn build_settings(ctx: &Context, wanted: &NewBridge) -> Result<MadeBridge> {
     Ok(MadeBridge {
         boot_id: ctx.boot_id()?.to_owned(),
         host_cookie: ctx.host_cookie,

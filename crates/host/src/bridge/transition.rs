@@ -49,10 +49,16 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
         mac = None;
     }
 
+    let target = BridgeTarget {
+        parts: &parts,
+        made,
+        replaced: &replaced,
+        macs: mac.zip(link.mac),
+    };
     let mut steps = if made.ovs {
-        plan_ovs_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
+        plan_ovs_steps(ctx, &target)?
     } else {
-        plan_linux_steps(ctx, &parts, made, &replaced, mac.zip(link.mac))?
+        plan_linux_steps(ctx, &target)?
     };
 
     // Neighbours would go on sending to the old MAC, or to an address's earlier owner.
@@ -77,15 +83,19 @@ pub(super) fn plan_steps(ctx: &Context, name: &IfName, made: &MadeBridge) -> Res
     Ok(steps)
 }
 
-/// `macs` are the new MAC and the present one.
-fn plan_linux_steps(
-    ctx: &Context,
-    parts: &NewBridge,
-    made: &MadeBridge,
-    replaced: &ReplacedSettings,
+/// What a bridge of either kind is to become.
+struct BridgeTarget<'a> {
+    /// The options that a plain `bridge add` can give it.
+    parts: &'a NewBridge,
+    made: &'a MadeBridge,
+    replaced: &'a ReplacedSettings,
+    /// The new MAC and the present one, if they differ.
     macs: Option<(Mac, Mac)>,
-) -> Result<Vec<Step>> {
-    let name = &parts.name;
+}
+
+fn plan_linux_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>> {
+    let name = &target.parts.name;
+    let BridgeTarget { made, replaced, .. } = target;
     let mut found = host_bridge::existing(ctx, name)?;
     let mut steps = Vec::new();
 
@@ -107,7 +117,7 @@ fn plan_linux_steps(
             on: made.stp,
         });
     }
-    if let Some((mac, before)) = macs {
+    if let Some((mac, before)) = target.macs {
         steps.push(Step::Lan(LanStep::SetMac {
             name: name.clone(),
             mac,
@@ -140,19 +150,14 @@ fn plan_linux_steps(
         steps.extend(filtering::plan_turning_off(ctx, name)?);
     }
 
-    steps.extend(add_steps(ctx, Some(&found), parts)?);
+    steps.extend(add_steps(ctx, Some(&found), target.parts)?);
     Ok(steps)
 }
 
-fn plan_ovs_steps(
-    ctx: &Context,
-    parts: &NewBridge,
-    made: &MadeBridge,
-    replaced: &ReplacedSettings,
-    macs: Option<(Mac, Mac)>,
-) -> Result<Vec<Step>> {
+fn plan_ovs_steps(ctx: &Context, target: &BridgeTarget<'_>) -> Result<Vec<Step>> {
     use BridgeSetting::{Mac, Mtu, Stp};
-    let name = &parts.name;
+    let name = &target.parts.name;
+    let BridgeTarget { made, replaced, .. } = target;
     let Some(found) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
     };
@@ -179,7 +184,7 @@ fn plan_ovs_steps(
     if made.stp != found.bridge.stp {
         set(Stp(made.stp), Stp(found.bridge.stp));
     }
-    if let Some((mac, before)) = macs {
+    if let Some((mac, before)) = target.macs {
         set(Mac(mac), Mac(before));
     }
     if replaced.mtu.is_some() {
@@ -199,7 +204,7 @@ fn plan_ovs_steps(
         set(Mtu(made.mtu), Mtu(before));
     }
 
-    steps.extend(ovs_bridge::add_steps(ctx, Some(&found), parts)?);
+    steps.extend(ovs_bridge::add_steps(ctx, Some(&found), target.parts)?);
     Ok(steps)
 }
 
@@ -239,7 +244,7 @@ pub(super) fn commit_change(ctx: &Context, name: &IfName, made: &MadeBridge) -> 
         recorded_vlans::forget(ctx, name, nic)?;
     }
     if replaced.mtu.is_some() {
-        mtu::forget_noted_mtus(ctx, name)?;
+        mtu::forget_saved_mtus(ctx, name)?;
     }
     owner::change(ctx, name, |now| {
         // A later change may have begun.

@@ -46,7 +46,7 @@ pub fn add(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards
 /// Removes a peer, and returns whether it existed.
 ///
 /// # Errors
-/// A conflict if it is the only `--remote` of the tunnel; not found if there is no tunnel.
+/// A conflict if it is the tunnel's group or only `--remote`; not found if there is no tunnel.
 pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards) -> Result<bool> {
     let doing = format!("cannot remove the peer {host} of `{name}`");
     let promote_next_peer = |record: &TunnelRecord| {
@@ -57,11 +57,10 @@ pub fn del(ctx: &Context, name: &IfName, host: IpAddr, write_guards: WriteGuards
         after.encap.remote = Some(after.peers.remove(0));
         Ok(Some(after))
     };
-    if while_doing(&doing, || {
+    let promoted = while_doing(&doing, || {
         transition::change_tunnel(ctx, name, write_guards, promote_next_peer)
-    })?
-    .is_some()
-    {
+    })?;
+    if promoted.is_some() {
         return Ok(true);
     }
 

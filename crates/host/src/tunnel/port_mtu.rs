@@ -50,7 +50,7 @@ pub fn fit(ctx: &Context, tunnel: &TunnelRecord) {
     }
 }
 
-/// Frees the attachments that have the MTU of a tunnel which is marked for removal. Locks and failures are as for [`fit`].
+/// Raises the MTU of the attachments that a leaving tunnel has limited. Locks and failures are as for [`fit`].
 pub fn release_ports(ctx: &Context, tunnel: &TunnelRecord) {
     for record in tunnel.with_replaced() {
         let Some(bridge) = &record.bridge else {

@@ -254,6 +254,6 @@ impl TunnelTransition<'_> {
             recorded_vlans::forget(ctx, bridge, &after.name)?;
         }
         let mut resized = list_resized_bridges(before, after).into_iter();
-        resized.try_for_each(|bridge| mtu::forget_noted_mtus(ctx, bridge))
+        resized.try_for_each(|bridge| mtu::forget_saved_mtus(ctx, bridge))
     }
 }

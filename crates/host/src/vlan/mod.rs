@@ -257,9 +257,7 @@ fn refuse_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
         Some(_) => Err(Error::conflict(format!(
             "the port is the tunnel `{port}`, which has a VLAN"
         ))
-        .hint(format!(
-            "recreate the tunnel with another one: netpipe tunnel del {port}"
-        ))),
+        .hint("repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact")),
     }
 }
 
