@@ -13,7 +13,7 @@ use netpipe_plan::tunnel_step::{LinkIdentity, NewTunnel, TunnelStep};
 use netpipe_spec::{IfName, TunnelKind};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::tunnel::SeenTunnel;
-use netpipe_sys::{fdb, link, new_link, route, tunnel};
+use netpipe_sys::{fdb, link, new_link, route, tunnel, way};
 
 impl Executor<'_> {
     pub(super) fn tunnel(&mut self, step: &TunnelStep) -> Result<bool> {
@@ -25,6 +25,17 @@ impl Executor<'_> {
             TunnelStep::Del { name, mark, group } => self.del_tunnel(name, mark.as_deref(), *group),
             TunnelStep::SetRemote { name, remote, .. } => {
                 self.set_remote(name, *remote).map(|()| true)
+            }
+            TunnelStep::TakeOverPeer {
+                name, from, remote, ..
+            } => {
+                let taker = self.read_tunnel(name)?;
+                let giver = self.read_tunnel(from)?;
+                take_over_peer(self.host, &taker, giver, *remote)
+                    .or_failed(|| {
+                        format!("cannot move the peer {remote} from `{from}` to `{name}`")
+                    })
+                    .map(|()| true)
             }
             TunnelStep::Rename { wanted, before } => {
                 self.rename_tunnel(&before.name, wanted).map(|()| true)
@@ -80,11 +91,15 @@ impl Executor<'_> {
         link::delete(self.host, name).or_failed(cannot)
     }
 
+    fn read_tunnel(&mut self, name: &IfName) -> Result<SeenTunnel> {
+        tunnel::find(self.host, name.as_str())
+            .or_failed(|| format!("cannot look up the tunnel `{name}`"))?
+            .ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))
+    }
+
     fn set_remote(&mut self, name: &IfName, remote: IpAddr) -> Result<()> {
         let cannot = || format!("cannot point the tunnel `{name}` at {remote}");
-        let found = tunnel::find(self.host, name.as_str()).or_failed(cannot)?;
-        let found =
-            found.ok_or_else(|| Error::failed(format!("the tunnel `{name}` no longer exists")))?;
+        let found = self.read_tunnel(name)?;
 
         match (found.encap.kind, found.encap.remote) {
             (TunnelKind::Vxlan, Some(before)) => {
@@ -201,6 +216,34 @@ fn set_vxlan_remote(
         fdb::delete(netlink, index, remote)?;
     }
     Ok(())
+}
+
+/// The kernel refuses two GRE links with the same ends and device, but gives a packet to the closest match
+/// (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c). So the links pass through inexact settings, and
+/// one receives while the other changes.
+fn take_over_peer(
+    netlink: &mut NetlinkSocket,
+    taker: &SeenTunnel,
+    mut giver: SeenTunnel,
+    remote: IpAddr,
+) -> KernelResult<()> {
+    let mut interim = taker.clone();
+    interim.dev = match taker.dev {
+        Some(_) => None,
+        None => way::get(netlink, remote, None).ok().map(|way| way.link),
+    };
+    // Without a route to the peer, there is no traffic to keep.
+    if interim.dev != taker.dev {
+        tunnel::set_remote(netlink, &interim, remote)?;
+        fdb::flush_port(netlink, giver.link.index)?;
+    }
+
+    giver.dev = None;
+    giver.encap.local = None;
+    tunnel::set_remote(netlink, &giver, remote)?;
+    tunnel::set_remote(netlink, taker, remote)?;
+    // A link that is being deleted stops sending before its bridge forgets it.
+    fdb::flush_port(netlink, giver.link.index)
 }
 
 fn explain(new: &NewTunnel, error: KernelError) -> Error {

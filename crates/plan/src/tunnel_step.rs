@@ -49,6 +49,13 @@ pub enum TunnelStep {
         remote: IpAddr,
         before: IpAddr,
     },
+    /// Points a GRE link at the peer of the link `from`, which is then only fit for deletion: several messages.
+    TakeOverPeer {
+        name: IfName,
+        kind: &'static str,
+        from: IfName,
+        remote: IpAddr,
+    },
     /// Makes a link the first of its mesh, or one of the others.
     Rename {
         wanted: LinkIdentity,
@@ -128,7 +135,7 @@ impl TunnelStep {
             Self::DelRoute { name, to } => Self::AddRoute { name, to },
             Self::AddPeer { name, host } => Self::DelPeer { name, host },
             Self::DelPeer { name, host } => Self::AddPeer { name, host },
-            Self::Del { .. } => return None,
+            Self::Del { .. } | Self::TakeOverPeer { .. } => return None,
         })
     }
 
@@ -155,6 +162,14 @@ impl TunnelStep {
             Self::SetRemote {
                 name, kind, remote, ..
             } => format!("ip link set {name} type {kind} remote {remote}"),
+            Self::TakeOverPeer {
+                name,
+                kind,
+                from,
+                remote,
+            } => format!(
+                "ip link set {from} type {kind} local any\nip link set {name} type {kind} remote {remote}"
+            ),
             Self::Rename { wanted, before } => {
                 let LinkIdentity { name, alias, mac } = wanted;
                 let mac = mac.map(|mac| format!(" address {mac}")).unwrap_or_default();

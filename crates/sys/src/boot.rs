@@ -86,6 +86,14 @@ pub fn kernel_release() -> String {
     release.unwrap_or_default()
 }
 
+/// Before 6.2 `dev_change_name` in net/core/dev.c refuses that, and a link loses its routes when it is down.
+pub fn renames_links_that_are_up(release: &str) -> bool {
+    let mut parts = release
+        .split(['.', '-'])
+        .map(|part| part.parse::<u32>().ok());
+    (parts.next().flatten(), parts.next().flatten()) >= (Some(6), Some(2))
+}
+
 #[cfg(test)]
 mod tests {
     use nix::sched::{CloneFlags, unshare};

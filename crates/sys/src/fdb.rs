@@ -5,6 +5,9 @@ use std::net::IpAddr;
 
 use libc::{NDA_CACHEINFO, NDA_DST, NDA_LLADDR, NDA_PORT, NDA_VLAN};
 use netlink_packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::link::{
+    InfoBridgePort, InfoPortData, InfoPortKind, LinkAttribute, LinkInfo, LinkMessage,
+};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -97,6 +100,17 @@ pub fn delete_learnt(netlink: &mut NetlinkSocket, link: u32, host: IpAddr) -> Ke
     learnt
         .into_iter()
         .try_for_each(|mac| unset(netlink, link, mac, host).map(drop))
+}
+
+/// Makes a bridge forget the MACs that it has learnt on a port.
+pub fn flush_port(netlink: &mut NetlinkSocket, port: u32) -> KernelResult<()> {
+    let mut message = LinkMessage::default();
+    message.header.index = port;
+    message.attributes.push(LinkAttribute::LinkInfo(vec![
+        LinkInfo::PortKind(InfoPortKind::Bridge),
+        LinkInfo::PortData(InfoPortData::BridgePort(vec![InfoBridgePort::Flush])),
+    ]));
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
 /// The entries of all VXLAN links that were not learnt: link, MAC and host.

@@ -112,7 +112,7 @@ pub fn add(netlink: &mut NetlinkSocket, tunnel: &NewTunnel<'_>) -> KernelResult<
     netlink.create(&RouteNetlinkMessage::NewLink(message))
 }
 
-/// Points a tunnel at another host, and keeps its other settings.
+/// Points a tunnel at another host, and keeps its other settings. GRE gets those of `tunnel`.
 pub fn set_remote(
     netlink: &mut NetlinkSocket,
     tunnel: &SeenTunnel,

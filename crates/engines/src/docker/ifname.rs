@@ -17,7 +17,7 @@ use netpipe_context::{Context, links};
 use netpipe_plan::Step;
 use netpipe_resolve::{Place, Wait};
 use netpipe_spec::{IfName, Target};
-use netpipe_sys::boot::kernel_release;
+use netpipe_sys::boot::{kernel_release, renames_links_that_are_up};
 use netpipe_sys::link::Link;
 
 /// The start of Docker's name for a link that netpipe renames.
@@ -98,14 +98,6 @@ fn counted<'n>(name: &'n str, there: &[Link]) -> Option<&'n str> {
     (0..last.parse::<u8>().ok()?)
         .all(is_dockers)
         .then_some(prefix)
-}
-
-/// Before 6.2 `dev_change_name` in net/core/dev.c refuses that, and a link loses its routes when it is down.
-fn renames_links_that_are_up(release: &str) -> bool {
-    let mut parts = release
-        .split(['.', '-'])
-        .map(|part| part.parse::<u32>().ok());
-    (parts.next().flatten(), parts.next().flatten()) >= (Some(6), Some(2))
 }
 
 /// Renames the link if that is due. Docker still finds it by its own name, as an alternative one.

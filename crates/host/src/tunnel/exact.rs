@@ -1,5 +1,7 @@
 //! Gives a tunnel exactly the requested options.
 
+use std::net::IpAddr;
+
 use super::{Added, amend, draft, link_changes, mtu, port_mtu, resolve, transition, upkeep};
 use crate::bridge::mtu::MtuLimits;
 use crate::bridge::{self, repair};
@@ -140,17 +142,18 @@ fn merge_records(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
         after.mac = before.mac.or(after.mac);
     }
 
-    // The order of peers is no reason for a change, and Open vSwitch cannot rename a port.
+    // The order of peers is no reason for a change.
     let has_same_peers =
         shared_peers == before.remotes().count() && shared_peers == after.remotes().count();
     if has_same_peers && before.encap.remote.is_some() == after.encap.remote.is_some() {
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
-    } else if after.ovs {
-        let stays_first = before.encap.remote.filter(|host| after.has_remote(*host));
-        let first = stays_first
-            .or_else(|| after.remotes().find(|host| !before.has_remote(*host)))
-            .or(after.encap.remote);
+    } else if after.is_mesh() && !link_changes::can_rename_links(&after) {
+        let first = choose_first_peer(
+            &Vec::from_iter(before.remotes()),
+            &Vec::from_iter(after.remotes()),
+        )
+        .or(after.encap.remote);
         after.peers = after
             .remotes()
             .filter(|host| Some(*host) != first)
@@ -170,6 +173,13 @@ fn merge_records(before: &TunnelRecord, fresh: TunnelRecord) -> TunnelRecord {
         after.fragments = before.fragments;
     }
     after
+}
+
+/// The first peer of a mesh with which no link needs another name, if there is one.
+fn choose_first_peer(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
+    let staying = before.first().filter(|host| after.contains(host));
+    let new = after.iter().find(|host| !before.contains(host));
+    staying.or(new).copied()
 }
 
 fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> {
@@ -271,4 +281,17 @@ fn list_kept_options(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
         kept.extend(record.dev.as_ref().map(|dev| format!("the device `{dev}`")));
     }
     kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{IpAddr, choose_first_peer};
+
+    #[test]
+    fn a_peer_that_stays_keeps_its_link() {
+        let [one, two, new] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
+        assert_eq!(choose_first_peer(&[one, two], &[new, one]), Some(one));
+        assert_eq!(choose_first_peer(&[one, two], &[two, new]), Some(new));
+        assert_eq!(choose_first_peer(&[one, two], &[two]), None);
+    }
 }

@@ -11,6 +11,7 @@ use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_resolve::underlay::{self, Have};
 use netpipe_spec::{Encap, IfName, TunnelKind};
+use netpipe_sys::boot;
 
 /// A link that one of the two records names, with its state in the kernel.
 struct NamedLink {
@@ -57,7 +58,16 @@ pub(super) fn plan_steps(
     steps.extend(if after.ovs {
         ovs_tunnel::steps(ctx, before, after, is_moved)?
     } else {
-        plan_kernel_steps(before, after, read_links(ctx, before, after)?)
+        let mut found = read_links(ctx, before, after)?;
+        let mut handover = Vec::new();
+        if !can_rename_links(after) {
+            handover.extend(
+                plan_link_handover(before, after, &mut found)
+                    .into_iter()
+                    .flatten(),
+            );
+        }
+        [handover, plan_kernel_steps(before, after, found)].concat()
     });
     if let Some(promoted) = promoted {
         merge_port_handover(&mut steps, &promoted, &after.name);
@@ -134,12 +144,51 @@ fn is_reusable(before: &TunnelRecord, after: &TunnelRecord, have: &Have) -> bool
         };
         let is_in_bridge =
             have.vlans.is_some() || after.bridge.is_none() && found.link.master.is_none();
+        // A killed handover may have left a GRE link with another device.
         encap.as_kept() == after.encap.as_kept()
             && found.encap.is_over_ipv6() == after.encap.is_over_ipv6()
             && found.fragments == after.fragments
-            && (before.dev == after.dev || found.dev == have.dev)
+            && (found.dev == have.dev || before.dev == after.dev && !after.encap.kind.is_gre())
             && (before.bridge == after.bridge || is_in_bridge)
     })
+}
+
+/// Whether the tunnel's links can be renamed while they carry traffic.
+pub(super) fn can_rename_links(record: &TunnelRecord) -> bool {
+    !record.ovs && boot::renames_links_that_are_up(&boot::kernel_release())
+}
+
+/// Gives the first link of a GRE mesh, whose peer leaves, the peer of another link. Enters the effect in `found`.
+fn plan_link_handover(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    found: &mut [NamedLink],
+) -> Option<[Step; 2]> {
+    let remote = after.encap.remote?;
+    let (first, others) = found.split_first_mut()?;
+    let promoted = others
+        .iter_mut()
+        .find(|link| link.remote() == Some(remote))?;
+    let is_usable =
+        |link: &NamedLink| link.have.vlans.is_some() && is_reusable(before, after, &link.have);
+    if !after.encap.kind.is_gre()
+        || after.encap.local.is_none()
+        || after.has_remote(first.remote()?)
+        || !is_usable(first)
+        || !is_usable(promoted)
+    {
+        return None;
+    }
+
+    first.have.tunnel.as_mut()?.encap.remote = Some(remote);
+    promoted.have.tunnel = None;
+    let take_over = TunnelStep::TakeOverPeer {
+        name: after.name.clone(),
+        kind: after.encap.link_kind(),
+        from: promoted.record.name.clone(),
+        remote,
+    };
+    Some([Step::Tunnel(take_over), plan::delete(&promoted.record)])
 }
 
 /// A link stays with its peer, even if it gets another name, so that peer loses no packet.
