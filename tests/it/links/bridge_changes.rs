@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::poll::until;
-use crate::support::{Container, Host};
+use crate::support::{Container, Host, needs};
 
 pub(super) fn attach_container(host: &Host, name: &str, options: &str) -> Container {
     let container = host.container(name);
@@ -136,4 +136,112 @@ fn stp_stays_on_while_it_blocks_a_port() {
     host.netpipe(format!("{bridge} --exact"))
         .status(3)
         .stderr_has("would close a loop");
+}
+
+#[test]
+fn a_new_address_is_announced() {
+    let host = Host::new();
+    let bridge = "bridge add br0 --mac 02:00:00:00:00:01 --exact --address";
+    host.netpipe(format!("{bridge} 10.0.0.1/24")).status(0);
+    let web = attach_container(&host, "web", "br0 10.0.0.5/24");
+    assert!(web.comes_to_reach("10.0.0.1"));
+    web.sh("ip neighbour add 10.0.0.2 lladdr 02:00:00:00:00:99 dev eth1 nud stale");
+
+    host.netpipe(format!("{bridge} 10.0.0.2/24")).status(0);
+    until("the container keeps the earlier owner's MAC", || {
+        web.sh("ip neighbour show 10.0.0.2")
+            .contains("02:00:00:00:00:01")
+    });
+}
+
+#[test]
+fn a_routers_link_follows_the_mtu() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    host.netpipe("bridge add br0 --mtu 1400").status(0);
+    host.netpipe("network add lab --tenant acme --bridge br0 --subnet 10.9.0.0/24")
+        .status(0);
+    let web = attach_container(&host, "web", "net:lab");
+
+    for mtu in [9000, 1300] {
+        host.netpipe(format!("bridge add br0 --mtu {mtu} --exact"))
+            .status(0);
+        let ports = host.sh("ip -o link show master br0");
+        assert_eq!(ports.matches(&format!(" mtu {mtu} ")).count(), 2, "{ports}");
+        crate::support::wan::fits(&web, "10.9.0.1", mtu);
+        host.netpipe("check").status(0);
+    }
+}
+
+#[test]
+fn a_new_ipv6_prefix_leaves_routes_their_source() {
+    let host = Host::new();
+    let set_prefix =
+        |length: u8| host.call(format!("bridge add br0 --address fd00::1/{length} --exact"));
+    set_prefix(64).run().status(0);
+    until("the address stays tentative", || {
+        !host.sh("ip address show tentative").contains("fd00::1")
+    });
+    host.sh("ip link add nic0 up type veth peer name wire0");
+    for route in [
+        "fd01::/64 via fd00::1:2 mtu 1300 table 1000",
+        "fd02::/64 nexthop via fd00::2 weight 3 nexthop via fd00::3",
+        "fd03::/64 dev br0",
+        "fd03::/64 dev nic0",
+        "fd04::/64 dev br0 expires 900",
+    ] {
+        host.sh(&format!("ip -6 route append src fd00::1 {route}"));
+    }
+    let list_routes = || {
+        host.sh(
+            "ip -o -6 route show table all | grep '^fd0[1-4]' | sed -E 's/ linkdown|[0-9]+sec//g'",
+        )
+    };
+    let before = list_routes();
+
+    set_prefix(48).fault("fail:2").run().status(1);
+    assert_eq!(list_routes(), before);
+    set_prefix(120).run().stderr_has("gateway is outside");
+    assert_eq!(list_routes(), before);
+    assert!(host.sh("ip address show br0").contains("fd00::1/64"));
+
+    set_prefix(48).run().status(0);
+    assert_eq!(list_routes(), before);
+    host.netpipe("check").status(0);
+}
+
+#[test]
+fn a_topology_prunes_only_the_nic_that_it_added() {
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name wire0 && ip link set wire0 up && ip address add 192.0.2.1/24 dev nic0");
+    let apply = |option: &str, ports: &str| {
+        let path = host.directory().join("site.yaml");
+        fs::write(
+            &path,
+            format!("{{version: 1, name: site, bridges: {{br0: {{{ports}}}}}}}"),
+        )
+        .unwrap();
+        host.netpipe(format!("apply {option} -f {}", path.display()))
+            .status(0)
+    };
+    let is_taken = || host.sh("ip address show br0").contains("192.0.2.1/24");
+    let port = "port: [{name: nic0, take-address: true}]";
+
+    apply("", port);
+    apply("", "");
+    apply("--prune --dry-run", "").stdout_has("port del br0 nic0");
+    assert!(is_taken());
+    apply("--prune", "");
+    assert!(!is_taken() && host.sh("ip address show nic0").contains("192.0.2.1/24"));
+    assert_eq!(host.sh("ip link show master br0"), "");
+
+    apply("", port);
+    host.netpipe("bridge port add br0 nic0 --take-address")
+        .status(0);
+    apply("--prune", "");
+    assert!(is_taken());
+    apply("--prune=all", "");
+    assert!(!is_taken());
 }

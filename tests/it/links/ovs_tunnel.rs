@@ -5,7 +5,7 @@ use crate::support::{Host, ovs, stream};
 
 /// Two hosts with a switch each. The daemon's own datapath wraps frames only if the way to
 /// the other host leaves by one of its bridges; the kernel's goes by the kernel's routes.
-fn hosts() -> Wan {
+pub(super) fn hosts() -> Wan {
     let wan = Wan::new(2, 1500);
     for (nth, site) in (1..).zip(&wan.hosts) {
         site.host.start_ovs();

@@ -5,6 +5,8 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
+use nix::sys::personality::{self, Persona};
+
 use super::bridge_changes::{assert_mtu, attach_container};
 use crate::support::wan::Wan;
 use crate::support::{Container, needs};
@@ -15,11 +17,18 @@ const VXLAN: &str = "tunnel add vxlan wan --vni 7";
 fn assert_no_loss(ends: [(&Container, &str); 2], change: impl FnOnce()) {
     let [near, far] =
         ends.map(|(container, ip)| container.place().run(|| UdpSocket::bind((ip, 0)).unwrap()));
-    let exchange = move || {
+    let mut number = 0_u32;
+    let mut exchange = move || {
+        number += 1;
         for (from, to) in [(&near, &far), (&far, &near)] {
             to.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-            from.send_to(b"ping", to.local_addr().unwrap()).unwrap();
-            to.recv(&mut [0; 4]).expect("a datagram is lost");
+            from.send_to(&number.to_be_bytes(), to.local_addr().unwrap())
+                .unwrap();
+            // The duplicate of an earlier datagram must not hide a loss.
+            let mut received = [0; 4];
+            while received != number.to_be_bytes() {
+                to.recv(&mut received).expect("a datagram is lost");
+            }
         }
     };
     exchange();
@@ -62,12 +71,7 @@ fn change_around_a_peer(tunnel: &str, vlan: &str, changes: &[&str]) {
         wan.hosts[2].netpipe("tunnel del wan").status(0);
         set_remotes("192.0.2.2 --mtu 1400");
         assert!(!site.host.sh("bridge fdb; ip -d link").contains("192.0.3.2"));
-    });
-
-    // This can lose a packet: a VXLAN peer that gives up the first place is removed, and then added again.
-    set_remotes("192.0.9.2 --remote 192.0.2.2");
-
-    assert_no_loss(ends, || {
+        set_remotes("192.0.9.2 --remote 192.0.2.2");
         site.netpipe("tunnel peer del wan 192.0.9.2").status(0);
         for line in changes {
             site.netpipe(*line).status(0);
@@ -103,6 +107,159 @@ fn the_other_peer_of_a_gre_mesh_loses_no_packet() {
             "--vlan 10",
             &[trunk],
         );
+    }
+}
+
+#[test]
+fn the_other_peer_of_vxlan_loses_no_flooded_packet() {
+    if needs("vxlan") {
+        change_around_a_peer(&format!("{VXLAN} --no-learning"), "", &[]);
+    }
+}
+
+#[test]
+fn the_other_peer_of_a_geneve_mesh_loses_no_packet() {
+    if needs("geneve") {
+        replace_first_peer(
+            &Wan::new(2, 1500),
+            "geneve wan --vni 7",
+            "br0",
+            "192.0.9.2",
+            Some("192.0.8.2"),
+        );
+    }
+}
+
+/// Replaces or removes the first of two peers while the second carries traffic.
+fn replace_first_peer(
+    wan: &Wan,
+    options: &str,
+    bridge: &str,
+    first: &str,
+    successor: Option<&str>,
+) {
+    let [near, far] = [0, 1].map(|nth| &wan.hosts[nth]);
+    let ipv6 = first.contains(':');
+    let tunnel = format!("tunnel add {options} --bridge {bridge} --remote");
+    near.netpipe(format!("{tunnel} {first},{}", far.ip(ipv6)))
+        .status(0);
+    far.netpipe(format!("{tunnel} {}", near.ip(ipv6))).status(0);
+    let [web, db] = [(near, 1), (far, 2)].map(|(site, number)| {
+        let container = site.host.container("web");
+        site.netpipe(format!("attach netns:web {bridge} 10.0.0.{number}/24"))
+            .status(0);
+        container
+    });
+    assert!(web.comes_to_reach("10.0.0.2"));
+
+    assert_no_loss([(&web, "10.0.0.1"), (&db, "10.0.0.2")], || {
+        near.netpipe(match successor {
+            Some(new) => format!("{tunnel} {new},{} --exact", far.ip(ipv6)),
+            None => format!("tunnel peer del wan {first}"),
+        })
+        .status(0);
+    });
+    near.netpipe("check").status(0);
+    near.netpipe("tunnel list").stdout_lacks("wan-");
+}
+
+#[test]
+fn the_other_peer_of_open_vswitch_loses_no_packet() {
+    replace_first_peer(
+        &super::ovs_tunnel::hosts(),
+        "gre wan --key 7",
+        "ovs0",
+        "192.0.9.2",
+        None,
+    );
+}
+
+#[test]
+fn the_other_peer_loses_no_packet_before_linux_6_2() {
+    if !needs("gretap") || !needs("ip6gretap") {
+        return;
+    }
+    // The kernel calls itself 2.6 to this thread's children.
+    let usual = personality::set(Persona::from_bits_retain(libc::UNAME26)).unwrap();
+    for (options, first) in [
+        ("", "192.0.9.2"),
+        ("--dev up0", "192.0.9.2"),
+        ("", "fd00:9::2"),
+    ] {
+        let wan = Wan::new(2, 1500);
+        replace_first_peer(
+            &wan,
+            &format!("gretap wan --key 7 {options}"),
+            "br0",
+            first,
+            None,
+        );
+        let link = wan.hosts[0].host.sh("ip -d link show wan");
+        assert!(link.contains(" port_no 0x1 "), "it was renamed: {link}");
+        assert_eq!(link.contains("dev up0"), !options.is_empty(), "{link}");
+    }
+    personality::set(usual).unwrap();
+}
+
+#[test]
+fn geneve_without_a_bridge_changes_its_remote_in_place() {
+    if !needs("geneve") {
+        return;
+    }
+    let wan = Wan::new(2, 1500);
+    let [near, far] = [0, 1].map(|nth| &wan.hosts[nth].host);
+    let tunnel = "tunnel add geneve wan --vni 7 --exact --address";
+    far.netpipe(format!("{tunnel} 10.0.0.2/24 --remote 192.0.1.2"))
+        .status(0);
+    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.9.2"))
+        .status(0);
+    near.sh("ip route add 10.7.0.0/24 dev wan");
+
+    near.netpipe(format!("{tunnel} 10.0.0.1/24 --remote 192.0.2.2"))
+        .status(0);
+    near.sh("ping -n -q -c 1 -w 10 10.0.0.2");
+    assert!(near.sh("ip route").contains("10.7.0.0/24"));
+}
+
+#[test]
+fn vlan_add_refuses_a_half_changed_tunnel() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let tunnel = format!("{VXLAN} --bridge br0 --exact --remote");
+    host.netpipe(format!("{tunnel} 192.0.2.2")).status(0);
+    host.call(format!("{tunnel} 192.0.3.2,192.0.2.2"))
+        .fault("kill:1")
+        .run()
+        .killed();
+    // As if the kill had come within the step that changes the remote.
+    host.sh("bridge fdb append 00:00:00:00:00:00 dev wan dst 192.0.2.2 port 0 && ip link set wan type vxlan remote 192.0.3.2");
+
+    host.netpipe("vlan add br0 wan 10")
+        .status(3)
+        .stderr_has("check --repair");
+    host.netpipe("check --repair").status(0);
+    host.sh("bridge fdb del 00:00:00:00:00:00 dev wan dst 192.0.2.2");
+    assert!(!host.sh("bridge fdb").contains("192.0.2.2"));
+}
+
+#[test]
+fn a_narrowed_tunnel_limits_an_own_mtu_like_a_new_one() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    attach_container(host, "web", "br0 10.0.0.5/24 --mtu 1400");
+
+    for mtu in [1300, 1450, 1300] {
+        host.netpipe(format!(
+            "{VXLAN} --remote 192.0.2.2 --bridge br0 --exact --mtu {mtu}"
+        ))
+        .status(0);
+        assert_mtu(host, "web", mtu.min(1400));
     }
 }
 

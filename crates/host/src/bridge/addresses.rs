@@ -165,3 +165,30 @@ pub(super) fn split_off_removals(steps: &[Step]) -> (&[Step], &[Step]) {
     };
     steps.split_at(steps.len() - steps.iter().rev().take_while(is_removal).count())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{LanStep, Side, Step, plan_replacement, split_off_removals};
+
+    fn plan_change(old: &str, new: &str) -> Vec<Step> {
+        let name = "absent0".parse().unwrap();
+        let [old, new] = [old, new].map(|ip| ip.parse().unwrap());
+        let addition = Step::add_address(Side::Host, &name, new);
+        plan_replacement(&name, &[old], &[old], &[new], vec![addition])
+    }
+
+    #[test]
+    fn an_old_address_goes_last() {
+        let steps = plan_change("10.0.0.1/24", "10.1.0.1/24");
+        assert!(matches!(
+            split_off_removals(&steps),
+            ([Step::AddAddress { .. }], [Step::DelAddress { .. }])
+        ));
+    }
+
+    #[test]
+    fn an_ipv6_prefix_changes_in_one_step() {
+        let steps = plan_change("fd00::1/64", "fd00::1/48");
+        assert!(matches!(steps[..], [Step::Lan(LanStep::SetPrefix { .. })]));
+    }
+}

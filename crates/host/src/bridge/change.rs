@@ -469,3 +469,40 @@ impl BridgeChange {
             .map_or(Ok(()), |failed| mtu::follow_limits(ctx, name, failed))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{MadeBridge, NewBridge, ReplacedSettings, describe_changes, list_kept_options};
+
+    fn parse_settings(fields: &str) -> MadeBridge {
+        serde_json::from_str(&format!(r#"{{"boot_id":"b",{fields}}}"#)).unwrap()
+    }
+
+    #[test]
+    fn a_repeat_keeps_only_what_it_omits() {
+        let made = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
+        let wanted = NewBridge {
+            stp: true,
+            ..NewBridge::plain(&"br0".parse().unwrap())
+        };
+        assert_eq!(
+            list_kept_options(&made, &wanted),
+            ["the port `eth0`", "the MTU 1400"]
+        );
+    }
+
+    #[test]
+    fn only_a_difference_or_a_killed_command_needs_a_change() {
+        let asked = parse_settings(r#""mtu":1400"#);
+        let describe = |fields| {
+            describe_changes(
+                &parse_settings(fields),
+                &asked,
+                &ReplacedSettings::default(),
+            )
+        };
+        assert!(describe(r#""mtu":1400"#).is_empty());
+        assert_eq!(describe(r#""mtu":9000"#), ["its MTU is 9000, not 1400"]);
+        assert_eq!(describe(r#""mtu":1400,"replaces":{}"#).len(), 1);
+    }
+}

@@ -329,3 +329,103 @@ fn plan_rename(link: &mut NamedLink, wanted: &TunnelRecord) -> Option<Step> {
     };
     Some(Step::Tunnel(TunnelStep::Rename { wanted, before }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Have, NamedLink, Step, TunnelRecord, plan_kernel_steps, plan_link_handover};
+    use netpipe_spec::{PortVlans, VlanId};
+    use netpipe_sys::link::Link;
+    use netpipe_sys::tunnel::SeenTunnel;
+
+    fn build_record(kind: &str, hosts: &[u8]) -> TunnelRecord {
+        let hosts = Vec::from_iter(hosts.iter().map(|last| format!("192.0.2.{last}")));
+        let record = serde_json::json!({
+            "version": 1, "host": "h1", "name": "wan", "state": "active", "boot_id": "b", "store": "8e71a920",
+            "kind": kind, "local": "192.0.2.1", "remote": hosts[0], "peers": hosts[1..], "id": 7,
+            "ttl": 64, "tos": 0, "learning": true, "mtu": 1400, "bridge": "br0",
+        });
+        serde_json::from_value(record).unwrap()
+    }
+
+    fn build_links(record: &TunnelRecord) -> Vec<NamedLink> {
+        let build_link = |record: TunnelRecord| {
+            let link = Link {
+                alias: Some(record.mark()),
+                mtu: record.mtu,
+                up: true,
+                ..Link::default()
+            };
+            let have = Have {
+                tunnel: Some(SeenTunnel {
+                    link,
+                    encap: record.encap.clone(),
+                    dev: None,
+                    fragments: false,
+                }),
+                peers: record.remotes().collect(),
+                vlans: Some(PortVlans::default_of(Some(VlanId::DEFAULT))),
+                ..Have::default()
+            };
+            NamedLink { record, have }
+        };
+        record.links().into_iter().map(build_link).collect()
+    }
+
+    /// The names of the tunnel's steps while the kernel has the peers `present`.
+    fn list_steps(kind: &str, before: &[u8], present: &[u8], after: &[u8]) -> Vec<String> {
+        let [before, present, after] =
+            [before, present, after].map(|hosts| build_record(kind, hosts));
+        let steps = plan_kernel_steps(&before, &after, build_links(&present));
+        let names = steps.iter().filter_map(|step| match step {
+            Step::Tunnel(step) => Some(format!("{step:?}").split([' ', '(']).next()?.into()),
+            _ => None,
+        });
+        names.collect()
+    }
+
+    #[test]
+    fn the_first_vxlan_peer_is_deleted_only_if_it_leaves() {
+        assert_eq!(list_steps("vxlan", &[2], &[2], &[3, 2]), ["SetRemote"]);
+        assert_eq!(
+            list_steps("vxlan", &[2], &[2], &[3]),
+            ["SetRemote", "DelPeer"]
+        );
+    }
+
+    #[test]
+    fn a_resumed_change_does_not_trust_the_former_first_peers_entry() {
+        assert_eq!(list_steps("vxlan", &[2], &[3, 2], &[3, 2]), ["AddPeer"]);
+    }
+
+    #[test]
+    fn a_link_stays_with_its_peer() {
+        assert_eq!(
+            list_steps("gretap", &[2, 3], &[2, 3], &[3]),
+            ["Del", "Rename"]
+        );
+    }
+
+    #[test]
+    fn a_geneve_port_is_recreated_for_a_new_peer() {
+        assert_eq!(
+            list_steps("geneve", &[2], &[2], &[3]),
+            ["Del", "Add", "Mark"]
+        );
+    }
+
+    #[test]
+    fn only_a_gre_link_whose_peer_leaves_takes_another_over() {
+        let hands_over = |kind, after: &[u8]| {
+            let before = build_record(kind, &[2, 3]);
+            plan_link_handover(
+                &before,
+                &build_record(kind, after),
+                &mut build_links(&before),
+            )
+            .is_some()
+        };
+        assert!(hands_over("gretap", &[3]));
+        assert!(!hands_over("gretap", &[3, 2]));
+        assert!(!hands_over("geneve", &[3]));
+    }
+}
