@@ -133,6 +133,17 @@ impl Context {
         lock::take(&self.state_dir, "services", "all", &self.interrupt)
     }
 
+    /// Held for a whole change of a bridge or tunnel, which releases that object's own lock while attachments follow.
+    /// One lock serves all, because a bridge and its tunnels limit the same MTUs.
+    pub fn lock_link_changes(&self) -> Result<Lock> {
+        lock::take(
+            &self.state_dir,
+            "change",
+            "bridges and tunnels",
+            &self.interrupt,
+        )
+    }
+
     pub fn lock_tunnel(&self, name: &IfName) -> Result<Lock> {
         lock::take(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }

@@ -50,6 +50,7 @@ impl Object for BridgeRecord {
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
+        drop(ctx.lock_link_changes()?);
         ctx.lock_bridge(&self.name).map(drop)
     }
 
@@ -96,6 +97,7 @@ macro_rules! by_lifecycle {
         }
 
         fn await_commands(&self, ctx: &Context) -> Result<()> {
+            drop(ctx.lock_link_changes()?);
             self.lock(ctx).map(drop)
         }
     };

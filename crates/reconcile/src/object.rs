@@ -27,7 +27,7 @@ pub trait Object {
     /// The fields of `check --json` that say which one it is, beside `host`.
     fn fields(&self) -> Value;
 
-    /// Compares the record with the host. It changes nothing and takes no lock.
+    /// Compares the record with the host. It changes nothing, and waits only for a bridge or tunnel that is changing.
     fn compare(&self, checker: &mut Checker<'_>) -> Result<Diff>;
 
     /// Makes the host match the record.

@@ -74,6 +74,8 @@ impl Object for Part {
     }
 
     fn await_commands(&self, ctx: &Context) -> Result<()> {
+        // Its links follow the MTU of their bridges.
+        drop(ctx.lock_link_changes()?);
         netpipe_tenants::await_commands(ctx, self)
     }
 

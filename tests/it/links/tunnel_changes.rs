@@ -1,15 +1,20 @@
 //! A tunnel changes its options while it carries traffic.
 
+use std::fs;
 use std::net::UdpSocket;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
 use nix::sys::personality::{self, Persona};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd::Pid;
 
 use super::bridge_changes::{assert_mtu, attach_container};
+use crate::support::poll::until;
 use crate::support::wan::Wan;
-use crate::support::{Container, needs};
+use crate::support::{Container, Run, needs};
 
 const VXLAN: &str = "tunnel add vxlan wan --vni 7";
 
@@ -392,8 +397,56 @@ fn an_export_does_not_pin_the_tunnels_mtu() {
         .status(0);
 
     let path = host.directory().join("site.yaml");
-    std::fs::write(&path, host.netpipe("export").out).unwrap();
+    fs::write(&path, host.netpipe("export").out).unwrap();
     host.netpipe(format!("apply --prune=all -f {}", path.display()))
         .status(0)
         .stdout_has("0 changed");
+}
+
+fn waits_for_a_lock(pid: u32) -> bool {
+    let locks = fs::read_to_string("/proc/locks").unwrap();
+    locks
+        .lines()
+        .any(|line| line.contains("->") && line.contains(&format!(" {pid} ")))
+}
+
+#[test]
+fn a_repair_waits_for_a_running_change() {
+    if !needs("vxlan") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let host = &wan.hosts[0].host;
+    let tunnel = format!("{VXLAN} --remote 192.0.2.2 --bridge br0");
+    host.netpipe("bridge add br0").status(0);
+    host.netpipe(&tunnel).status(0);
+    attach_container(host, "web", "br0 10.0.0.5/24");
+    let finish = |child| Run::wait(child, "netpipe", Duration::from_secs(60)).status(0);
+
+    let mut mtu = 1450;
+    for command in [tunnel.as_str(), "bridge add br0"] {
+        for nth in 1.. {
+            mtu -= 1;
+            let change = host
+                .call(format!("{command} --mtu {mtu} --exact"))
+                .fault(&format!("stop:{nth}"))
+                .spawn_piped();
+            let pid = Pid::from_raw(change.id().cast_signed());
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            if !matches!(
+                waitid(Id::Pid(pid), flags).unwrap(),
+                WaitStatus::Stopped(..)
+            ) {
+                finish(change);
+                break;
+            }
+
+            let repair = host.call("check --repair").spawn_piped();
+            until("the repair does not wait", || waits_for_a_lock(repair.id()));
+            kill(pid, Signal::SIGCONT).unwrap();
+            finish(change);
+            finish(repair).stdout_lacks("did not finish");
+            assert_mtu(host, "web", mtu);
+        }
+    }
 }

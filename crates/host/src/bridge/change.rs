@@ -41,9 +41,10 @@ pub fn set_exactly_with(
     further_work: impl FnOnce() -> Result<()>,
 ) -> Result<Added> {
     let name = &wanted.name;
+    let change_lock = ctx.lock_link_changes()?;
     let lock = ctx.lock_bridge(name)?;
     let Some(change) = plan_change(ctx, wanted)? else {
-        drop(lock);
+        drop((lock, change_lock));
         let added = add_or_complete(ctx, wanted)?;
         return further_work().map(|()| added);
     };
@@ -65,7 +66,7 @@ pub fn set_exactly_with(
         .and_then(|()| executor.run(first_steps))
         .and_then(|()| recorded_vlans::settle_ports(ctx, &mut executor, name, false))
         .and_then(|()| change.refuse_loop(ctx, name));
-    // After a failure the lock stays, so that no repair finishes what is about to be undone.
+    // After a failure the lock stays, so that nothing builds on what is about to be undone.
     let lock = outcome.is_err().then_some(lock);
     let outcome = outcome
         .and_then(|()| transition::resize_attachments(ctx, name, &change.after))

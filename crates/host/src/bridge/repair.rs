@@ -28,6 +28,17 @@ struct Lack {
 
 /// Describes how the kernel's bridge differs from its record.
 pub fn drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    // The command may still be running.
+    if transition::is_under_way(record)
+        && let Ok(_change) = ctx.lock_link_changes()
+    {
+        let now = owner::of(ctx, &record.name)?;
+        return now.map_or(Ok(Vec::new()), |now| describe_drift(ctx, &now));
+    }
+    describe_drift(ctx, record)
+}
+
+fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if transition::is_under_way(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
@@ -53,6 +64,7 @@ pub fn preview(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
 
 /// Recreates a recorded bridge, or its missing parts.
 pub fn repair(ctx: &Context, name: &IfName) -> Result<()> {
+    let _change = ctx.lock_link_changes()?;
     let unfinished = transition::resume_change(ctx, name)?;
     let restored = restore_parts(ctx, name);
     if let Some(made) = unfinished {

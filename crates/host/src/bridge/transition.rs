@@ -246,8 +246,5 @@ pub(super) fn commit_change(ctx: &Context, name: &IfName, made: &MadeBridge) -> 
     if replaced.mtu.is_some() {
         mtu::forget_saved_mtus(ctx, name)?;
     }
-    owner::change(ctx, name, |now| {
-        // A later change may have begun.
-        now.replaces.take_if(|now| now == replaced);
-    })
+    owner::change(ctx, name, |now| now.replaces = None)
 }

@@ -241,6 +241,7 @@ pub fn difference(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
 /// A conflict if the tunnel is not netpipe's, or the step that failed.
 pub fn del(ctx: &Context, name: &IfName) -> Result<bool> {
     while_doing(&format!("cannot remove tunnel `{name}`"), || {
+        let _change = ctx.lock_link_changes()?;
         let Some(record) = mark_for_removal(ctx, name)? else {
             return Ok(false);
         };

@@ -45,15 +45,13 @@ pub(super) fn change_tunnel(
     write_guards: WriteGuards,
     draft: impl FnOnce(&TunnelRecord) -> Result<Option<TunnelRecord>>,
 ) -> Result<Option<TunnelRecord>> {
-    resume_change(ctx, name, write_guards)?;
+    let _change = ctx.lock_link_changes()?;
+    finish_killed_change(ctx, name, write_guards)?;
     let lock = ctx.lock_tunnel(name)?;
     ovs_tunnel::adopt(ctx, name)?;
     let Some(before) = upkeep::known(ctx, name)? else {
         return Ok(None);
     };
-    if before.replaces.is_some() {
-        return Err(changed_meanwhile());
-    }
     let Some(after) = draft(&before)? else {
         return Ok(None);
     };
@@ -71,8 +69,20 @@ pub(super) fn change_tunnel(
     Ok(Some(after))
 }
 
-/// Finishes a killed change, or undoes it if it fails. The caller holds no lock.
+/// Waits for a running change. Finishes a killed one, or undoes it if it fails. The caller holds no lock.
 pub(super) fn resume_change(ctx: &Context, name: &IfName, write_guards: WriteGuards) -> Result<()> {
+    if ctx
+        .registry()?
+        .tunnel(name)?
+        .is_none_or(|record| record.replaces.is_none())
+    {
+        return Ok(());
+    }
+    let _change = ctx.lock_link_changes()?;
+    finish_killed_change(ctx, name, write_guards)
+}
+
+fn finish_killed_change(ctx: &Context, name: &IfName, write_guards: WriteGuards) -> Result<()> {
     let lock = ctx.lock_tunnel(name)?;
     if let Some(mut after) = ctx
         .registry()?
@@ -128,8 +138,7 @@ impl TunnelTransition<'_> {
 
     fn finish_or_undo(self, lock: Lock) -> Result<()> {
         let outcome = fault::point("the record").and_then(|()| self.change_links());
-        // After a failure the lock stays, so that no repair finishes what is about to be undone.
-        let lock = outcome.is_err().then_some(lock);
+        drop(lock);
         let Err(error) = outcome.and_then(|()| self.resize_and_commit()) else {
             return Ok(());
         };
@@ -139,7 +148,7 @@ impl TunnelTransition<'_> {
         }
         let error = holder::name(self.ctx, self.after, error);
         self.ctx.interrupt.clear();
-        Err(match self.undo(lock) {
+        Err(match self.undo() {
             Ok(()) => error.hint("the previous tunnel has been restored"),
             Err(why) => error
                 .hint(format!("the previous tunnel could not be restored: {why}"))
@@ -147,8 +156,8 @@ impl TunnelTransition<'_> {
         })
     }
 
-    fn undo(self, lock: Option<Lock>) -> Result<()> {
-        let lock = lock.map_or_else(|| self.ctx.lock_tunnel(&self.after.name), Ok)?;
+    fn undo(self) -> Result<()> {
+        let lock = self.ctx.lock_tunnel(&self.after.name)?;
         let back = Self {
             before: self.after,
             after: self.before,

@@ -43,6 +43,17 @@ pub(super) fn steps(
 /// Describes how the kernel differs from the record, by the steps that a repair would run.
 pub fn drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::refuse_elsewhere(ctx, record)?;
+    // The command may still be running.
+    if record.replaces.is_some()
+        && let Ok(_change) = ctx.lock_link_changes()
+    {
+        let now = ctx.registry()?.tunnel(&record.name)?;
+        return now.map_or(Ok(Vec::new()), |now| describe_drift(ctx, &now));
+    }
+    describe_drift(ctx, record)
+}
+
+fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if record.replaces.is_some() {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
