@@ -392,7 +392,7 @@ fn plan_both_ends(
     if let Some(name) = &record.host_ifname
         && let Some(link) = links::find(&mut site.host, name)?
     {
-        steps.extend(plan_end(Side::Host, name, record.mtu, &link));
+        steps.extend(plan_end(Side::Host, name, record.port_mtu(), &link));
     }
     // The container never sends more than the host's end takes.
     if rises {
