@@ -6,7 +6,6 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::personality::{self, Persona};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
@@ -179,13 +178,24 @@ fn the_other_peer_of_open_vswitch_loses_no_packet() {
     );
 }
 
+/// From linux/personality.h.
+const UNAME26: u32 = 0x2_0000;
+
+/// Returns the thread's earlier one.
+#[allow(unsafe_code)]
+fn set_personality(persona: u32) -> u32 {
+    // SAFETY: personality(2) takes and returns only numbers.
+    let earlier = unsafe { libc::personality(persona.into()) };
+    u32::try_from(earlier).unwrap()
+}
+
 #[test]
 fn the_other_peer_loses_no_packet_before_linux_6_2() {
     if !needs("gretap") || !needs("ip6gretap") {
         return;
     }
     // The kernel calls itself 2.6 to this thread's children.
-    let usual = personality::set(Persona::from_bits_retain(libc::UNAME26)).unwrap();
+    let usual = set_personality(UNAME26);
     for (options, first) in [
         ("", "192.0.9.2"),
         ("--dev up0", "192.0.9.2"),
@@ -203,7 +213,7 @@ fn the_other_peer_loses_no_packet_before_linux_6_2() {
         assert!(link.contains(" port_no 0x1 "), "it was renamed: {link}");
         assert_eq!(link.contains("dev up0"), !options.is_empty(), "{link}");
     }
-    personality::set(usual).unwrap();
+    set_personality(usual);
 }
 
 #[test]
