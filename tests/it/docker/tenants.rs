@@ -400,11 +400,24 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
     let site = site();
     add(&site, "shop --tenant acme --subnet 10.1.0.0/24");
     let web = start(&site, "web", "--network shop --ip 10.1.0.9");
+    let others = ["db", "api"].map(|name| start(&site, name, "--network shop"));
     let grown = "shop --tenant acme --subnet 10.1.0.0/23 --exact";
     let refused = site.host.netpipe(format!("network add {grown}"));
-    refused.status(3).stderr_has("hint: stop it");
+    refused
+        .status(3)
+        .stderr_has("hint: stop it")
+        .stderr_has("cannot follow either");
 
-    web.client("stop -t 0");
+    for container in others.iter().chain([&web]) {
+        container.client("stop -t 0");
+    }
+    for option in ["", "--dry-run"] {
+        let shrunk = grown.replace("/23", "/29");
+        site.host
+            .netpipe(format!("network add {shrunk} {option}"))
+            .stderr_has("--ip: 10.1.0.9 of")
+            .status(3);
+    }
     let without_tenant = "network add shop --subnet 10.1.0.0/23 --exact";
     site.host
         .netpipe(without_tenant)
@@ -413,4 +426,8 @@ fn a_network_grows_once_dockers_containers_are_stopped() {
     add(&site, grown);
     web.client("start");
     web.sh("ip address | grep 10.1.0.9/23");
+    for (container, address) in others.iter().zip(["10.1.0.2/23", "10.1.0.3/23"]).rev() {
+        container.client("start");
+        container.sh(&format!("ip address | grep {address}"));
+    }
 }

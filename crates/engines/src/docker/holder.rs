@@ -79,9 +79,28 @@ pub(super) fn all(ctx: &Context) -> Result<Vec<Held>> {
     in_networks(ctx, &names.collect::<Vec<_>>())
 }
 
+/// The token of an address whose pool is being replaced. Its container's next start gives it the new one.
+const NEXT_POOL: &str = "next";
+
+fn is_for_pool(holder: &Holder, token: &str) -> bool {
+    holder.token == token || holder.token == NEXT_POOL
+}
+
+/// Lets stopped containers keep their addresses while Docker's copy of a network is recreated.
+pub(super) fn keep_for_next_pool(ctx: &Context, network: &NetworkName) -> Result<()> {
+    for held in in_networks(ctx, std::slice::from_ref(network))? {
+        if !held.holder.uses && held.holder.token != NEXT_POOL {
+            let mut holder = held.holder.clone();
+            holder.token = NEXT_POOL.into();
+            held.transfer(ctx, &holder)?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn in_pool(ctx: &Context, pool: &Pool) -> Result<Vec<Held>> {
     let mut held = in_networks(ctx, std::slice::from_ref(&pool.network))?;
-    held.retain(|held| held.holder.token == pool.token && pool.subnet.contains(held.ip));
+    held.retain(|held| is_for_pool(&held.holder, &pool.token) && pool.subnet.contains(held.ip));
     Ok(held)
 }
 
@@ -94,7 +113,9 @@ pub fn of_container(ctx: &Context, id: &str) -> Result<Vec<Held>> {
 /// `ReleasePool`: frees the addresses kept for a removed network's containers.
 pub(super) fn release_pool(ctx: &Context, pool: &Pool) -> Result<()> {
     for held in in_pool(ctx, pool)? {
-        held.free(ctx)?;
+        if held.holder.token != NEXT_POOL {
+            held.free(ctx)?;
+        }
     }
     pool.unregister(ctx)
 }
@@ -128,7 +149,8 @@ pub(super) fn identify(
     let now = ctx.registry()?.holder(space, ip)?;
     let now = now.and_then(|held| Holder::of(&ctx.host, &held.note?));
     let Some(now) = now else { return Ok(()) };
-    let is_old = |holder: &Holder| !holder.uses && holder.id == now.id && holder.token == now.token;
+    let is_old =
+        |holder: &Holder| !holder.uses && holder.id == now.id && is_for_pool(holder, &now.token);
     let mut old = in_networks(ctx, std::slice::from_ref(space))?;
     old.retain(|old| old.ip.is_ipv4() == ip.is_ipv4() && old.ip != ip && is_old(&old.holder));
     old.iter().try_for_each(|old| old.free(ctx))

@@ -121,6 +121,9 @@ pub fn keep(ctx: &Context, socket: &Path, name: &NetworkName) -> Result<Option<P
         if is_current(ctx, found, wanted.as_ref())? {
             return Ok(None);
         }
+        if wanted.is_some() {
+            super::holder::keep_for_next_pool(ctx, name)?;
+        }
         let removed = engine.remove_network(&found.id, &ctx.interrupt);
         removed.map_err(|error| {
             let remedy = wanted.as_ref().map(|_| UPDATE);

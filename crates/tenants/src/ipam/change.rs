@@ -18,7 +18,7 @@ use netpipe_registry::inherited::MemberSettings;
 use netpipe_registry::keys;
 use netpipe_registry::note::Note;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner, decode};
-use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, overlap, shown};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, check_host_address, listed, overlap, shown};
 
 /// Replaces a network that is still as the caller saw it, all or nothing.
 ///
@@ -46,7 +46,7 @@ pub fn replace_network(
             }
             if old.is_served() {
                 freed.make_way(&[name], |ip| {
-                    find_subnet(&new.subnets, ip).is_none() && !released.contains(&ip)
+                    !is_host_address(new, ip) && !released.contains(&ip)
                 })?;
             }
             ctx.registry()?.refuse_outside(name, new, &released)?;
@@ -182,6 +182,7 @@ pub fn admit_change(
     let members = list_affected_members(ctx, name, before, new)?;
     let original = choose_original(before, &members);
     let mut released = Vec::new();
+    let mut blocked = Vec::new();
     for member in members {
         if moving.contains(&member.owner) {
             continue;
@@ -203,16 +204,72 @@ pub fn admit_change(
             .or(overlap)
             .or(too_old)
         {
-            let error = explain_obstacle(ctx, name, &member, &obstacle);
-            return Err(match (&old.tenant, &new.tenant) {
-                (Some(tenant), None) => error.hint_instead(format!(
-                    "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all members first"
-                )),
-                _ => error,
-            });
+            blocked.push((member, obstacle));
         }
     }
-    Ok(released)
+
+    let Some(((member, obstacle), others)) = blocked.split_first() else {
+        refuse_losing_fixed_addresses(ctx, name, new)?;
+        return Ok(released);
+    };
+    let mut error = explain_obstacle(ctx, name, member, obstacle);
+    if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
+        error = error.hint_instead(format!(
+            "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all members first"
+        ));
+    }
+    if !others.is_empty() {
+        let names = others.iter().map(|(it, _)| {
+            format!(
+                "`{}`{}",
+                it.owner.target,
+                describe_host(ctx, &it.owner.host)
+            )
+        });
+        error = error.hint(format!("{} cannot follow either", listed(names)));
+    }
+    Err(error)
+}
+
+/// Empty for this host.
+fn describe_host(ctx: &Context, host: &str) -> String {
+    let other = (host != ctx.host).then(|| format!(" on host `{}`", shown(host)));
+    other.unwrap_or_default()
+}
+
+/// A stopped Docker container could never start again without the address of its `--ip`.
+fn refuse_losing_fixed_addresses(
+    ctx: &Context,
+    name: &NetworkName,
+    new: &NetworkSpec,
+) -> Result<()> {
+    let mut lost = Vec::new();
+    for (_, ip, held) in ctx.registry()?.taken(Some(name))? {
+        if let Some(Note::Docker(host, holder)) = held.note.as_deref().map(Note::from)
+            && holder.fixed
+            && !is_host_address(new, ip)
+        {
+            lost.push(format!(
+                "{ip} of `{}`{}",
+                shown(&holder.name),
+                describe_host(ctx, host)
+            ));
+        }
+    }
+    if lost.is_empty() {
+        return Ok(());
+    }
+
+    Err(Error::conflict(format!(
+        "network `{name}` would lack addresses that Docker's containers ask for with --ip: {}", listed(lost)
+    ))
+    .hint("remove those containers, run `netpipe gc` on their host, and recreate them after the change"))
+}
+
+fn is_host_address(network: &NetworkSpec, ip: IpAddr) -> bool {
+    let address =
+        find_subnet(&network.subnets, ip).and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
+    address.is_some_and(|it| check_host_address(it).is_ok())
 }
 
 /// Why a member cannot follow, as the end of a sentence.
@@ -312,8 +369,7 @@ fn find_address_obstacle(
         return Some(format!("its address {ip} would be in no subnet"));
     };
 
-    let has_broadcast = ip.is_ipv4() && subnet.prefix() < 31;
-    if has_broadcast && [subnet.network(), subnet.broadcast()].contains(&ip) {
+    if !is_host_address(new, ip) {
         return Some(format!("{ip} would be no host address of {subnet}"));
     }
     let engine = &member.engine_network.as_ref()?.name;
@@ -333,8 +389,7 @@ fn explain_obstacle(
         target,
         ifname,
     } = &member.owner;
-    let place = (*host != ctx.host).then(|| format!(" on host `{}`", shown(host)));
-    let place = place.unwrap_or_default();
+    let place = describe_host(ctx, host);
     let remedy = if member.engine_network.is_some() {
         format!("stop it{place}, repeat this command, and start it again")
     } else {

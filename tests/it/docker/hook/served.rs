@@ -86,7 +86,7 @@ shop='network add shop --tenant acme --exact'
 $netpipe $shop --subnet 10.1.0.0/24
 $netpipe agent >agent.log 2>&1 &
 trap 'kill $!; wait' EXIT
-soon '$netpipe agent status'
+soon "$netpipe agent status"
 docker run -d --name web --network none --device netpipe/net=shop local/busybox httpd -f
 # Beside Docker's own network, a port answers through a routing table.
 docker run -d --name db --hostname db --device netpipe/net=shop --label netpipe.publish=8080:80 \
