@@ -214,10 +214,10 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
 
     run_without_loss(&host, "10.0.0.2", &format!("{add} --exact"));
     host.netpipe("ip list n").stdout_lacks("::");
-    host.netpipe(format!("{add} --gateway 10.0.0.99 --exact"))
+    host.netpipe("network add n --tenant t --subnet 10.0.0.0/23 --gateway 10.0.1.1 --exact")
         .status(0);
     host.netpipe("check").status(0);
-    assert!(host.known("web").comes_to_reach("10.0.0.99"));
+    assert!(host.known("web").comes_to_reach("10.0.1.1"));
 }
 
 #[test]

@@ -202,9 +202,21 @@ fn ports(served: &Networks, routed: &[AttachmentRecord], there: &Contents) -> BT
         if let (Some(port), Some(name)) = (&record.router_port, &record.network)
             && let Some(spec) = served.networks.get(name).filter(|_| present.contains(port))
         {
-            let addresses = &record.routed_addresses();
+            // A member that has yet to follow a larger subnet needs its gateway too: without an IPv4 address, the port
+            // would lose its routes.
+            let mut addresses = record.routed_addresses();
+            for own in &mut addresses {
+                if let Some(subnet) = spec.subnets.iter().find(|it| it.contains(own.ip())) {
+                    *own = names::prefixed(own.ip(), subnet.prefix());
+                }
+            }
             let bridge = spec.layer2.then(|| names::bridge(name));
-            items.extend(port_items(port, addresses, &spec.gateways, bridge.as_ref()));
+            items.extend(port_items(
+                port,
+                &addresses,
+                &spec.gateways,
+                bridge.as_ref(),
+            ));
         }
     }
     items
