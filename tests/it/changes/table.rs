@@ -326,14 +326,15 @@ pub const LAN_NETWORK: Group = Group {
 
 pub const TENANT_NETWORK: Group = Group {
     features: &["nftables"],
-    subject: TENANT,
+    // An omitted gateway would stay as it is.
+    subject: "network shop tenant=acme subnet=10.0.0.0/24 gateway=10.0.0.1",
     after: &[MEMBER],
     rows: &["out=none > out=internet", "exit=192.0.2.9 > exit=192.0.2.1"],
     faulted: &[
         "in=web > in=none",
         "subnet=10.0.0.0/23",
         "subnet=10.0.0.0/24+fd00::/64",
-        "exclude=10.0.0.1 gateway=10.0.0.1 > exclude=10.0.0.1 gateway=10.0.0.99",
+        "exclude=10.0.0.1 gateway=10.0.0.99",
     ],
     ..EMPTY
 };

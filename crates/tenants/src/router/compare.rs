@@ -23,7 +23,7 @@ use netpipe_resolve::router::{self, Contents, OpenRouter};
 use netpipe_spec::{IfName, TenantName};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
-use netpipe_sys::{addr, netns_file, static_route};
+use netpipe_sys::{addr, netns_file, static_route, sysctl};
 
 /// Whether a router has its links to the host, its bridges, and its table, which is made last.
 pub(crate) fn seems_whole(ctx: &Context, served: &Networks, tenant: &TenantName) -> Result<bool> {
@@ -325,9 +325,13 @@ fn uplink(host: &mut NetlinkSocket, router: &Router, end: pair::End) -> Result<V
         .iter()
         .map(|it| Item::Route(it.on(Some(name.clone()))));
     has.extend(routes.clone());
-    // A tenant that loses IPv6 no longer needs its uplink to forward it.
+    // A tenant that loses IPv6 no longer needs its uplink to forward it. An interrupted change may have turned on
+    // only the forwarding.
     let without_ipv6 = Item::of_link("ipv6/conf", &name, "disable_ipv6", "1");
-    if router.outside.contains(&without_ipv6) && !has.contains(&without_ipv6) {
+    let forwards = |link: &str| {
+        sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding")).is_some_and(|it| it == "1")
+    };
+    if router.outside.contains(&without_ipv6) && forwards(name.as_str()) && !forwards("default") {
         let reset = Item::of_link("ipv6/conf", &name, "force_forwarding", "0");
         changes.push(Change::add(&Within::Host, &reset).silent());
     }
