@@ -7,7 +7,7 @@ use ipnetwork::IpNetwork;
 use crate::stand_in::LIFETIME;
 use crate::step::VethPair;
 use crate::{DevRoute, Side, Step};
-use netpipe_spec::{BridgeFlag, IfName};
+use netpipe_spec::{BridgeFlag, IfName, Mac};
 
 impl Step {
     /// The equal commands of iproute2, sysctl, iptables and arping. `enter` is what
@@ -20,11 +20,7 @@ impl Step {
                 mtu,
                 stp,
                 ..
-            } => {
-                let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
-                let stp = if *stp { " stp_state 1" } else { "" };
-                format!("ip link add {name} address {mac}{mtu} type bridge{stp}")
-            }
+            } => format_new_bridge(name, *mac, *mtu, *stp),
             Self::DelUnusedBridge { name, .. } => format!("ip link del {name}"),
             Self::DelLink { side, name, .. } => {
                 format!("{}ip link del {name}", prefix(*side, enter))
@@ -177,6 +173,12 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
          {master} {up} type veth peer name {ifname} address {mac} mtu {mtu} \
          numtxqueues 1 numrxqueues 1 netns {netns}"
     )
+}
+
+fn format_new_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> String {
+    let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
+    let stp = if stp { " stp_state 1" } else { "" };
+    format!("ip link add {name} address {mac}{mtu} type bridge{stp}")
 }
 
 fn format_stand_in(enter: &str, dev: &IfName, ip: IpNetwork) -> String {

@@ -99,7 +99,7 @@ fn a_first_port_answers_although_a_later_interface_had_the_default_route() {
 }
 
 /// Kills a change, and its reversal, after each step. `db` must reach `address` of `web` in each of these states.
-fn assert_reachable_at_each_step(host: &Host, address: &str, commands: [String; 2]) {
+fn assert_reachable_at_each_step(host: &Host, address: &str, commands: &[String; 2]) {
     let [web, db] = ["web", "db"].map(|name| host.known(name));
     let results = commands.each_ref().map(|command| {
         host.netpipe(command).status(0);
@@ -140,7 +140,7 @@ fn an_address_stays_reachable_while_it_is_reordered_or_resized() {
             .status(0);
 
         let commands = [old, new].map(|it| format!("attach netns:web br0 {it} --exact"));
-        assert_reachable_at_each_step(&host, address, commands);
+        assert_reachable_at_each_step(&host, address, &commands);
     }
 }
 
