@@ -50,14 +50,9 @@ impl Executor<'_> {
             OvsStep::AddPort { db, port } => self
                 .switch(hears, db, |client| ovsdb::add_port(client, port))
                 .map(|()| true),
-            OvsStep::SetPort {
-                db,
-                port,
-                before,
-                replaces,
-            } => self
+            OvsStep::SetPort { db, port, before } => self
                 .switch(&uninterrupted, db, |client| {
-                    ovsdb::set_port(client, port, before, replaces.as_ref())
+                    ovsdb::set_port(client, port, before)
                 })
                 .map(|()| true),
             OvsStep::DelPort { db, name, mark } => self.switch(&uninterrupted, db, |client| {

@@ -41,8 +41,6 @@ pub enum OvsStep {
         db: OvsdbRemote,
         port: Box<NewPort>,
         before: Box<NewPort>,
-        /// A port with the same mark that is deleted at the same moment. The inverse does not bring it back.
-        replaces: Option<IfName>,
     },
     DelPort {
         db: OvsdbRemote,
@@ -94,13 +92,10 @@ impl OvsStep {
                 name: port.name,
                 mark: port.mark,
             }),
-            Self::SetPort {
-                db, port, before, ..
-            } => Some(Self::SetPort {
+            Self::SetPort { db, port, before } => Some(Self::SetPort {
                 db,
                 port: before,
                 before: port,
-                replaces: None,
             }),
             Self::DelBridge { .. } | Self::DelPort { .. } | Self::WholeChecksums { .. } => None,
         }
@@ -150,18 +145,12 @@ impl OvsStep {
             Self::AddPort { db, port } => {
                 port_command(db, &format!("add-port {}", port.bridge), port)
             }
-            Self::SetPort {
-                db, port, replaces, ..
-            } => {
-                let delete = replaces
-                    .as_ref()
-                    .map(|name| format!("del-port {name} -- "))
-                    .unwrap_or_default();
+            Self::SetPort { db, port, .. } => {
                 let clear = format!("clear Port {} tag trunks vlan_mode", port.name);
                 port_command(
                     db,
                     &format!(
-                        "{delete}{clear} -- set Port {} protected=false -- set Port",
+                        "{clear} -- set Port {} protected=false -- set Port",
                         port.name
                     ),
                     port,

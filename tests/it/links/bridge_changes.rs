@@ -160,15 +160,17 @@ fn a_routers_link_follows_the_mtu() {
         return;
     }
     let host = Host::new();
-    host.netpipe("bridge add br0 --mtu 1400").status(0);
-    host.netpipe("network add lab --tenant acme --bridge br0 --subnet 10.9.0.0/24")
+    // Its VLANs need nothing of the kernel.
+    host.start_ovs();
+    host.netpipe("bridge add ovs0 --mtu 1400").status(0);
+    host.netpipe("network add lab --tenant acme --bridge ovs0 --vlan 10 --subnet 10.9.0.0/24")
         .status(0);
     let web = attach_container(&host, "web", "net:lab");
 
-    for mtu in [9000, 1300] {
-        host.netpipe(format!("bridge add br0 --mtu {mtu} --exact"))
+    for mtu in [1480, 1300] {
+        host.netpipe(format!("bridge add ovs0 --mtu {mtu} --exact"))
             .status(0);
-        let ports = host.sh("ip -o link show master br0");
+        let ports = host.sh("ip -o link show type veth");
         assert_eq!(ports.matches(&format!(" mtu {mtu} ")).count(), 2, "{ports}");
         crate::support::wan::fits(&web, "10.9.0.1", mtu);
         host.netpipe("check").status(0);

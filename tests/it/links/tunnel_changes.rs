@@ -182,7 +182,7 @@ fn the_other_peer_of_open_vswitch_loses_no_packet() {
 const UNAME26: u32 = 0x2_0000;
 
 /// Returns the thread's earlier one.
-#[allow(unsafe_code)]
+#[expect(unsafe_code, reason = "nix is built without this call")]
 fn set_personality(persona: u32) -> u32 {
     // SAFETY: personality(2) takes and returns only numbers.
     let earlier = unsafe { libc::personality(persona.into()) };

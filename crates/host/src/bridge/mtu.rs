@@ -72,7 +72,7 @@ pub fn restore_ra_guard(ctx: &Context, bridge: &IfName, earlier: u32) -> Result<
 }
 
 /// Refuses an MTU with which the kernel would delete one of these addresses of a bridge.
-pub fn refuse_losing_ipv6(bridge: &IfName, addresses: &[IpNetwork], mtu: u32) -> Result<()> {
+pub(crate) fn refuse_losing_ipv6(bridge: &IfName, addresses: &[IpNetwork], mtu: u32) -> Result<()> {
     match addresses
         .iter()
         .find(|ip| ip.is_ipv6() && mtu < LEAST_MTU_OF_IPV6)

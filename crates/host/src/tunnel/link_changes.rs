@@ -32,7 +32,7 @@ pub(super) fn plan_steps(
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
     let mut is_moved = false;
-    let mut promoted = None;
+    let mut is_promoted = false;
     if before.ovs {
         for port in ovs_tunnel::ports_of(ctx, before)? {
             let is_elsewhere =
@@ -43,9 +43,7 @@ pub(super) fn plan_steps(
                     .links()
                     .into_iter()
                     .find(|link| link.name.as_str() == port.name);
-                if !is_elsewhere && port.encap.remote == after.encap.remote {
-                    promoted = link.as_ref().map(|link| link.name.clone());
-                }
+                is_promoted |= !is_elsewhere && port.encap.remote == after.encap.remote;
                 steps.extend(link.map(|link| ovs_tunnel::delete(ctx, &link)));
             }
         }
@@ -69,24 +67,37 @@ pub(super) fn plan_steps(
         }
         [handover, plan_kernel_steps(before, after, found)].concat()
     });
-    if let Some(promoted) = promoted {
-        merge_port_handover(&mut steps, &promoted, &after.name);
+    if let Some(remote) = after.encap.remote.filter(|_| is_promoted)
+        && before.chosen_local.is_some() == after.chosen_local.is_some()
+        && let Ok(path) = underlay::path_to(&mut ctx.host_netlink()?, after, remote)
+        && let Some(local) = path.local
+    {
+        insert_port_handover(&mut steps, &after.name, local);
     }
     Ok(steps)
 }
 
-/// Open vSwitch neither renames a port nor accepts two with the same ends. So the port `to` takes a peer over in the
-/// transaction that deletes the port `from`, and the datapath's flows stay valid.
-fn merge_port_handover(steps: &mut Vec<Step>, from: &IfName, to: &IfName) {
-    let replaces = steps.iter_mut().find_map(|step| match step {
-        Step::Ovs(OvsStep::SetPort { port, replaces, .. }) if port.name == *to => Some(replaces),
+/// Lets the `first` port reach its new peer before that peer's port is deleted. Open vSwitch neither renames a port
+/// nor accepts two with the same ends (`tnl_port_add__` in ofproto/tunnel.c), so only one of them names the local end
+/// meanwhile. Doing both in one transaction loses packets.
+fn insert_port_handover(steps: &mut Vec<Step>, first: &IfName, local: IpAddr) {
+    let handover = steps.iter_mut().find_map(|step| match step {
+        Step::Ovs(OvsStep::SetPort { db, port, before }) if port.name == *first => {
+            let mut interim = port.clone();
+            interim.protected = true;
+            if interim.options.remove("local_ip").is_none() {
+                interim.options.insert("local_ip".into(), local.to_string());
+            }
+            Some(Step::Ovs(OvsStep::SetPort {
+                db: db.clone(),
+                before: std::mem::replace(before, interim.clone()),
+                port: interim,
+            }))
+        }
         _ => None,
     });
-    if let Some(replaces) = replaces {
-        *replaces = Some(from.clone());
-        steps.retain(
-            |step| !matches!(step, Step::Ovs(OvsStep::DelPort { name, .. }) if name == from),
-        );
+    if let Some(handover) = handover {
+        steps.insert(0, handover);
     }
 }
 

@@ -106,7 +106,6 @@ pub(super) fn steps(
                     db,
                     port,
                     before,
-                    replaces: None,
                 })));
             }
             None => match links::find(&mut ctx.host_netlink()?, &link.name)?.filter(|_| !anew) {

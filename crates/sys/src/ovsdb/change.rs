@@ -188,14 +188,8 @@ pub fn set_bridge(
     .map_err(|error| taken_back(error, commit_undo(client, &[operation(before)])))
 }
 
-/// Changes a port in place, so that it keeps the settings that netpipe does not know. The same transaction
-/// deletes the port that it `replaces`.
-pub fn set_port(
-    client: &mut Client,
-    port: &NewPort,
-    before: &NewPort,
-    replaces: Option<&IfName>,
-) -> Result<()> {
+/// Changes a port in place, so that it keeps the settings that netpipe does not know.
+pub fn set_port(client: &mut Client, port: &NewPort, before: &NewPort) -> Result<()> {
     let name = port.name.as_str();
     let updates = |to: &NewPort| {
         let mut row = json!({});
@@ -213,13 +207,8 @@ pub fn set_port(
             json!({ "op": "update", "table": table, "where": [["name", "==", name]], "row": row })
         })
     };
-    let mut operations = updates(port).to_vec();
-    if let Some(replaced) = replaces {
-        operations.extend(build_port_deletion(client, replaced, &port.mark)?);
-    }
-
     let cannot = format!("cannot change the port `{name}`");
-    let config = commit(client, &operations)?.map_err(|why| taken_or_failed(&cannot, why))?;
+    let config = commit(client, &updates(port))?.map_err(|why| taken_or_failed(&cannot, why))?;
     await_applied(client, config, name, &cannot, "see the log of ovs-vswitchd")
         .map_err(|error| taken_back(error, commit_undo(client, &updates(before))))
 }
@@ -228,25 +217,17 @@ pub fn set_port(
 /// somebody else's, and stays. No signal ends the wait.
 pub fn delete_port(client: &mut Client, name: &IfName, mark: &str) -> Result<bool> {
     client.listen_to(&Interrupt::default());
-    match build_port_deletion(client, name, mark)? {
-        Some(deletion) => removed(client, &[deletion], name),
-        None => Ok(false),
-    }
-}
-
-/// The database drops a port's rows with the last reference to them (RFC 7047, 3.2, "isRoot").
-fn build_port_deletion(client: &mut Client, name: &IfName, mark: &str) -> Result<Option<Value>> {
     let Some((_, port)) = read::port_of(client, name.as_str())? else {
-        return Ok(None);
+        return Ok(false);
     };
     if !port.is_of(mark) {
         tracing::info!(%name, "another port has the name, so it stays");
-        return Ok(None);
+        return Ok(false);
     }
     let reference = value::row(&port.uuid);
     let condition = json!([["ports", "includes", reference]]);
     let delete = json!([["ports", "delete", value::from_set([reference])]]);
-    Ok(Some(mutate("Bridge", &condition, &delete)))
+    removed(client, &[mutate("Bridge", &condition, &delete)], name)
 }
 
 /// Deletes a bridge that has this mark, or with `only_unused` only if it has no port but
