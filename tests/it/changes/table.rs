@@ -329,11 +329,14 @@ pub const TENANT_NETWORK: Group = Group {
     // An omitted gateway would stay as it is.
     subject: "network shop tenant=acme subnet=10.0.0.0/24 gateway=10.0.0.1",
     after: &[MEMBER],
-    rows: &["out=none > out=internet", "exit=192.0.2.9 > exit=192.0.2.1"],
+    rows: &[
+        "out=none > out=internet",
+        "exit=192.0.2.9 > exit=192.0.2.1",
+        "subnet=10.0.0.0/24+fd00::/64",
+    ],
     faulted: &[
         "in=web > in=none",
         "subnet=10.0.0.0/23",
-        "subnet=10.0.0.0/24+fd00::/64",
         "exclude=10.0.0.1 gateway=10.0.0.99",
     ],
     ..EMPTY

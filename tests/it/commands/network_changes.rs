@@ -221,6 +221,20 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
 }
 
 #[test]
+fn a_failed_gain_of_ipv6_leaves_no_forwarding_behind() {
+    let host = create_host("network add n --tenant t --subnet 10.0.0.0/24");
+    let list_switches = "grep -r . /proc/sys/net/ipv6/conf/npr1/*forwarding";
+    let before = host.sh(list_switches);
+    for point in 2..6 {
+        let change = host
+            .call("network add n --ipv6")
+            .fault(&format!("fail:{point}"));
+        change.run().stderr_has("nothing has changed");
+        assert_eq!(host.sh(list_switches), before);
+    }
+}
+
+#[test]
 fn a_failed_removal_of_a_family_gives_the_same_addresses_back() {
     let host = create_host(SMALL);
     attach(&host, "api", "");

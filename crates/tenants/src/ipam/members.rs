@@ -277,7 +277,7 @@ pub(super) mod tests {
             create_member(&create_network("10.0.0.1/24"), "10.0.0.2/24");
         let network = create_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
         assert_eq!(
-            commas(&list_missing_subnets(&member, &inherited, &network)),
+            commas(list_missing_subnets(&member, &inherited, &network)),
             "fd00::/64"
         );
 
