@@ -334,6 +334,11 @@ pub fn set_ingress(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
     replace(netlink, place, "ingress", Vec::new())
 }
 
+pub fn has_ingress_filters(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<bool> {
+    let filters = RouteNetlinkMessage::GetTrafficFilter(message(link, 0, 0xffff_0000));
+    Ok(!netlink.dump_with(&filters, |_| Some(()))?.is_empty())
+}
+
 /// Takes the root of a link away, with all below it: the kernel's default comes back. Whether
 /// it was there.
 pub fn delete_root(netlink: &mut NetlinkSocket, link: u32, handle: u32) -> KernelResult<bool> {

@@ -209,3 +209,29 @@ fn cnis_port_isolation_is_refused_beside_a_mesh() {
     before.assert_same(&host.snapshot());
     on("br1").add("web", &web);
 }
+
+#[test]
+fn it_is_not_turned_on_for_a_port_that_another_cni_plugin_filters() {
+    if !needs("nftables_netdev") {
+        return;
+    }
+    let host = Host::new();
+    let web = host.container("web");
+    let network = "network add lab --bridge br0 --subnet 10.0.0.0/24";
+    host.netpipe(network).status(0);
+    Runtime::new(&host, &json!({ "network": "lab" })).add("web", &web);
+    let port = host.sh("ip -j link show master br0 | jq -j '.[0].ifname'");
+    host.sh(&format!("tc qdisc add dev {port} ingress"));
+    host.sh(&format!(
+        "tc filter add dev {port} ingress u32 match u32 0 0 flowid 1:1"
+    ));
+
+    let secure = || host.netpipe(format!("{network} --port-security --exact"));
+    let before = host.kernel();
+    secure().status(3).stderr_has("may bypass port security");
+    before.assert_same(&host.kernel());
+
+    host.sh(&format!("tc qdisc del dev {port} ingress"));
+    secure().status(0);
+    assert!(host.sh("nft list tables netdev").contains(&port));
+}

@@ -3,9 +3,10 @@
 use ipnetwork::IpNetwork;
 
 use super::{displaced, nic_side, steps};
-use netpipe_base::Result;
-use netpipe_context::Context;
+use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::targets::site::Site;
+use netpipe_context::{Context, links};
+use netpipe_plan::port_security::SecuredPort;
 use netpipe_plan::update::{self, RouterPortSteps};
 use netpipe_plan::{
     DevRoute, PolicyStep, Side, Step, addressing, default_routes, policy_step, port_security,
@@ -15,6 +16,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_resolve::Inside;
 use netpipe_resolve::host::AttachPoint;
 use netpipe_spec::{LEAST_MTU_OF_IPV6, Sysctl};
+use netpipe_sys::qdisc;
 
 const IPV6_OF_NEW_LINKS: &str = "net/ipv6/conf/default/disable_ipv6";
 
@@ -42,6 +44,27 @@ pub fn list_sysctls(
     keys
 }
 
+/// Frames that CNI's `bandwidth` redirects skip port security. That plugin fails on a port that is secured from the
+/// start, so only a later change needs this check.
+fn refuse_redirected_port(
+    site: &mut Site<'_>,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<()> {
+    if !before.has_port_security()
+        && let Some(port) = SecuredPort::of(after).filter(|port| port.is_chained)
+        && let Some(link) = links::find(&mut site.host, &port.name)?
+        && qdisc::has_ingress_filters(&mut site.host, link.index)
+            .or_failed(|| format!("cannot read the tc filters of `{}`", port.name))?
+    {
+        let why = format!("the tc filters of `{}` may bypass port security", port.name);
+        return Err(Error::conflict(why).hint(
+            "remove the egress limit of CNI's `bandwidth` plugin, and restart the container",
+        ));
+    }
+    Ok(())
+}
+
 pub fn plan_update(
     ctx: &Context,
     site: &mut Site<'_>,
@@ -52,6 +75,7 @@ pub fn plan_update(
     if let AttachPoint::Ovs(bridge) = attach_point {
         port_security::check_switch(after, bridge)?;
     }
+    refuse_redirected_port(site, before, after)?;
     policy_step::refuse_clash(after, &site.inside)?;
 
     let router = match (attach_point, &after.router_port) {
