@@ -245,5 +245,31 @@ fn a_topology_prunes_only_the_nic_that_it_added() {
     apply("--prune", "");
     assert!(is_taken());
     apply("--prune=all", "");
-    assert!(!is_taken());
+    assert!(is_taken());
+}
+
+#[test]
+fn a_pruned_port_returns_if_its_bridge_cannot_change() {
+    let host = Host::new();
+    host.sh("ip link add nic0 up type veth peer name wire0 && ip link set wire0 up && ip address add 192.0.2.1/24 dev nic0");
+    let apply = |options: &str| {
+        let file = format!("{{version: 1, name: site, bridges: {{br0: {{{options}}}}}}}");
+        host.call("apply --prune -f -").input(&file)
+    };
+    let is_taken = || host.sh("ip address show br0").contains("192.0.2.1/24");
+    apply("port: [{name: nic0, take-address: true}]")
+        .run()
+        .status(0);
+
+    let mut step = 1;
+    while apply("stp: true")
+        .fault(&format!("fail:{step}"))
+        .run()
+        .code()
+        != Some(0)
+    {
+        assert!(is_taken() && step < 50, "after a failure of step {step}");
+        step += 1;
+    }
+    assert!(step > 1 && !is_taken());
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::repairs::Repairs;
 use super::survey::Survey;
 use super::{Action, Change, Prune, Sort};
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::messages::commands;
 use netpipe_context::{Context, links};
 use netpipe_host::bridge::change::{self, BridgeChange};
@@ -32,8 +32,8 @@ pub(super) struct Wanted {
     exact: Option<BridgeChange>,
     /// Plain ports that neither the file nor the host has any more.
     gone: Vec<IfName>,
-    /// Ports with a record of their own that pruning removes.
-    pruned: Vec<IfName>,
+    /// The ports that pruning removes, each as the request that restores it.
+    pruned: Vec<port::Request>,
     repairs: Repairs,
     pub commands: Vec<String>,
 }
@@ -59,7 +59,7 @@ pub(super) fn assess(survey: &Survey<'_>, item: &BridgeItem) -> Option<(Change, 
             wanted
                 .pruned
                 .iter()
-                .map(|nic| format!("it has the port `{nic}`")),
+                .map(|port| format!("it has the port `{}`", port.nic)),
         );
         change
             .reasons
@@ -188,16 +188,25 @@ fn gone(ctx: &Context, item: &BridgeItem, made: &MadeBridge) -> Result<Vec<IfNam
     Ok(gone)
 }
 
-fn list_pruned_ports(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<IfName>> {
+/// A port of `bridge port add` is usually the host's uplink, so it stays even with `--prune=all`.
+fn list_pruned_ports(survey: &Survey<'_>, item: &BridgeItem) -> Result<Vec<port::Request>> {
     if !survey.options.prune.removes_objects() {
         return Ok(Vec::new());
     }
     let mut records = port::records_of(survey.ctx, &item.name)?;
     records.retain(|record| {
-        survey.prunes(survey.is_own(record.topology.as_ref()))
+        survey.is_own(record.topology.as_ref())
             && item.ports.iter().all(|port| port.name != record.nic)
     });
-    Ok(records.into_iter().map(|record| record.nic).collect())
+
+    let requests = records.into_iter().map(|record| port::Request {
+        bridge: record.bridge,
+        nic: record.nic,
+        take: record.moved.is_some(),
+        confirm: None,
+        firewall: false,
+    });
+    Ok(requests.collect())
 }
 
 fn compare_ports(ctx: &Context, item: &BridgeItem, wanted: &mut Wanted) -> Result<()> {
@@ -253,7 +262,7 @@ fn request_exactly(item: &BridgeItem, record: Option<&BridgeRecord>) -> NewBridg
 fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     let name = &wanted.name;
     let mut all = Vec::new();
-    for nic in &wanted.pruned {
+    for port::Request { nic, .. } in &wanted.pruned {
         all.push(format!("netpipe bridge port del {name} {nic}"));
     }
     all.extend(match (&wanted.exact, &wanted.more) {
@@ -288,12 +297,30 @@ fn preview(ctx: &Context, wanted: &Wanted) -> Result<Vec<String>> {
     Ok(all)
 }
 
-/// The record changes before the repair, which would else restore what is about to go.
 pub(super) fn make(ctx: &Context, wanted: &Wanted) -> Result<()> {
     // These leave first: the bridge may have their MAC and MTU, and a new port may lead into the same LAN.
-    for nic in &wanted.pruned {
-        port::del(ctx, &wanted.name, nic)?;
+    let mut pruned = wanted.pruned.iter();
+    let removed = pruned.try_for_each(|it| port::del(ctx, &it.bridge, &it.nic).map(drop));
+    removed
+        .and_then(|()| change_bridge(ctx, wanted))
+        .map_err(|error| restore_ports(ctx, &wanted.pruned, error))
+}
+
+fn restore_ports(ctx: &Context, ports: &[port::Request], mut error: Error) -> Error {
+    for request in ports {
+        ctx.interrupt.clear();
+        if let Err(why) = port::add(ctx, request) {
+            error = error.hint(format!(
+                "the port `{}` could not be restored: {why}",
+                request.nic
+            ));
+        }
     }
+    error
+}
+
+/// The record changes before the repair, which would else restore what is about to go.
+fn change_bridge(ctx: &Context, wanted: &Wanted) -> Result<()> {
     if let Some(more) = &wanted.more {
         if wanted.exact.is_some() {
             return change::set_exactly_with(ctx, more, || add_ports(ctx, wanted)).map(drop);
