@@ -1,5 +1,7 @@
 //! Compares an attachment's record with the current settings of its network.
 
+use std::net::IpAddr;
+
 use ipnetwork::IpNetwork;
 
 use crate::link::nic;
@@ -86,11 +88,34 @@ fn plan_with_addresses(
         {
             updated.metric.get_or_insert(multihomed::BEHIND);
         }
+    } else if !added.is_empty() {
+        let others = ctx.registry()?.of_target(&record.owner.target)?;
+        updated
+            .gateways
+            .retain(|gateway| !displaces_default_route(record, *gateway, &others));
     }
 
     inherited.settings = settings;
     updated.inherited = Some(Box::new(inherited));
     Ok(Some(updated))
+}
+
+/// Whether the gateway of a new family would replace another interface's default route. A metric cannot prevent
+/// that, because it applies to both families.
+fn displaces_default_route(
+    record: &AttachmentRecord,
+    gateway: IpAddr,
+    others: &[AttachmentRecord],
+) -> bool {
+    let has_family = |it: &AttachmentRecord| {
+        it.gateways
+            .iter()
+            .any(|ip| ip.is_ipv4() == gateway.is_ipv4())
+    };
+    !has_family(record)
+        && others.iter().any(|other| {
+            other.owner != record.owner && other.metric == record.metric && has_family(other)
+        })
 }
 
 /// How `auto` chooses a member's addresses in a new family.

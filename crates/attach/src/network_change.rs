@@ -288,7 +288,7 @@ fn try_warn_of_members(ctx: &Context, name: &NetworkName, before: &NetworkRecord
         ),
         (
             missing_family,
-            "get no address in the new subnet, because of their --subnet, their MTU, or an engine that must restart them:",
+            "get no address in the new subnet, because their options exclude it, an earlier release attached them, or their engine must restart them:",
         ),
         (
             new_resolver,

@@ -204,10 +204,15 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
     host.netpipe("attach host net:n").status(0);
     let fixed = attach(&host, "fixed", "10.0.0.9/24");
     let narrow = attach(&host, "narrow", "--subnet 10.0.0.0/24");
+    let disabled = attach(
+        &host,
+        "disabled",
+        "--sysctl net.ipv6.conf.all.disable_ipv6=1",
+    );
 
     run_without_loss(&host, "10.0.0.2", "network add n --ipv6");
     assert!(read_addressing(&host.known("web")).contains("::2/64"));
-    for member in [fixed, narrow] {
+    for member in [fixed, narrow, disabled] {
         assert!(!read_addressing(&member).contains("default via fd"));
     }
     host.netpipe("check").status(0);
@@ -218,6 +223,23 @@ fn ipv6_reaches_the_members_that_leave_the_choice_to_their_network() {
         .status(0);
     host.netpipe("check").status(0);
     assert!(host.known("web").comes_to_reach("10.0.1.1"));
+}
+
+#[test]
+fn a_new_family_leaves_another_interface_its_default_route() {
+    let host = create_host("network add n --tenant t --subnet 10.0.0.0/24");
+    host.netpipe("network add v --tenant v --subnet 10.8.0.0/24 --ipv6")
+        .status(0);
+    host.netpipe("attach netns:web net:v --out none --default-route")
+        .status(0);
+    let web = host.known("web");
+    let show = "ip route show default; ip -6 route show default";
+    let routes = web.sh(show);
+
+    host.netpipe("network add n --ipv6").status(0);
+    web.try_sh("ip -6 address show eth1").stdout_has("::2/64");
+    assert_eq!(web.sh(show), routes);
+    host.netpipe("check").status(0);
 }
 
 #[test]

@@ -26,7 +26,8 @@ pub fn find_inheritance(
     Some(Inheritance {
         settings: original.clone(),
         own_addresses: Vec::new(),
-        own_subnets: false,
+        // The record does not say whether it had `--subnet`, so it keeps its families.
+        own_subnets: true,
         own_gateways,
         own_routes: original.default_route && record.gateways.is_empty(),
         own_port_security: record.has_port_security() && !original.port_security,
@@ -80,6 +81,12 @@ fn follows_families(record: &AttachmentRecord, inherited: &Inheritance) -> bool 
     record.auto && !inherited.own_subnets && record.engine_network.is_none()
 }
 
+fn allows_ipv6(record: &AttachmentRecord) -> bool {
+    let mut sysctls = record.sysctls.iter();
+    record.mtu >= LEAST_MTU_OF_IPV6
+        && !sysctls.any(|it| it.key.ends_with("/disable_ipv6") && it.value != "0")
+}
+
 /// The subnets of a new address family in which `auto` has yet to choose.
 pub fn list_missing_subnets(
     record: &AttachmentRecord,
@@ -91,7 +98,7 @@ pub fn list_missing_subnets(
         follows_families(record, inherited)
             && !has_family_of(&inherited.settings.subnets, subnet.ip())
             && !record.all_addresses().any(|it| subnet.contains(it.ip()))
-            && (subnet.is_ipv4() || record.mtu >= LEAST_MTU_OF_IPV6)
+            && (subnet.is_ipv4() || allows_ipv6(record))
     });
     subnets
 }
@@ -267,8 +274,18 @@ pub(super) mod tests {
             "auto": true, "addresses": Vec::from_iter(addresses.split(' ')), "gateways": network.gateways,
         });
         let record = from_value(record).unwrap();
-        let inherited = find_inheritance(&record, Some(&network.into())).unwrap();
+        let mut inherited = find_inheritance(&record, Some(&network.into())).unwrap();
+        inherited.own_subnets = false;
         (record, inherited)
+    }
+
+    #[test]
+    fn a_member_from_an_earlier_release_gains_no_family() {
+        let old = create_network("10.0.0.1/24");
+        let (member, _) = create_member(&old, "10.0.0.2/24");
+        let inherited = find_inheritance(&member, Some(&(&old).into())).unwrap();
+        let new = create_network("10.0.0.1/24 fd00::1/64");
+        assert_eq!(list_missing_subnets(&member, &inherited, &new), []);
     }
 
     #[test]
