@@ -66,11 +66,6 @@ impl StandIns {
         // A link cannot have one IPv6 address twice.
         let choose_link = |ip: IpAddr| if ip.is_ipv4() { link.index } else { LOOPBACK };
         let find_name = |index| inside.name_of(index)?.parse::<IfName>().ok();
-        let can_carry_ipv6 = link.carrier
-            && inside
-                .sysctls
-                .get(IPV6_OF_LOOPBACK)
-                .is_none_or(|it| it == "0");
 
         let mut adding = Vec::new();
         for ip in self.addresses {
@@ -78,7 +73,7 @@ impl StandIns {
             let has_copy = present.any(|it| {
                 it.ip.ip() == ip && (ip.is_ipv6() || it.ip == ip.into()) && !is_stand_in(it)
             });
-            if !has_copy && (ip.is_ipv4() || can_carry_ipv6) {
+            if !has_copy && (ip.is_ipv4() || can_cover_ipv6(dev, inside)) {
                 adding.extend(find_name(choose_link(ip)).map(|dev| Step::AddStandIn { dev, ip }));
             }
         }
@@ -109,6 +104,11 @@ impl StandIns {
         }
         (adding, deleting)
     }
+}
+
+pub(crate) fn can_cover_ipv6(dev: &IfName, inside: &Inside) -> bool {
+    let disabled = inside.sysctls.get(IPV6_OF_LOOPBACK);
+    inside.link(dev).is_some_and(|link| link.carrier) && disabled.is_none_or(|it| it == "0")
 }
 
 fn is_stand_in(address: &Address) -> bool {

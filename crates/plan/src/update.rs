@@ -184,9 +184,12 @@ pub fn plan_addresses(
 
     let demoted = find_demoted_addresses(before, after, missing, inside);
 
-    // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c).
+    // The kernel may strip the source of these routes (`rt6_remove_prefsrc` in net/ipv6/route.c). It spares those of
+    // other links while the address has a stand-in.
+    let own_link = inside.link(dev).map(|link| link.index);
     let sourced = inside.routes.iter().filter(|route| {
         !route.multipath
+            && (Some(route.link) == own_link || !stand_in::can_cover_ipv6(dev, inside))
             && !route.is_from_kernel()
             && route.metric != stand_in::METRIC
             && resized.iter().any(|own| Some(own.ip()) == route.source)

@@ -173,6 +173,46 @@ fn the_containers_own_routes_outlast_a_new_prefix_length() {
 }
 
 #[test]
+fn a_route_of_another_link_outlasts_a_killed_change_of_its_source() {
+    let host = Host::new();
+    let web = host.container("web");
+    attach_web(&host, "br0 fd00::5/64").status(0);
+    web.sh(
+        "set -e; ip link add own0 up type veth peer name own1; ip link set own1 up
+        ip route add fd07::/64 dev own0 src fd00::5",
+    );
+
+    for step in 1.. {
+        let change = host.call("attach netns:web br0 fd00::5/60 --exact");
+        let run = change.fault(&format!("kill:{step}")).run();
+        host.netpipe("check --repair").status(0);
+        web.try_sh("ip -6 route show fd07::/64")
+            .stdout_has("src fd00::5");
+        if run.signal().is_none() {
+            run.status(0);
+            break;
+        }
+        attach_web(&host, "br0 fd00::5/64 --exact").status(0);
+    }
+}
+
+#[test]
+fn a_neighbour_inherits_a_narrow_mtu_on_a_bridge_with_ipv6() {
+    let host = Host::new();
+    host.container("web");
+    let db = host.container("db");
+    host.netpipe("bridge add br0 --address fd00::1/64")
+        .status(0);
+    attach_web(&host, "br0 10.0.0.5/24 --mtu 1200").status(0);
+    host.netpipe("attach netns:db br0 10.0.0.6/24").status(0);
+    db.try_sh("ip link show eth1").stdout_has("mtu 1200");
+
+    attach_web(&host, "br0 10.0.0.5/24 --exact").status(0);
+    assert_eq!(list_mtus(&host), "1500 1500 1500");
+    host.try_sh("ip -6 address").stdout_has("fd00::1/64");
+}
+
+#[test]
 fn a_narrow_port_costs_its_bridge_no_ipv6_setting() {
     let host = Host::new();
     host.container("web");

@@ -97,6 +97,26 @@ fn find_least_port_mtu(
     Ok(None)
 }
 
+/// On a bridge that [`find_least_port_mtu`] holds at 1280, a new IPv4 attachment inherits the MTU of the narrowest
+/// container, which would drop its larger frames.
+fn inherit_narrow_mtu(
+    ctx: &Context,
+    request: &Attachment,
+    record: &mut AttachmentRecord,
+) -> Result<()> {
+    if request.mtu.is_none()
+        && record.mtu == LEAST_MTU_OF_IPV6
+        && request.static_addresses().all(|it| it.ip.is_ipv4())
+    {
+        let neighbours = ctx.registry()?.users_of(&record.link)?;
+        let narrow = neighbours
+            .iter()
+            .filter(|it| it.owner != record.owner && it.least_port_mtu.is_some());
+        record.mtu = narrow.map(|it| it.mtu).fold(record.mtu, u32::min);
+    }
+    Ok(())
+}
+
 impl Draft {
     /// Drafts the record for a request in a target that has `records`. Chooses names, and reserves
     /// nothing.
@@ -118,7 +138,7 @@ impl Draft {
             .as_ref()
             .map(|_| veth::end(ctx, site, &owner, request));
         let (cookie, peer) = (site.inside.cookie, peer.transpose()?);
-        let record = record(
+        let mut record = record(
             request,
             owner,
             cookie,
@@ -127,6 +147,7 @@ impl Draft {
             peer,
             &common.networks,
         )?;
+        inherit_narrow_mtu(ctx, request, &mut record)?;
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
             container: site.place.container.clone(),

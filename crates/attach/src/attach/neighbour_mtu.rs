@@ -43,7 +43,7 @@ impl NeighbourResize {
 
         let mut neighbours = ctx.registry()?.users_of(&record.link)?;
         neighbours.retain(|it| {
-            it.kind == LinkKind::Bridge && it.own_mtu == Some(false) && it.mtu == inherited
+            it.kind == LinkKind::Bridge && it.own_mtu == Some(false) && it.port_mtu() == inherited
         });
         let changing = Vec::from_iter(
             neighbours
