@@ -446,12 +446,11 @@ fn replace(
     request: &Attachment,
     record: &AttachmentRecord,
 ) -> Result<Outcome> {
-    access::admit(ctx, &request.lists(), request.network.as_ref()).map_err(|error| match record
-        .lists()
-        .is_empty()
-    {
-        true => error,
-        false => error.hint("to drop the access lists, omit them and pass --exact"),
+    access::admit(ctx, &request.lists(), request.network.as_ref()).map_err(|error| {
+        if record.lists().is_empty() {
+            return error;
+        }
+        error.hint("to drop the access lists, omit them and pass --exact")
     })?;
     services::admit::admit_in(ctx, &request.services, request.network.as_ref()).map_err(
         |error| match request.services == record.service_names() {

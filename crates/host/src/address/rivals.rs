@@ -177,10 +177,8 @@ fn refuse_for_gateway(ctx: &Context, taken: &Taken) -> Result<()> {
         .hint("specify another gateway; `netpipe ip list` shows the addresses that are taken");
     let gone = held.host().filter(|host| *host != ctx.host);
     let error = gone.map(retire::hint).into_iter().fold(error, Error::hint);
-    Err(match is_bound {
-        true => error,
-        false => {
-            error.hint("if it is the router, repeat its `attach` command with --reserved --exact")
-        }
-    })
+    if is_bound {
+        return Err(error);
+    }
+    Err(error.hint("if it is the router, repeat its `attach` command with --reserved --exact"))
 }

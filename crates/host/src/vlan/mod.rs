@@ -135,9 +135,10 @@ fn edit(
             steps = amendment.steps(ctx)?;
             Ok(amendment)
         };
-        match dry_run {
-            true => draft(&tunnel).map(drop)?,
-            false => amend::change(ctx, port, amend::KEEP_GUARDS, draft).map(drop)?,
+        if dry_run {
+            draft(&tunnel)?;
+        } else {
+            amend::change(ctx, port, amend::KEEP_GUARDS, draft)?;
         }
         return Ok(commands(&steps, ""));
     }
