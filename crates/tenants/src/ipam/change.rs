@@ -6,7 +6,11 @@ use ipnetwork::IpNetwork;
 
 use super::members::{
     choose_original, find_inheritance, find_moved_gateway, find_subnet, has_family_of,
-    is_left_behind, preview_settings,
+    preview_settings,
+};
+use super::obstacle::{
+    changes_segment, changes_subnet, describe_host, describe_router_change, explain_obstacle,
+    find_obstacle, find_overlap, is_host_address,
 };
 use super::{network, register, stopped};
 use crate::{access, exit};
@@ -17,8 +21,8 @@ use netpipe_registry::docker::DockerNetwork;
 use netpipe_registry::inherited::MemberSettings;
 use netpipe_registry::keys;
 use netpipe_registry::note::Note;
-use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner, decode};
-use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, check_host_address, listed, overlap, shown};
+use netpipe_registry::record::{AttachmentRecord, NetworkRecord, Owner};
+use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, listed, shown};
 
 /// Replaces a network that is still as the caller saw it, all or nothing.
 ///
@@ -131,29 +135,6 @@ pub fn affects_members(old: &NetworkSpec, new: &NetworkSpec) -> bool {
             .any(|it| !has_family_of(&old.subnets, it.ip()))
 }
 
-fn changes_segment(old: &NetworkSpec, new: &NetworkSpec) -> bool {
-    old.bridge != new.bridge || old.vlan != new.vlan
-}
-
-/// Whether one of the old subnets gets another size or gateway.
-fn changes_subnet(old: &NetworkSpec, new: &NetworkSpec, subnet: IpNetwork) -> bool {
-    !new.subnets.contains(&subnet) || old.gateway_for(subnet) != new.gateway_for(subnet)
-}
-
-/// Names a change of netpipe's own gateway that no member can follow in place.
-fn describe_router_change(old: &NetworkSpec, new: &NetworkSpec) -> Option<&'static str> {
-    let is_served = old.is_served() || new.is_served();
-    let changes = [
-        (old.tenant != new.tenant, "its tenant"),
-        (old.internal != new.internal, "--internal"),
-        (old.layer2 != new.layer2, "--layer2"),
-        (old.nat && !new.nat, "--nat"),
-        (is_served && changes_segment(old, new), "its bridge or VLAN"),
-    ];
-    let mut changes = changes.into_iter();
-    changes.find_map(|(differs, what)| differs.then_some(what))
-}
-
 /// Refuses a change that a member on any host, or a network of Docker's, could not follow. Changes nothing.
 /// Returns the addresses that the members will release.
 pub fn admit_change(
@@ -231,12 +212,6 @@ pub fn admit_change(
     Err(error)
 }
 
-/// Empty for this host.
-fn describe_host(ctx: &Context, host: &str) -> String {
-    let other = (host != ctx.host).then(|| format!(" on host `{}`", shown(host)));
-    other.unwrap_or_default()
-}
-
 /// A stopped Docker container could never start again without the address of its `--ip`.
 fn refuse_losing_fixed_addresses(
     ctx: &Context,
@@ -264,143 +239,6 @@ fn refuse_losing_fixed_addresses(
         "network `{name}` would lack addresses that Docker's containers ask for with --ip: {}", listed(lost)
     ))
     .hint("remove those containers, run `netpipe gc` on their host, and recreate them after the change"))
-}
-
-fn is_host_address(network: &NetworkSpec, ip: IpAddr) -> bool {
-    let address =
-        find_subnet(&network.subnets, ip).and_then(|it| IpNetwork::new(ip, it.prefix()).ok());
-    address.is_some_and(|it| check_host_address(it).is_ok())
-}
-
-/// Why a member cannot follow, as the end of a sentence.
-fn find_obstacle(
-    member: &AttachmentRecord,
-    updated: &AttachmentRecord,
-    old: &NetworkSpec,
-    new: &NetworkSpec,
-) -> Option<String> {
-    if let Some(what) = describe_router_change(old, new) {
-        return Some(format!("cannot follow a change of {what}"));
-    }
-
-    let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
-    let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
-    if is_left_behind(member, &old.into(), new) || gains_bridge && !is_in_new {
-        let vlan = member.access_vlan().map(|id| format!("VLAN {id} of "));
-        let vlan = vlan.unwrap_or_default();
-        return Some(format!("would stay behind in {vlan}`{}`", member.link));
-    }
-
-    let mut addresses = updated.addresses.iter();
-    if let Some(why) = addresses.find_map(|it| find_address_obstacle(member, it.ip(), old, new)) {
-        return Some(why);
-    }
-
-    let reaches = |record: &AttachmentRecord, ip| find_subnet(&record.addresses, ip).is_some();
-    let next_hops = updated.routes.iter().filter_map(|route| route.via);
-    let mut routers = next_hops.chain(updated.gateways.iter().copied());
-    let has_moved =
-        |ip| old.is_served() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
-    if let Some(ip) =
-        routers.find(|ip| has_moved(*ip) || reaches(member, *ip) && !reaches(updated, *ip))
-    {
-        return Some(format!("would no longer reach its own gateway {ip}"));
-    }
-
-    let loses_family =
-        |ip| has_family_of(&member.addresses, ip) && !has_family_of(&updated.addresses, ip);
-    if let Some(port) = member
-        .publish
-        .iter()
-        .find(|it| it.address.is_some_and(loses_family))
-    {
-        return Some(format!("would have no address for its port {port}"));
-    }
-    let loses_gateway = |ip: &IpAddr| {
-        !loses_family(*ip)
-            && updated
-                .gateways
-                .iter()
-                .all(|it| it.is_ipv4() != ip.is_ipv4())
-    };
-    let loses_all = updated.gateways.is_empty() && !member.gateways.is_empty();
-    if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
-        return Some("needs the gateway for its --default-route".into());
-    }
-    let secured = updated.config().check_port_security(Some(member.kind));
-    secured.err().map(|error| error.to_string())
-}
-
-/// A container whose interfaces have overlapping subnets could not be attached again at its next start.
-fn find_overlap(
-    ctx: &Context,
-    member: &AttachmentRecord,
-    updated: &AttachmentRecord,
-) -> Result<Option<String>> {
-    if member.same_subnet || member.addresses == updated.addresses {
-        return Ok(None);
-    }
-
-    let prefix = keys::of_target(&member.owner.host, &member.owner.target);
-    for pair in ctx.records.kv()?.prefix(&prefix)? {
-        let other: AttachmentRecord = decode(&pair.key, &pair.value)?;
-        let overlaps = |record: &AttachmentRecord| {
-            let mut own = record.addresses.iter();
-            own.any(|own| other.all_addresses().any(|it| overlap(*own, *it)))
-        };
-        if other.network != member.network && overlaps(updated) && !overlaps(member) {
-            return Ok(Some(format!(
-                "would overlap the subnet of its `{}`",
-                other.owner.ifname
-            )));
-        }
-    }
-    Ok(None)
-}
-
-fn find_address_obstacle(
-    member: &AttachmentRecord,
-    ip: IpAddr,
-    old: &NetworkSpec,
-    new: &NetworkSpec,
-) -> Option<String> {
-    find_subnet(&old.subnets, ip).filter(|it| changes_subnet(old, new, *it))?;
-    let Some(subnet) = find_subnet(&new.subnets, ip) else {
-        return Some(format!("its address {ip} would be in no subnet"));
-    };
-
-    if !is_host_address(new, ip) {
-        return Some(format!("{ip} would be no host address of {subnet}"));
-    }
-    let engine = &member.engine_network.as_ref()?.name;
-    Some(format!(
-        "its {engine} cannot change the subnet or gateway of a running container"
-    ))
-}
-
-fn explain_obstacle(
-    ctx: &Context,
-    name: &NetworkName,
-    member: &AttachmentRecord,
-    obstacle: &str,
-) -> Error {
-    let Owner {
-        host,
-        target,
-        ifname,
-    } = &member.owner;
-    let place = describe_host(ctx, host);
-    let remedy = if member.engine_network.is_some() {
-        format!("stop it{place}, repeat this command, and start it again")
-    } else {
-        format!("detach it first{place}: netpipe detach {target} {ifname}")
-    };
-
-    Error::conflict(format!(
-        "`{target}`{place} is in network `{name}`, and {obstacle}"
-    ))
-    .hint(remedy)
-    .hint(format!("`netpipe network show {name}` lists all members"))
 }
 
 /// Docker cannot change a network, so its next containers would get the old subnet and gateway. The agent recreates
@@ -486,7 +324,7 @@ pub fn refuse_stranding_docker(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ipam::members::tests::{create_member, create_network};
+    use crate::ipam::members::tests::create_network;
 
     #[test]
     fn only_a_further_subnet_of_a_family_leaves_members_alone() {
@@ -494,30 +332,6 @@ mod tests {
         assert!(!affects("10.0.0.1/24 10.1.0.1/24"));
         for new in ["10.0.0.1/23", "10.0.0.9/24", "10.0.0.1/24 fd00::1/64"] {
             assert!(affects(new), "{new}");
-        }
-    }
-
-    #[test]
-    fn a_member_keeps_what_it_depends_on() {
-        let old = create_network("10.0.0.1/24 fd00::1/64");
-        let (mut member, inherited) = create_member(&old, "10.0.0.127/24 fd00::2/64");
-        member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
-        member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
-
-        for (new, why) in [
-            ("10.0.0.1/23 fd00::9/64", "none"),
-            ("10.0.0.1/25 fd00::1/64", "no host address"),
-            ("10.0.0.1/26 fd00::1/64", "in no subnet"),
-            ("10.0.0.9/24 fd00::1/64", "its own gateway"),
-            ("10.0.0.1/24", "for its port"),
-        ] {
-            let new = create_network(new);
-            let updated = preview_settings(&member, &inherited, &new);
-            let found = find_obstacle(&member, &updated, &old, &new);
-            assert!(
-                found.as_deref().unwrap_or("none").contains(why),
-                "{why}: {found:?}"
-            );
         }
     }
 }

@@ -7,6 +7,7 @@ pub mod declared;
 pub mod defaults;
 pub mod members;
 pub mod network;
+mod obstacle;
 mod register;
 pub mod served;
 mod stopped;
