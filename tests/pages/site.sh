@@ -150,8 +150,8 @@ answered on h2 netpipe attach site-acme-1 net:acme 10.0.0.2/24 --alias web-h2 --
 is_isolated h2
 
 say "h2 is renumbered to 192.0.2.4"
-# shellcheck disable=SC2016 # the page's command substitution has to run on h1 too
-answered block docs/site.md 'h1# netpipe kv member update' 's/\$\(/$(on h1 /' >/dev/null
+member=$(retry on h1 netpipe kv member list | awk -F , '/ h2,/ {print $1}')
+answered block docs/site.md 'h1# netpipe kv member update' "s/8e9e05c52164694d/$member/" >/dev/null
 cp -a h1/etc/netpipe/tls h2/etc/netpipe
 on h2 sh -ec 'ip address del 192.0.2.2/24 dev eth0; ip address add 192.0.2.4/24 dev eth0'
 renumber='s/192\.0\.2\.2/192.0.2.4/g'
