@@ -64,7 +64,8 @@ $compose -p it up -d
 $netpipe agent >agent.log 2>&1 &
 trap 'kill $!; wait' EXIT
 soon 'docker exec web nslookup -type=a store. 10.1.0.1 | grep "Address: 10.1.0.[2-9]"'
-$netpipe check
+# The agent answers before it has given `both` its default route.
+soon "$netpipe check"
 "#;
 
 const CHANGED_NETWORK: &str = r#"
