@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::Instant;
 
 use crate::dhcp::Unanswered;
-use crate::{fault, pretend};
+use crate::{fault, pretend, vlan_tracking};
 use netpipe_base::{Context, Error, Result};
 use netpipe_plan::nic_step::NicStep;
 use netpipe_plan::port_security::SecuredPort;
@@ -82,6 +82,7 @@ impl<'a> Executor<'a> {
             }
             fault::point("a step")?;
         }
+        vlan_tracking::follow_steps(self.host, steps);
         self.interrupt.check()
     }
 
@@ -93,23 +94,27 @@ impl<'a> Executor<'a> {
                 failed.push((step.clone(), error));
             }
         }
+        vlan_tracking::follow_steps(self.host, steps);
         failed
     }
 
     /// Runs a step that deletes something if that is what it is taken for; whether it did.
     pub fn run_one(&mut self, step: &Step) -> Result<bool> {
         let done = self.apply(step)?;
+        vlan_tracking::follow_steps(self.host, std::slice::from_ref(step));
         fault::point("a step").map(|()| done)
     }
 
     pub fn roll_back(&mut self) -> Leftover {
         let mut failed = Leftover::new();
-        while let Some(step) = self.undo.pop() {
+        let steps = std::mem::take(&mut self.undo);
+        for step in steps.iter().rev() {
             tracing::debug!(command = step.command("@target"), "undo");
-            if let Err(error) = self.apply(&step) {
-                failed.push((step, error));
+            if let Err(error) = self.apply(step) {
+                failed.push((step.clone(), error));
             }
         }
+        vlan_tracking::follow_steps(self.host, &steps);
         failed
     }
 
@@ -223,6 +228,7 @@ impl<'a> Executor<'a> {
             | Step::SetUp { .. }
             | Step::SetMtu { .. }
             | Step::SetStp { .. }
+            | Step::SetSnooping { .. }
             | Step::Rename { .. }
             | Step::SetFlag { .. }
             | Step::SetMac { .. }

@@ -29,5 +29,6 @@ mod steps;
 mod tunnel;
 mod veth;
 mod vlan;
+pub mod vlan_tracking;
 
 pub use apply::{Executor, Leftover};

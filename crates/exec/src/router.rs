@@ -246,6 +246,7 @@ fn add(netlink: &mut NetlinkSocket, item: &Item) -> KernelResult<bool> {
         Item::Master(name, bridge) => link::index(netlink, bridge.as_str())
             .and_then(|index| link::set_master(netlink, name, index)),
         Item::Mtu(name, mtu) => link::set_mtu(netlink, name, *mtu),
+        Item::NoSnooping(name) => link::set_snooping(netlink, name, false),
         Item::Up(name) => link::set_up(netlink, name),
         Item::Fdb(name, mac, to) => link::index(netlink, name.as_str())
             .and_then(|index| fdb::set(netlink, index, *mac, *to)),

@@ -47,6 +47,7 @@ impl Executor<'_> {
             Step::SetMtu {
                 side, name, mtu, ..
             } => link::set_mtu(self.netlink(*side)?, name, *mtu),
+            Step::SetSnooping { name, on } => link::set_snooping(self.host, name, *on),
             Step::SetStp { name, on } => link::set_stp(self.host, name, *on),
             Step::Rename { name, before } => {
                 link::rename(self.netlink(Side::Target)?, before, name)

@@ -41,6 +41,7 @@ impl Step {
             Self::SetMtu {
                 side, name, mtu, ..
             } => format!("{}ip link set {name} mtu {mtu}", prefix(*side, enter)),
+            Self::SetSnooping { name, on } => format_snooping(name, *on),
             Self::SetStp { name, on } => {
                 format!("ip link set {name} type bridge stp_state {}", u8::from(*on))
             }
@@ -178,7 +179,14 @@ fn veth_command(pair: &VethPair, enter: &str) -> String {
 fn format_new_bridge(name: &IfName, mac: Mac, mtu: Option<u32>, stp: bool) -> String {
     let mtu = mtu.map(|mtu| format!(" mtu {mtu}")).unwrap_or_default();
     let stp = if stp { " stp_state 1" } else { "" };
-    format!("ip link add {name} address {mac}{mtu} type bridge{stp}")
+    format!("ip link add {name} address {mac}{mtu} type bridge{stp} mcast_snooping 0")
+}
+
+fn format_snooping(bridge: &IfName, on: bool) -> String {
+    format!(
+        "ip link set {bridge} type bridge mcast_snooping {}",
+        u8::from(on)
+    )
 }
 
 fn format_stand_in(enter: &str, dev: &IfName, ip: IpNetwork) -> String {

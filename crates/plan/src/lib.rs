@@ -29,6 +29,7 @@ pub mod tunnel_step;
 pub mod update;
 pub mod veth_step;
 pub mod vlan_step;
+pub mod vlan_tracking;
 
 pub use dhcp_step::DhcpStep;
 pub use exit_step::ExitStep;

@@ -47,6 +47,10 @@ impl SecuredPort {
         })
     }
 
+    pub fn allows_source(&self, address: IpAddr) -> bool {
+        self.addresses.contains(&address)
+    }
+
     /// TCP from the first address passes two rules. A tagged frame has none of the accepted EtherTypes.
     pub fn chains(&self) -> [NftChain; 3] {
         let own = |kind: u16| Frame(6, [&self.mac.0[..], &kind.to_be_bytes()].concat());

@@ -173,6 +173,7 @@ fn item_command(item: &Item, adds: bool) -> String {
             format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
         }
         Item::Mtu(link, mtu) => format!("ip link set {link} mtu {mtu}"),
+        Item::NoSnooping(link) => format!("ip link set {link} type bridge mcast_snooping 0"),
         Item::Up(link) => format!("ip link set {link} up"),
         Item::Address(link, ip) => format!("ip address {verb} {ip} dev {link}"),
         Item::Route(route) => format!("ip {}route {verb} {route} proto static", family(route.to)),

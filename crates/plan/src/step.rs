@@ -104,6 +104,11 @@ pub enum Step {
         name: IfName,
         on: bool,
     },
+    /// Turns a bridge's multicast snooping on or off.
+    SetSnooping {
+        name: IfName,
+        on: bool,
+    },
     /// Turns a switch of a bridge, or of its port, on or off.
     SetFlag {
         name: IfName,
@@ -280,6 +285,7 @@ impl Step {
                 before: Some(port),
             },
             Self::UnsecurePort(port) => Self::SecurePort { port, before: None },
+            Self::SetSnooping { name, on } => Self::SetSnooping { name, on: !on },
             Self::SetStp { name, on } => Self::SetStp { name, on: !on },
             Self::SetFlag { name, flag, on } => Self::SetFlag {
                 name,

@@ -1,10 +1,12 @@
 //! The kinds of recorded things, in their order.
 
+use crate::bridging::Bridging;
 use crate::object::{Object, Objects, Pruned, objects};
 use crate::{attachment, devices, host, orphans, ovs_orphans, records, router};
 use netpipe_attach::stray;
 use netpipe_base::Result;
 use netpipe_context::Context;
+use netpipe_exec::vlan_tracking;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_spec::TenantName;
@@ -32,7 +34,7 @@ pub enum Kind {
     Router,
     /// With its leases.
     Attachment,
-    /// The firewall rules that the attachments of one bridge share, and the tables of port security.
+    /// The firewall rules that the attachments of one bridge share, and the tables of port security and VLANs.
     Rules,
     /// A direct route, with its firewall rules. It may leave by a port's bridge.
     Route,
@@ -119,7 +121,11 @@ impl Kind {
             Self::Hub => router::hub(ctx)?,
             Self::Router => router::routers(ctx)?,
             Self::Records => records::all(ctx)?,
-            Self::Rules => attachment::rules(ctx)?,
+            Self::Rules => {
+                let mut all = attachment::rules(ctx)?;
+                all.extend(objects(Bridging::find(ctx)?.map(Ok)));
+                all
+            }
             Self::Port => objects(registry.singles::<PortRecord>(&prefix)?),
             Self::Route => objects(registry.singles::<DirectRouteRecord>(&prefix)?),
         })
@@ -152,6 +158,9 @@ impl Kind {
                 ovs_orphans::collect(ctx, force, pruned)?;
                 orphans::rules(ctx, pruned)?;
                 crate::port_security::remove_unused(ctx, pruned)?;
+                pruned
+                    .errors
+                    .extend(vlan_tracking::update_table(&mut ctx.host_netlink()?).err());
                 orphans::addresses(ctx, pruned)
             }
             _ => Ok(()),

@@ -5,6 +5,7 @@
 //! agent differ only in the objects that they choose, and in when they act.
 
 mod attachment;
+mod bridging;
 mod claim;
 mod devices;
 mod fabric_ports;

@@ -84,6 +84,8 @@ pub fn names(ctx: &Context, object: &dyn Object) -> Vec<String> {
 pub enum Topic {
     /// The host's link of this name.
     Link(String),
+    /// The ports of any bridge, and their VLANs.
+    BridgePorts,
     /// The host's addresses, routes, forwarding and tunnel peers.
     Routing,
     /// The same without forwarding, whose settings the kernel reports for every new link.

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use crate::bridging::Bridging;
 use crate::kind::Kind;
 use crate::object::{Diff, Object, Pruned, Remedy, Removal, Topic};
 use crate::{attachment, services, twice};
@@ -177,6 +178,15 @@ pub fn check(
                 one.diff = diff;
             }
         }
+    }
+
+    // It follows from what the other repairs have left. It has no record, so it is listed only if it differs.
+    if !matches!(scope, Scope::Target(_)) {
+        let bridging = Box::new(Bridging {
+            includes_plain_bridges: repair,
+        });
+        let compared = reconcile(ctx, &mut checker, Kind::Rules, bridging, repair)?;
+        findings.extend(compared.diff.remedy.is_some().then_some(compared));
     }
     Ok(findings)
 }

@@ -44,6 +44,7 @@ pub struct Link {
     pub peer_netns: Option<i32>,
     pub group: u32,
     pub stp: bool,
+    pub snooping: Snooping,
     pub nf_call: NfCall,
     /// Whether the kernel was built with VLAN filtering for bridges.
     pub knows_vlans: bool,
@@ -63,6 +64,19 @@ pub struct Link {
     pub flags: Vec<BridgeFlag>,
     /// Whether it has IPv6, if only to have it disabled by a setting.
     pub ipv6: bool,
+}
+
+/// A bridge's multicast snooping (net/bridge/br_multicast.c).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Snooping {
+    #[default]
+    Off,
+    /// The kernel's default: it stops flooding in all VLANs once it hears a querier in any.
+    Passive,
+    /// It sends queries itself, but only into its own untagged VLAN.
+    Querying,
+    /// Each VLAN has its own querier (`mcast_vlan_snooping`).
+    PerVlan,
 }
 
 /// Whether br_netfilter hands a bridge's frames to a family's filters although it does not
@@ -160,9 +174,11 @@ pub struct NewBridge<'a> {
     pub birth: Option<&'a str>,
 }
 
-/// Makes a bridge, down and without ports: `ip link add NAME … type bridge`.
+/// Makes a bridge, down, and without ports or multicast snooping: `ip link add NAME … type bridge`.
 pub fn add_bridge(netlink: &mut NetlinkSocket, bridge: &NewBridge<'_>) -> KernelResult<()> {
-    let mut builder = LinkBridge::new(bridge.name.as_str()).address(bridge.mac.0.to_vec());
+    let mut builder = LinkBridge::new(bridge.name.as_str())
+        .address(bridge.mac.0.to_vec())
+        .mcast_snooping(false);
     if let Some(mtu) = bridge.mtu {
         builder = builder.mtu(mtu);
     }
@@ -269,6 +285,11 @@ pub fn set_stp(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> Kernel
         false => BridgeStpState::Disabled,
     };
     let message = LinkBridge::new(bridge.as_str()).stp_state(state).build();
+    netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
+}
+
+pub fn set_snooping(netlink: &mut NetlinkSocket, bridge: &IfName, on: bool) -> KernelResult<()> {
+    let message = LinkBridge::new(bridge.as_str()).mcast_snooping(on).build();
     netlink.change(&RouteNetlinkMessage::NewLink(message), 0)
 }
 
@@ -433,9 +454,13 @@ const AF_INET6: u16 = libc::AF_INET6 as u16;
 const IFLA_BR_STP_STATE: u16 = 5;
 const IFLA_BR_VLAN_FILTERING: u16 = 7;
 const IFLA_BR_VLAN_PROTOCOL: u16 = 8;
+const IFLA_BR_MCAST_SNOOPING: u16 = 23;
+const IFLA_BR_MCAST_QUERIER: u16 = 25;
 const IFLA_BR_NF_CALL_IPTABLES: u16 = 36;
 const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
 const IFLA_BR_VLAN_DEFAULT_PVID: u16 = 39;
+const IFLA_BR_MULTI_BOOLOPT: u16 = 46;
+const BR_BOOLOPT_MCAST_VLAN_SNOOPING: u32 = 1;
 const IFLA_MACVLAN_MODE: u16 = 1;
 const IFLA_MACVLAN_MACADDR: u16 = 4;
 const IFLA_MACVLAN_MACADDR_DATA: u16 = 5;
@@ -546,6 +571,18 @@ fn read_bridge(link: &mut Link, data: Attributes<'_>) {
     let state = data.find(IFLA_BR_STP_STATE).and_then(number);
     link.stp = state.is_some_and(|state| state != 0);
     let is_set = |kind| data.find(kind) == Some(&[1]);
+    let options = data
+        .find(IFLA_BR_MULTI_BOOLOPT)
+        .and_then(|it| number(it.get(..4)?));
+    link.snooping = if !is_set(IFLA_BR_MCAST_SNOOPING) {
+        Snooping::Off
+    } else if options.is_some_and(|bits| bits >> BR_BOOLOPT_MCAST_VLAN_SNOOPING & 1 == 1) {
+        Snooping::PerVlan
+    } else if is_set(IFLA_BR_MCAST_QUERIER) {
+        Snooping::Querying
+    } else {
+        Snooping::Passive
+    };
     link.nf_call = NfCall {
         v4: is_set(IFLA_BR_NF_CALL_IPTABLES),
         v6: is_set(IFLA_BR_NF_CALL_IP6TABLES),

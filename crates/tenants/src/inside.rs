@@ -9,6 +9,7 @@ use netpipe_plan::{RouterStep, Step, Within};
 use netpipe_resolve::router::Contents;
 use netpipe_spec::IfName;
 use netpipe_sys::addr::Address;
+use netpipe_sys::link::Snooping;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns_file;
 
@@ -42,6 +43,8 @@ fn items(there: &Contents) -> BTreeSet<Item> {
         let master = link.master.and_then(name);
         all.extend(master.map(|bridge| Item::Master(own.clone(), bridge)));
         all.extend(link.is_bridge().then(|| Item::Bridge(own.clone())));
+        let floods = link.is_bridge() && link.snooping == Snooping::Off;
+        all.extend(floods.then(|| Item::NoSnooping(own.clone())));
         let is_uplink = link.name == names::UPLINK;
         all.extend(is_uplink.then(|| Item::Mtu(own.clone(), link.mtu)));
         all.extend(link.up.then_some(Item::Up(own)));

@@ -172,7 +172,10 @@ impl Source {
                 }
             }
             Event::LinkGone(link) => [self.links.remove(&link.index), Some(*link)],
-            Event::Port(link) => [None, Some(*link).filter(|it| it.master != Some(it.index))],
+            Event::Port(link) => {
+                self.changed.insert(Topic::BridgePorts);
+                [None, Some(*link).filter(|it| it.master != Some(it.index))]
+            }
             Event::Forwarding => return self.changed.extend([Topic::Routing]),
             Event::Routing => return self.changed.extend([Topic::Routing, Topic::Routes]),
             Event::AddressGone(index) => {

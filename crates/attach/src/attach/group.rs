@@ -307,6 +307,7 @@ fn is_shared(step: &Step) -> bool {
             | AddRules(_)
             | AwaitForwarding { .. }
             | Ovs(_)
+            | Step::SetSnooping { .. }
             | Vlan(VlanStep::SetFiltering { .. })
     )
 }

@@ -177,6 +177,9 @@ pub(crate) fn fit_plain_port(
         vlans,
         ..before.clone()
     };
+    if let Some(warning) = mesh::describe_shared_learning(&joined) {
+        ctx.warn(warning);
+    }
     mtu::adjust(ctx, &mut ctx.host_netlink()?, &before, &mut joined)?;
     if joined.mtu != before.mtu {
         change(ctx, port, KEEP_GUARDS, |record| {

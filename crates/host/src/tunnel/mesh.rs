@@ -48,7 +48,29 @@ pub(super) fn check(
     if let Some(bridge) = record.bridge.as_ref().filter(|_| !is_same) {
         warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
     }
+    if before.and_then(describe_shared_learning).is_none() {
+        warnings.extend(describe_shared_learning(record));
+    }
     Ok(warnings)
+}
+
+/// The warning for a VXLAN trunk to several hosts. The kernel learns one host for each MAC and VNI, whatever the
+/// frame's tag (`vxlan_snoop` in drivers/net/vxlan/vxlan_core.c).
+pub(super) fn describe_shared_learning(record: &TunnelRecord) -> Option<String> {
+    let remote = record.encap.remote;
+    let has_several_hosts = remote.iter().chain(&record.peers).count() > 1
+        || remote.is_some_and(|it| it.is_multicast());
+    let has_several_vlans = record
+        .port_vlans()
+        .is_some_and(|it| it.all().ids().count() > 1);
+
+    (record.encap.learning && !record.ovs && has_several_hosts && has_several_vlans).then(|| {
+        format!(
+            "tunnel `{}` learns one host for each MAC, whatever its VLAN; if two VLANs may have the same MAC, as with \
+             VRRP, give the tunnel --no-learning, or use gretap",
+            record.name
+        )
+    })
 }
 
 fn check_peer(

@@ -92,6 +92,8 @@ codes! {
     ExitDown              "exit"            Problem  0,
     ConnectionsDropped    "connections"     Problem  0,
     ConnectionsAtRisk     "connections"     Warning  0,
+    MulticastSnooping     "bridges"         Warning  0,
+    VlanTracked           "bridges"         Warning  0,
     TunnelBroken          "tunnels"         Problem  0,
     TunnelSilent          "tunnels"         Problem  8 FirewallBlocks EngineDown,
     TunnelAtRisk          "tunnels"         Warning  0,

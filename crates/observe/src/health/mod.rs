@@ -1,6 +1,7 @@
 //! The one judgement of health: of `status`, `doctor`, `check`, `top`, `fabric status`, `fabric upgrade` and the metrics.
 
 mod agent;
+mod bridges;
 mod connections;
 mod containers;
 mod exits;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{
-    agent, connections, containers, exits, firewall, host, lists, managers, ports, services, setup,
-    store, tunnels, uplinks,
+    agent, bridges, connections, containers, exits, firewall, host, lists, managers, ports,
+    services, setup, store, tunnels, uplinks,
 };
 use crate::finding::{Code, Finding, Status};
 use netpipe_base::Result;
@@ -53,6 +53,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
             all.extend(Finding::of_check(name, check(ctx)));
         }
     };
+    run("bridges", true, bridges::examine);
     run("tunnels", compares, tunnels::examine);
     run("exit", compares, exits::examine);
     run("ports", compares, ports::examine);

@@ -11,6 +11,7 @@ mod filtered;
 mod lists;
 mod measured;
 mod named;
+mod port_security;
 mod published;
 mod resolver;
 mod routed;
@@ -497,7 +498,10 @@ impl Walk<'_> {
     fn walk(&mut self, leaving: &Leaving) -> Result<Option<Stop>> {
         let from = self.from;
         self.departs(leaving);
-        if let Some(stop) = from.link_stop(&leaving.link) {
+        if let Some(stop) = from
+            .link_stop(&leaving.link)
+            .or_else(|| self.check_source_port(leaving))
+        {
             return Ok(Some(stop));
         }
         if let Some(own) = self.to_router(leaving) {
@@ -512,6 +516,7 @@ impl Walk<'_> {
             self.arrive();
         }
         let stop = stop.or_else(|| self.way_back(leaving));
+        let stop = stop.or_else(|| self.check_answering_port(leaving));
         Ok(stop.or_else(|| self.filter_inside(leaving, Service::Ping)))
     }
 

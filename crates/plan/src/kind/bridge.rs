@@ -7,11 +7,27 @@ use netpipe_base::Result;
 use netpipe_registry::record::{OWN_BRIDGE, auto_bridge, is_auto_bridge};
 use netpipe_resolve::host::Bridge;
 use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, Mac, PortVlans, StoreId, Sysctl, VlanId};
-use netpipe_sys::link::Link;
+use netpipe_sys::link::{Link, Snooping};
 
 /// Whether a bridge is one that netpipe made, so that its settings are netpipe's to change.
 pub fn is_ours(bridge: &Link) -> bool {
     bridge.alias.as_deref().is_some_and(is_bridges)
+}
+
+/// Whether a multicast querier can cut ports off, because the bridge then withholds neighbour discovery from those
+/// that do not hear the queries (`br_multicast_querier_exists` in net/bridge/br_private.h).
+pub fn has_risky_snooping(bridge: &Link) -> bool {
+    match bridge.snooping {
+        Snooping::Off | Snooping::PerVlan => false,
+        Snooping::Passive => true,
+        Snooping::Querying => bridge.vlan_filtering,
+    }
+}
+
+/// The step that turns such snooping off, if the bridge is netpipe's. Releases up to 0.5.0 left it on.
+pub fn stop_snooping(bridge: &Link) -> Option<Step> {
+    let name = bridge.name.parse().ok()?;
+    (is_ours(bridge) && has_risky_snooping(bridge)).then_some(Step::SetSnooping { name, on: false })
 }
 
 /// Whether a mark is that of a bridge.
@@ -112,6 +128,9 @@ pub fn steps(wanted: &Wanted<'_>, bridge: &Bridge) -> Result<Vec<Step>> {
     let (filters, default_pvid) = vlans(bridge);
     if record.vlan.is_some() && !filters {
         steps.push(Step::Vlan(VlanStep::filter(&name)));
+    }
+    if let (Bridge::Existing(link), Some(_)) = (bridge, &record.vlan) {
+        steps.extend(stop_snooping(link));
     }
     if !wanted.rules.is_empty() {
         steps.push(Step::AddRules(wanted.rules.to_vec()));

@@ -19,6 +19,8 @@ pub enum Item {
     },
     /// A bridge in a router, with the MAC that gateways have on all hosts.
     Bridge(IfName),
+    /// A bridge has multicast snooping off.
+    NoSnooping(IfName),
     /// A link is a port of that bridge.
     Master(IfName, IfName),
     Mtu(IfName, u32),
@@ -83,6 +85,7 @@ impl Item {
         match self {
             Self::Setting { link, .. } => link.as_ref(),
             Self::Bridge(link)
+            | Self::NoSnooping(link)
             | Self::Master(link, _)
             | Self::Mtu(link, _)
             | Self::Up(link)
@@ -97,6 +100,7 @@ impl Item {
     pub fn missing(&self) -> String {
         match self {
             Self::Setting { key, value, .. } => format!("the sysctl `{key}` is not {value}"),
+            Self::NoSnooping(link) => format!("`{link}` has multicast snooping on"),
             Self::Up(link) => format!("`{link}` is down"),
             Self::Mtu(link, mtu) => format!("the MTU of `{link}` is not {mtu}"),
             other => format!("{other} is missing"),
@@ -108,6 +112,7 @@ impl fmt::Display for Item {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Setting { key, value, .. } => write!(f, "the sysctl `{key}={value}`"),
+            Self::NoSnooping(link) => write!(f, "the multicast snooping of `{link}`"),
             Self::Up(link) => write!(f, "the state of `{link}`"),
             Self::Mtu(link, mtu) => write!(f, "MTU {mtu} of `{link}`"),
             Self::Address(link, ip) => write!(f, "address {ip} of `{link}`"),

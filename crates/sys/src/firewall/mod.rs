@@ -78,7 +78,7 @@ pub use term::{Connection, End, Field, Group, Mark, Term, Transport};
 pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
     let mut missing = Vec::new();
     for family in Family::ALL {
-        if !state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own)) {
+        if !is_bridge_filtered(family, own)? {
             continue;
         }
         let subjects = || Ok(vec![Subject::Bridge(Bridge::new(bridge)?)]);
@@ -86,6 +86,11 @@ pub fn needed(bridge: &str, own: NfCall) -> Result<Vec<BridgeRule>> {
         missing.extend(rules.filter_map(Rule::into_bridge_rule));
     }
     Ok(missing)
+}
+
+/// Whether br_netfilter hands this family's packets of a bridge with the setting `own` to the filters.
+pub fn is_bridge_filtered(family: Family, own: NfCall) -> Result<bool> {
+    Ok(state::bridge_netfilter(family)?.is_some_and(|all| all || family.is_called(own)))
 }
 
 /// Whether nf_tables has a table of somebody other than iptables and the engines. It costs one

@@ -226,7 +226,11 @@ impl Networks {
 
 /// A network's bridge in the router, which has the gateway.
 fn bridge_items(bridge: &IfName, spec: &NetworkSpec) -> Vec<Item> {
-    let mut items = vec![Item::Bridge(bridge.clone()), Item::Up(bridge.clone())];
+    let mut items = vec![
+        Item::Bridge(bridge.clone()),
+        Item::NoSnooping(bridge.clone()),
+        Item::Up(bridge.clone()),
+    ];
     items.extend(gateways(spec).flat_map(|ip| on_link(bridge, ip)));
     // The router's rules are for routed packets.
     let filters = [

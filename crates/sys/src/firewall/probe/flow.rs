@@ -61,6 +61,8 @@ pub struct Flow {
     pub is_translated: bool,
     /// Whether it stands for all clients, so that a rule for any source address may match.
     pub has_any_source: bool,
+    /// Whether it stands for all packets between its interfaces, whatever their addresses, protocols and ports.
+    pub is_any_packet: bool,
     /// Whether netpipe exempts it from connection tracking, so that no rule for new connections matches.
     pub is_untracked: bool,
 }
@@ -110,6 +112,7 @@ impl Flow {
             gets_rule: false,
             is_translated: false,
             has_any_source: false,
+            is_any_packet: false,
             is_untracked: false,
         }
     }

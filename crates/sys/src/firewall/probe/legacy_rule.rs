@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::flow::Flow;
-use super::walk::Met;
+use super::walk::{Met, STATEFUL_MATCHES};
 use crate::firewall::Verdict;
 use crate::firewall::others::covers;
 
@@ -17,6 +17,10 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
         let option = words.next()?;
         let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
         let verdict = match (option, value.unwrap_or_default()) {
+            ("-m", name) if STATEFUL_MATCHES.contains(&name) => {
+                met.is_stateful = true;
+                continue;
+            }
             ("-m" | "--comment", _) => continue,
             ("-j", "ACCEPT" | "NFQUEUE") => Verdict::Accept,
             ("-j", "DROP" | "REJECT") => Verdict::Drop,
@@ -53,13 +57,14 @@ fn holds(option: &str, value: &str, flow: &Flow) -> Option<bool> {
     Some(match option {
         "-i" => is_link(&flow.input),
         "-o" => is_link(&flow.output),
+        "--ctstate" | "--state" => has(flow.state().1) || (flow.is_translated && has("DNAT")),
+        _ if flow.is_any_packet => return None,
         "-s" if flow.has_any_source => return None,
         "-s" => value.parse::<IpNetwork>().ok()?.contains(flow.source),
         "-d" => value.parse::<IpNetwork>().ok()?.contains(flow.destination),
         "-p" => has(flow.protocol().1) || has(&flow.protocol().0.to_string()),
         "--sport" | "--sports" => has_port(flow.source_port()),
         "--dport" | "--dports" => has_port(flow.port()?),
-        "--ctstate" | "--state" => has(flow.state().1) || (flow.is_translated && has("DNAT")),
         "--dst-type" => has(flow.destination_kind().1),
         "--icmp-type" | "--icmpv6-type" => {
             has("any") || value.split('/').next()?.parse() == Ok(flow.echo())

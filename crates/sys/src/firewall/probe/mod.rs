@@ -9,11 +9,13 @@ mod advice;
 mod flow;
 mod legacy_rule;
 mod nft_rule;
+mod stateful;
 mod walk;
 mod xt_match;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::nfchain::{self, BaseChain};
 use super::nft::Nft;
@@ -91,6 +93,32 @@ impl Probe {
             Ok(())
         })?;
         Ok(found)
+    }
+
+    /// Whether br_netfilter, if it were on, would need connection tracking to filter between the ports of a bridge as
+    /// the rules say. A rule only for invalid packets does not count, because nearly every firewall has one.
+    pub fn has_stateful_rules(&mut self, bridge: &str, family: Family) -> Result<bool> {
+        let anybody: IpAddr = match family {
+            Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
+            Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let new = Flow {
+            is_any_packet: true,
+            ..Flow::routed(bridge, anybody, bridge, anybody)
+        };
+        let untracked = Flow {
+            is_untracked: true,
+            ..new.clone()
+        };
+
+        let mut is_found = false;
+        for flow in [new.answers(), new, untracked] {
+            self.each_table(&flow, NfCall::default(), |_, base, walk| {
+                is_found |= stateful::needs_tracking(walk.rules, &base.name, base.drops)?;
+                Ok(())
+            })?;
+        }
+        Ok(is_found)
     }
 
     /// Gives `visit` a walk through each table that the flow meets.

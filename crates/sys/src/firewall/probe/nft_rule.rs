@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use super::flow::{Flow, Service};
-use super::walk::Met;
+use super::walk::{Met, STATEFUL_MATCHES};
 use super::xt_match;
 use crate::firewall::Verdict;
 use crate::firewall::term::IPS_DST_NAT;
@@ -48,6 +48,7 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
     for (_, element) in Attributes(rule).inside(NFTA_RULE_EXPRESSIONS)? {
         let element = Attributes(element);
         let data = element.inside(NFTA_EXPR_DATA).unwrap_or(Attributes(&[]));
+        met.is_stateful |= is_stateful(element);
         let mut ends = None;
         match element.string(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
@@ -70,7 +71,13 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
                     }
                     Element::Unknown => {
                         met.given(None)?;
-                        ends = (data.be32(3) == Some(0)).then_some(Verdict::Accept);
+                        // Among all packets, a map of verdicts may drop some.
+                        let assumed = if flow.is_any_packet {
+                            Verdict::Drop
+                        } else {
+                            Verdict::Accept
+                        };
+                        ends = (data.be32(3) == Some(0)).then_some(assumed);
                     }
                 }
                 registers.load(data.be32(3), None);
@@ -91,6 +98,18 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
         }
     }
     None
+}
+
+/// Whether an expression reads the packet's connection.
+fn is_stateful(expression: Attributes<'_>) -> bool {
+    let data = expression.inside(NFTA_EXPR_DATA).unwrap_or(Attributes(&[]));
+    match expression.string(NFTA_EXPR_NAME) {
+        Some("match") => data
+            .string(NFTA_MATCH_NAME)
+            .is_some_and(|name| STATEFUL_MATCHES.contains(&name)),
+        Some("dynset") => data.inside(NFTA_DYNSET_EXPR).is_some_and(is_stateful),
+        name => matches!(name, Some("ct" | "connlimit")),
+    }
 }
 
 /// Whether the rule has a verdict other than `accept`, for any packet.
@@ -212,6 +231,7 @@ fn meta(data: Attributes<'_>, flow: &Flow, sees_ports: bool) -> Option<Bytes> {
     };
     Some(match data.be32(2)?.cast_signed() {
         libc::NFT_META_PROTOCOL => known(&ether_type(flow)),
+        libc::NFT_META_L4PROTO | libc::NFT_META_PKTTYPE if flow.is_any_packet => return None,
         libc::NFT_META_L4PROTO => known(&[flow.protocol().0]),
         NFT_META_BRI_IIFNAME | NFT_META_BRI_OIFNAME => name(&flow.input),
         _ if sees_ports => return None,
@@ -235,6 +255,7 @@ fn payload(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
         |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(&known(bytes));
     match (data.be32(2)?.cast_signed(), flow.port()) {
         (libc::NFT_PAYLOAD_LL_HEADER, _) => put(12, &ether_type(flow)),
+        _ if flow.is_any_packet => return None,
         (libc::NFT_PAYLOAD_NETWORK_HEADER, _) => {
             // RFC 791 section 3.1, RFC 8200 section 3.
             let (protocol, source) = if flow.source.is_ipv4() {
@@ -281,5 +302,6 @@ fn fib(data: Attributes<'_>, flow: &Flow) -> Option<Bytes> {
     const RESULT_ADDRTYPE: u32 = 3;
     const OF_DESTINATION: u32 = 2;
     let is_kind = data.be32(2)? == RESULT_ADDRTYPE && data.be32(3)? & OF_DESTINATION != 0;
-    is_kind.then(|| known(&u32::from(flow.destination_kind().0).to_ne_bytes()))
+    (is_kind && !flow.is_any_packet)
+        .then(|| known(&u32::from(flow.destination_kind().0).to_ne_bytes()))
 }

@@ -8,12 +8,25 @@ use std::collections::BTreeMap;
 use crate::firewall::Verdict;
 use netpipe_base::Result;
 
+/// The matches of iptables that read a packet's connection (iptables-extensions(8)).
+pub(super) const STATEFUL_MATCHES: [&str; 7] = [
+    "conntrack",
+    "state",
+    "connbytes",
+    "connlabel",
+    "connlimit",
+    "connmark",
+    "helper",
+];
+
 /// A rule with a verdict that the packet may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Met {
     pub(super) verdict: Verdict,
     pub(super) is_certain: bool,
     pub(super) has_condition: bool,
+    /// Whether a condition reads the packet's connection.
+    pub(super) is_stateful: bool,
     /// The number of the last earlier rule of its chain that may stop any packet, or 0.
     pub(super) behind: usize,
 }
@@ -24,6 +37,7 @@ impl Met {
             verdict,
             is_certain: true,
             has_condition: false,
+            is_stateful: false,
             behind: 0,
         }
     }

@@ -30,6 +30,7 @@ pub(super) fn holds(data: Attributes<'_>, flow: &Flow) -> Option<bool> {
             };
             is_state.then_some((word(150)? & states != 0) == (word(148)? & 1 == 0))
         }
+        _ if flow.is_any_packet => None,
         ("addrtype", 1) if word(0)? == 0 => {
             let is_kind = word(2)? & (1 << flow.destination_kind().0) != 0;
             let flags = u32::from_ne_bytes(*info.get(4..)?.first_chunk()?);

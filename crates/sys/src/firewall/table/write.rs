@@ -9,7 +9,7 @@ use super::batch::TableBatch;
 use super::compare::Patch;
 use super::read::OpenTable;
 use super::{At, Layer, NftChain, NftRule, NftTable};
-use crate::firewall::nfsock::Nfnetlink;
+use crate::firewall::nfsock::{Nfnetlink, is_unsupported};
 use crate::firewall::set::{Edit, Set};
 use crate::firewall::term::Term;
 use crate::firewall::uapi::NFT_MSG_NEWOBJ;
@@ -134,10 +134,14 @@ impl NftTable {
 
     /// Deletes a table of the family `inet`. Returns whether it existed.
     pub fn delete(name: &'static str) -> KernelResult<bool> {
-        let Some(mut table) = OpenTable::open_in(Layer::Inet, name, false)? else {
+        Self::delete_in(Layer::Inet, name)
+    }
+
+    pub fn delete_in(layer: Layer, name: &'static str) -> KernelResult<bool> {
+        let Some(mut table) = OpenTable::open_in(layer, name, false)? else {
             return Ok(false);
         };
-        let mut batch = TableBatch::new(Layer::Inet, name);
+        let mut batch = TableBatch::new(layer, name);
         batch.delete_table();
         batch.commit(&mut table.nf).map(|()| true)
     }
@@ -147,10 +151,14 @@ impl Edit {
     /// Changes a table of the family `inet`. If an element to delete is missing, the error is ENOENT and nothing
     /// changes. With `is_quiet`, the agent does not hear of the change.
     pub fn apply(&self, table: &str, is_quiet: bool) -> KernelResult<()> {
+        self.apply_in(Layer::Inet, table, is_quiet)
+    }
+
+    pub fn apply_in(&self, layer: Layer, table: &str, is_quiet: bool) -> KernelResult<()> {
         if *self == Self::default() {
             return Ok(());
         }
-        let mut batch = TableBatch::new(Layer::Inet, table);
+        let mut batch = TableBatch::new(layer, table);
         batch.delete_elements(&self.gone);
         batch.new_elements(&self.new, None);
         batch.commit(&mut Nfnetlink::open_as(is_quiet)?)
@@ -160,12 +168,20 @@ impl Edit {
 impl Layer {
     /// Whether the kernel has tables of this family. The answer takes some 15 ms.
     pub fn is_supported(self) -> bool {
+        self.has_terms(&[])
+    }
+
+    /// The same, for a table with a rule of these terms.
+    pub fn has_terms(self, terms: &[Term]) -> bool {
         let chain = NftChain::base("trial", At::Output, 0, Vec::new());
         let mut trial = TableBatch::new(self, "netpipe-trial");
         trial.new_table(Some(""));
         trial.new_chain(chain.name, Some(&chain), None);
+        if !terms.is_empty() {
+            trial.new_rule(chain.name, terms, None);
+        }
         let outcome = Nfnetlink::open().and_then(|mut nf| nf.rehearse(trial.requests.into_iter()));
-        !outcome.is_err_and(|error| matches!(error.errno, libc::ENOENT | libc::EOPNOTSUPP))
+        !outcome.is_err_and(|error| error.errno == libc::ENOENT || is_unsupported(&error))
     }
 }
 

@@ -174,6 +174,8 @@ pub enum Term {
     HasSocket,
     /// Its TTL or hop limit is between these, both included.
     Hops(Family, u8, u8),
+    /// Its frame was sent to the MAC of the link that has received it, or of that link's bridge.
+    ToOwnMac,
     /// Its frame was sent to this MAC.
     ToMac(Mac),
     /// The sender's address in a packet of ARP is in this subnet.

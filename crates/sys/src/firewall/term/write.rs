@@ -144,6 +144,7 @@ impl Term {
             Self::Mark(mark) => mark.write(list),
             Self::HasSocket => has_socket(list),
             Self::Hops(family, least, most) => hops_between(list, family, least, most),
+            Self::ToOwnMac => meta_is(list, NFT_META_PKTTYPE, libc::PACKET_HOST),
             Self::ToMac(mac) => has_bytes(list, NFT_PAYLOAD_LL_HEADER, 0, &mac.0),
             Self::ArpSender(ip, prefix) => arp_sender(list, ip, prefix),
             Self::NotPriority(priority) => {

@@ -1,0 +1,53 @@
+//! The settings that endanger a bridge's VLANs, and that are not netpipe's to change.
+
+use crate::finding::{Code, Finding};
+use netpipe_base::Result;
+use netpipe_context::Context;
+use netpipe_exec::vlan_tracking::{self, VlanTracking};
+use netpipe_plan::kind::bridge::{has_risky_snooping, is_ours};
+use netpipe_plan::vlan_tracking::VlanBridge;
+use netpipe_sys::firewall::{self, Family};
+
+pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
+    let tracking = VlanTracking::read(&mut ctx.host_netlink()?)?;
+    let mut findings = Vec::new();
+    for bridge in &tracking.bridges {
+        let name = &bridge.link.name;
+        if !is_ours(&bridge.link) && has_risky_snooping(&bridge.link) {
+            let detail = format!(
+                "`{name}` has multicast snooping on, so a querier in one VLAN can end IPv6 in the others"
+            );
+            let fix = format!("ip link set {name} type bridge mcast_snooping 0");
+            findings.push(Code::MulticastSnooping.about(name, detail).fix(fix));
+        }
+
+        if let Some(cause) = explain_lost_datagrams(bridge, tracking.table.is_some())? {
+            let detail = format!(
+                "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
+            );
+            let fix = "apply the host's rules to tagged frames too: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1";
+            findings.push(Code::VlanTracked.about(name, detail).fix(fix));
+        }
+    }
+    Ok(findings)
+}
+
+fn explain_lost_datagrams(bridge: &VlanBridge, has_table: bool) -> Result<Option<&'static str>> {
+    if !bridge.has_trunk || vlan_tracking::are_tags_filtered() {
+        return Ok(None);
+    }
+    for family in Family::ALL {
+        if !firewall::is_bridge_filtered(family, bridge.link.nf_call)? {
+            continue;
+        }
+        if bridge.tracked.contains(&family) {
+            return Ok(Some("the firewall has stateful rules for them"));
+        }
+        if !has_table && !vlan_tracking::is_supported() {
+            return Ok(Some(
+                "the kernel lacks CONFIG_NF_TABLES_BRIDGE or CONFIG_NFT_CT",
+            ));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,71 @@
+//! Finds out whether a table needs connection tracking to judge a packet: whether it may drop the packet in a
+//! stateful rule, or behind one.
+
+use std::collections::BTreeMap;
+
+use super::walk::Met;
+use crate::firewall::Verdict;
+use netpipe_base::Result;
+
+/// What a packet may meet in a chain, and in the chains that it calls.
+#[derive(Clone, Copy, Default)]
+struct ChainSummary {
+    has_stateful_rule: bool,
+    may_drop: bool,
+    may_drop_by_state: bool,
+    may_return: bool,
+}
+
+pub(super) fn needs_tracking(
+    mut read_rules: impl FnMut(&str) -> Result<Vec<Met>>,
+    base: &str,
+    policy_drops: bool,
+) -> Result<bool> {
+    let summary = summarize_chain(&mut read_rules, base, &mut BTreeMap::new())?;
+    Ok(
+        summary.may_drop_by_state
+            || policy_drops && summary.may_return && summary.has_stateful_rule,
+    )
+}
+
+fn summarize_chain(
+    read_rules: &mut impl FnMut(&str) -> Result<Vec<Met>>,
+    chain: &str,
+    known: &mut BTreeMap<String, ChainSummary>,
+) -> Result<ChainSummary> {
+    if let Some(summary) = known.get(chain) {
+        return Ok(*summary);
+    }
+    // Chains that change while they are read may seem to form a loop.
+    let mut summary = ChainSummary::default();
+    known.insert(chain.to_owned(), summary);
+
+    for rule in read_rules(chain)? {
+        let target = match &rule.verdict {
+            Verdict::Jump(other) | Verdict::Goto(other) => {
+                summarize_chain(read_rules, other, known)?
+            }
+            verdict => ChainSummary {
+                may_drop: *verdict == Verdict::Drop,
+                may_return: *verdict == Verdict::Return,
+                ..ChainSummary::default()
+            },
+        };
+        summary.has_stateful_rule |= rule.is_stateful;
+        summary.may_drop_by_state |=
+            target.may_drop_by_state || summary.has_stateful_rule && target.may_drop;
+        summary.has_stateful_rule |= target.has_stateful_rule;
+        summary.may_drop |= target.may_drop;
+
+        if target.may_return && matches!(rule.verdict, Verdict::Jump(_)) {
+            continue;
+        }
+        summary.may_return |= target.may_return;
+        if rule.is_certain && !rule.is_stateful {
+            break;
+        }
+    }
+
+    known.insert(chain.to_owned(), summary);
+    Ok(summary)
+}
