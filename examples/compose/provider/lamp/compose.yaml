@@ -40,23 +40,12 @@ services:
 
   netpipe:
     extends: { file: ../netpipe.yaml, service: netpipe }
-    depends_on:
-      net: { condition: service_started }
-      # `docker compose restart web` restarts the sidecar as well, and with it the wiring.
-      web: { condition: service_started, restart: true }
-      app: { condition: service_started, restart: true }
-      db: { condition: service_started, restart: true }
-    # NET_LINK is from the provider: net:lamp; so is NET_ADDRESS_DB, which is reserved: it takes
-    # --reserved to use it, and between two containers of `db` nobody else gets it. A `$$` is a
-    # `$` for the shell in there.
+    depends_on: [net, web, app, db]
     post_start:
-      - command: [sh, -c, "netpipe attach --reserved ${COMPOSE_PROJECT_NAME}-db-1 $$NET_LINK $$NET_ADDRESS_DB/24"]
-      - command: [sh, -c, "netpipe attach ${COMPOSE_PROJECT_NAME}-app-1 $$NET_LINK 10.50.0.11/24"]
-      - command: [sh, -c, "netpipe attach ${COMPOSE_PROJECT_NAME}-web-1 $$NET_LINK 10.50.0.10/24"]
-    pre_stop:
-      - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-web-1"]
-      - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-app-1"]
-      - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-db-1"]
+      - command: netpipe attach web net:lamp 10.50.0.10/24
+      - command: netpipe attach app net:lamp 10.50.0.11/24
+      # The provider sets these variables, and has reserved the address. `$$` is a `$` for the sidecar's shell.
+      - command: sh -c 'exec netpipe attach db $$NET_LINK $$NET_ADDRESS_DB/24 --reserved'
 
 configs:
   app:

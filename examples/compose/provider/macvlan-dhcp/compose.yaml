@@ -17,13 +17,7 @@ services:
 
   netpipe:
     extends: { file: ../netpipe.yaml, service: netpipe }
-    depends_on:
-      web: { condition: service_started, restart: true }
-      printer: { condition: service_started, restart: true }
-    # A process in the sidecar keeps each lease, for as long as the service runs.
+    depends_on: [web, printer]
     post_start:
-      - command: [netpipe, attach, "--hold=background", "${COMPOSE_PROJECT_NAME}-web-1", "macvlan:${CARD:-eth0}", dhcp]
-      - command: [netpipe, attach, "--hold=background", "${COMPOSE_PROJECT_NAME}-printer-1", "macvlan:${CARD:-eth0}", dhcp]
-    pre_stop:
-      - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-web-1"]
-      - command: [netpipe, detach, "${COMPOSE_PROJECT_NAME}-printer-1"]
+      - command: netpipe attach web macvlan:${CARD:-eth0} dhcp
+      - command: netpipe attach printer macvlan:${CARD:-eth0} dhcp

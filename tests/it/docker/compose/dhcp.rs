@@ -4,7 +4,9 @@ use std::fs;
 use std::process::Child;
 
 use super::project::{Project, import_image};
+use crate::converge::agent::Agent;
 use crate::docker::engine::Engine;
+use crate::support::poll::until;
 use crate::support::{Call, Host};
 
 /// The LAN: a NIC of the engine's host, and at its other end a server that gives out
@@ -56,6 +58,7 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
     let host = engine.host();
     import_image(&engine, &host);
     let lan = Lan::new(&host);
+    let _agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
     let project = Project::example(&engine, &host, "macvlan-dhcp", &[]).with("CARD", "lan-card");
     let address = |service: &str| {
         let shown = project
@@ -73,7 +76,7 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
     let names = project.netpipe("dhcp list").status(0).out;
     for again in ["up -d", "restart -t 1"] {
         project.does(again);
-        project.is_wired(2);
+        project.becomes_wired(2);
         // The server knows them again.
         assert_eq!([address("web"), address("printer")], first, "{names}");
         project.reaches("web", "10.80.0.1");
@@ -82,6 +85,7 @@ fn services_in_the_lan_get_their_addresses_from_its_server() {
         lan.outside.sh(&format!("ping -n -q -c 1 -w 5 {printer}"));
     }
     project.does("down -t 1");
+    until("records are left", || host.store().is_empty());
     project.is_gone();
     let left = host.sh("ip -d -o link show");
     assert!(!left.contains("macvlan"), "{left}");

@@ -5,13 +5,16 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::project::{Project, import_image};
+use crate::converge::agent::Agent;
 use crate::docker::engine::Engine;
+use crate::support::poll::until;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What `web` answers with, by way of `app` and `db`.
 #[track_caller]
 fn answers(project: &Project<'_>) {
+    project.becomes_wired(3);
     let page = project.host.place().run(|| {
         let web = "10.50.0.10:80".parse().unwrap();
         let mut stream = TcpStream::connect_timeout(&web, PATIENCE)?;
@@ -22,7 +25,6 @@ fn answers(project: &Project<'_>) {
     });
     let page = page.unwrap();
     assert!(page.ends_with("row 1 of the table\n"), "{page}");
-    project.is_wired(3);
 }
 
 #[test]
@@ -30,6 +32,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
     let engine = Engine::docker();
     let host = engine.host();
     import_image(&engine, &host);
+    let _agent = Agent::start_with(&host, &[("NETPIPE_ENGINE", &engine.url)]);
     let project = Project::example(&engine, &host, "lamp", &[]);
     project.does("up -d");
     answers(&project);
@@ -67,7 +70,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
     assert_eq!(host.sh("ip -o link show master br-lamp"), links);
     answers(&project);
 
-    // A restart gives new namespaces, and the hooks wire them.
+    // A restart gives new namespaces, and the agent attaches them.
     project.does("restart -t 1 web");
     answers(&project);
     project.does("restart -t 1");
@@ -81,7 +84,9 @@ fn a_private_network_lives_and_goes_with_its_project() {
         .stdout_has("-db-1/eth1 (reserved)  netpipe:compose");
     // Stopped services have no links; what is not a container's stays.
     project.does("stop -t 1");
-    assert_eq!(project.netpipe("list --json").json(), serde_json::json!([]));
+    until("the bridge has ports", || {
+        host.sh("ip -o link show master br-lamp").is_empty()
+    });
     project
         .netpipe("compose list")
         .status(0)
@@ -91,6 +96,7 @@ fn a_private_network_lives_and_goes_with_its_project() {
     assert_eq!(project.containers(), containers);
 
     project.does("down -t 1");
+    until("records are left", || host.store().is_empty());
     project.is_gone();
     project.has_no("br-lamp");
     project.does("down -t 1");

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::checkout::root;
 use crate::checkout::{self, provided};
 use crate::docker::engine::Engine;
+use crate::support::poll::until;
 use crate::support::{Args, Call, Host, Run, locked};
 
 /// The variables with the paths of Compose's versions.
@@ -161,6 +162,13 @@ impl<'a> Project<'a> {
         let ok = run.out.lines().filter(|line| line.ends_with(": ok"));
         let ok = ok.filter(|line| !line.starts_with("bridge "));
         assert_eq!(ok.count(), things, "{}", run.out);
+    }
+
+    /// The same once the agent has attached the containers that have just started.
+    #[track_caller]
+    pub fn becomes_wired(&self, things: usize) {
+        until("a link is missing", || self.netpipe("check").succeeded());
+        self.is_wired(things);
     }
 
     /// Claims that nothing of it is left: no container, no record, no link, no rule.
