@@ -16,6 +16,7 @@ mod access;
 mod bad_input;
 mod changes;
 mod commands;
+mod compose_hooks;
 mod converge;
 mod dhcp;
 mod dns;

@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# Projects with their own copy of the sidecar's files, and hosts that release 0.5.0 has set up.
+# shellcheck source=tests/hooks/lib.bash
+. "$(dirname "$0")/lib.bash"
+current_program=$PROGRAM
+
+# As the manual of 0.5.0 has it.
+start_old_project() {
+  sidecar_file=$ROOT/tests/released/0a6f5ee0/sidecar/netpipe.yaml \
+    sidecar_settings='pre_stop: [{command: netpipe detach shop-web-1}, {command: netpipe detach shop-db-1}]' \
+    write_project 'attach shop-web-1 br0 10.0.0.5/24' 'attach shop-db-1 br0 10.0.0.6/24'
+  sed -i -E '/depends_on/ {y/[]/{}/; s/(web|db),/\1: {condition: service_started, restart: true},/g}' shop.yaml
+  compose up -d
+}
+
+old_project_works() {
+  local command
+  for command in 'up -d' 'restart web' restart 'stop; compose start' 'up -d --force-recreate'; do
+    eval "compose $command"
+    has shop-web-1 'br0 10.0.0.5/24'
+    has shop-db-1 'br0 10.0.0.6/24'
+  done
+  eventually here netpipe check
+
+  # No container may get back what `pre_stop` has detached.
+  compose stop netpipe
+  compose restart --no-deps web
+  here netpipe check --repair
+  has shop-web-1 ''
+
+  compose up -d
+  has shop-web-1 'br0 10.0.0.5/24'
+  compose down
+  shows '^$' list_addresses
+  has_no_link br0
+}
+
+# A running sidecar keeps the old program, as after a real upgrade.
+upgrade_host() {
+  local suffix
+  stop_daemon "$machine" agent
+  for suffix in '' -member; do here mount --bind -o ro "$current_program$suffix" "/usr/local/bin/netpipe$suffix"; done
+  here netpipe setup >/dev/null
+  start_agent "$machine"
+}
+
+old_files_work_without_an_agent() {
+  create_bare_host
+  start_old_project
+  old_project_works
+}
+
+old_files_work_with_an_agent() {
+  create_host
+  start_old_project
+  old_project_works
+}
+
+the_examples_files_work_without_setup() {
+  local sidecar_file=$ROOT/examples/compose/provider/netpipe.yaml
+  create_bare_host
+  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
+  up 'attach web br0 10.0.0.7/24' 'attach db br0 10.0.0.6/24'
+  has shop-web-1 'br0 10.0.0.7/24'
+
+  start_agent h1
+  up 'attach web br0 10.0.0.7/24'
+  gets shop-db-1 ''
+}
+
+a_running_project_survives_the_upgrade() {
+  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
+  start_old_project
+  open_connection shop-web-1 shop-db-1
+  upgrade_host
+  outlast_cleanup
+  connection_is_open
+  old_project_works
+}
+
+new_hooks_adopt_the_links_of_old_ones() {
+  PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_host
+  start_old_project
+  open_connection shop-web-1 shop-db-1
+  upgrade_host
+  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
+  connection_is_open
+
+  up 'attach web br0 10.0.0.7/24'
+  has shop-web-1 'br0 10.0.0.7/24'
+  gets shop-db-1 ''
+}
+
+# The manager stays at 0.5.0, so h2 has only the permissions that it got when it joined.
+hooks_work_on_a_host_that_joined_a_fabric_earlier() {
+  local machine token
+  for machine in h1 h2; do PROGRAM=$NETPIPE_TEST_RELEASE_0_5 create_bare_host; done
+  token=$(on h1 netpipe fabric init --advertise 192.0.2.1 --json | jq -r .token)
+  start_agent h1
+  retry on h2 netpipe fabric join "$token"
+  start_agent h2
+  retry on h1 netpipe network add acme --bridge br10 --subnet 10.10.0.0/24
+
+  upgrade_host
+  retry here netpipe network show acme
+  up 'attach web net:acme' 'attach db net:acme'
+  compose up -d --scale web=2
+  gets shop-web-2 'br10 10.10.0.3/24'
+  up 'attach web net:acme'
+  gets shop-db-1 ''
+  machine=h1 is_well
+}
+
+"$1"

@@ -1,0 +1,113 @@
+#!/usr/bin/env bash
+# After an edit of the hooks and `up`, the host is as the file says.
+# shellcheck source=tests/hooks/lib.bash
+. "$(dirname "$0")/lib.bash"
+tunnel='tunnel add vxlan wan --vni 7 --bridge br1 --remote 192.0.2.7'
+
+what_no_hook_names_is_removed() {
+  local services='web db client server' kept=('attach client net:acme' 'attach server net:acme')
+  create_host
+  up "$tunnel --remote 192.0.2.8" 'attach web br1 10.1.0.5/24' 'attach shop-db-1 br1 10.1.0.6/24' "${kept[@]}"
+  here netpipe attach shop-db-1 br9 10.9.0.6/24
+  open_connection shop-client-1 shop-server-1
+
+  up "${kept[1]}" "$tunnel --remote 192.0.2.9" 'attach web br2 10.2.0.5/24' "${kept[0]}"
+  gets shop-web-1 'br2 10.2.0.5/24'
+  gets shop-db-1 'br9 10.9.0.6/24'
+  eventually shows '^192.0.2.7 192.0.2.9$' list_peers wan
+  connection_is_open
+
+  up
+  eventually shows '^10.9.0.6$' list_addresses
+  eventually has_no_link '(wan|br1|br2)'
+  has shop-web-1 ''
+  has shop-db-1 'br9 10.9.0.6/24'
+  is_well
+}
+
+conflicting_requests_are_replaced_at_once() {
+  create_host
+  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
+  up 'attach web br0 10.0.0.6/24' 'attach db br0 10.0.0.5/24'
+  has shop-web-1 'br0 10.0.0.6/24'
+  has shop-db-1 'br0 10.0.0.5/24'
+
+  up 'attach web br1 10.0.0.6/24@10.0.0.1' 'attach db net:acme'
+  has shop-web-1 'br1 10.0.0.6/24'
+  up 'attach web br2 10.2.0.6/24@10.2.0.1' 'attach db net:emca'
+  omits br10 list_links shop-db-1
+
+  gets shop-web-1 'br2 10.2.0.6/24'
+  gets shop-db-1 'br20 10.10.0.1/24'
+  shows '^default via 10.2.0.1 ' inside shop-web-1 ip route
+  is_well
+}
+
+omitted_options_are_removed() {
+  create_host
+  up 'bridge add br0 --address 10.0.0.1/24' 'bridge add br5' 'attach db br0 10.0.0.6/24' 'shape db --rate 10mbit' \
+    'attach web br0 10.0.0.5/24 fd00::5/64 --route 10.7.0.0/24 --mtu 1400 --alias www --port-security'
+  shows 10Mbit inside shop-db-1 tc qdisc
+
+  up 'bridge add br0' 'attach db br0 10.0.0.6/24' 'attach web br0 10.0.0.5/24'
+  gets shop-web-1 'br0 10.0.0.5/24'
+  eventually omits 'www|port-security|10.0.0.1|br5' here netpipe export
+  eventually omits 10Mbit inside shop-db-1 tc qdisc
+  omits 10.7.0.0 inside shop-web-1 ip route
+  shows 'mtu 1500' inside shop-web-1 ip link
+  is_well
+}
+
+# Compose then runs the new hooks in the old sidecar.
+restart_applies_an_edit_too() {
+  create_host
+  up 'attach web net:acme' 'attach db net:acme'
+  write_project 'attach web net:emca'
+  compose restart
+  gets shop-web-1 'br20 10.10.0.1/24'
+  gets shop-db-1 ''
+}
+
+two_projects_share_a_tunnel() {
+  create_host
+  up "$tunnel --remote 192.0.2.8" 'attach web br1 10.1.0.5/24'
+  project=blog up "$tunnel --remote 192.0.2.9" 'attach web br1 10.1.0.6/24'
+  outlast_cleanup
+  shows '^192.0.2.7 192.0.2.8 192.0.2.9$' list_peers wan
+  open_connection shop-web-1 blog-web-1
+
+  up 'attach web br1 10.1.0.5/24'
+  eventually shows '^192.0.2.7 192.0.2.9$' list_peers wan
+  connection_is_open
+
+  project=blog up 'attach web br1 10.1.0.6/24'
+  eventually has_no_link wan
+  connection_is_open
+  is_well
+}
+
+a_tunnel_of_the_administrator_stays() {
+  create_host
+  here sh -c "netpipe $tunnel"
+  up "$tunnel --remote 192.0.2.8" 'attach web br1 10.1.0.5/24'
+  up
+  gets shop-web-1 ''
+  eventually shows '^192.0.2.7$' list_peers wan
+}
+
+list_vlans() { here bridge -j vlan | jq -r --arg port "$1" '[.[] | select(.ifname | test($port)).vlans[].vlan] | sort | join(" ")'; }
+
+vlans_follow_the_file() {
+  local trunk='tunnel add gretap wan --remote 192.0.2.7 --bridge br0 --trunk'
+  create_host
+  up "$trunk 10,20" 'attach web br0 10.0.0.5/24 --vlan 10' 'attach db br0 10.0.0.5/24 --vlan 20'
+  project=blog services=web up "$trunk 20,40"
+
+  up "$trunk 30" 'attach web br0 10.0.0.5/24 --vlan 30'
+  omits 10 list_vlans ^np
+  eventually shows '^30$' list_vlans ^np
+  eventually shows '^20 30 40$' list_vlans ^wan
+  has shop-web-1 'br0 10.0.0.5/24'
+}
+
+"$1"

@@ -1,0 +1,148 @@
+#!/usr/bin/env bash
+# Everyday commands of Compose on a project whose hooks do not change.
+# shellcheck source=tests/hooks/lib.bash
+. "$(dirname "$0")/lib.bash"
+
+the_smallest_project_follows_commands_and_edits() {
+  create_host
+  here docker run -d --name web --network none nginx
+  cat >shop.yaml <<'END'
+services:
+  web: {image: nginx, network_mode: none}
+  netpipe:
+    extends: {file: /etc/netpipe/compose.yaml, service: netpipe}
+    depends_on: [web]
+    post_start: [{command: netpipe attach web br0 10.0.0.5/24}]
+END
+  compose up -d
+  has shop-web-1 'br0 10.0.0.5/24'
+  compose restart
+  gets shop-web-1 'br0 10.0.0.5/24'
+  compose rm -sf web
+  compose up -d
+  gets shop-web-1 'br0 10.0.0.5/24'
+
+  sed -i s/10.0.0.5/10.0.0.6/ shop.yaml
+  compose up -d
+  has shop-web-1 'br0 10.0.0.6/24'
+
+  sed -i 's|br0 10.0.0.6/24|net:acme|' shop.yaml
+  compose up -d
+  compose up -d --scale web=2
+  gets shop-web-1 'br10 10.10.0.1/24'
+  gets shop-web-2 'br10 10.10.0.2/24'
+  eventually inside shop-web-1 ping -c 1 -W 1 10.10.0.2
+  has web ''
+  is_well
+
+  compose down
+  eventually shows '^$' list_addresses
+}
+
+restarts_keep_each_address() {
+  local command
+  create_host
+  # An address that is assigned anew would be this lower one.
+  here sh -ec 'netpipe netns add earlier; netpipe attach netns:earlier net:acme'
+  up 'attach web net:acme' 'attach db br0 10.0.0.6/24'
+  here netpipe detach netns:earlier
+
+  for command in 'up -d' 'restart web' restart 'restart netpipe' 'stop; compose start' 'stop; compose up -d' \
+    'kill; compose up -d' 'up -d --force-recreate web' 'up -d --force-recreate' 'stop; compose start web db'; do
+    eval "compose $command"
+    gets shop-web-1 'br10 10.10.0.2/24'
+    gets shop-db-1 'br0 10.0.0.6/24'
+  done
+  outlast_cleanup
+  has shop-web-1 'br10 10.10.0.2/24'
+  is_well
+}
+
+each_container_of_a_service_is_attached() {
+  create_host
+  services='web db job=0' up 'attach web net:acme' 'attach db br0 auto --subnet 10.0.0.0/24' 'attach job net:emca'
+  compose up -d --scale web=3 --scale db=2 --scale job=1
+  gets shop-web-2 'br10 10.10.0.[23]/24'
+  gets shop-web-3 'br10 10.10.0.[23]/24'
+  gets shop-db-2 'br0 10.0.0.2/24'
+  gets shop-job-1 'br20 10.10.0.1/24'
+  compose run --rm -T web timeout 60 sh -c 'until ping -c 1 -W 1 10.10.0.1 2>/dev/null; do sleep 0.2; done'
+
+  compose up -d
+  compose rm -sf db
+  eventually shows '^10.10.0.1$' list_addresses
+  compose up -d
+  gets shop-db-1 'br0 10.0.0.1/24'
+  has shop-web-1 'br10 10.10.0.1/24'
+  is_well
+}
+
+print_status() { here netpipe status 2>&1 || true; }
+
+a_static_address_serves_one_container() {
+  create_host
+  up 'attach web br0 10.0.0.5/24'
+  compose up -d --scale web=2
+  eventually shows shop-web-2 print_status
+  has shop-web-1 'br0 10.0.0.5/24'
+  has shop-web-2 ''
+
+  compose up -d
+  eventually omits shop-web-2 print_status
+  has shop-web-1 'br0 10.0.0.5/24'
+  is_well
+}
+
+containers_outside_the_project_get_nothing() {
+  local name
+  create_host
+  # Compose gives these labels to the images that it builds (pkg/compose/build.go), and containers inherit them.
+  import_server shop-web -c "LABEL $(echo com.docker.compose.{project=shop,service=web,version=2.40.3})"
+  here docker run -d --name web --network none shop-web
+  project=blog up 'attach db net:emca'
+  up 'attach web net:acme'
+
+  here docker run -d --name later --network none shop-web
+  project=blog compose restart web
+  # The agent has seen the earlier starts when it attaches this replica.
+  compose up -d --scale web=2
+  gets shop-web-2 'br10 10.10.0.2/24'
+  for name in web later blog-web-1 shop-db-1; do has "$name" ''; done
+
+  compose down
+  eventually shows '^10.10.0.1$' list_addresses
+  has blog-db-1 'br20 10.10.0.1/24'
+}
+
+down_frees_addresses_and_leaves_tunnels() {
+  create_host
+  up 'tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.2.7' 'attach web br0 10.0.0.5/24' 'attach db net:acme'
+  compose down
+  eventually shows '^$' list_addresses
+  outlast_cleanup
+  shows '^192.0.2.7$' list_peers wan
+  is_well
+
+  project=blog up 'attach web br0 10.0.0.5/24'
+  up 'attach web net:emca'
+  has shop-web-1 'br20 10.10.0.1/24'
+  has shop-db-1 ''
+  has blog-web-1 'br0 10.0.0.5/24'
+}
+
+a_sidecar_that_starts_without_its_hooks_removes_nothing() {
+  create_host
+  up 'attach web net:acme' 'attach db net:acme'
+  open_connection shop-web-1 shop-db-1
+  here docker restart shop-netpipe-1
+  outlast_cleanup
+  connection_is_open
+
+  # This second sidecar may end in the middle of its hooks.
+  compose run --rm -T netpipe true || true
+  compose exec -T netpipe netpipe list
+  outlast_cleanup
+  connection_is_open
+}
+
+"$1"

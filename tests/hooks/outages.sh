@@ -1,0 +1,114 @@
+#!/usr/bin/env bash
+# Hooks that fail, and hosts that lose their power, sidecar, agent or store.
+# shellcheck source=tests/hooks/lib.bash
+. "$(dirname "$0")/lib.bash"
+tunnel='tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.2.7'
+
+# reboot_host FILE: the file has the next boot's ID. A sidecar works only with the kernel's own, which it always sees.
+reboot_host() {
+  cut_power
+  power_on h1
+  here sh -ec "cd /proc/sys/kernel/random; cat $1 >/run/boot_id; mount --bind /run/boot_id boot_id"
+  here netpipe check --host --repair || (($? == 1)) # as netpipe-boot.service
+  start_agent h1
+  start_docker h1
+}
+
+links_outlive_a_reboot_and_a_prune() {
+  local service_settings='network_mode: none, restart: always' boot
+  create_host
+  up "$tunnel" 'attach web net:acme' 'attach db br0 10.0.0.6/24'
+
+  for boot in uuid boot_id; do
+    reboot_host "$boot"
+    gets shop-web-1 'br10 10.10.0.1/24'
+    here docker container prune -f
+    omits netpipe here docker ps -a
+    here netpipe gc
+    outlast_cleanup
+    has shop-web-1 'br10 10.10.0.1/24'
+    has shop-db-1 'br0 10.0.0.6/24'
+    shows '^192.0.2.7$' list_peers wan
+    is_well
+  done
+
+  compose up -d --scale web=2 web
+  gets shop-web-2 'br10 10.10.0.2/24'
+  up 'attach web net:acme'
+  gets shop-db-1 ''
+  eventually has_no_link wan
+  has shop-web-1 'br10 10.10.0.1/24'
+}
+
+nothing_is_removed_after_a_failed_hook() {
+  local hook first='attach web net:acme' rest=("$tunnel" 'attach db net:acme')
+  create_host
+  up "$first" "${rest[@]}"
+  open_connection shop-web-1 shop-db-1
+
+  for hook in 'attach db net:missing' 'attach db --mistyped' "!sh -c 'netpipe attach db net:missing; exit 1'" '!false'; do
+    fails up "$first" "$hook" "${rest[@]}"
+    outlast_cleanup
+    connection_is_open
+    shows '^192.0.2.7$' list_peers wan
+  done
+
+  up "$first"
+  gets shop-db-1 ''
+  eventually has_no_link wan
+  is_well
+}
+
+a_slow_hook_delays_the_cleanup_and_a_health_check_does_not() {
+  local sidecar_settings='healthcheck: {test: netpipe list, interval: 3s}'
+  create_host
+  up 'attach web net:acme' 'attach db net:acme' "$tunnel"
+  open_connection shop-web-1 shop-db-1
+  up 'attach web net:acme' '!sleep 14' 'attach db net:acme'
+  eventually has_no_link wan
+  connection_is_open
+}
+
+a_returning_agent_catches_up() {
+  create_host
+  up 'attach web net:acme' 'attach db net:acme'
+  stop_daemon h1 agent
+  up 'attach web net:acme'
+  compose up -d --scale web=2
+
+  start_agent h1
+  gets shop-web-2 'br10 10.10.0.[23]/24'
+  gets shop-db-1 ''
+  has shop-web-1 'br10 10.10.0.1/24'
+}
+
+# The certificates are outside /etc/netpipe, so the sidecar needs the mounts that `setup` writes.
+links_outlive_an_outage_of_etcd() {
+  local services='web db cache' kept=('attach web net:acme' 'attach db net:acme') tls=/opt/etcd
+  create_bare_host
+  here netpipe kv certs $tls --host 192.0.2.1
+  start_etcd $tls
+  set_up_netpipe --kv https://192.0.2.1:2379 --kv-cacert $tls/ca.crt --kv-cert $tls/client.crt --kv-key $tls/client.key
+  up "${kept[@]}" 'attach cache net:acme'
+  shows shop-web-1 list_etcd_keys $tls
+  open_connection shop-web-1 shop-db-1
+
+  stop_daemon h1 etcd
+  compose restart cache
+  gets shop-cache-1 'br10 10.10.0.3/24'
+  compose up -d --scale web=2
+  services='web=2 db cache'
+  fails up 'attach cache net:emca' "${kept[@]}"
+  outlast_cleanup
+  connection_is_open
+  has shop-cache-1 'br10 10.10.0.3/24'
+
+  start_etcd $tls
+  retry has shop-web-2 'br10 10.10.0.4/24'
+  eventually compose up -d
+  gets shop-cache-1 'br20 10.10.0.1/24'
+  connection_is_open
+  is_well
+}
+
+"$1"

@@ -1,0 +1,127 @@
+//! Compose hooks declare what a service has, and after `up` the host is as the file says.
+//!
+//! Each test is the function of the same name in a scene of tests/hooks. Its hosts have their own Docker, /etc and agent.
+
+mod choose;
+mod random;
+
+use std::env;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::checkout::{self, provided, root};
+use crate::docker::compose::project::{COMPOSE_2, COMPOSE_5};
+use crate::support::{Call, Host, Run, needs};
+
+const ETCD: &str = "NETPIPE_TEST_ETCD35";
+const RELEASE_0_5: &str = "NETPIPE_TEST_RELEASE_0_5";
+
+const LONGEST_SCENE: Duration = Duration::from_secs(900);
+
+/// The programs that a scene runs.
+struct ScenePrograms {
+    netpipe: String,
+    /// The variable with the path of Compose.
+    compose: &'static str,
+    /// The variables with the paths of other downloads.
+    downloads: &'static [&'static str],
+}
+
+impl ScenePrograms {
+    /// The PID namespace ends all processes that the scene has started.
+    fn run_scene(&self, scene: &str, arguments: &[String]) -> Run {
+        let script = format!("tests/hooks/{scene}.sh");
+        let mut words = vec!["--pid", "--fork", "--kill-child", "--mount-proc", &script];
+        words.extend(arguments.iter().map(String::as_str));
+        let directory = Path::new(&self.netpipe).parent().unwrap().display();
+        let engine = "NETPIPE_ENGINE_PATH";
+
+        let host = Host::new();
+        let call = Call::new(host.place(), "unshare", words.as_slice())
+            .directory(root())
+            .env(
+                "PATH",
+                format!("{directory}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
+            )
+            .env("HOME", host.directory())
+            .env("DISPOSABLE_HOST", "yes")
+            .env("NETPIPE_TEST_COMPOSE", provided(self.compose))
+            .envs(env::var_os(engine).map(|path| (engine, path)))
+            .envs(self.downloads.iter().map(|&name| (name, provided(name))));
+        Run::wait(call.spawn_piped(), &script, LONGEST_SCENE)
+    }
+}
+
+/// Declares the functions of a scene as tests, once for each version of Compose.
+macro_rules! scene_tests {
+    ($scene:ident: $($test:ident $(with $download:ident)? $(needs $($feature:literal)+)?,)+) => {
+        mod $scene {
+            $(mod $test {
+                use super::super::*;
+
+                fn run_with(compose: &'static str) {
+                    let programs = ScenePrograms {
+                        netpipe: checkout::program().into(),
+                        compose,
+                        downloads: &[$($download)?],
+                    };
+                    if ["bridge", $($($feature),+)?].into_iter().all(needs) {
+                        programs.run_scene(stringify!($scene), &[stringify!($test).into()]).status(0);
+                    }
+                }
+
+                #[test]
+                fn compose_2() {
+                    run_with(COMPOSE_2);
+                }
+
+                #[test]
+                fn compose_5() {
+                    run_with(COMPOSE_5);
+                }
+            })+
+        }
+    };
+}
+
+scene_tests! { operations:
+    the_smallest_project_follows_commands_and_edits,
+    restarts_keep_each_address,
+    each_container_of_a_service_is_attached,
+    a_static_address_serves_one_container,
+    containers_outside_the_project_get_nothing,
+    down_frees_addresses_and_leaves_tunnels needs "vxlan",
+    a_sidecar_that_starts_without_its_hooks_removes_nothing,
+}
+
+scene_tests! { edits:
+    what_no_hook_names_is_removed needs "vxlan",
+    conflicting_requests_are_replaced_at_once,
+    omitted_options_are_removed needs "nftables",
+    restart_applies_an_edit_too,
+    two_projects_share_a_tunnel needs "vxlan",
+    a_tunnel_of_the_administrator_stays needs "vxlan",
+    vlans_follow_the_file needs "vlan_filtering" "gretap",
+}
+
+scene_tests! { outages:
+    links_outlive_a_reboot_and_a_prune needs "vxlan",
+    nothing_is_removed_after_a_failed_hook needs "vxlan",
+    a_slow_hook_delays_the_cleanup_and_a_health_check_does_not needs "vxlan",
+    a_returning_agent_catches_up,
+    links_outlive_an_outage_of_etcd with ETCD,
+}
+
+scene_tests! { copies:
+    old_files_work_without_an_agent,
+    old_files_work_with_an_agent,
+    the_examples_files_work_without_setup,
+    a_running_project_survives_the_upgrade with RELEASE_0_5,
+    new_hooks_adopt_the_links_of_old_ones with RELEASE_0_5,
+    hooks_work_on_a_host_that_joined_a_fabric_earlier with RELEASE_0_5 needs "vxlan" "nftables",
+}
+
+scene_tests! { readme:
+    the_rows_for_bridges_hooks_etcd_and_tenants_work with ETCD needs "nftables",
+    the_rows_for_vlans_and_gre_work needs "vlan_filtering" "vlan" "gretap",
+}

@@ -1,0 +1,145 @@
+//! Random edits of a Compose file, among random commands. After `up`, the host must equal a fresh one with that file,
+//! and no container outside the project may have changed. tests/hooks/random.sh runs and judges the steps.
+//!
+//! NETPIPE_TEST_SEED gives the first seed, and NETPIPE_TEST_ROUNDS the number of runs, one for each seed.
+//! NETPIPE_TEST_PROGRAM names another netpipe, of release 0.5.0 or later.
+
+use std::env;
+use std::time::{Duration, Instant};
+
+use super::choose::{HookTargets, ProjectStep, draw_steps};
+use super::{COMPOSE_2, COMPOSE_5, RELEASE_0_5, ScenePrograms};
+use crate::checkout::{self, provided};
+use crate::model::shrink;
+use crate::support::{Run, needs, setting};
+
+const SHORT_SEED: u64 = 1;
+const SHORT_COMPARISONS: usize = 2;
+const LONG_COMPARISONS: usize = 10;
+
+/// Shrinking ends after so many seconds, so that the test reports before the runner's limit ends it.
+const SHRINKING: u64 = 300;
+
+#[test]
+fn a_short_run_leaves_the_host_like_a_fresh_one() {
+    check_seeds(
+        COMPOSE_5,
+        HookTargets::Services,
+        SHORT_SEED,
+        SHORT_COMPARISONS,
+    );
+}
+
+#[test]
+fn a_long_run_with_compose_2() {
+    check_seeds(COMPOSE_2, HookTargets::Services, 2, LONG_COMPARISONS);
+}
+
+#[test]
+fn a_long_run_with_compose_5() {
+    check_seeds(COMPOSE_5, HookTargets::Services, 3, LONG_COMPARISONS);
+}
+
+#[test]
+fn a_long_run_with_container_names() {
+    check_seeds(COMPOSE_2, HookTargets::Containers, 4, LONG_COMPARISONS);
+}
+
+#[test]
+fn release_0_5_fails_the_short_run() {
+    let programs = ScenePrograms {
+        netpipe: provided(RELEASE_0_5),
+        compose: COMPOSE_5,
+        downloads: &[],
+    };
+    if !needs_kernel_features() {
+        return;
+    }
+
+    let steps = draw_steps(SHORT_SEED, SHORT_COMPARISONS);
+    for (targets, rule) in [
+        (
+            HookTargets::Services,
+            "no container outside the project changes",
+        ),
+        (HookTargets::Containers, "the host equals a fresh one"),
+    ] {
+        let run = programs.run_scene("random", &write_script(&steps, targets));
+        run.stdout_has(&format!("broken rule: {rule}"));
+    }
+}
+
+fn needs_kernel_features() -> bool {
+    needs("vxlan") && needs("nftables")
+}
+
+fn check_seeds(compose: &'static str, targets: HookTargets, default_seed: u64, comparisons: usize) {
+    if !needs_kernel_features() {
+        return;
+    }
+    let netpipe = env::var("NETPIPE_TEST_PROGRAM").unwrap_or_else(|_| checkout::program().into());
+    let programs = ScenePrograms {
+        netpipe,
+        compose,
+        downloads: &[],
+    };
+    let play = |steps: &[ProjectStep]| programs.run_scene("random", &write_script(steps, targets));
+
+    let first = setting("NETPIPE_TEST_SEED").unwrap_or(default_seed);
+    for seed in first..first + setting("NETPIPE_TEST_ROUNDS").unwrap_or(1) {
+        let steps = draw_steps(seed, comparisons);
+        eprintln!(
+            "NETPIPE_TEST_SEED={seed}\n{}",
+            write_script(&steps, targets).join("\n")
+        );
+        let run = play(&steps);
+        if run.code() != Some(0) {
+            let shortest = shrink_failure(steps, run, play);
+            panic!("NETPIPE_TEST_SEED={seed}\n{}{}", shortest.out, shortest.err);
+        }
+    }
+}
+
+/// Returns the shortest run that breaks the same rule.
+fn shrink_failure(
+    mut steps: Vec<ProjectStep>,
+    mut failed: Run,
+    play: impl Fn(&[ProjectStep]) -> Run,
+) -> Run {
+    let Some(rule) = find_broken_rule(&failed).map(str::to_owned) else {
+        return failed;
+    };
+    steps.truncate(failed.out.matches("step: ").count());
+
+    let seconds = setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
+    let end = Instant::now() + Duration::from_secs(seconds);
+    shrink(steps, |fewer| {
+        let again = (Instant::now() < end).then(|| play(fewer));
+        let same = again.filter(|run| find_broken_rule(run) == Some(&rule));
+        same.map(|run| failed = run).is_some()
+    });
+    failed
+}
+
+fn find_broken_rule(run: &Run) -> Option<&str> {
+    run.out
+        .lines()
+        .find_map(|line| line.strip_prefix("broken rule: "))
+}
+
+/// Leaves out the steps before the first file, which shrinking may have removed.
+fn write_script(steps: &[ProjectStep], targets: HookTargets) -> Vec<String> {
+    let mut links = 0;
+    let steps = steps
+        .iter()
+        .skip_while(|step| !matches!(step, ProjectStep::Edit(_)));
+    let lines = steps.map(|step| match step {
+        ProjectStep::Edit(file) => {
+            links = file.count_links(targets);
+            file.to_step(targets)
+        }
+        ProjectStep::Command(command) => command.clone(),
+        ProjectStep::UpAndCompare => format!("up_and_compare {links}"),
+    });
+    lines.collect()
+}
