@@ -181,7 +181,7 @@ impl NewLink<'_> {
                         let why = format!("{first} is not from network `{name}`");
                         let hint =
                             format!("create Docker's network with --ipam-opt network={name}");
-                        return Err(Error::usage(why).hint(hint));
+                        return Err(Error::usage(why).hint(hint).hint(super::pool::FOR_COMPOSE));
                     }
                     None if options.network.is_none() => {
                         options.network = address_space_of(ctx, first, mac)?;

@@ -145,6 +145,9 @@ pub fn request(ctx: &Context, wanted: &NewPool, for_tenant: bool) -> Result<Valu
     Err(Error::failed(format!("the network of {subnet} comes and goes")).hint("try again"))
 }
 
+/// Compose 2 does not pass `ipam.options` on to Docker.
+pub(super) const FOR_COMPOSE: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with `external: true`";
+
 /// Finds or registers the network for a subnet.
 fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let all = network::list(ctx)?.into_iter();
@@ -155,7 +158,9 @@ fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
         (Some((name, _)), None) => return Ok(name.clone()),
         (Some((first, _)), Some((second, _))) => {
             let why = format!("{subnet} is in the networks `{first}` and `{second}`");
-            return Err(Error::usage(why).hint(format!("name one: --ipam-opt network={first}")));
+            return Err(Error::usage(why)
+                .hint(format!("name one: --ipam-opt network={first}"))
+                .hint(FOR_COMPOSE));
         }
         _ => {}
     }
@@ -165,7 +170,7 @@ fn find_or_add(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
         return Err(Error::usage(why).hint(format!(
             "if that is intended, pass --ipam-opt network={name}; otherwise, first run: netpipe \
              network add NAME --subnet {subnet}"
-        )));
+        )).hint(FOR_COMPOSE));
     }
     for (name, spec) in &known {
         if let Some(other) = spec.subnets.iter().find(|other| overlap(**other, subnet)) {
