@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::certificate::CertificateSummary;
 use crate::watch::Watchable;
 use crate::{Kv, KvUrl};
 use netpipe_base::Result;
@@ -50,6 +51,23 @@ impl fmt::Debug for User {
 /// Knows the current members of a store that moves between hosts.
 pub trait MemberDirectory: fmt::Debug + Send + Sync {
     fn list_members(&self) -> Vec<KvUrl>;
+}
+
+/// A member's data and its limit, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct QuotaUsage {
+    pub used: f64,
+    pub quota: f64,
+}
+
+/// The facts that predict a member's failure.
+#[derive(Debug)]
+pub struct MemberInspection {
+    pub url: String,
+    /// Empty without TLS.
+    pub chain: Vec<CertificateSummary>,
+    /// None without a quota, or without metrics at this URL.
+    pub usage: Option<QuotaUsage>,
 }
 
 /// Where a store is, and who asks: all that is needed to connect.
@@ -98,6 +116,11 @@ impl Access {
     pub(crate) fn watchable(&self, prefix: &str, mark: Vec<u8>) -> Result<Box<dyn Watchable>> {
         let opened = crate::etcd::EtcdKv::open(self)?;
         Ok(Box::new(opened.within(prefix).marked(mark)))
+    }
+
+    #[cfg(not(feature = "etcd"))]
+    pub fn inspect_members(&self) -> Vec<MemberInspection> {
+        Vec::new()
     }
 
     /// Refuses: this program was built without a client.

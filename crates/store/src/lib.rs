@@ -10,6 +10,7 @@ mod batches;
 #[cfg(feature = "etcd")]
 pub mod bolt;
 mod cache;
+pub mod certificate;
 #[cfg(feature = "etcd")]
 pub mod convert;
 #[cfg(feature = "etcd")]
@@ -35,7 +36,7 @@ pub use cache::{Cache, Change, Contents};
 pub use key_range::KeyRange;
 pub use local::LocalKv;
 pub use location::Location;
-pub use refusal::{KvError, damaged};
+pub use refusal::{FULL_HINT, KvError, damaged, format_space_remedy};
 pub use txn::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Op, OpResponse, PutRequest,
     PutResponse, Txn, TxnResponse,
@@ -82,6 +83,11 @@ pub trait Kv: Send + Sync {
     fn inner(&self) -> Result<&dyn Kv> {
         let lacking = netpipe_base::Error::failed("this store has neither leases nor compaction");
         Err(KvError::storage(lacking))
+    }
+
+    /// Whether a shared store is known to refuse changes for lack of space. Asking changes nothing.
+    fn is_full(&self) -> bool {
+        self.inner().is_ok_and(Kv::is_full)
     }
 
     /// Forgets what was superseded at or before `revision`; returns the current revision (etcd:

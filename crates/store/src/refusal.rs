@@ -102,6 +102,15 @@ impl From<KvError> for std::io::Error {
     }
 }
 
+pub const FULL_HINT: &str = "`netpipe status` prints the commands that free space";
+
+/// The commands that free a store's space. A repeated compaction fails, which must not stop the others.
+pub fn format_space_remedy(revision: i64) -> String {
+    format!(
+        "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag --cluster; netpipe kv alarm disarm"
+    )
+}
+
 /// Reports a store that netpipe cannot have left like this, and what to do about it.
 pub fn damaged(why: &str) -> Error {
     Error::failed(format!("the key-value store is damaged: {why}"))

@@ -8,6 +8,9 @@ use super::json;
 use super::prelude::*;
 use super::remote::Endpoint;
 use super::value::size;
+use netpipe_base::Kind;
+use netpipe_store::etcd::find_tls_hint;
+use netpipe_store::format_space_remedy;
 
 /// Show the health of the store's members, and suggest fixes
 ///
@@ -29,7 +32,23 @@ const UNUSED: i64 = 100 << 20;
 /// A member, and its answer or why there is none.
 struct Row {
     member: pb::Member,
-    told: Result<pb::StatusResponse, String>,
+    told: Result<pb::StatusResponse, NoStatus>,
+}
+
+enum NoStatus {
+    /// The member runs, but refuses this client. Some releases of etcd give their status only to root.
+    Refused(String),
+    Silent(String),
+}
+
+impl From<Error> for NoStatus {
+    fn from(error: Error) -> Self {
+        if error.kind() == Kind::Unreachable {
+            Self::Silent(error.to_string())
+        } else {
+            Self::Refused(error.to_string())
+        }
+    }
 }
 
 struct Report {
@@ -46,6 +65,7 @@ impl Status {
             members,
             has_majority,
             own,
+            alarms,
         } = server.clone().run(seen)?;
         let urls = members.iter().flat_map(|one| one.client_ur_ls.clone());
         let mut told = server.run_at(urls.collect(), |all| async {
@@ -60,12 +80,12 @@ impl Status {
                 header.is_some_and(|header| header.member_id == member.id)
             };
             answers.extend(own.iter().filter(is_own).cloned().map(Ok));
-            answers.sort_by_key(Result::is_err);
-            let none = || Err("it has not started yet".to_owned());
+            answers.sort_by_key(|it| (it.is_err(), matches!(it, Err(NoStatus::Silent(_)))));
+            let none = || Err(NoStatus::Silent("it has not started yet".into()));
             let told = answers.into_iter().next().unwrap_or_else(none);
             Row { member, told }
         });
-        let report = Report::of(rows.collect(), has_majority);
+        let report = Report::of(rows.collect(), has_majority, &alarms);
         report.print(printer)?;
         match report.wrong.len() {
             0 => Ok(()),
@@ -80,6 +100,7 @@ struct Seen {
     has_majority: bool,
     /// Its own status: it may have been reached at a socket, and refuse this client at its URLs.
     own: Option<pb::StatusResponse>,
+    alarms: pb::AlarmResponse,
 }
 
 async fn seen(remote: Remote) -> Result<Seen> {
@@ -92,25 +113,40 @@ async fn seen(remote: Remote) -> Result<Seen> {
         Ok(found) => (found, true),
         Err(_) => (ask(false).await?, false),
     };
-    let own = rpc!(remote.ask(maintenance.status(pb::StatusRequest {}))).ok();
+    let own = rpc!(remote.ask(maintenance.status(pb::StatusRequest {}))).map_err(NoStatus::from);
     // etcd 3.4 lists its members without asking the others.
-    let has_majority = has_majority && own.as_ref().is_some_and(|own| own.leader != 0);
+    let has_leader = match &own {
+        Ok(own) => own.leader != 0,
+        Err(why) => matches!(why, NoStatus::Refused(_)),
+    };
+    // Without a status, the alarms need a request of their own.
+    let alarms = match own {
+        Err(NoStatus::Refused(_)) if has_majority => {
+            rpc!(remote.ask(maintenance.alarm(pb::AlarmRequest::default()))).ok()
+        }
+        _ => None,
+    };
     Ok(Seen {
         members,
-        has_majority,
-        own,
+        has_majority: has_majority && has_leader,
+        own: own.ok(),
+        alarms: alarms.unwrap_or_default(),
     })
 }
 
-async fn ask(one: Endpoint) -> (String, Result<pb::StatusResponse, String>) {
+async fn ask(one: Endpoint) -> (String, Result<pb::StatusResponse, NoStatus>) {
     let told = async {
         let remote = one.remote?;
         rpc!(remote.ask(maintenance.status(pb::StatusRequest {})))
     };
-    (one.name, told.await.map_err(|error| error.to_string()))
+    (one.name, told.await.map_err(NoStatus::from))
 }
 
 impl Row {
+    fn answers(&self) -> bool {
+        !matches!(self.told, Err(NoStatus::Silent(_)))
+    }
+
     fn name(&self) -> String {
         match self.member.name.as_str() {
             "" => format!("{:x}", self.member.id),
@@ -154,7 +190,7 @@ impl Row {
 }
 
 impl Report {
-    fn of(rows: Vec<Row>, has_majority: bool) -> Self {
+    fn of(rows: Vec<Row>, has_majority: bool, alarms: &pb::AlarmResponse) -> Self {
         let mut report = Self {
             rows,
             wrong: Vec::new(),
@@ -168,10 +204,10 @@ impl Report {
                     .into(),
             );
         } else {
-            report.look_at_majority();
+            report.look_at_majority(has_majority);
             report.look_at_members();
         }
-        report.look_at_alarms();
+        report.look_at_alarms(alarms);
         report
     }
 
@@ -183,11 +219,11 @@ impl Report {
     /// How many voting members answer, and how many there are.
     fn voters(&self) -> (usize, usize) {
         let voters = self.rows.iter().filter(|row| !row.member.is_learner);
-        let there = voters.clone().filter(|row| row.told.is_ok()).count();
+        let there = voters.clone().filter(|row| row.answers()).count();
         (there, voters.count())
     }
 
-    fn look_at_majority(&mut self) {
+    fn look_at_majority(&mut self, has_majority: bool) {
         let (there, voters) = self.voters();
         let needed = voters / 2 + 1;
         let led = |row: &Row| row.told.as_ref().is_ok_and(|told| told.leader != 0);
@@ -195,7 +231,7 @@ impl Report {
             self.wrong.push(format!(
                 "only {there} of {voters} voting members answer: nothing can be changed until {needed} do"
             ));
-        } else if !self.rows.iter().any(led) {
+        } else if !has_majority && !self.rows.iter().any(led) {
             self.wrong
                 .push("there is no leader: look at the members' logs".into());
         } else if voters == 2 {
@@ -212,9 +248,14 @@ impl Report {
                 Err(_) if row.member.name.is_empty() => self.wrong.push(format!(
                     "member {name} has not started: start it as `member add` printed, or `netpipe kv member remove {id:x}`"
                 )),
-                Err(why) => self.wrong.push(format!(
-                    "{name} does not answer: start it; if its disk is lost, remove it and add it again ({why})"
+                Err(NoStatus::Refused(why)) => self.advice.push(format!(
+                    "{name} does not give this client its status: try --user root ({why})"
                 )),
+                Err(NoStatus::Silent(why)) => {
+                    let start = "start it; if its disk is lost, remove it and add it again";
+                    let remedy = find_tls_hint(why).unwrap_or(start);
+                    self.wrong.push(format!("{name} does not answer: {remedy} ({why})"));
+                }
                 Ok(told) => {
                     if let Some(behind) = row.behind(newest).filter(|behind| *behind > BEHIND) {
                         self.advice.push(format!("{name} is {behind} entries behind"));
@@ -231,15 +272,27 @@ impl Report {
         }
     }
 
-    fn look_at_alarms(&mut self) {
+    fn look_at_alarms(&mut self, listed: &pb::AlarmResponse) {
         let told = self.rows.iter().filter_map(|row| row.told.as_ref().ok());
-        let mut errors: Vec<&String> = told.flat_map(|told| &told.errors).collect();
+        let headers = told
+            .clone()
+            .flat_map(|told| &told.header)
+            .chain(&listed.header);
+        let revision = headers.map(|header| header.revision).max().unwrap_or(0);
+
+        let mut errors: Vec<_> = told
+            .flat_map(|told| &told.errors)
+            .map(String::as_str)
+            .collect();
+        errors.extend(listed.alarms.iter().map(|it| it.alarm().as_str_name()));
         errors.sort_unstable();
         errors.dedup();
         for error in errors {
             if error.contains("NOSPACE") {
-                let text = "the store is full: `netpipe kv compact REVISION`, `netpipe kv defrag --cluster`, then `netpipe kv alarm disarm`";
-                self.wrong.push(text.into());
+                self.wrong.push(format!(
+                    "the store is full: {}",
+                    format_space_remedy(revision)
+                ));
             } else if error.contains("CORRUPT") {
                 let text = "a member has other data than the rest: find it with `netpipe kv endpoint hashkv --cluster`, remove it and add it again";
                 self.wrong.push(text.into());
@@ -281,7 +334,7 @@ impl Answer for Report {
             let behind = row.behind(newest).and_then(|one| i64::try_from(one).ok());
             object! {
                 "name": row.name(), "id": json::id(row.member.id), "role": row.role(),
-                "answers": told.is_some(), "behind": behind,
+                "answers": row.answers(), "behind": behind,
                 "db_size": told.map(|told| told.db_size),
                 "db_size_in_use": told.map(|told| told.db_size_in_use),
                 "version": told.map(|told| told.version.as_str()),

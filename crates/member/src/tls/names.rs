@@ -5,6 +5,7 @@ use webpki::EndEntityCert;
 
 use super::TlsFiles;
 use netpipe_base::{Error, Result};
+use netpipe_store::certificate::{SEQUENCE, split_element};
 
 /// The object identifier of a common name: 2.5.4.3 (X.520, RFC 5280 appendix A).
 const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
@@ -13,7 +14,6 @@ const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 /// far as it is UTF-8) and IA5.
 const STRINGS: [u8; 4] = [12, 19, 20, 22];
 
-const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 const OBJECT_ID: u8 = 6;
 
@@ -23,40 +23,19 @@ pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let mut found = None;
     let mut names = certificate.subject();
     while !names.is_empty() {
-        let (mut set, rest) = element(names, &[SET])?;
+        let (mut set, rest) = split_element(names, &[SET])?;
         names = rest;
         while !set.is_empty() {
-            let (attribute, rest) = element(set, &[SEQUENCE])?;
+            let (attribute, rest) = split_element(set, &[SEQUENCE])?;
             set = rest;
-            let (id, value) = element(attribute, &[OBJECT_ID])?;
+            let (id, value) = split_element(attribute, &[OBJECT_ID])?;
             if id == COMMON_NAME {
-                let (text, _) = element(value, &STRINGS)?;
+                let (text, _) = split_element(value, &STRINGS)?;
                 found = Some(String::from_utf8(text.to_vec()).ok()?);
             }
         }
     }
     found
-}
-
-/// Splits an element of one of these tags off DER (X.690): its contents, and what follows.
-fn element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
-    let (tag, rest) = der.split_first()?;
-    if !tags.contains(tag) {
-        return None;
-    }
-    let (first, mut rest) = rest.split_first()?;
-    let length = match first {
-        short @ ..=0x7f => usize::from(*short),
-        long @ (0x81 | 0x82) => {
-            let (length, after) = rest.split_at_checked(usize::from(long - 0x80))?;
-            rest = after;
-            length
-                .iter()
-                .fold(0, |sum, byte| sum << 8 | usize::from(*byte))
-        }
-        _ => return None,
-    };
-    rest.split_at_checked(length)
 }
 
 /// Checks a certificate, first of `chain`, against the names that are allowed.

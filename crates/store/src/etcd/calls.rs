@@ -23,6 +23,11 @@ impl Kv for EtcdKv {
         Ok(self.namespace.txned(done))
     }
 
+    fn is_full(&self) -> bool {
+        self.wait(async { Ok(self.probe_space().await) })
+            .unwrap_or(false)
+    }
+
     fn compact(&self, to: Revision) -> Result<Revision> {
         let request = pb::CompactionRequest {
             revision: to,

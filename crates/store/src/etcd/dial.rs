@@ -89,7 +89,7 @@ impl Access {
 
     /// The same with the members that the DNS has for a domain. Their certificates must be for that domain,
     /// as etcd has it: whoever forges answers of the DNS has none.
-    fn found(&self) -> Result<Self> {
+    pub(super) fn found(&self) -> Result<Self> {
         let mut access = self.clone();
         access.endpoints.clear();
         for url in &self.list_members() {
@@ -170,10 +170,6 @@ impl Access {
                     .hint("give both --kv-cert and --kv-key, or neither"));
             }
         };
-        let roots = match &self.tls.ca {
-            Some(path) => authorities(path)?,
-            None => system_roots()?,
-        };
         let mut config = ClientTlsConfig::new()
             // etcd 3.4 and proxies in front of one may not name HTTP/2 in the handshake.
             .assume_http2(true)
@@ -184,7 +180,15 @@ impl Access {
         if let Some(own) = own {
             config = config.identity(own);
         }
-        Ok((config, trust::of_servers(&roots)?))
+        Ok((config, self.load_verifier()?))
+    }
+
+    pub(super) fn load_verifier(&self) -> Result<Arc<dyn ServerCertVerifier>> {
+        let roots = match &self.tls.ca {
+            Some(path) => authorities(path)?,
+            None => system_roots()?,
+        };
+        trust::of_servers(&roots)
     }
 }
 
@@ -195,7 +199,7 @@ async fn answering(connection: Connection) -> Result<Connection> {
     Ok(connection)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+pub(super) fn read(path: &Path) -> Result<Vec<u8>> {
     let read = std::fs::read(path).map(without_mark);
     read.or_cannot("read", path)
 }

@@ -3,7 +3,7 @@
 use tonic::{Code, Status};
 
 use super::transport::{Transport, was_not_sent};
-use crate::KvError;
+use crate::{FULL_HINT, KvError};
 use netpipe_base::Error;
 
 const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
@@ -30,6 +30,10 @@ pub fn is_about_token(text: &str) -> bool {
 /// Whether users or roles changed between the call's arrival and its turn.
 pub(super) fn is_overtaken(status: &Status) -> bool {
     status.message() == OLD_REVISION
+}
+
+pub(super) fn lacks_space(status: &Status) -> bool {
+    status.message() == NO_SPACE
 }
 
 pub(super) fn has_no_auth(status: &Status) -> bool {
@@ -75,9 +79,7 @@ pub fn error(transport: &Transport, status: &Status) -> Error {
         WRONG_PASSWORD => Error::failed(why()).hint("see --kv-user and --kv-password-file"),
         DENIED => Error::failed(why())
             .hint("give another --kv-user, or a role that may read and write the keys of netpipe"),
-        NO_SPACE => {
-            Error::failed(why()).hint("compact and defragment the store, then disarm its alarm")
-        }
+        NO_SPACE => Error::failed(why()).hint(FULL_HINT),
         _ if is_of_member(status) => transport.unreachable(&why()),
         _ => Error::failed(format!("the store refused: {}", why())),
     }

@@ -13,7 +13,9 @@ use super::outcome::{Marked, changes};
 use super::{Access, Connection, fault};
 use crate::convert::revision;
 use crate::proto::etcdserverpb as pb;
-use crate::{KvError, LeaseId, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse};
+use crate::{
+    Compare, KvError, LeaseId, Op, RangeRequest, RangeResponse, Result, Revision, Txn, TxnResponse,
+};
 use netpipe_base::{Context as _, Error, locked};
 
 /// How many times the deadline of one request all attempts at one may take together: time for a
@@ -30,6 +32,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// ...it is listened to for a moment, so that one that has ended is not sent a change on.
 const MOMENT: Duration = Duration::from_millis(1);
+
+/// The longest delay that the question whether the store is full may cause.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A store that speaks etcd's v3 API, from anywhere: each call waits for its answer, on a runtime
 /// of the store's own.
@@ -202,6 +207,23 @@ impl EtcdKv {
                 return Err(self.refusal(&status));
             }
         }
+    }
+
+    /// Whether the store has no space for a write whose condition never holds. A full store refuses it before it looks at
+    /// the condition (etcd: `applierV3Capped.Txn`). Unlike the alarms, this needs no role, and also shows a full disk.
+    pub(super) async fn probe_space(&self) -> bool {
+        let Some(mark) = &self.mark else {
+            return false;
+        };
+        let key = self.namespace.key(mark);
+        let txn =
+            Txn::when([Compare::mod_revision(key.clone(), -1)]).then([Op::put(key, Vec::new())]);
+        let answer = self.connection.call(|to| {
+            let request = pb::TxnRequest::from(txn.clone());
+            async move { to.kv().txn(request).await }
+        });
+        let answer = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
+        matches!(answer, Ok(Err(status)) if fault::lacks_space(&status))
     }
 
     pub(super) fn unknown(&self, status: &Status) -> KvError {

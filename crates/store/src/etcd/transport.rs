@@ -159,13 +159,54 @@ impl Transport {
             [one] => format!("the store at {one} does not answer"),
             all => format!("no member of the store answers ({})", all.join(", ")),
         };
-        let error = Error::unreachable(format!("{which}: {why}"))
-            .hint("start it, or name members that run with --kv");
+        let error = Error::unreachable(format!("{which}: {why}"));
+        if let Some(hint) = find_tls_hint(why) {
+            return error.hint(hint);
+        }
+        let error = error.hint("start it, or name members that run with --kv");
         match urls.iter().any(|url| url.starts_with("http:")) {
             true => error.hint("if it uses TLS, write https:// and see --kv-cacert"),
             false => error,
         }
     }
+}
+
+/// The remedy for a failure of TLS, which shows that the member runs. Only rustls's text passes gRPC.
+pub fn find_tls_hint(why: &str) -> Option<&'static str> {
+    const OTHER_CA: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert (--cacert for `netpipe kv`)";
+    const HINTS: [(&str, &str); 9] = [
+        ("UnknownIssuer", OTHER_CA),
+        ("BadSignature", OTHER_CA),
+        ("CaUsedAsEndEntity", OTHER_CA),
+        (
+            "not valid for name",
+            "use a name from the store's certificate in its URL, or pass one with --kv-server-name",
+        ),
+        (
+            "not valid yet",
+            "compare the clocks of this host and of the one that has issued the certificate",
+        ),
+        (
+            "certificate expired",
+            "renew the store's certificate, in the file of its --cert-file",
+        ),
+        (
+            "invalid peer certificate",
+            "replace the store's certificate, in the file of its --cert-file",
+        ),
+        (
+            "received fatal alert",
+            "the store needs a valid client certificate from its CA: see --kv-cert and --kv-key (--cert and --key for `netpipe kv`)",
+        ),
+        (
+            "corrupt message",
+            "if the store does not use TLS, write http://",
+        ),
+    ];
+    HINTS
+        .iter()
+        .find(|(text, _)| why.contains(text))
+        .map(|(_, hint)| *hint)
 }
 
 impl Shared {

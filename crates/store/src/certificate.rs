@@ -1,0 +1,115 @@
+//! Reads when X.509 certificates expire (RFC 5280, section 4.1). Nothing here verifies them.
+
+const INTEGER: u8 = 2;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+pub const SEQUENCE: u8 = 0x30;
+const VERSION: u8 = 0xa0;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateSummary {
+    /// The encoded names, which only serve to find a certificate's CA.
+    pub issuer: Vec<u8>,
+    pub subject: Vec<u8>,
+    /// In seconds since 1970.
+    pub expires_at: u64,
+}
+
+impl CertificateSummary {
+    pub fn from_der(der: &[u8]) -> Option<Self> {
+        let (certificate, _) = split_element(der, &[SEQUENCE])?;
+        let (fields, _) = split_element(certificate, &[SEQUENCE])?;
+        let fields = split_element(fields, &[VERSION]).map_or(fields, |(_, rest)| rest);
+        let (_serial, fields) = split_element(fields, &[INTEGER])?;
+        let (_algorithm, fields) = split_element(fields, &[SEQUENCE])?;
+        let (issuer, fields) = split_element(fields, &[SEQUENCE])?;
+        let (validity, fields) = split_element(fields, &[SEQUENCE])?;
+        let (subject, _) = split_element(fields, &[SEQUENCE])?;
+
+        let (_start, validity) = split_element(validity, &[UTC_TIME, GENERALIZED_TIME])?;
+        let (end, _) = split_element(validity, &[UTC_TIME, GENERALIZED_TIME])?;
+        Some(Self {
+            issuer: issuer.into(),
+            subject: subject.into(),
+            expires_at: parse_time(end)?,
+        })
+    }
+}
+
+/// The certificates of a PEM file, without those that are damaged.
+#[cfg(feature = "etcd")]
+pub fn parse_certificates(pem: Vec<u8>) -> Vec<CertificateSummary> {
+    use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject as _};
+
+    CertificateDer::pem_slice_iter(&netpipe_base::without_mark(pem))
+        .map_while(Result::ok)
+        .filter_map(|der| CertificateSummary::from_der(&der))
+        .collect()
+}
+
+/// A build without the client uses no certificates.
+#[cfg(not(feature = "etcd"))]
+pub fn parse_certificates(_pem: Vec<u8>) -> Vec<CertificateSummary> {
+    Vec::new()
+}
+
+/// A chain expires with the first of its certificates.
+pub fn find_chain_expiry(chain: &[CertificateSummary]) -> Option<u64> {
+    chain.iter().map(|it| it.expires_at).min()
+}
+
+/// Splits an element with one of these tags off DER (X.690). Returns its contents, and what follows.
+pub fn split_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
+    let (tag, rest) = der.split_first()?;
+    if !tags.contains(tag) {
+        return None;
+    }
+    let (first, mut rest) = rest.split_first()?;
+    let length = match first {
+        short @ ..=0x7f => usize::from(*short),
+        long @ (0x81 | 0x82) => {
+            let (length, after) = rest.split_at_checked(usize::from(long - 0x80))?;
+            rest = after;
+            length
+                .iter()
+                .fold(0, |sum, byte| sum << 8 | usize::from(*byte))
+        }
+        _ => return None,
+    };
+    rest.split_at_checked(length)
+}
+
+/// Converts `[YY]YYMMDDHHMMSSZ` to seconds since 1970. An earlier time counts as 1970.
+fn parse_time(text: &[u8]) -> Option<u64> {
+    let parse_pair = |pair| str::from_utf8(pair).ok()?.parse::<u64>().ok();
+    let pairs = text.strip_suffix(b"Z")?.chunks(2).map(parse_pair);
+    let pairs = pairs.collect::<Option<Vec<_>>>()?;
+    let (year, &[month, day, hour, minute, second]) = pairs.split_last_chunk()?;
+    let year = match *year {
+        [year @ ..50] => 2000 + year,
+        [year] => 1900 + year,
+        [century, year] => century * 100 + year,
+        _ => return None,
+    };
+
+    // Years that begin in March have their leap day at the end.
+    let year = year.checked_sub(u64::from(month < 3))?;
+    let days_before_month = (153 * ((month + 9) % 12) + 2) / 5;
+    let days = year * 365 + year / 4 - year / 100 + year / 400 + days_before_month + day;
+    let days_since_1970 = days.saturating_sub(719_469);
+    Some(((days_since_1970 * 24 + hour) * 60 + minute) * 60 + second)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_time;
+
+    #[test]
+    fn both_forms_of_a_time_are_read() {
+        assert_eq!(parse_time(b"700101000001Z"), Some(1));
+        assert_eq!(parse_time(b"240229120000Z"), Some(1_709_208_000));
+        assert_eq!(parse_time(b"99991231235959Z"), Some(253_402_300_799));
+        assert_eq!(parse_time(b"2402291200Z"), None);
+        assert_eq!(parse_time(b"00000000000000Z"), None);
+    }
+}

@@ -1,0 +1,144 @@
+//! Reads a member's size and certificate with one request for `/metrics`.
+//!
+//! The gRPC call `Status` cannot replace this: it has no quota before etcd 3.6, and some releases answer only root.
+
+use std::io::{Read, Write};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, Stream};
+
+use super::dial::read;
+use crate::access::{Access, MemberInspection, QuotaUsage};
+use crate::certificate::CertificateSummary;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// etcd's metrics take about 200 kB.
+const MAX_RESPONSE: u64 = 4 << 20;
+
+impl Access {
+    /// Asks all members at once, and leaves out those that do not answer in time.
+    pub fn inspect_members(&self) -> Vec<MemberInspection> {
+        let Ok(access) = self.found() else {
+            return Vec::new();
+        };
+        let (sender, answers) = mpsc::channel();
+        for endpoint in &access.endpoints {
+            let url = endpoint.url(access.tls.is_given());
+            let access = access.clone();
+            let sender = sender.clone();
+            let _ =
+                std::thread::Builder::new().spawn(move || sender.send(access.inspect_member(url)));
+        }
+        drop(sender);
+
+        let deadline = Instant::now() + TIMEOUT;
+        let receive = || {
+            answers
+                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                .ok()
+        };
+        let mut members: Vec<_> = std::iter::from_fn(receive).flatten().collect();
+        members.sort_by(|a, b| a.url.cmp(&b.url));
+        members
+    }
+
+    fn inspect_member(&self, url: String) -> Option<MemberInspection> {
+        let mut chain = Vec::new();
+        let usage = match url.split_once("://")? {
+            ("unix", path) => {
+                let socket = UnixStream::connect(path).ok()?;
+                socket.set_read_timeout(Some(TIMEOUT)).ok()?;
+                fetch_usage(socket, "localhost")
+            }
+            ("http", address) => fetch_usage(connect_tcp(address)?, address),
+            (_, address) => {
+                let mut tls = self.prepare_tls(address)?;
+                let usage = fetch_usage(Stream::new(&mut tls, &mut connect_tcp(address)?), address);
+                let presented = tls.peer_certificates().unwrap_or_default();
+                chain.extend(
+                    presented
+                        .iter()
+                        .filter_map(|der| CertificateSummary::from_der(der)),
+                );
+                usage
+            }
+        };
+        Some(MemberInspection { url, chain, usage })
+    }
+
+    fn prepare_tls(&self, address: &str) -> Option<ClientConnection> {
+        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .ok()?
+            .dangerous()
+            .with_custom_certificate_verifier(self.load_verifier().ok()?);
+        let config = match self.tls.cert.as_ref().zip(self.tls.key.as_ref()) {
+            Some((certificate, key)) => {
+                let pem = read(certificate).ok()?;
+                let chain = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok);
+                let key = PrivateKeyDer::from_pem_slice(&read(key).ok()?).ok()?;
+                builder.with_client_auth_cert(chain.collect(), key).ok()?
+            }
+            None => builder.with_no_client_auth(),
+        };
+
+        let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+        let name = self.tls.server_name.as_deref().unwrap_or(host).to_owned();
+        ClientConnection::new(Arc::new(config), ServerName::try_from(name).ok()?).ok()
+    }
+}
+
+fn connect_tcp(address: &str) -> Option<TcpStream> {
+    let mut addresses = address.to_socket_addrs().ok()?;
+    let socket = addresses.find_map(|it| TcpStream::connect_timeout(&it, TIMEOUT / 2).ok())?;
+    socket.set_read_timeout(Some(TIMEOUT)).ok()?;
+    socket.set_nodelay(true).ok()?;
+    Some(socket)
+}
+
+fn fetch_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaUsage> {
+    // With HTTP/1.0, the response has no chunks.
+    let request = format!("GET /metrics HTTP/1.0\r\nHost: {host}\r\n\r\n");
+    stream.write_all(request.as_bytes()).ok()?;
+
+    // A server may close the connection without TLS's notice, so an error does not void the complete lines.
+    let mut response = Vec::new();
+    let _ = stream.take(MAX_RESPONSE).read_to_end(&mut response);
+    parse_usage(&String::from_utf8_lossy(&response))
+}
+
+fn parse_usage(metrics: &str) -> Option<QuotaUsage> {
+    let read_gauge = |name: &str| {
+        let (_, rest) = metrics.split_once(&format!("\n{name} "))?;
+        rest.split_once('\n')?.0.parse::<f64>().ok()
+    };
+    Some(QuotaUsage {
+        // The file grows only when its free pages are used up.
+        used: read_gauge("etcd_mvcc_db_total_size_in_use_in_bytes")?,
+        quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_usage;
+
+    #[test]
+    fn only_a_complete_and_positive_quota_counts() {
+        let parse = |quota| {
+            let used = "\netcd_mvcc_db_total_size_in_use_in_bytes 16384";
+            let usage = parse_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
+            usage.map(|it| (it.used, it.quota))
+        };
+        assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));
+        assert_eq!(parse("2.14"), None);
+        assert_eq!(parse("-1\n"), None);
+    }
+}
