@@ -19,7 +19,10 @@ pub(super) fn text(
     member: Option<&MemberSettings>,
 ) -> Result<String> {
     let before = file.text.as_deref().unwrap_or(HEAD);
-    let member = member.filter(|member| file.member.as_ref() != Some(member));
+    let member = member.map(|given| add_retention(given.clone(), file.member.as_ref()));
+    let member = member
+        .as_ref()
+        .filter(|member| file.member.as_ref() != Some(member));
     let known = match file.text {
         Some(_) => file.options.entries(),
         None => HostOptions::default().entries(),
@@ -53,6 +56,24 @@ pub(super) fn text(
         true => text.replace('\n', "\r\n"),
         false => text,
     })
+}
+
+/// Gives a new member a retention, without which its history fills the store. An existing member keeps its history,
+/// which its clients may rely on.
+fn add_retention(mut member: MemberSettings, former: Option<&MemberSettings>) -> MemberSettings {
+    const KEY: &str = "auto-compaction-retention";
+    const DEFAULT: &str = "1h";
+
+    let counts_revisions = member
+        .get("auto-compaction-mode")
+        .is_some_and(|it| it == "revision");
+    let is_chosen =
+        counts_revisions || member.contains_key(KEY) || member.contains_key("config-file");
+    let has_default = |former: &MemberSettings| former.get(KEY).is_some_and(|it| it == DEFAULT);
+    if !is_chosen && former.is_none_or(has_default) {
+        member.insert(KEY, DEFAULT.into());
+    }
+    member
 }
 
 fn set(table: &mut dyn TableLike, key: &str, value: Option<&Value>) {
@@ -106,6 +127,15 @@ mod tests {
             changed("# ours", "kv = 'embedded'"),
             "# ours\nkv = [\"embedded\"]\n"
         );
+    }
+
+    #[test]
+    fn a_new_member_gets_a_retention_and_keeps_it() {
+        let wanted = "[member]\nname = 'a'";
+        let first = changed("", wanted);
+        assert!(first.contains("auto-compaction-retention = \"1h\""));
+        assert_eq!(changed(&first, wanted), first);
+        assert!(!changed("", "[member]\nauto-compaction-retention = '0'").contains("1h"));
     }
 
     #[test]

@@ -29,9 +29,13 @@ impl Machine {
     /// Whether there is room for so many bytes more; if there is not,
     /// [`super::AlarmKind::NoSpace`] is to be raised (etcd: `quotaKVServer`).
     pub fn has_room(&self, bytes: usize) -> bool {
+        self.count_used_bytes().saturating_add(bytes as u64) < self.shared.quota
+    }
+
+    /// The bytes that count for the quota, including changes that the file does not have yet.
+    pub fn count_used_bytes(&self) -> u64 {
         let state = self.state();
-        let waiting = (state.tables.weight() + bytes) as u64;
-        state.view.live.saturating_add(waiting) < self.shared.quota
+        state.view.live.saturating_add(state.tables.weight() as u64)
     }
 
     /// The revision of the last change since the start that took room.

@@ -10,6 +10,7 @@ mod members;
 mod place;
 mod reads;
 pub mod recover;
+mod room;
 mod start;
 mod stop;
 mod trim;
@@ -60,6 +61,8 @@ struct Inner {
     changes: tokio::sync::Mutex<()>,
     /// Shared by each request, from its choice of a leader to that one's answer.
     asking: tokio::sync::RwLock<()>,
+    /// The bytes that the last early compaction has left. It is locked during such a compaction.
+    used_after_compaction: tokio::sync::Mutex<u64>,
     /// When a leader was heard last.
     heard: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,

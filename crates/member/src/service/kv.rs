@@ -173,6 +173,10 @@ impl Services {
         if self.node.machine().has_room(bytes) {
             return Ok(());
         }
+        self.node.make_room().await;
+        if self.node.machine().has_room(bytes) {
+            return Ok(());
+        }
         // The request is refused, whether the alarm reaches the other members or not.
         let _ = self.node.raise_no_space().await;
         Err(EtcdError::NoSpace)

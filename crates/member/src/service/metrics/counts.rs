@@ -103,9 +103,9 @@ impl Services {
                 "Total number of watchers.";
             Gauge "etcd_debugging_mvcc_slow_watcher_total" = self.hub.slow(),
                 "Total number of unsynced slow watchers.";
-            Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size(),
+            Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size().max(machine.count_used_bytes()),
                 "Total size of the underlying database physically allocated in bytes.";
-            Gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.size_in_use(),
+            Gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.count_used_bytes(),
                 "Total size of the underlying database logically in use in bytes.";
             Gauge "etcd_server_quota_backend_bytes" = machine.quota(),
                 "Current backend storage quota size in bytes.";

@@ -1,0 +1,49 @@
+//! A member with a retention drops history early if it would otherwise reach its quota. etcd raises its alarm instead,
+//! and so needs an administrator after each burst of writes.
+
+use std::time::Duration;
+
+use super::Node;
+use crate::config::Compaction;
+use crate::{Change, Command};
+
+impl Node {
+    /// Whether three quarters of the quota are used, and the member may drop history.
+    fn needs_room(&self) -> bool {
+        let machine = &self.inner.machine;
+        let keeps_all = matches!(
+            self.inner.config.compaction,
+            Compaction::Off | Compaction::Periodic(Duration::ZERO)
+        );
+        !keeps_all && machine.count_used_bytes() > machine.quota() / 4 * 3
+    }
+
+    /// Compacts until half of the quota is free, or no history is left.
+    pub async fn make_room(&self) {
+        let machine = &self.inner.machine;
+        let mut left_last_time = self.inner.used_after_compaction.lock().await;
+        // If the current keys themselves take the room, a compaction at each write would only break the watches.
+        let is_futile = machine.count_used_bytes().abs_diff(*left_last_time) < machine.quota() / 32;
+        if !self.needs_room() || is_futile {
+            return;
+        }
+
+        // Watches that lag need the newest revisions, so those go last.
+        for divisor in [2, 8, i64::MAX] {
+            let known = machine.read(|reader| Ok((reader.revision(), reader.compacted())));
+            let Ok((revision, compacted)) = known else {
+                return;
+            };
+            let oldest = revision - (revision - compacted) / divisor;
+            let proposed = self.propose(Command::own(Change::Compact(oldest))).await;
+            if proposed.is_err() || machine.sweep().await.is_err() {
+                return;
+            }
+            tracing::info!("compacted up to revision {oldest} to stay within the quota");
+            if machine.count_used_bytes() <= machine.quota() / 2 {
+                break;
+            }
+        }
+        *left_last_time = machine.count_used_bytes();
+    }
+}
