@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_base::{Context as _, Error, Result};
 use netpipe_context::Remote;
-use netpipe_context::records::membership::{Etcd, File};
+use netpipe_context::records::membership::{Etcd, File, Membership, TlsSources};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Credentials {
@@ -42,6 +42,13 @@ impl Credentials {
                 prefix: remote.prefix.clone(),
                 server_name: tls.server_name.clone(),
                 user: access.user.as_ref().map(|user| user.name.clone()),
+                sources: TlsSources {
+                    ca: find_source(tls.ca.as_deref(), File::EtcdCa, |it| it.ca),
+                    certificate: find_source(tls.cert.as_deref(), File::EtcdCertificate, |it| {
+                        it.certificate
+                    }),
+                    key: find_source(tls.key.as_deref(), File::EtcdKey, |it| it.key),
+                },
             },
             ca: read(&tls.ca)?,
             certificate: read(&tls.cert)?,
@@ -63,5 +70,20 @@ impl Credentials {
             )?;
         }
         Ok(self.etcd)
+    }
+}
+
+/// The administrator's file behind a path, which may be a fabric's `copy` of that file.
+fn find_source(
+    path: Option<&Path>,
+    copy: File,
+    select: fn(TlsSources) -> Option<PathBuf>,
+) -> Option<PathBuf> {
+    let path = std::path::absolute(path?).ok()?;
+    let state_dir = path.ancestors().nth(2).filter(|it| copy.path(it) == path);
+    match state_dir.and_then(|it| Membership::read(it).ok()?) {
+        Some(own) => select(own.etcd?.sources),
+        // JSON has no other paths than those in UTF-8.
+        None => path.to_str().map(PathBuf::from),
     }
 }

@@ -137,6 +137,7 @@ mod tests {
             let journal = Journal::create(&directory.path().join("journal")).unwrap();
             journal.write(&header(), 0, own::Pairs::new()).unwrap();
             let store = OfflineStore {
+                is_store_full: false,
                 copy: copy.open().unwrap().unwrap().0,
                 state_dir: directory.path().into(),
                 members: String::new(),

@@ -205,6 +205,16 @@ pub struct Etcd {
     pub prefix: String,
     pub server_name: Option<String>,
     pub user: Option<String>,
+    #[serde(default)]
+    pub sources: TlsSources,
+}
+
+/// The files that `fabric init` was given. A host that has them follows their renewals.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TlsSources {
+    pub ca: Option<PathBuf>,
+    pub certificate: Option<PathBuf>,
+    pub key: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

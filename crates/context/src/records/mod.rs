@@ -8,6 +8,7 @@ mod catch_up;
 mod copy;
 mod dry_run;
 mod embedded;
+mod full;
 mod give_back;
 pub(crate) mod journal;
 mod loss;
@@ -21,7 +22,7 @@ mod replay;
 mod shared;
 mod store;
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -128,6 +129,7 @@ pub struct Records {
     kv: OnceCell<Box<dyn Kv>>,
     /// The shared store's members, if the store was found unreachable.
     unreachable: OnceCell<String>,
+    is_full: Cell<bool>,
     touched: store::Touched,
     findings: Arc<loss::Findings>,
     boot_id: OnceCell<String>,
@@ -144,6 +146,7 @@ impl Records {
             purpose,
             kv: OnceCell::new(),
             unreachable: OnceCell::new(),
+            is_full: Cell::new(false),
             touched: store::Touched::default(),
             findings: Arc::default(),
             boot_id: OnceCell::new(),
@@ -220,11 +223,19 @@ impl Records {
 
     /// The error for new claims, if an earlier read has found the shared store unreachable.
     pub fn outage(&self) -> Option<Error> {
-        let members = self.unreachable.get();
-        members.map(|members| match self.is_removed() {
-            true => Error::unreachable(removed::REMOVED).hint(removed::REJOIN),
-            false => offline::outage_error(members),
+        let members = self.unreachable.get()?;
+        Some(if self.is_removed() {
+            Error::unreachable(removed::REMOVED).hint(removed::REJOIN)
+        } else if self.is_full() {
+            full::full_store_error()
+        } else {
+            offline::outage_error(members)
         })
+    }
+
+    /// Whether an earlier read has found the shared store full. With a local copy, that counts as an outage.
+    pub fn is_full(&self) -> bool {
+        self.is_full.get()
     }
 
     /// Whether an earlier read has found the shared store unreachable.

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::full::full_store_error;
 use netpipe_base::Error;
 use netpipe_registry::keys;
 use netpipe_registry::own::Pairs;
@@ -27,10 +28,14 @@ pub struct OfflineStore {
     pub copy: LocalKv,
     pub state_dir: PathBuf,
     pub members: String,
+    pub is_store_full: bool,
 }
 
 impl OfflineStore {
     fn refused(&self) -> KvError {
+        if self.is_store_full {
+            return KvError::storage(full_store_error());
+        }
         KvError::storage(outage_error(&self.members))
     }
 

@@ -11,6 +11,7 @@ use std::{fs, path::PathBuf};
 
 use super::catch_up::CaughtUpCopy;
 use super::copy::{HostCopy, has_offline_changes};
+use super::full::{full_store_error, is_store_full};
 use super::offline::{OfflineStore, outage_error, previous_values};
 use super::removed::{self, Fence};
 use super::{ELECTION_TIMEOUT, Purpose, Records, Remote};
@@ -202,6 +203,12 @@ impl Records {
             }
             opened => opened?,
         };
+        if self.purpose.allows_copy() && is_store_full(&*shared) {
+            self.is_full.set(true);
+            if let Ok(offline) = self.open_offline(remote, full_store_error()) {
+                return Ok(offline);
+            }
+        }
         // The first process that reaches the store replays the offline changes.
         let writes =
             !self.purpose.is_read_only() || self.copy().is_some_and(|kv| has_offline_changes(&kv));
@@ -278,6 +285,7 @@ impl Records {
             copy: kv,
             state_dir: self.config.state_dir.clone(),
             members,
+            is_store_full: self.is_full(),
         };
         let writes = !self.purpose.is_read_only() && !pretend::is_on();
         Ok(match self.open_journal().filter(|_| writes) {

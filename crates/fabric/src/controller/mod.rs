@@ -4,6 +4,7 @@
 
 mod address;
 mod certificates;
+mod etcd_files;
 mod hearing;
 mod member;
 
@@ -90,7 +91,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         wake: Box::new(move || _ = waker.try_send(())),
     };
     listener::serve(listener, move |tcp| handler.answer(tcp));
-    wake_at_events(&state_dir, interrupt.clone(), wake.clone())?;
+    wake_at_events(&state_dir, &own, interrupt.clone(), wake.clone())?;
     let hosts = mesh::saved(&state_dir)
         .map(|mesh| mesh.hosts)
         .unwrap_or_default();
@@ -131,9 +132,11 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
     Ok(())
 }
 
-/// Wakes the controller on a signal, and when the host's addresses, its routes or the fabric's files change.
+/// Wakes the controller on a signal, and when the host's addresses, its routes, its clock, the fabric's files or
+/// etcd's certificates change.
 fn wake_at_events(
     state_dir: &std::path::Path,
+    own: &Membership,
     interrupt: Interrupt,
     wake: SyncSender<()>,
 ) -> Result<()> {
@@ -142,6 +145,21 @@ fn wake_at_events(
     let mut routes = RouteEvents::subscribe().or_failed(cannot)?;
     let files = watch::directory(&netpipe_context::records::membership::directory(state_dir))
         .or_failed(cannot)?;
+    for sources in own.etcd.iter().map(|etcd| &etcd.sources) {
+        let paths = [&sources.ca, &sources.certificate, &sources.key];
+        for directory in paths.into_iter().flatten().filter_map(|path| path.parent()) {
+            // If the directory is missing, a later round finds its files.
+            let _ = files.add_watch(directory, watch::CHANGES);
+        }
+    }
+    // A machine that resumes after months has expired certificates.
+    let clock = watch::clock().or_failed(cannot)?;
+    let waker = wake.clone();
+    std::thread::spawn(move || {
+        while clock.wait().is_ok() {
+            let _ = waker.try_send(());
+        }
+    });
     std::thread::spawn(move || {
         while interrupt.check().is_ok()
             && interrupt
@@ -174,6 +192,7 @@ impl Controller {
         }
         let mut errors = Vec::new();
         errors.extend(self.follow_address(&mut own).err());
+        errors.extend(etcd_files::copy_renewed_files(&self.state_dir, &own).err());
         errors.extend(self.renew(&own).err());
         errors.extend(self.keep_member(&mut own).err());
         let pause = self.follow_store(&mut own).unwrap_or_else(|error| {

@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use super::{Host, Probe, Role};
 use crate::finding::{Code, Finding};
-use netpipe_base::{Result, now};
+use netpipe_base::{Error, Result, now};
 use netpipe_context::records::membership::restore_hint;
 use netpipe_context::records::membership::{self, File, Membership};
 use netpipe_context::records::removed::{self, REJOIN, REMOVED};
-use netpipe_context::{Context, agent, links};
+use netpipe_context::{Context, Remote, agent, links};
 use netpipe_plan::router::Overlay;
 use netpipe_registry::fabric::{self, BackupRecord, Hosts};
 use netpipe_registry::keys;
@@ -106,17 +106,58 @@ fn read_member_error(state_dir: &Path) -> Option<String> {
     (now().abs_diff(written.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
 }
 
-/// The error of a read from one manager, or from the etcd. The usual short wait for the store hides it.
-fn try_read(state_dir: &Path, mut own: Membership, from: IpAddr) -> Option<String> {
-    (own.votes, own.fabric.managers) = (false, vec![from]);
-    let mut remote = own.remote(state_dir, File::Certificate).ok()?;
+/// The error of a read from the store. The usual short wait for the store hides it.
+fn try_read(mut remote: Remote, host: &str) -> Option<Error> {
     [remote.access.dial_timeout, remote.access.request_timeout] = [Duration::from_secs(1); 2];
-    let kv = remote.open(&own.name, None);
-    Some(kv.and_then(|kv| fabric::record(&*kv)).err()?.to_string())
+    remote
+        .open(host, None)
+        .and_then(|kv| fabric::record(&*kv))
+        .err()
+}
+
+fn try_manager_read(state_dir: &Path, mut own: Membership, from: IpAddr) -> Option<String> {
+    (own.votes, own.fabric.managers) = (false, vec![from]);
+    let remote = own.remote(state_dir, File::Certificate).ok()?;
+    Some(try_read(remote, &own.name)?.to_string())
+}
+
+/// The cause and the remedy, if a certificate that netpipe does not renew keeps this host from its store.
+pub fn explain_tls_failure(remote: &Remote, host: &str) -> Option<(String, String)> {
+    let tls = &remote.access.tls;
+    let uses_tls = remote
+        .access
+        .endpoints
+        .iter()
+        .any(|it| it.url(tls.is_given()).starts_with("https:"));
+    let error = uses_tls.then(|| try_read(remote.clone(), host))??;
+    let text = error.to_string();
+    if text.contains("invalid peer certificate") {
+        return Some((text, error.hints().join("; ")));
+    }
+
+    // A member may close the connection before its reason is read.
+    let signs = [
+        "fatal alert",
+        "broken pipe",
+        "connection closed",
+        "connection reset",
+    ];
+    let is_refused = signs.iter().any(|sign| text.to_lowercase().contains(sign));
+    let file = tls.cert.as_ref().filter(|_| is_refused)?.display();
+    let fix = format!(
+        "the store probably refuses {file}: replace it with a valid certificate from the store's CA"
+    );
+    Some((text, fix))
 }
 
 /// Why the store does not answer, and the mildest remedy.
-fn explain_outage(state_dir: &Path, own: &Membership, hosts: &[Host]) -> (Code, String, String) {
+fn explain_outage(ctx: &Context, own: &Membership, hosts: &[Host]) -> (Code, String, String) {
+    let state_dir = &ctx.state_dir;
+    let etcd = ctx.records.remote().filter(|_| own.etcd.is_some());
+    if let Some((what, fix)) = etcd.and_then(|it| explain_tls_failure(it, &own.name)) {
+        return (Code::CertificateRefused, what, fix);
+    }
+
     let (port, peer_port) = (own.fabric.client_port(), own.fabric.peer_port());
     let try_manager = |ip: IpAddr| {
         let host = (hosts.iter()).find(|it| it.address == ip || it.this_host && ip.is_loopback());
@@ -125,10 +166,10 @@ fn explain_outage(state_dir: &Path, own: &Membership, hosts: &[Host]) -> (Code, 
         (ip, host.map_or("a manager", |it| &it.name), is_up, tcp)
     };
     let all = Vec::from_iter(own.managers().into_iter().map(try_manager));
-    let is_open = |tcp| own.etcd.is_some() || tcp == Some(Connection::Accepted);
+    let is_open = |tcp| tcp == Some(Connection::Accepted);
     // The last is another host if possible: a manager always agrees with its own clock.
-    let asked = all.iter().rfind(|it| is_open(it.3));
-    let read = || try_read(state_dir, own.clone(), asked?.0);
+    let asked = all.iter().rfind(|it| etcd.is_none() && is_open(it.3));
+    let read = || try_manager_read(state_dir, own.clone(), asked?.0);
     let crash = read_member_error(state_dir).filter(|_| own.votes);
     let error = crash.clone().or_else(read).unwrap_or_default();
     // Only the text of an error passes gRPC and the member's exit.
@@ -167,8 +208,14 @@ pub(super) fn own_faults(ctx: &Context, own: &Membership, hosts: &[Host]) -> Res
             "restore that address, or specify another: netpipe fabric init --advertise ADDRESS";
         add(Code::AddressMissing, &what, fix);
     }
-    if ctx.records.is_offline() && !ctx.records.is_removed() {
-        let (code, what, fix) = explain_outage(&ctx.state_dir, own, hosts);
+    if ctx.records.is_full() {
+        add(
+            Code::StoreDown,
+            "the store is full",
+            netpipe_store::FULL_HINT,
+        );
+    } else if ctx.records.is_offline() && !ctx.records.is_removed() {
+        let (code, what, fix) = explain_outage(ctx, own, hosts);
         add(code, &what, &fix);
         // The outage must count as lasting even if its cause changes from look to look.
         let effect = "without the store, traffic continues, but no new addresses can be assigned";

@@ -3,7 +3,7 @@
 mod faults;
 mod settle;
 
-pub use faults::{Backups, NO_AGENT, START_MEMBERS, fault, loss};
+pub use faults::{Backups, NO_AGENT, START_MEMBERS, explain_tls_failure, fault, loss};
 pub use settle::{PROMOTION, is_settling, limit_wait_for_store, settled_status};
 
 use std::net::{IpAddr, SocketAddr};

@@ -2,6 +2,8 @@
 
 mod agent;
 mod bridges;
+mod capacity;
+mod certificates;
 mod connections;
 mod containers;
 mod exits;
@@ -31,7 +33,7 @@ use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::fabric::{PROMOTION, START_MEMBERS, Status, is_settling, status};
+use crate::fabric::{PROMOTION, START_MEMBERS, Status, explain_tls_failure, is_settling, status};
 use crate::finding::{Code, Finding};
 use crate::service::Services;
 use netpipe_base::Result;
@@ -69,8 +71,18 @@ impl Health {
                 Extent::OwnView => Ok(Answers::default()),
                 _ => others::ask(&open()?, silent),
             });
-            let own = examine(ctx, places, extent);
-            (own, probing.map(await_thread), await_thread(asking))
+            let remote = ctx.records.remote();
+            let inspecting = remote.map(|it| scope.spawn(|| it.access.inspect_members()));
+            let (mut own, services) = examine(ctx, places, extent);
+
+            let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
+            own.extend(capacity::check_capacity(ctx, &members));
+            own.extend(certificates::check_servers(ctx, places, &members));
+            (
+                (own, services),
+                probing.map(await_thread),
+                await_thread(asking),
+            )
         });
         let mut sources = vec![probed.iter().flat_map(fabric::checks).collect(), own];
         let faults = probed.iter().flatten().next().map(|it| &it.faults[..]);
@@ -164,7 +176,15 @@ fn examine(ctx: &Context, places: &Places, extent: Extent) -> (Vec<Finding>, Ser
     match (failure, ctx.records.outage()) {
         // The faults of the fabric have the remedy.
         (None, Some(_)) if ctx.membership.is_some() => {}
-        (None, Some(error)) => all.push(Code::StoreFailed.of_error("", &error).fix(START_MEMBERS)),
+        (None, Some(error)) => {
+            let refusal = ctx
+                .records
+                .remote()
+                .and_then(|it| explain_tls_failure(it, &ctx.host));
+            let (detail, fix) =
+                refusal.unwrap_or_else(|| (error.to_string(), START_MEMBERS.into()));
+            all.push(Code::StoreFailed.about("", detail).fix(fix));
+        }
         (Some(error), _) => all.push(Code::StoreFailed.of_error("", &error)),
         (None, None) => {
             let found = Services::read(ctx).map(|it| read = it);

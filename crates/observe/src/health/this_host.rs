@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{
-    agent, bridges, connections, containers, exits, firewall, host, lists, managers, ports,
-    services, setup, store, tunnels, uplinks,
+    agent, bridges, certificates, connections, containers, exits, firewall, host, lists, managers,
+    ports, services, setup, store, tunnels, uplinks,
 };
 use crate::finding::{Code, Finding, Status};
 use netpipe_base::Result;
@@ -35,6 +35,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
     let is_online = has_store && !ctx.records.is_offline();
     let compares = has_store && extent != Extent::WithoutRecords;
     let mut all = store::disk(&ctx.state_dir);
+    all.extend(certificates::check_files(ctx, places));
     let (engine, scope) = engine(ctx);
     let answers = engine.status == Status::Ok;
     all.push(engine.essential());

@@ -1,0 +1,219 @@
+//! Finds the certificates that expire soon. Only the store and a fabric use TLS.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::finding::{Code, Finding};
+use netpipe_base::now;
+use netpipe_context::Context;
+use netpipe_context::records::membership::File;
+use netpipe_context::settings_file::SettingsFile;
+use netpipe_host::setup::Places;
+use netpipe_store::access::MemberInspection;
+use netpipe_store::certificate::{CertificateSummary, find_chain_expiry, parse_certificates};
+
+const DAY: u64 = 24 * 60 * 60;
+const NOTICE: u64 = 30 * DAY;
+
+const RENEW: &str = "replace the files; for those of `kv certs`, repeat that command with --force where ca.key is, and copy them to each host";
+const RENEW_CA: &str =
+    "create a new CA, add it to the CA file on each host, and then replace the certificates";
+
+struct CertificateFile {
+    path: PathBuf,
+    is_ca: bool,
+    contents: Vec<CertificateSummary>,
+    remedy: String,
+}
+
+impl CertificateFile {
+    /// Whoever needs a file reports that it is unreadable.
+    fn read(path: &Path, is_ca: bool) -> Self {
+        Self {
+            path: path.into(),
+            is_ca,
+            contents: parse_certificates(fs::read(path).unwrap_or_default()),
+            remedy: if is_ca { RENEW_CA } else { RENEW }.into(),
+        }
+    }
+}
+
+/// One finding for this host's expired files, and one for those that expire soon.
+pub fn check_files(ctx: &Context, places: &Places) -> Vec<Finding> {
+    let files = read_files(ctx, places);
+    let chains = files.iter().filter(|file| !file.is_ca);
+    let used: Vec<_> = chains.flat_map(|file| file.contents.clone()).collect();
+
+    let report = |code| {
+        let mut details = BTreeSet::new();
+        let mut remedies = BTreeSet::new();
+        for file in &files {
+            let expiry = if file.is_ca {
+                find_bundle_expiry(&file.contents, &used)
+            } else {
+                find_chain_expiry(&file.contents)
+            };
+            if let Some((found, when)) = expiry.and_then(|at| judge_expiry(at, now()))
+                && found == code
+            {
+                details.insert(format!("certificate {} {when}", file.path.display()));
+                remedies.insert(file.remedy.as_str());
+            }
+        }
+        let finding = Code::about(code, "", Vec::from_iter(details).join("; "));
+        (!remedies.is_empty()).then(|| finding.fix(Vec::from_iter(remedies).join("; ")))
+    };
+    let codes = [Code::CertificateExpired, Code::CertificateExpiring];
+    codes.into_iter().filter_map(report).collect()
+}
+
+/// Checks the certificates that the members present, because their machines may not run netpipe.
+pub fn check_servers(ctx: &Context, places: &Places, members: &[MemberInspection]) -> Vec<Finding> {
+    if ctx
+        .membership
+        .as_ref()
+        .is_some_and(|own| own.etcd.is_none())
+    {
+        return Vec::new();
+    }
+    let files = read_member_files(places);
+    let is_local =
+        |member: &MemberInspection| files.iter().any(|file| file.contents == member.chain);
+    let report = |member: &MemberInspection| {
+        let (code, when) = judge_expiry(find_chain_expiry(&member.chain)?, now())?;
+        let detail = format!("the certificate of the store at {} {when}", member.url);
+        let remedy = "on that machine, replace the files of --cert-file and --peer-cert-file";
+        Some(code.about(&member.url, detail).fix(remedy))
+    };
+    members
+        .iter()
+        .filter(|it| !is_local(it))
+        .filter_map(report)
+        .collect()
+}
+
+fn read_files(ctx: &Context, places: &Places) -> Vec<CertificateFile> {
+    let mut files = read_member_files(places);
+    let has_own_store = ctx
+        .membership
+        .as_ref()
+        .is_some_and(|own| own.etcd.is_none());
+    if let Some(remote) = ctx.records.remote().filter(|_| !has_own_store) {
+        let tls = &remote.access.tls;
+        files.extend(tls.ca.iter().map(|path| CertificateFile::read(path, true)));
+        files.extend(
+            tls.cert
+                .iter()
+                .map(|path| CertificateFile::read(path, false)),
+        );
+    }
+    let Some(own) = &ctx.membership else {
+        return files;
+    };
+
+    let copy = File::EtcdCertificate.path(&ctx.state_dir);
+    for file in files.iter_mut().filter(|file| file.path == copy) {
+        let source = own
+            .etcd
+            .as_ref()
+            .and_then(|etcd| etcd.sources.certificate.as_ref());
+        let other_way =
+            source.map(|it| format!(", or as root to {}, which netpipe follows", it.display()));
+        file.remedy = format!(
+            "copy the renewed certificate and its key to that file and etcd.key beside it{}",
+            other_way.unwrap_or_default()
+        );
+    }
+
+    let overdue = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' clocks";
+    for (name, remedy) in [
+        (File::Ca, "on a manager: netpipe fabric rotate-ca"),
+        (File::Certificate, overdue),
+        (File::ManagerCertificate, overdue),
+    ] {
+        let mut file = CertificateFile::read(&name.path(&ctx.state_dir), name == File::Ca);
+        file.remedy = remedy.into();
+        // These are renewed even after they have expired, and the outage until then has its own finding.
+        file.contents
+            .retain(|it| name == File::Ca || it.expires_at >= now());
+        files.push(file);
+    }
+    files
+}
+
+/// The files of the member that `setup --member` has configured.
+fn read_member_files(places: &Places) -> Vec<CertificateFile> {
+    let settings = SettingsFile::below(&places.root).ok();
+    let member = settings.and_then(|file| file.member).unwrap_or_default();
+    let yaml = member
+        .get("config-file")
+        .and_then(|path| fs::read_to_string(path).ok());
+    let in_yaml = yaml
+        .iter()
+        .flat_map(|text| text.lines())
+        .filter_map(|line| {
+            let (key, value) = line.split('#').next()?.split_once(':')?;
+            Some((key, value.trim().trim_matches(['"', '\''])))
+        });
+
+    let in_settings = member.iter().map(|(key, value)| (*key, value.as_str()));
+    in_settings
+        .chain(in_yaml)
+        .filter(|(key, _)| key.ends_with("cert-file") || key.ends_with("ca-file"))
+        .map(|(key, path)| CertificateFile::read(Path::new(path), key.ends_with("ca-file")))
+        .collect()
+}
+
+/// A bundle may keep unrelated CAs, and a CA beside its renewal. So only the newest CA of each used certificate
+/// counts, or the newest of all if none is known to be used.
+fn find_bundle_expiry(bundle: &[CertificateSummary], used: &[CertificateSummary]) -> Option<u64> {
+    let of_issuers = used.iter().filter_map(|certificate| {
+        let issuers = bundle.iter().filter(|ca| ca.subject == certificate.issuer);
+        issuers.map(|ca| ca.expires_at).max()
+    });
+    of_issuers
+        .min()
+        .or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
+}
+
+fn judge_expiry(expires_at: u64, now: u64) -> Option<(Code, String)> {
+    let Some(left) = expires_at.checked_sub(now) else {
+        return Some((Code::CertificateExpired, "has expired".into()));
+    };
+    let when = match left.div_ceil(DAY) {
+        0 | 1 => "expires within a day".into(),
+        days => format!("expires in {days} days"),
+    };
+    (left <= NOTICE).then_some((Code::CertificateExpiring, when))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_begins_30_days_before_the_end() {
+        let judge = |now| judge_expiry(100 * DAY, now).map(|(code, _)| code);
+        assert_eq!(judge(70 * DAY - 1), None);
+        assert_eq!(judge(70 * DAY), Some(Code::CertificateExpiring));
+        assert_eq!(judge(100 * DAY + 1), Some(Code::CertificateExpired));
+    }
+
+    #[test]
+    fn replaced_and_unused_cas_do_not_count() {
+        let create = |name: &str, expires_at| CertificateSummary {
+            issuer: name.into(),
+            subject: name.into(),
+            expires_at,
+        };
+        let bundle = [
+            create("old", 1),
+            create("ours", 2),
+            create("ours", 3),
+            create("other", 4),
+        ];
+        assert_eq!(find_bundle_expiry(&bundle, &[create("ours", 9)]), Some(3));
+        assert_eq!(find_bundle_expiry(&bundle, &[]), Some(4));
+    }
+}
