@@ -128,3 +128,70 @@ fn ports_of_the_host_are_judged_by_all_spellings() {
         }
     });
 }
+
+#[test]
+fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
+    let inet = |policy, rules| table("inet", "forward", policy, rules);
+    let mut cases = vec![
+        (
+            inet("drop", "ct state established accept; udp dport 53 accept"),
+            true,
+        ),
+        (
+            inet(
+                "drop",
+                "ct state vmap { established : accept, invalid : drop }; iifname br0 accept",
+            ),
+            false,
+        ),
+        (inet("accept", "ct mark 7 drop"), true),
+        (
+            inet(
+                "accept",
+                "ct state established accept; ip saddr vmap { 10.1.1.1 : drop }",
+            ),
+            true,
+        ),
+        (
+            inet(
+                "accept",
+                "ip saddr 10.1.1.1 drop; ct state established accept",
+            ),
+            false,
+        ),
+    ];
+    let answers = "-m conntrack --ctstate RELATED,ESTABLISHED -j RETURN";
+    for program in ["iptables-nft", "iptables-legacy -w 10"] {
+        let rules = |first: &str, second: &str| {
+            format!(
+                "{program} -N USER; {program} -A FORWARD -j USER; {program} -A USER {first}; {program} -A USER {second}"
+            )
+        };
+        cases.extend([
+            (
+                rules(answers, "-d 10.1.1.1 -p udp --dport 53 -j DROP"),
+                true,
+            ),
+            (rules(answers, "-i eth0 -j DROP"), false),
+            (
+                rules(answers, "-m conntrack --ctstate INVALID -j DROP"),
+                false,
+            ),
+            (
+                rules("-i eth0 -j DROP", "-m state --state NEW -j REJECT"),
+                true,
+            ),
+            (
+                rules("-i br0 -o br0 -j ACCEPT", "-m state --state NEW -j REJECT"),
+                false,
+            ),
+        ]);
+    }
+    on_a_new_host(|| {
+        for (rules, is_stateful) in &cases {
+            shell(&format!("{CLEAR}; {rules}"));
+            let found = Probe::open().unwrap().has_stateful_rules("br0", Family::V4);
+            assert_eq!(found.unwrap(), *is_stateful, "{rules}");
+        }
+    });
+}

@@ -15,6 +15,21 @@ pub fn docker_firewall(host: &Host) {
     }
 }
 
+/// Adds Docker's rules for its bridge to [`docker_firewall`], with UDP port 9 published. They turn connection tracking on.
+pub fn docker_with_nat(host: &Host) {
+    docker_firewall(host);
+    for (program, subnet, container) in [
+        ("iptables", "172.17.0.0/16", "172.17.0.2"),
+        ("ip6tables", "fd17::/64", "fd17::2"),
+    ] {
+        host.sh(&format!(
+            "set -e; {program} -w 10 -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+            {program} -w 10 -t nat -A POSTROUTING -s {subnet} ! -o docker0 -j MASQUERADE
+            {program} -w 10 -t nat -A PREROUTING -m addrtype --dst-type LOCAL -p udp --dport 9 -j DNAT --to-destination {container}"
+        ));
+    }
+}
+
 /// Gives a container a link that was there before netpipe came, with the default routes
 /// of both families.
 pub fn uplink(container: &Container) {

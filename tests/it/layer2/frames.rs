@@ -6,7 +6,6 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use etherparse::PacketBuilder;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{
@@ -14,9 +13,10 @@ use nix::sys::socket::{
     recvmsg, sendto, socket,
 };
 
-use super::BrokenRule;
 use super::model::{Station, Switches};
+use super::packets::{ALL_NODES_MAC, GROUP_MAC, TestPacket};
 use super::step::PortName;
+use super::{BrokenRule, HostKind};
 use crate::links::traffic::{BROADCAST, Mac};
 use crate::support::Namespaces;
 
@@ -125,7 +125,12 @@ struct FrameSweep<'a> {
 
 /// Waits only for frames that must arrive. All taps are read meanwhile, so a busy machine may hide a
 /// stray frame, but cannot cause a failure.
-pub fn judge(taps: &FrameTaps, model: &Switches, patience: Duration) -> Result<(), BrokenRule> {
+pub fn judge(
+    taps: &FrameTaps,
+    model: &Switches,
+    kind: HostKind,
+    patience: Duration,
+) -> Result<(), BrokenRule> {
     let reach = &model.reach();
     let with_mac = |station: &Station| {
         let [a, b, c, d] = SERIAL.fetch_add(1, Ordering::Relaxed).to_be_bytes();
@@ -141,7 +146,23 @@ pub fn judge(taps: &FrameTaps, model: &Switches, patience: Duration) -> Result<(
     };
     sweep.collect(0)?;
     for (from, all) in reach {
-        sweep.deliver("a broadcast is lost", *from, BROADCAST, 64, all)?;
+        sweep.deliver(
+            "a broadcast is lost",
+            *from,
+            BROADCAST,
+            TestPacket::Whole(64),
+            all,
+        )?;
+        if kind == HostKind::WithDocker {
+            sweep.send(*from, ALL_NODES_MAC, TestPacket::Query6);
+            sweep.deliver(
+                "a multicast is lost",
+                *from,
+                GROUP_MAC,
+                TestPacket::Multicast6,
+                all,
+            )?;
+        }
     }
     let mtu = |station: &Station| match station.port {
         PortName::Nic => LAN_MTU,
@@ -159,9 +180,20 @@ pub fn judge(taps: &FrameTaps, model: &Switches, patience: Duration) -> Result<(
                 "a full-sized packet is lost",
                 *from,
                 mac,
-                size,
+                TestPacket::Whole(size),
                 &[*to].into(),
             )?;
+            if kind == HostKind::WithDocker {
+                for packet in [TestPacket::Fragments4, TestPacket::Fragments6] {
+                    sweep.deliver(
+                        "a large datagram is lost",
+                        *from,
+                        mac,
+                        packet,
+                        &[*to].into(),
+                    )?;
+                }
+            }
         }
     }
     sweep.collect(0).map(drop)
@@ -173,11 +205,11 @@ impl FrameSweep<'_> {
         rule: &'static str,
         from: Station,
         to: Mac,
-        size: usize,
+        packet: TestPacket,
         receivers: &BTreeSet<Station>,
     ) -> Result<(), BrokenRule> {
         let end = Instant::now() + self.patience;
-        let first = self.send(from, to, size);
+        let first = self.send(from, to, packet);
         loop {
             let lacks = |it: &&Station| {
                 !self
@@ -189,32 +221,33 @@ impl FrameSweep<'_> {
                 return Ok(());
             };
             if Instant::now() > end {
-                return Err((rule, format!("{size} bytes from {from} to {missed}")));
+                return Err((rule, format!("{packet:?} from {from} to {missed}")));
             }
             if !self.collect(RESEND_MS)? {
-                self.send(from, to, size);
+                self.send(from, to, packet);
             }
         }
     }
 
-    /// Sends an IP packet with "don't fragment", for an address that nobody has or routes.
-    fn send(&mut self, from: Station, to: Mac, size: usize) -> u32 {
+    fn send(&mut self, from: Station, to: Mac, packet: TestPacket) -> u32 {
         let number = SERIAL.fetch_add(1, Ordering::Relaxed);
         let mut frame = [to, self.macs[&from]].concat();
         let types = from.tag.into_iter().flat_map(|tag| [0x8100, tag]);
-        frame.extend(types.chain([0x0800]).flat_map(u16::to_be_bytes));
-        let packet = PacketBuilder::ipv4([10, 0, 0, 200], [10, 0, 0, 201], 64).udp(9, 9);
-        let mut payload = vec![0; size - packet.size(4 + MARK.len())];
-        payload.extend(number.to_be_bytes().iter().chain(MARK));
-        packet.write(&mut frame, &payload).unwrap();
-        let tap = &self.taps[&(from.host, from.port)];
-        // An error is one more way to lose the frame.
-        let _ = sendto(
-            tap.socket.as_raw_fd(),
-            &frame,
-            &tap.link.unwrap(),
-            MsgFlags::empty(),
+        frame.extend(
+            types
+                .chain([packet.ether_type()])
+                .flat_map(u16::to_be_bytes),
         );
+        let tap = &self.taps[&(from.host, from.port)];
+        for part in packet.build(number, &[&number.to_be_bytes(), MARK].concat()) {
+            // An error is one more way to lose the frame.
+            let _ = sendto(
+                tap.socket.as_raw_fd(),
+                &[&frame[..], &part].concat(),
+                &tap.link.unwrap(),
+                MsgFlags::empty(),
+            );
+        }
         self.sent.insert(number, (from, BTreeSet::new()));
         number
     }

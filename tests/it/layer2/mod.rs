@@ -7,6 +7,7 @@
 mod choose;
 mod frames;
 mod model;
+mod packets;
 mod scene;
 mod step;
 
@@ -29,8 +30,26 @@ const SHRINKING: u64 = 180;
 /// A rule, and how it is broken.
 type BrokenRule = (&'static str, String);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostKind {
+    Bare,
+    /// With br_netfilter, connection tracking and Docker's rules. Stations also send fragments, IPv6 and multicast queries.
+    WithDocker,
+}
+
 #[test]
 fn frames_arrive_just_where_the_model_says() {
+    play_seeds(HostKind::Bare);
+}
+
+#[test]
+fn so_do_fragments_and_multicast_beside_docker() {
+    if needs("br_netfilter") {
+        play_seeds(HostKind::WithDocker);
+    }
+}
+
+fn play_seeds(kind: HostKind) {
     let features = [
         "vlan_filtering",
         "gretap",
@@ -55,15 +74,16 @@ fn frames_arrive_just_where_the_model_says() {
     for seed in seeds {
         eprintln!("NETPIPE_TEST_SEED={seed}");
         let (ovs, steps) = choose::steps(seed, like_0_4);
-        let Err((length, (rule, mut story))) = play(program, ovs, &steps, poll::REPAIR) else {
+        let Err((length, (rule, mut story))) = play(program, kind, ovs, &steps, poll::REPAIR)
+        else {
             continue;
         };
         eprintln!("{story}\nshrinking");
         let seconds = setting("NETPIPE_TEST_SHRINKING").unwrap_or(SHRINKING);
         let end = Instant::now() + Duration::from_secs(seconds);
         shrink(steps[..length].to_vec(), |fewer| {
-            let again =
-                (Instant::now() < end).then(|| play(program, ovs, fewer, Duration::from_secs(3)));
+            let again = (Instant::now() < end)
+                .then(|| play(program, kind, ovs, fewer, Duration::from_secs(3)));
             let same = again.and_then(Result::err).filter(|(_, it)| it.0 == rule);
             same.map(|(_, it)| story = it.1).is_some()
         });
@@ -74,11 +94,12 @@ fn frames_arrive_just_where_the_model_says() {
 /// A failure has the number of steps that led to it. `patience` is the time that a frame may take.
 fn play(
     program: &str,
+    kind: HostKind,
     ovs: [bool; HOSTS],
     steps: &[HostStep],
     patience: Duration,
 ) -> Result<(), (usize, BrokenRule)> {
-    let (mut scene, mut model) = (BridgedHosts::new(program, ovs), Switches::new(ovs));
+    let (mut scene, mut model) = (BridgedHosts::new(program, kind, ovs), Switches::new(ovs));
     for (length, step) in (1..).zip(steps) {
         if !model.take(step) {
             continue;

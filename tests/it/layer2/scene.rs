@@ -3,12 +3,12 @@
 use std::fs;
 use std::time::Duration;
 
-use super::BrokenRule;
 use super::frames::{self, FrameTap, FrameTaps};
 use super::model::Switches;
 use super::step::{CONTAINERS, HOSTS, HostAction, HostStep, PortName, address};
+use super::{BrokenRule, HostKind};
 use crate::support::wan::Wan;
-use crate::support::{Host, poll};
+use crate::support::{Host, poll, scene};
 
 const OVS_RUNDIR: &str = "/run/openvswitch";
 
@@ -34,6 +34,7 @@ const OVS_DAMAGE: &[&str] = &[
 
 pub struct BridgedHosts<'a> {
     program: &'a str,
+    kind: HostKind,
     ovs: [bool; HOSTS],
     wan: Wan,
     taps: FrameTaps,
@@ -42,10 +43,11 @@ pub struct BridgedHosts<'a> {
 }
 
 impl<'a> BridgedHosts<'a> {
-    pub fn new(program: &'a str, ovs: [bool; HOSTS]) -> Self {
+    pub fn new(program: &'a str, kind: HostKind, ovs: [bool; HOSTS]) -> Self {
         let (wan, taps, story) = (Wan::new(HOSTS, 1500), FrameTaps::new(), Vec::new());
         let mut scene = Self {
             program,
+            kind,
             ovs,
             wan,
             taps,
@@ -70,6 +72,9 @@ impl<'a> BridgedHosts<'a> {
         }
         host.sh("set -e; cd /proc/sys/kernel/random; cat uuid >/run/boot; mount --bind /run/boot boot_id
             ip link add nic0 up type veth peer name eth1 netns nic0; ip -n nic0 link set eth1 up");
+        if self.kind == HostKind::WithDocker {
+            scene::docker_with_nat(host);
+        }
         if self.ovs[nth] {
             // Started earlier, Open vSwitch 3.1 forwards nothing.
             let uptime = || nix::sys::sysinfo::sysinfo().unwrap().uptime();
@@ -192,7 +197,7 @@ impl<'a> BridgedHosts<'a> {
                 ));
             }
         }
-        frames::judge(&self.taps, model, patience)
+        frames::judge(&self.taps, model, self.kind, patience)
     }
 }
 

@@ -192,3 +192,40 @@ fn learning_is_as_asked_for() {
     assert!(all[0].comes_to_reach("10.0.0.2"));
     assert_ne!(learnt(h1), 0);
 }
+
+#[test]
+fn a_trunk_to_several_hosts_warns_that_it_learns_macs_without_their_vlan() {
+    if !needs("vxlan") || !needs("vlan_filtering") {
+        return;
+    }
+    let wan = Wan::new(1, 1500);
+    let one = "--bridge br0 --remote 192.0.2.2";
+    let two = format!("{one} --remote 192.0.3.2");
+    for (line, warns) in [
+        (
+            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20"),
+            true,
+        ),
+        (
+            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --no-learning --exact"),
+            false,
+        ),
+        (
+            format!("tunnel add vxlan a --vni 1 {two} --trunk 10,20 --exact"),
+            true,
+        ),
+        (
+            format!("tunnel add vxlan b --vni 2 {one} --trunk 30,40"),
+            false,
+        ),
+        ("tunnel peer add b 192.0.3.2".into(), true),
+        (
+            format!("tunnel add vxlan c --vni 3 {two} --trunk 50"),
+            false,
+        ),
+        ("vlan add br0 c 60".into(), true),
+    ] {
+        let said = wan.hosts[0].netpipe(&line).status(0).err;
+        assert_eq!(said.contains("--no-learning"), warns, "{line}: {said}");
+    }
+}

@@ -1,6 +1,7 @@
 //! `--port-security`, with real frames between namespaces.
 
 mod frames;
+mod trace;
 mod upkeep;
 mod ways;
 

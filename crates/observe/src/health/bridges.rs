@@ -25,7 +25,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
             let detail = format!(
                 "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
             );
-            let fix = "apply the host's rules to tagged frames too: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1";
+            let fix = "apply the host's rules to tagged frames too: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1 && netpipe check --repair";
             findings.push(Code::VlanTracked.about(name, detail).fix(fix));
         }
     }
