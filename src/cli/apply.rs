@@ -11,6 +11,7 @@ use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
 use netpipe_engines::docker::kept;
 use netpipe_topology::apply::{self, Action, Change, Fate, Report, Sort};
+use netpipe_topology::hooks::{self, ObjectRequest};
 
 /// Create or update the networks, links and attachments that a topology file describes
 ///
@@ -87,6 +88,10 @@ impl Run for Apply {
             _ => None,
         });
         hold::warn_of_end(ctx, attached);
+        hooks::disown_objects(
+            ctx,
+            &ObjectRequest::list_objects_of_file(topology.topology()),
+        )?;
         outcome(&report)
     }
 }

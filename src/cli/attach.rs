@@ -14,11 +14,11 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::{Context, Origin, Purpose};
-use netpipe_spec::{
-    AttachArgs, Attachment, LinkArg, LinkKind, LinkSpec, ServiceName, Target, TargetArg, commas,
-    is_ovs_name,
-};
+use netpipe_registry::hooks::{AttachHook, HookRequest, HookTarget};
+use netpipe_registry::lease::LeaseKind;
+use netpipe_spec::{AttachArgs, Attachment, LinkKind, ServiceName, Target, TargetArg, commas};
 use netpipe_topology::apply::ExactObject;
+use netpipe_topology::hooks::HookEffect;
 
 /// How long `--wait` waits without a number, in seconds.
 const USUAL_WAIT: &str = "60";
@@ -140,12 +140,9 @@ impl Run for Attach {
         let dry_run = self.dry_run;
         let hold = self.hold;
         let is_exact = self.exact;
+        self.check_hold()?;
         let request = self.request(ctx)?;
         let ctx = &ctx.for_origin(Origin::Typed(typed::of_process));
-        if hold.is_some() && !request.wants_lease() {
-            return Err(Error::usage("--hold needs an address with a lease")
-                .hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
-        }
 
         if dry_run && is_exact {
             let object = ExactObject::for_attachment(ctx, request, wait)?;
@@ -167,23 +164,59 @@ impl Run for Attach {
             outcome
         };
 
-        match hold {
-            Some(manner) => {
-                ctx.warnings().iter().for_each(|warning| out.warn(warning));
-                if outcome.outlives_holder() {
-                    holding::await_nobody(ctx, &outcome.record.owner)?;
-                }
-                dhcp::keep(ctx, out, &outcome.record.owner, manner)
-            }
-            None => {
-                holding::warn_of_end(ctx, [&outcome.record]);
-                Ok(())
-            }
-        }
+        renew_leases(ctx, &outcome, hold, out)
     }
 }
 
 impl Attach {
+    fn check_hold(&self) -> Result<()> {
+        if self.hold.is_some()
+            && self
+                .args
+                .addresses
+                .iter()
+                .all(|address| LeaseKind::of(address).is_none())
+        {
+            return Err(Error::usage("--hold needs an address with a lease")
+                .hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
+        }
+        Ok(())
+    }
+
+    /// The command as a Compose hook. `--wait` waits here, before the project is locked.
+    pub fn describe_hook(
+        &self,
+        ctx: &Context,
+        words: Vec<String>,
+        resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
+    ) -> Result<HookRequest> {
+        self.check_hold()?;
+        if let Some(seconds) = self.wait {
+            let target = self.target.clone().or_container();
+            for container in ctx.expand_service(&target).unwrap_or_else(|| vec![target]) {
+                ctx.place(&container, Some(Duration::from_secs(seconds)))?;
+            }
+        }
+
+        Ok(HookRequest::Attach(AttachHook {
+            target: resolve_target(&self.target)?,
+            words,
+            exact: self.exact,
+            no_service: self.no_service,
+        }))
+    }
+
+    pub fn report_hook(&self, ctx: &Context, effects: &[HookEffect], out: &Output) -> Result<()> {
+        for effect in effects {
+            if let HookEffect::Attached(outcome) = effect {
+                out.json(&Report::from(&**outcome));
+                line(outcome, out);
+                renew_leases(ctx, outcome, self.hold, out)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The option that only an attachment by itself can have, if there is one.
     pub fn special(&self) -> Option<&'static str> {
         let given = [
@@ -202,7 +235,7 @@ impl Attach {
             Some(_) => self.target.or_container(),
             None => ctx.meant(&self.target)?,
         };
-        let args = resolve_network_name(ctx, self.args)?;
+        let args = attach::resolve_network_name(ctx, self.args)?;
         let mut request = attach::request(ctx, target, args)?;
         request.no_service = self.no_service;
         let is_container = is_word && request.target != Target::Host;
@@ -213,27 +246,25 @@ impl Attach {
     }
 }
 
-/// Reads a bare LINK as `net:NAME` if it would fail as the name of a link. Only then is the store read.
-fn resolve_network_name(ctx: &Context, mut args: AttachArgs) -> Result<AttachArgs> {
-    let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
-        return Ok(args);
-    };
-    // Only a network needs no address.
-    if !args.addresses.is_empty() {
-        let is_created = name.as_str().starts_with("br") || is_ovs_name(name);
-        if is_created || ctx.has_link(name)? {
-            return Ok(args);
+fn renew_leases(
+    ctx: &Context,
+    outcome: &Outcome,
+    hold: Option<dhcp::Manner>,
+    out: &Output,
+) -> Result<()> {
+    match hold {
+        Some(manner) => {
+            ctx.warnings().iter().for_each(|warning| out.warn(warning));
+            if outcome.outlives_holder() {
+                holding::await_nobody(ctx, &outcome.record.owner)?;
+            }
+            dhcp::keep(ctx, out, &outcome.record.owner, manner)
+        }
+        None => {
+            holding::warn_of_end(ctx, [&outcome.record]);
+            Ok(())
         }
     }
-
-    let name = name.as_str().parse()?;
-    if ctx.records.exist()
-        && let Some(network) = ctx.registry()?.network(&name)?
-        && (network.bridge.is_some() || network.is_routed())
-    {
-        args.link = LinkArg::Network(name);
-    }
-    Ok(args)
 }
 
 fn apply_attachment(ctx: &Context, object: ExactObject, out: &Output) -> Result<Outcome> {

@@ -13,6 +13,7 @@ use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::bridge::ovs_owner::{PortOwner, is_ours};
 use netpipe_host::bridge::{self, Added, LinuxBridge, NewBridge, ovs_bridge};
+use netpipe_spec::topology::BridgeItem;
 use netpipe_spec::{
     BridgeOptions, IfName, LinkKind, LinkSpec, Mac, VlanId, VlanProtocol, commas, shown,
 };
@@ -20,6 +21,7 @@ use netpipe_sys::ovsdb;
 use netpipe_tenants::follow_host_routing;
 use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
+use netpipe_topology::hooks::ObjectRequest;
 
 /// Create, remove and show Linux and Open vSwitch bridges
 #[derive(Debug, Subcommand)]
@@ -137,6 +139,14 @@ impl Run for Bridge {
         })
     }
 
+    fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
+        match self {
+            Self::Add(add) => Some(ObjectRequest::Bridge(Box::new(add.to_item(ctx).ok()?))),
+            Self::Port(port) => port.describe_added_port(ctx).map(ObjectRequest::Part),
+            _ => None,
+        }
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
@@ -164,9 +174,14 @@ impl Run for Bridge {
 }
 
 impl Add {
-    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let mut item = self.options.into_item(&self.name)?;
+    fn to_item(&self, ctx: &Context) -> Result<BridgeItem> {
+        let mut item = self.options.clone().into_item(&self.name)?;
         item.name = ctx.link_name(&item.name)?;
+        Ok(item)
+    }
+
+    fn run(self, ctx: &Context, out: &Output) -> Result<()> {
+        let item = self.to_item(ctx)?;
         let wanted = NewBridge::from(&item);
 
         if self.exact {

@@ -111,7 +111,25 @@ impl Run for Check {
             let faults = reports.iter().flat_map(|report| &report.faults);
             faults.for_each(|fault| out.warn(&fault.line()));
         }
-        self.verdict(&found)
+        let hooks = if self.repair && matches!(scope, Scope::All) {
+            apply_hooks(ctx, out)
+        } else {
+            Ok(())
+        };
+        self.verdict(&found).and(hooks)
+    }
+}
+
+/// Does the agent's work for the containers that have started since their project's hooks ran.
+fn apply_hooks(ctx: &Context, out: &Output) -> Result<()> {
+    let report = netpipe_topology::hooks::sync_projects(ctx)?;
+    for change in &report.changes {
+        out.line(change);
+    }
+    if report.errors.is_empty() {
+        Ok(())
+    } else {
+        Err(netpipe_context::undo::collected(report.errors))
     }
 }
 

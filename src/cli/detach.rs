@@ -9,7 +9,7 @@ use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::hints::spelling;
 use netpipe_context::{Context, Purpose};
-use netpipe_spec::{ListedName, Target, TargetOrName, commas};
+use netpipe_spec::{ListedName, Target, TargetArg, TargetOrName, commas};
 
 /// Disconnect a container from a network
 ///
@@ -49,8 +49,8 @@ enum DetachScope {
 }
 
 impl Detach {
-    fn select_attachments(&self, ctx: &Context) -> Result<DetachScope> {
-        let target = match &self.target {
+    fn select_attachments(&self, ctx: &Context, target: &TargetOrName) -> Result<DetachScope> {
+        let target = match target {
             TargetOrName::Target(arg) => ctx.meant(arg)?,
             TargetOrName::Name(name) => {
                 let scope = self.select_by_name(ctx, name)?;
@@ -94,7 +94,24 @@ impl Run for Detach {
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
-        let (target, outcome) = match self.select_attachments(ctx)? {
+        let containers = match &self.target {
+            TargetOrName::Target(TargetArg::Exact(target)) => ctx.expand_service(target),
+            _ => None,
+        };
+        let Some(containers) = containers else {
+            return self.detach_target(ctx, &self.target, out);
+        };
+
+        for container in containers {
+            self.detach_target(ctx, &TargetOrName::Target(TargetArg::Exact(container)), out)?;
+        }
+        Ok(())
+    }
+}
+
+impl Detach {
+    fn detach_target(&self, ctx: &Context, target: &TargetOrName, out: &Output) -> Result<()> {
+        let (target, outcome) = match self.select_attachments(ctx, target)? {
             DetachScope::Interfaces(target, which) if self.dry_run => {
                 return out.commands(preview::commands(ctx, &target, &which));
             }

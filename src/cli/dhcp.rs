@@ -110,7 +110,11 @@ impl Run for Dhcp {
 
 impl Which {
     fn owner(&self, ctx: &Context) -> Result<Owner> {
-        dhcp::owner(ctx, &self.target, self.ifname.as_ref())
+        dhcp::owner(
+            ctx,
+            &ctx.resolve_service(&self.target)?,
+            self.ifname.as_ref(),
+        )
     }
 }
 

@@ -16,6 +16,7 @@ use netpipe_registry::port::DirectRouteRecord;
 use netpipe_spec::options::grammar;
 use netpipe_spec::{IfName, RouteSpec, commas, shown};
 use netpipe_tenants::follow_host_routing;
+use netpipe_topology::hooks::ObjectRequest;
 
 /// Route to containers on other hosts of the LAN, without a tunnel
 ///
@@ -134,6 +135,11 @@ impl Run for DirectRoute {
         })
     }
 
+    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+        let Self::Add(add) = self else { return None };
+        Some(ObjectRequest::DirectRoute(add.to_request()))
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         match self {
             Self::Add(add) => add.run(ctx, out)?,
@@ -156,6 +162,16 @@ impl Run for DirectRoute {
 }
 
 impl Add {
+    fn to_request(&self) -> Request {
+        Request {
+            subnet: self.subnet,
+            via: self.host,
+            metric: self.metric,
+            dev: self.dev.clone(),
+            firewall: !self.no_firewall,
+        }
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         if self.subnet.is_ipv4() != self.host.is_ipv4() {
             return Err(Error::usage(format!(
@@ -168,13 +184,7 @@ impl Add {
             return Err(Error::usage("0 is not a valid metric for an IPv6 route")
                 .hint("the kernel treats 0 as 1024; omit --metric"));
         }
-        let request = Request {
-            subnet: self.subnet,
-            via: self.host,
-            metric: self.metric,
-            dev: self.dev,
-            firewall: !self.no_firewall,
-        };
+        let request = self.to_request();
         if self.dry_run {
             return out.commands(direct_route::preview(ctx, &request));
         }

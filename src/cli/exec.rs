@@ -43,7 +43,7 @@ pub fn become_program(
     target: &Target,
     command: &[OsString],
 ) -> Result<()> {
-    let warnings = enter::enter(ctx, target)?;
+    let warnings = enter::enter(ctx, &ctx.resolve_service(target)?)?;
     warnings.iter().for_each(|warning| out.warn(warning));
     Err(enter::become_program(command))
 }

@@ -37,12 +37,15 @@ impl Run for Gc {
             pretend::start();
         }
         let bar = out.progress(usize::MAX, "collecting");
-        let outcome = netpipe_reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
+        let mut outcome = netpipe_reconcile::gc(ctx, self.force, holder::gc, |nth, total| {
             bar.set_length(total as u64);
             bar.set_position(nth as u64);
         })?;
         bar.finish_and_clear();
         if !self.dry_run {
+            let report = netpipe_topology::hooks::forget_removed_projects(ctx)?;
+            outcome.done.extend(report.changes);
+            outcome.errors.extend(report.errors);
             netpipe_tenants::follow_host_routing(ctx);
         }
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();

@@ -47,6 +47,7 @@ mod service;
 mod setup;
 mod shape;
 mod show;
+mod sidecar;
 mod stats;
 mod status;
 mod tenant;
@@ -75,6 +76,7 @@ use netpipe_host::setup::runtime;
 use netpipe_spec::shown;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{nss, patience};
+use netpipe_topology::hooks::{self, ObjectRequest};
 
 macro_rules! after_help {
     () => {
@@ -141,6 +143,11 @@ trait Run: Sized {
         Self::PURPOSE
     }
 
+    /// The objects that it adds to the host, which a Compose hook removes again. None if `run` refuses the arguments.
+    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+        None
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()>;
 }
 
@@ -158,6 +165,14 @@ macro_rules! subcommands {
                 match self {
                     $(Self::$name(command) => command.purpose(),)*
                     _ => Self::PURPOSE,
+                }
+            }
+
+            fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
+                match self {
+                    _ if self.purpose().is_read_only() => None,
+                    $(Self::$name(command) => command.describe_objects(ctx),)*
+                    _ => None,
                 }
             }
 
@@ -242,6 +257,9 @@ subcommands! {
 impl Command {
     fn start(self, global: &Global, out: &Output) -> Result<()> {
         let interrupt = match self {
+            Self::Wait(_) if sidecar::is_main_process() => {
+                return sidecar::supervise_hooks(global, out);
+            }
             Self::Completions(command) => return command.run(out),
             Self::Man(command) => return command.run(out),
             // Inside a container there is no state to have a context of.
@@ -266,8 +284,18 @@ impl Command {
             }
             _ => Interrupt::install()?,
         };
+        if sidecar::is_hook() {
+            return sidecar::run_hook(self, global, interrupt, out);
+        }
+
         let ctx = global.context(self.purpose(), interrupt)?;
-        finish(ctx, out, |ctx| self.run(ctx, out))
+        finish(ctx, out, |ctx| {
+            let request = self.describe_objects(ctx);
+            self.run(ctx, out)?;
+            request.map_or(Ok(()), |request| {
+                hooks::disown_objects(ctx, &request.list_objects())
+            })
+        })
     }
 }
 

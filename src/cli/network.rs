@@ -18,6 +18,7 @@ use netpipe_tenants::exit;
 use netpipe_tenants::ipam::{defaults, network};
 use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::{Action, ExactObject};
+use netpipe_topology::hooks::ObjectRequest;
 
 /// Create, list, show and remove networks
 #[derive(Debug, Subcommand)]
@@ -112,6 +113,13 @@ impl Run for Network {
             Self::Add(add) => add.dry_run,
             Self::Del(_) => false,
         })
+    }
+
+    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+        let Self::Add(add) = self else { return None };
+        let mut request = add.options.clone().into_request().ok()?;
+        request.spec.tenant = add.tenant().ok()?;
+        Some(ObjectRequest::Network(add.name.clone(), Box::new(request)))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

@@ -77,18 +77,21 @@ impl Pipework {
     fn run_inner(self, global: &Global, out: &Output) -> Result<()> {
         let parsed = parse(self.words)?;
         parsed.warnings.iter().for_each(|warning| out.warn(warning));
+        let open_context = |purpose, interrupt| {
+            super::sidecar::add_services(global, global.context(purpose, interrupt)?)
+        };
         match parsed.line {
             // Inside a container there is no state to have a context of.
             Line::Wait(ifname) => wait::wait(&[ifname], None, &Interrupt::install()?).map(|_| ()),
             // Nothing to undo: signals do what they do to any program.
             Line::Run(run) => become_program(
-                &global.context(Purpose::Claim, Interrupt::default())?,
+                &open_context(Purpose::Claim, Interrupt::default())?,
                 out,
                 &run,
             ),
             Line::Plug(plug) => {
                 let purpose = Purpose::read_if(self.dry_run);
-                let ctx = global.context(purpose, Interrupt::install()?)?;
+                let ctx = open_context(purpose, Interrupt::install()?)?;
                 finish(ctx, out, |ctx| plug_in(ctx, out, *plug, self.dry_run))
             }
         }

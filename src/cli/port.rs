@@ -10,6 +10,7 @@ use netpipe_console::output::Output;
 use netpipe_console::seconds;
 use netpipe_context::Context;
 use netpipe_host::bridge::port::{self, Request};
+use netpipe_registry::hooks::HostObject;
 use netpipe_registry::port::MovedConfig;
 use netpipe_spec::{IfName, Mac, commas};
 use netpipe_sys::link::FORWARDING;
@@ -107,6 +108,14 @@ impl Port {
             Self::Del { dry_run, .. } => *dry_run,
             Self::List { .. } => true,
         }
+    }
+
+    pub fn describe_added_port(&self, ctx: &Context) -> Option<HostObject> {
+        let Self::Add(Add { place, .. }) = self else {
+            return None;
+        };
+        let (bridge, nic) = port::names(ctx, &place.bridge, &place.nic).ok()?;
+        Some(HostObject::Port { bridge, nic })
     }
 
     pub fn run(self, ctx: &Context, out: &Output) -> Result<()> {

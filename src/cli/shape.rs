@@ -8,8 +8,10 @@ use netpipe_attach::shape;
 use netpipe_base::{Error, Result};
 use netpipe_console::output::{Output, Tone};
 use netpipe_context::{Context, Purpose};
+use netpipe_registry::hooks::{HookRequest, HookTarget, ShapeHook};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Shape as Wanted, Target, TargetArg, commas};
+use netpipe_topology::hooks::HookEffect;
 
 /// Limit bandwidth, or add delay or packet loss, on a container's interface
 ///
@@ -98,6 +100,20 @@ impl Run for Shape {
 }
 
 impl Shape {
+    pub fn describe_hook(
+        &self,
+        resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
+    ) -> Result<Option<HookRequest>> {
+        let Some(target) = &self.target else {
+            return Ok(None);
+        };
+        Ok(Some(HookRequest::Shape(ShapeHook {
+            target: resolve_target(target)?,
+            ifname: self.ifname.clone(),
+            shape: (!self.clear).then(|| self.shape.validated()).transpose()?,
+        })))
+    }
+
     fn set(
         &self,
         ctx: &Context,
@@ -109,24 +125,35 @@ impl Shape {
         if self.dry_run {
             return out.commands(shape::dry_run(ctx, target, ifname, shape));
         }
-        let done = shape::set(ctx, target, ifname, shape)?;
-        let view = View::from(&done.record);
-        let verb = match (done.changed, view.shape) {
-            (false, _) => "unchanged",
-            (true, Some(_)) => "shaped",
-            (true, None) => "cleared",
-        };
-        let what = view.shape.map(|shape| format!(": {shape}"));
-        out.line(&format!(
-            "{verb}: {} {}{}",
-            view.target,
-            view.ifname,
-            what.unwrap_or_default()
-        ));
-        let mut shown = serde_json::json!(view);
-        shown["changed"] = done.changed.into();
-        out.json(&shown);
+        print_outcome(&shape::set(ctx, target, ifname, shape)?, out);
         Ok(())
+    }
+}
+
+fn print_outcome(done: &shape::Outcome, out: &Output) {
+    let view = View::from(&done.record);
+    let verb = match (done.changed, view.shape) {
+        (false, _) => "unchanged",
+        (true, Some(_)) => "shaped",
+        (true, None) => "cleared",
+    };
+    let what = view.shape.map(|shape| format!(": {shape}"));
+    out.line(&format!(
+        "{verb}: {} {}{}",
+        view.target,
+        view.ifname,
+        what.unwrap_or_default()
+    ));
+    let mut shown = serde_json::json!(view);
+    shown["changed"] = done.changed.into();
+    out.json(&shown);
+}
+
+pub fn report_hook(effects: &[HookEffect], out: &Output) {
+    for effect in effects {
+        if let HookEffect::Shaped(outcome) = effect {
+            print_outcome(outcome, out);
+        }
     }
 }
 

@@ -12,12 +12,15 @@ use netpipe_base::Result;
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::tunnel::{self, Listed};
+use netpipe_registry::hooks::HostObject;
 use netpipe_spec::options::by;
 use netpipe_spec::{
-    Encap, IfName, Mac, Trunk, TunnelKind, TunnelLinkOptions, TunnelOptions, VlanId, commas,
+    Encap, IfName, Mac, Trunk, TunnelKind, TunnelLinkOptions, TunnelOptions, TunnelSpec, VlanId,
+    commas,
 };
 use netpipe_tenants::users::{SharedObject, claim_objects};
 use netpipe_topology::apply::ExactObject;
+use netpipe_topology::hooks::ObjectRequest;
 
 /// Connect hosts with GRE, VXLAN and Geneve tunnels
 ///
@@ -64,6 +67,17 @@ impl Run for Tunnel {
             Self::Del { dry_run, .. } => *dry_run,
             Self::Peer(peer) => matches!(peer, Peer::List(_)),
         })
+    }
+
+    fn describe_objects(&self, _ctx: &Context) -> Option<ObjectRequest> {
+        match self {
+            Self::Add(add) => Some(ObjectRequest::Tunnel(Box::new(add.to_spec()))),
+            Self::Peer(Peer::Add(peer)) => Some(ObjectRequest::Part(HostObject::Peer {
+                tunnel: peer.name.clone(),
+                address: peer.host,
+            })),
+            _ => None,
+        }
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
@@ -141,9 +155,15 @@ pub struct Add {
 }
 
 impl Add {
+    fn to_spec(&self) -> TunnelSpec {
+        self.link
+            .clone()
+            .add_to(self.ends.clone().spec(self.kind, self.name.clone()))
+    }
+
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {
         let dry_run = self.dry_run;
-        let spec = self.link.add_to(self.ends.spec(self.kind, self.name));
+        let spec = self.to_spec();
         if self.exact {
             let name = spec.name.clone();
             let object = ExactObject::for_tunnel(ctx, spec)?;

@@ -9,7 +9,9 @@ use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_context::{Context, Purpose};
 use netpipe_host::vlan::{self, Change, Listed, Way};
+use netpipe_registry::hooks::HostObject;
 use netpipe_spec::{IfName, VlanId, VlanSet, commas};
+use netpipe_topology::hooks::ObjectRequest;
 
 /// Manage the VLANs of bridge ports
 ///
@@ -102,6 +104,17 @@ impl Run for Vlan {
             Self::Del(del) => del.port.dry_run,
             Self::List { .. } => true,
         })
+    }
+
+    fn describe_objects(&self, ctx: &Context) -> Option<ObjectRequest> {
+        let Self::Add(Add { port, .. }) = self else {
+            return None;
+        };
+        Some(ObjectRequest::Part(HostObject::Vlans {
+            bridge: ctx.link_name(&port.bridge).ok()?,
+            port: ctx.link_name(&port.port).ok()?,
+            ids: port.vlans.clone(),
+        }))
     }
 
     fn run(self, ctx: &Context, out: &Output) -> Result<()> {

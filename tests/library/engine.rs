@@ -65,7 +65,13 @@ fn the_size_of_each_event_is_bounded_and_not_that_of_the_stream() {
     let body = format!("{event}\n").repeat(30) + &endless;
     let expected = [
         vec![Event::Connected],
-        vec![Event::Stopped { id: String::new() }; 30],
+        vec![
+            Event::Stopped {
+                id: String::new(),
+                project: None
+            };
+            30
+        ],
         vec![Event::Gone],
     ];
     assert_eq!(events_of(&Host::new(), body), expected.concat());

@@ -15,7 +15,7 @@ use netpipe_context::records::question::Subject;
 use netpipe_engines::docker::Cleanup;
 use netpipe_reconcile::{Id, Kind, Topic};
 use netpipe_registry::record::Owner;
-use netpipe_spec::{NetworkName, TenantName};
+use netpipe_spec::{ComposeName, NetworkName, TenantName};
 
 /// How long a removed container keeps its addresses, so that its replacement gets the same ones.
 pub const GRACE: Duration = Duration::from_secs(10);
@@ -52,6 +52,10 @@ pub enum Key {
     Labels(PathBuf, Option<String>),
     /// The addresses in Docker's networks of a container that was removed.
     Removed(PathBuf, String),
+    /// Adds the keys of the Compose projects that have hooks.
+    HookedProjects,
+    /// Whether the containers of a Compose project have the links that its hooks request.
+    Hooks(ComposeName),
     /// A removal that failed when Docker asked for it.
     Cleanup(Cleanup),
     /// Adds the keys of the kept networks that differ.

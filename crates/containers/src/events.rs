@@ -16,7 +16,7 @@ use crate::health::verdict;
 use netpipe_base::{Context, Result};
 use netpipe_spec::ComposeName;
 use netpipe_spec::Health;
-use netpipe_spec::labels::{DISCOVERY, compose_alias, compose_names};
+use netpipe_spec::labels::{COMPOSE_PROJECT, DISCOVERY, compose_alias, compose_names};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::watch;
 
@@ -54,6 +54,8 @@ pub enum Event {
         name: String,
         /// Whether it only continues after a pause.
         was_paused: bool,
+        /// Its Compose project, which may be its image's.
+        project: Option<ComposeName>,
     },
     /// Something has happened to a running container that may change its health.
     Health {
@@ -63,11 +65,13 @@ pub enum Event {
     /// A container has ended; it may start again.
     Stopped {
         id: String,
+        project: Option<ComposeName>,
     },
     /// The stream of events has ended. The containers may run on.
     Gone,
     Removed {
         id: String,
+        project: Option<ComposeName>,
     },
     /// A container was renamed, or connected to a network of netpipe's or disconnected from one.
     Changed {
@@ -227,6 +231,9 @@ impl Event {
         }
         let id = actor.id.unwrap_or_default();
         let name = bare(attributes.get("name").map_or("", String::as_str));
+        let project = attributes
+            .get(COMPOSE_PROJECT)
+            .and_then(|name| name.parse().ok());
         let (action, result) = action.split_once(": ").unwrap_or((action.as_str(), ""));
         let sign = match action {
             "start" | "unpause" => {
@@ -235,6 +242,7 @@ impl Event {
                     id,
                     name,
                     was_paused,
+                    project,
                 });
             }
             "create" => {
@@ -243,8 +251,8 @@ impl Event {
                 let compose = compose_alias(&labels).and(compose_names(&labels));
                 return (asks || compose.is_some()).then_some(Self::Created { asks, compose });
             }
-            "die" | "died" => return Some(Self::Stopped { id }),
-            "destroy" | "remove" => return Some(Self::Removed { id }),
+            "die" | "died" => return Some(Self::Stopped { id, project }),
+            "destroy" | "remove" => return Some(Self::Removed { id, project }),
             "rename" => return Some(Self::Changed { id }),
             "pause" => Some(Sign::Paused),
             "kill" => (attributes.get("signal")).and_then(|it| it.parse().ok().map(Sign::Signal)),

@@ -4,6 +4,7 @@
 pub mod abilities;
 mod api;
 pub mod awake;
+pub mod compose;
 pub mod condition;
 pub mod connected;
 mod container;

@@ -53,7 +53,7 @@ impl Context {
                 self.warn_of_host_word();
             }
         }
-        let target = arg.clone().or_container();
+        let target = self.resolve_service(&arg.clone().or_container())?;
         let is_own = target.stored().strip_prefix("host@") == Some(&self.host);
         Ok(if is_own { Target::Host } else { target })
     }

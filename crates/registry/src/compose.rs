@@ -150,7 +150,13 @@ impl std::fmt::Display for AddressKey {
 impl Registry<'_> {
     /// The services of projects on this host; each unreadable record is an error of its own.
     pub fn each_compose(&self) -> Result<Vec<Result<ComposeRecord>>> {
-        self.singles(&keys::compose(self.host))
+        let mut services = self.singles::<ComposeRecord>(&keys::compose(self.host))?;
+        services.retain(|record| {
+            !record
+                .as_ref()
+                .is_ok_and(|it| it.service.as_str() == keys::HOOKS)
+        });
+        Ok(services)
     }
 
     pub fn reservations_for(

@@ -522,6 +522,23 @@ pub fn compose_service(host: &str, project: &ComposeName, service: &ComposeName)
     key(["compose", host, project.as_str(), service.as_str()])
 }
 
+/// Stands for a service in the key of a project's hooks. That key lies among the provider's, because a host cannot
+/// write below a prefix that it did not get when it joined its fabric.
+pub const HOOKS: &str = "_hooks";
+
+pub fn compose_hooks(host: &str, project: &ComposeName) -> Vec<u8> {
+    key(["compose", host, project.as_str(), HOOKS])
+}
+
+/// The project in a [`compose_hooks`] of this host.
+pub fn parse_compose_hooks(host: &str, key: &[u8]) -> Option<ComposeName> {
+    let [owner, project, service] = parts(key, "compose")?;
+    project
+        .parse()
+        .ok()
+        .filter(|_| owner == host && service == HOOKS)
+}
+
 pub fn all_docker_networks() -> Vec<u8> {
     key(["docker", ""])
 }

@@ -18,6 +18,7 @@ pub mod entry;
 pub mod fabric;
 pub mod found;
 pub mod freed;
+pub mod hooks;
 pub mod host;
 pub mod host_address;
 pub mod inherited;

@@ -4,6 +4,7 @@
 
 use crate::bridge::BridgeRecord;
 use crate::compose::ComposeRecord;
+use crate::hooks::HookRecord;
 use crate::host::HostRecord;
 use crate::port::{DirectRouteRecord, PortRecord};
 use crate::record::{AddressRecord, AttachmentRecord, NetworkRecord, decode, encode};
@@ -195,6 +196,28 @@ fn a_service_of_compose() {
         "tunnel":{"name":"vx10","made":true,"wire":{"kind":"vxlan","local":null,
         "remote":"192.0.2.20","id":10,"ttl":64,"tos":0,"port":4789,"learning":true}}}"#,
     );
+}
+
+#[test]
+fn the_hooks_of_a_project_also_read_as_a_service() {
+    let run =
+        r#""run":{"number":1,"service":"netpipe","container":"4f","started":2,"config_hash":"5e"}"#;
+    let text = r#"{"version":1,"host":"h1","project":"shop","service":"_hooks","state":"active",
+        "boot_id":"","engine":"/run/docker.sock","topology":"compose.shop.1a","hooks":[
+        {RUN,"request":{"attach":{"target":{"service":"web"},"words":["br0","auto"],"exact":false,
+        "no_service":false}},"links":[{"target":"shop-web-1","ifname":"eth1","container":"6d",
+        "stale":true}],"expired":true},
+        {RUN,"request":{"shape":{"target":{"single":"netns:a"},"ifname":"eth1","shape":null}}},
+        {RUN,"request":{"host":{"words":["br0"],"objects":[{"bridge":"br0"}]}}}],
+        "objects":[{"direct_route":"10.2.0.0/24"},{"tunnel":"wan"},
+        {"peer":{"tunnel":"wan","address":"192.0.2.2"}},
+        {"vlans":{"bridge":"br0","port":"wan","ids":"10,20"}},{"port":{"bridge":"br0","nic":"eth1"}},
+        {"network":"acme"}],"prunes":true}"#
+        .replace("RUN", run);
+    pin::<HookRecord>(&text);
+
+    let service: ComposeRecord = decode(b"", text.as_bytes()).unwrap();
+    assert!(!service.is_unfinished());
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub struct Lock {
     _held: Flock<File>,
 }
 
-/// Takes the lock of one host object, `class` being `fabric`, `switch`, `docker`, `compose`, `cni`, `ports`, `change`,
+/// Takes the lock of one host object, `class` being `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`, `cni`, `ports`, `change`,
 /// `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`, `membership` or `copy`. Names share 256 files a class, so that their number is bounded; a command takes them
 /// in this order, and several of a class by [`bucket`], so none can wait in a circle.
 pub fn take(state_dir: &Path, class: &str, name: &str, interrupt: &Interrupt) -> Result<Lock> {

@@ -1,4 +1,4 @@
-# The sidecar that the projects here extend: its hooks run netpipe, on the host's network and
+# The sidecar that Compose projects extend: its hooks run netpipe, on the host's network and
 # among the host's processes. It needs
 #   NET_ADMIN   to make links and addresses
 #   SYS_ADMIN   to enter the network namespaces of the other containers
@@ -9,7 +9,11 @@
 services:
   netpipe:
     image: ${NETPIPE_IMAGE:-busybox}
-    command: [sh, -c, 'echo $$$$ >/run/sidecar/pid && exec tail -f /dev/null']
+    # Waits for the last hook, and then undoes the hooks that the project no longer has.
+    command:
+      - sh
+      - -c
+      - echo $$$$ >/run/sidecar/pid && NETPIPE_SIDECAR=main /usr/local/bin/netpipe wait -i lo && exec tail -f /dev/null
     tmpfs: [/run/sidecar]
     network_mode: host
     pid: host

@@ -167,7 +167,7 @@ impl Follower {
     /// Takes in an event of the engine at a socket. It does not wait.
     pub fn hear(&self, socket: &Path, event: &Event) {
         match event {
-            Event::Removed { id } => {
+            Event::Removed { id, .. } => {
                 self.work.discovery.remove_asker(id);
                 self.remove_sidecar(short(id));
             }
@@ -193,7 +193,7 @@ impl Follower {
                 }
                 true
             }),
-            Event::Stopped { id } | Event::Removed { id } => self.change(id, |state| {
+            Event::Stopped { id, .. } | Event::Removed { id, .. } => self.change(id, |state| {
                 state.end();
                 // Podman may log the end of a run after the next start.
                 locked(&self.polled).contains_key(socket)

@@ -72,6 +72,13 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         Event::Started { id, .. } | Event::Joined { id } => labels(Some(id)),
         _ => {}
     }
+    if let Event::Started { project, .. }
+    | Event::Stopped { project, .. }
+    | Event::Removed { project, .. } = &event
+        && let Some(project) = project
+    {
+        inbox.add_urgent(Key::Hooks(project.clone()));
+    }
     match event {
         Event::Connected => {
             inbox.add(Key::Connected(socket.into()), Duration::ZERO);
@@ -88,7 +95,7 @@ fn queue(socket: &Path, event: Event, docker: &Driver, inbox: &Inbox) {
         Event::Left { id } if docker.is_serving && !endpoint::is_podmans(socket) => {
             endpoints(id, Hint::Changed);
         }
-        Event::Removed { id } => {
+        Event::Removed { id, .. } => {
             let topics = BTreeSet::from([Topic::Container(id.clone())]);
             inbox.publish(&topics);
             inbox.add(Key::Removed(socket.into(), id), GRACE);

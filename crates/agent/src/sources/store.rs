@@ -116,6 +116,10 @@ impl Source {
             }
             RecordChange::Other(Versions { now, .. }) => {
                 self.queue(key, !now.exists());
+                // A container may have started after the hook listed them.
+                if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
+                    self.inbox.add(Key::Hooks(project), COMMAND);
+                }
                 if let Some(about) = now
                     .bytes
                     .and_then(|it| question::subject_for(&self.host, key, it))
@@ -185,6 +189,15 @@ impl Source {
             }
             Some(kind) => self.inbox.add(Key::Kind(kind), COMMAND),
             None => {}
+        }
+        // A project that is down keeps its record only for the sake of such an object.
+        if is_deleted
+            && matches!(
+                kind,
+                Some(Kind::Tunnel | Kind::Bridge | Kind::Port | Kind::Route)
+            )
+        {
+            self.inbox.add(Key::HookedProjects, BATCH);
         }
         let is_below = |prefix: Vec<u8>| key.starts_with(&prefix);
         if is_deleted && (is_below(keys::all_docker_networks()) || is_below(keys::all_addresses()))

@@ -3,6 +3,7 @@
 mod boot;
 mod discovery;
 mod docker;
+mod hooks;
 mod leases;
 mod object;
 mod ports;
@@ -116,6 +117,8 @@ fn subject(key: &Key) -> Subject {
         Key::RouterPort(tenant, ..) => Subject::new("router", format!("router of {tenant}")),
         Key::Idle(tenant) => Subject::new("router", format!("idle router of {tenant}")),
         Key::Cleanup(cleanup) => Subject::new("engine", cleanup.to_string()),
+        Key::HookedProjects => Subject::new("compose", "the hooks of Compose projects"),
+        Key::Hooks(project) => Subject::new("compose", format!("the hooks of project {project}")),
         Key::DeclaredNetworks => Subject::new("engine", "Docker's networks with a tenant"),
         Key::Lists(owner) => Subject::new("router", format!("access lists of {}", owner.target)),
         Key::UnusedNetworks => Subject::new("store", "unused networks"),
@@ -150,6 +153,8 @@ impl Work {
             Key::Labels(socket, id) => Ok(docker::labels(self, socket, id.as_deref())),
             Key::Removed(socket, id) => docker::removed(self, socket, id),
             Key::Cleanup(cleanup) => docker::clean_up(self, cleanup),
+            Key::HookedProjects => hooks::queue_projects(self),
+            Key::Hooks(project) => hooks::sync_project(self, project),
             Key::Idle(tenant) => object::remove_idle(self, tenant),
             Key::DeclaredNetworks => docker::declared_networks(self),
             Key::UnusedNetworks => docker::unused_networks(self),
@@ -203,7 +208,7 @@ impl Work {
         let keys = [Key::Settings, Key::Store, Key::Presence, Key::KeptNetworks]
             .into_iter()
             .chain([Key::DeclaredNetworks, Key::UnusedNetworks, Key::Reboot])
-            .chain([Key::Discovery])
+            .chain([Key::Discovery, Key::HookedProjects])
             .chain(kinds);
         for key in keys.chain(engines) {
             self.inbox.add(key, Duration::ZERO);

@@ -200,7 +200,7 @@ pub fn counterpart<'r>(
 }
 
 /// Whether the requested addresses rule out a second interface beside this attachment.
-pub(super) fn blocks_new_link(request: &Attachment, record: &AttachmentRecord) -> bool {
+pub fn blocks_new_link(request: &Attachment, record: &AttachmentRecord) -> bool {
     let mut own = record.own_addresses();
     if request
         .given_ips()

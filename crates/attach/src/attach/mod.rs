@@ -23,7 +23,7 @@ mod tests;
 
 pub use exact::{attach_exactly, preview_exactly};
 pub use preview::{dry_run, preview};
-pub use request::request;
+pub use request::{request, resolve_network_name};
 
 use std::time::Duration;
 

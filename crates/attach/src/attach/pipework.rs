@@ -43,6 +43,7 @@ pub fn with_guest<T>(
     guest: &Target,
     mut run: impl FnMut(&Target, Option<Duration>) -> Result<T>,
 ) -> Result<T> {
+    let guest = &ctx.resolve_service(guest)?;
     let error = match run(guest, None) {
         Err(error)
             if matches!(

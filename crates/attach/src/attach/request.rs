@@ -2,7 +2,7 @@
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
-use netpipe_spec::{AddressSpec, AttachArgs, Attachment, Target};
+use netpipe_spec::{AddressSpec, AttachArgs, Attachment, LinkArg, LinkSpec, Target, is_ovs_name};
 use netpipe_tenants::ipam::network::{self, Meant};
 
 /// Looks up the link, and checks that the options agree with it and with each other.
@@ -35,4 +35,27 @@ pub(super) fn on_link(target: Target, meant: Meant, args: AttachArgs) -> Result<
     }
     super::member::fit(&mut request)?;
     request.validated()
+}
+
+/// Reads a bare LINK as `net:NAME` if it would fail as the name of a link. Only then is the store read.
+pub fn resolve_network_name(ctx: &Context, mut args: AttachArgs) -> Result<AttachArgs> {
+    let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
+        return Ok(args);
+    };
+    // Only a network needs no address.
+    if !args.addresses.is_empty() {
+        let is_created = name.as_str().starts_with("br") || is_ovs_name(name);
+        if is_created || ctx.has_link(name)? {
+            return Ok(args);
+        }
+    }
+
+    let name = name.as_str().parse()?;
+    if ctx.records.exist()
+        && let Some(network) = ctx.registry()?.network(&name)?
+        && (network.bridge.is_some() || network.is_routed())
+    {
+        args.link = LinkArg::Network(name);
+    }
+    Ok(args)
 }

@@ -5,6 +5,7 @@ pub mod listed;
 pub mod names;
 pub mod old_netns;
 pub mod renamed;
+pub mod services;
 pub mod site;
 pub mod target_state;
 pub mod wait;

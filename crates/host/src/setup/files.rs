@@ -21,7 +21,12 @@ pub(super) fn replace(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     make_above(path).or_cannot("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let before = fs::metadata(&path);
-    let mode = FileMode::Exact(before.map_or(0o644, |it| it.mode() & !OTHERS_WRITE));
+    let new_mode = if text.as_ref().starts_with(b"#!") {
+        0o755
+    } else {
+        0o644
+    };
+    let mode = FileMode::Exact(before.map_or(new_mode, |it| it.mode() & !OTHERS_WRITE));
     // After a power cut, an empty file of devices would keep containers from starting.
     file::replace(&path, text.as_ref(), mode, Durability::Synced)
 }

@@ -10,6 +10,7 @@ mod plan;
 pub mod podman;
 pub mod runtime;
 mod settings;
+mod sidecar;
 mod snapshot;
 mod stand_in;
 mod store_move;

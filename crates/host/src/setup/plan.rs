@@ -10,7 +10,7 @@ use super::store_move::{StoreMove, open_former_store};
 use super::systemd::{self, Unit};
 use super::units::{self, AGENT, BOOT, DNS, MEMBER, UNITS};
 use super::{
-    Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, stand_in,
+    Change, Places, Runtime, Step, daemon, devices, exposure, runtime, settings, sidecar, stand_in,
 };
 use crate::dns::fallback::{self, Fallbacks};
 use netpipe_base::{Error, Kind, Result};
@@ -83,6 +83,12 @@ impl Plan {
             Step::write(places.devices(), devices::cdi(&program, &words, networks))?,
             Step::write(places.hook(), devices::podman(&program, &words))?,
         ];
+        steps.extend(sidecar::plan_install(
+            &ctx,
+            &options,
+            &places,
+            program.as_ref(),
+        )?);
         steps.extend(units::steps(&places, &program, &words)?);
         steps.extend(stand_in::removing(&places));
         let daemon = places.daemon();
@@ -142,6 +148,7 @@ impl Plan {
         // Podman cannot stop a container without its network and that network's plugin.
         let is_idle = |link: &PathBuf| link.is_symlink() && podman.driven().is_empty();
         steps.extend(podman.plugin().filter(is_idle).map(Step::remove));
+        steps.extend(sidecar::plan_removal(&places));
         steps.extend(units::undoing(&places)?);
         steps.extend(stand_in::writing(&ctx, &places)?);
         let daemon = places.daemon();

@@ -9,7 +9,7 @@ use super::manual::{Manual, PAGES, SHELLS};
 use super::podman::Podman;
 use super::systemd::{self, Unit};
 use super::units::UNITS;
-use super::{Places, devices, stand_in};
+use super::{Places, devices, sidecar, stand_in};
 use netpipe_base::{Context as _, Result};
 use netpipe_context::settings_file;
 
@@ -37,6 +37,7 @@ impl Snapshot {
             devices::note_file(state_dir),
             pages.join("netpipe.1"),
         ];
+        paths.extend(sidecar::list_files(&places));
         paths.extend(UNITS.map(|(name, _)| places.unit(name)));
         paths.extend(SHELLS.map(|(_, path)| places.root.join(path)));
         let entries = fs::read_dir(&pages).into_iter().flatten().flatten();

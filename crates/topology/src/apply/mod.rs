@@ -13,7 +13,7 @@ mod links;
 mod networks;
 mod preview;
 mod prune;
-mod repairs;
+pub(crate) mod repairs;
 mod run;
 mod services;
 mod settle;

@@ -47,7 +47,7 @@ impl Repairs {
 }
 
 /// Brings an object to its record as that is now. Returns whether it differed.
-pub(super) fn repair(ctx: &Context, id: &Id) -> Result<bool> {
+pub(crate) fn repair(ctx: &Context, id: &Id) -> Result<bool> {
     let Some(object) = id.find(ctx)? else {
         return Ok(false);
     };

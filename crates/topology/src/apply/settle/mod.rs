@@ -18,6 +18,10 @@ use netpipe_tenants::ipam::change::affects_members;
 pub struct Settled(pub(super) Topology);
 
 impl Settled {
+    pub fn topology(&self) -> &Topology {
+        &self.0
+    }
+
     /// The number of its attachments.
     pub fn attachments(&self) -> usize {
         self.0.attachments.len()
@@ -36,6 +40,9 @@ pub fn settle(
     check(&topology, options)?;
     let ctx = &super::context_for(ctx, &topology);
     let mut topology = with_link_names(ctx, topology)?;
+    for item in &mut topology.attachments {
+        item.request.target = ctx.resolve_service(&item.request.target)?;
+    }
     // An attachment that waits for its target means a container.
     let all = topology.attachments.iter_mut();
     for item in all.filter(|item| item.is_host_word && item.wait.is_none()) {

@@ -1,0 +1,167 @@
+//! Decides whether an existing attachment is in the way of a hook's request. No I/O.
+
+use ipnetwork::IpNetwork;
+
+use netpipe_attach::attach::compare::blocks_new_link;
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::segment::Networks;
+use netpipe_spec::{
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, Publish, overlap,
+};
+use netpipe_tenants::ipam::network;
+
+/// A request, with the network that it will be in.
+pub(super) struct PlacedRequest {
+    pub request: Attachment,
+    network: Option<NetworkName>,
+    /// The subnets from which `auto` will choose, unless the request names its own.
+    pools: Vec<IpNetwork>,
+}
+
+impl PlacedRequest {
+    pub fn new(request: Attachment, networks: &Networks) -> Self {
+        let of_link = || network::of_request(networks, &request, &request.link.name).ok();
+        let network = request.network.clone().or_else(of_link);
+        let spec = networks
+            .iter()
+            .find(|(name, _)| Some(name) == network.as_ref());
+        let spec = spec.filter(|_| request.wants_auto() && request.subnets.is_empty());
+        let pools = spec
+            .map(|(_, spec)| spec.subnets.clone())
+            .unwrap_or_default();
+        Self {
+            request,
+            network,
+            pools,
+        }
+    }
+
+    /// Whether both are in one network, or on one link and in one VLAN.
+    pub fn shares_segment(&self, record: &AttachmentRecord) -> bool {
+        let request = &self.request;
+        match record.kind {
+            LinkKind::Dummy => false,
+            LinkKind::Veth => request.plug() == record.plug(),
+            LinkKind::Routed => self.network == record.network,
+            _ => {
+                request.link.name == record.link && request.port_vlan() == record.vlan
+                    || self.network.is_some() && self.network == record.network
+            }
+        }
+    }
+
+    /// Whether the request's link cannot exist beside this attachment, of whichever target.
+    pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
+        let request = &self.request;
+        let held = record.own_addresses();
+        let has_address = request
+            .given_ips()
+            .any(|ip| held.iter().any(|own| own.ip() == ip));
+        let has_mac = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
+        let has_nic = record.kind == LinkKind::Phys && request.link.name == record.link;
+        let has_port_name =
+            request.host_ifname.is_some() && request.host_ifname == record.host_ifname;
+        if has_nic || has_port_name || (has_address || has_mac) && self.shares_segment(record) {
+            return true;
+        }
+
+        let has_pool = !request.same_subnet
+            && self
+                .pools
+                .iter()
+                .any(|pool| held.iter().any(|own| overlap(*own, *pool)));
+        let has_name = request.ifname.as_ref() == Some(&record.owner.ifname);
+        let has_port = self.list_kept_ports(record) != record.publish;
+        request.target == record.owner.target
+            && (has_name || has_pool || has_port || blocks_new_link(request, record))
+    }
+
+    /// The attachment's published ports that the request does not need. Backends of one service share theirs.
+    pub fn list_kept_ports(&self, record: &AttachmentRecord) -> Vec<Publish> {
+        let service = self.request.services.first();
+        let shares_ports = service.is_some()
+            && service == record.service_of_ports()
+            && self.network == record.network;
+        let mut kept = record.publish.clone();
+        kept.retain(|port| {
+            shares_ports
+                || self
+                    .request
+                    .publish
+                    .iter()
+                    .all(|wanted| wanted.clash(port).is_none())
+        });
+        kept
+    }
+}
+
+/// Describes the part of a hook that only one container can have.
+pub(super) fn describe_exclusive_part(args: &AttachArgs) -> Option<String> {
+    for address in &args.addresses {
+        if let AddressSpec::Static(address) = address {
+            return Some(format!("the static address {}", address.ip));
+        }
+    }
+    match (&args.link, &args.options.mac, &args.options.host_ifname) {
+        (LinkArg::Link(link), ..) if link.kind == Some(LinkKind::Phys) => {
+            Some(format!("the interface `{}`", link.name))
+        }
+        (_, Some(mac), _) => Some(format!("the MAC {}", mac.0)),
+        (.., Some(name)) => Some(format!("the host interface `{name}`")),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use netpipe_spec::samples::parse;
+    use serde_json::json;
+
+    use super::{Attachment, AttachmentRecord, LinkArg, PlacedRequest, describe_exclusive_part};
+
+    #[test]
+    fn an_attachment_blocks_only_a_request_that_would_fail() {
+        let record: AttachmentRecord = serde_json::from_value(json!({
+            "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": "bridge",
+            "state": "active", "netns_cookie": 1, "link": "br0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+            "network": "br0", "addresses": ["10.0.0.5/24"],
+        }))
+        .unwrap();
+
+        for (target, line, is_blocked) in [
+            ("web", "br1 10.0.0.6/24", true),
+            ("web", "br1 10.1.0.5/24", false),
+            ("web", "br1 10.1.0.5/24 -i eth1", true),
+            ("db", "br0 10.0.0.5/24", true),
+            ("db", "br0 10.0.0.5/24 --vlan 20", false),
+            ("db", "br0 10.0.0.6/24 -i eth1", false),
+            ("db", "br0 10.0.0.6/24 --mac 02:00:00:00:00:01", true),
+        ] {
+            let args = parse(line);
+            let LinkArg::Link(link) = args.link else {
+                unreachable!()
+            };
+            let mut request = Attachment::new(target.parse().unwrap(), link, args.addresses);
+            request.config = args.options;
+            assert_eq!(
+                PlacedRequest::new(request, &[]).is_blocked_by(&record),
+                is_blocked,
+                "{target} {line}"
+            );
+        }
+    }
+
+    #[test]
+    fn replicas_share_a_hook_without_fixed_values() {
+        for line in ["net:acme", "br0 auto", "eth0 dhcp -i lan"] {
+            assert_eq!(describe_exclusive_part(&parse(line)), None);
+        }
+        for line in [
+            "br0 auto fd00::5/64",
+            "phys:eth1 dhcp",
+            "br0 auto --mac U:web",
+        ] {
+            assert!(describe_exclusive_part(&parse(line)).is_some(), "{line}");
+        }
+    }
+}

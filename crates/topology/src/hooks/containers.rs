@@ -1,0 +1,236 @@
+//! Applies a hook to the containers of its service.
+
+use super::conflicts::describe_exclusive_part;
+use super::links::parse_words;
+use super::project::HookedProject;
+use netpipe_attach::{attach, shape};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::compose::ProjectContainer;
+use netpipe_registry::hooks::{HookLink, HookRequest, HookTarget, ShapeHook};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{IfName, Target};
+
+/// The result of a hook for one container.
+pub enum HookEffect {
+    Attached(Box<attach::Outcome>),
+    Shaped(Box<shape::Outcome>),
+}
+
+#[derive(Default)]
+pub(super) struct HookTargets {
+    pub served: Vec<Target>,
+    /// One error for each running container that the hook cannot serve.
+    pub unserved: Vec<Error>,
+}
+
+/// The container that gets a hook which serves only one: the present holder, or else the first replica.
+fn choose_holder<'c>(
+    members: &[&'c ProjectContainer],
+    holders: &[Target],
+) -> Option<&'c ProjectContainer> {
+    let candidates = members
+        .iter()
+        .copied()
+        .filter(|it| it.is_running || !it.is_one_off);
+    candidates.min_by_key(|it| {
+        (
+            !holders.contains(&Target::Container(it.name.clone())),
+            it.is_one_off,
+        )
+    })
+}
+
+impl HookedProject {
+    /// Finds a hook's targets, running or not.
+    pub fn select_targets(&mut self, position: usize) -> Result<HookTargets> {
+        let hook = &self.record.hooks[position];
+        let mut targets = HookTargets::default();
+        let service = match hook.target() {
+            Some(HookTarget::Service(service)) => service,
+            Some(HookTarget::Single(target)) => {
+                targets.served.push(target.clone());
+                return Ok(targets);
+            }
+            None => return Ok(targets),
+        };
+
+        let mut members =
+            Vec::from_iter(self.containers.iter().filter(|it| it.service == *service));
+        members.dedup_by_key(|it| it.name.clone());
+        let exclusive = match &hook.request {
+            HookRequest::Attach(attach) => describe_exclusive_part(&parse_words(attach)?),
+            _ => None,
+        };
+        let holders = Vec::from_iter(hook.links.iter().map(|link| link.target.clone()));
+        let Some((part, holder)) = exclusive.zip(choose_holder(&members, &holders)) else {
+            targets
+                .served
+                .extend(members.iter().map(|it| Target::Container(it.name.clone())));
+            return Ok(targets);
+        };
+
+        for other in members
+            .iter()
+            .filter(|it| it.is_running && it.name != holder.name)
+        {
+            let why = format!(
+                "`{}` is not attached, because `{}` has {part} of service `{service}`",
+                other.name, holder.name
+            );
+            targets.unserved.push(
+                Error::conflict(why).hint("for replicas, write `auto` or `net:NAME` in the hook"),
+            );
+        }
+        targets.served.push(Target::Container(holder.name.clone()));
+        self.record.hooks[position]
+            .links
+            .retain(|link| targets.served.contains(&link.target));
+        Ok(targets)
+    }
+
+    /// Whether a hook is yet to be applied to a target. After that, repairs restore the link at each start, and a
+    /// change by a command stays until the hook runs again.
+    pub fn is_pending(&self, position: usize, target: &Target) -> bool {
+        let link = self.record.hooks[position]
+            .links
+            .iter()
+            .find(|link| link.target == *target);
+        let is_new =
+            |it: &ProjectContainer| link.is_none_or(|link| link.container.as_ref() != Some(&it.id));
+        link.is_some_and(|link| link.stale) || self.find_container(target).is_some_and(is_new)
+    }
+
+    /// Returns none for a container of the project that is not running. `docker compose restart` may stop the
+    /// container while the hook runs.
+    pub fn apply_hook(&mut self, position: usize, target: &Target) -> Result<Option<HookEffect>> {
+        let Some(id) = self.find_container(target).map(|it| it.id.clone()) else {
+            return self.apply_to_running(position, target);
+        };
+
+        let mut process = self.find_process(&id)?;
+        while process.is_some() {
+            let result = self.apply_to_running(position, target);
+            if result.is_ok() {
+                return result;
+            }
+            let earlier = std::mem::replace(&mut process, self.find_process(&id)?);
+            if process == earlier {
+                return result;
+            }
+        }
+        Ok(None)
+    }
+
+    /// The engine learns of a process's end a moment after the kernel.
+    fn find_process(&self, id: &str) -> Result<Option<u32>> {
+        let pid = match self.ctx.engine()?.container(id, &self.ctx.interrupt) {
+            Err(error) if error.kind() == Kind::NotFound => None,
+            found => found?.pid,
+        };
+        let has_ended = |pid: &u32| {
+            std::fs::metadata(format!("/proc/{pid}/ns/net"))
+                .is_err_and(|it| it.kind() == std::io::ErrorKind::NotFound)
+        };
+        Ok(pid.filter(|pid| !has_ended(pid)))
+    }
+
+    fn apply_to_running(&mut self, position: usize, target: &Target) -> Result<Option<HookEffect>> {
+        let mut place = self.ctx.place(target, None)?;
+        let (ifname, effect) = match self.record.hooks[position].request.clone() {
+            HookRequest::Attach(hook) => {
+                let outcome = self.attach_target(position, &hook, &place)?;
+                (
+                    outcome.record.owner.ifname.clone(),
+                    HookEffect::Attached(Box::new(outcome)),
+                )
+            }
+            HookRequest::Shape(hook) => {
+                let Some(ifname) = self.select_shaped_interface(position, &hook, &place.target)?
+                else {
+                    return Ok(None);
+                };
+                let outcome = shape::set(&self.ctx, &place.target, &ifname, hook.shape)?;
+                (ifname, HookEffect::Shaped(Box::new(outcome)))
+            }
+            HookRequest::Host { .. } => return Ok(None),
+        };
+
+        let links = &mut self.record.hooks[position].links;
+        links.retain(|link| link.target != place.target);
+        links.push(HookLink {
+            target: place.target.clone(),
+            ifname,
+            container: place.container.take(),
+            stale: false,
+        });
+        Ok(Some(effect))
+    }
+
+    /// An outdated link does not count as a second interface. None for a replica that a static address has left out.
+    fn select_shaped_interface(
+        &self,
+        position: usize,
+        hook: &ShapeHook,
+        target: &Target,
+    ) -> Result<Option<IfName>> {
+        let is_declared = |record: &AttachmentRecord| {
+            !self.owns(record)
+                || self
+                    .list_valid_others(position)
+                    .any(|it| it.find_claim(&record.owner).is_some())
+        };
+        let mut interfaces = self.ctx.list_interfaces(target)?;
+        interfaces.retain(|record| is_declared(record) || record.peer.is_some());
+
+        let has_attach_hook = self.list_valid_others(position).any(
+            |it| matches!(&it.request, HookRequest::Attach(attach) if attach.target == hook.target),
+        );
+        match (&hook.ifname, interfaces.as_slice()) {
+            (_, []) if has_attach_hook => Ok(None),
+            (Some(name), [first, ..]) if interfaces.iter().all(|it| it.owner.ifname != *name) => {
+                Err(Error::not_found(format!(
+                    "`{target}` has the interface `{}`, but no hook requests `{name}`",
+                    first.owner.ifname
+                ))
+                .hint(format!("add `-i {name}` to its `attach` hook")))
+            }
+            (Some(name), _) => Ok(Some(name.clone())),
+            (None, [only]) => Ok(Some(only.owner.ifname.clone())),
+            (None, _) => shape::only_interface(&self.ctx, target).map(Some),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ProjectContainer, Target, choose_holder};
+
+    /// A name with `run` is a one-off job's, and one with `off` a stopped container's.
+    fn choose(names: &[&str], holder: &str) -> Option<String> {
+        let containers = Vec::from_iter(names.iter().map(|name| ProjectContainer {
+            id: String::new(),
+            name: (*name).into(),
+            service: "web".parse().unwrap(),
+            is_running: !name.contains("off"),
+            is_one_off: name.contains("run"),
+        }));
+        choose_holder(
+            &Vec::from_iter(&containers),
+            &[Target::Container(holder.into())],
+        )
+        .map(|it| it.name.clone())
+    }
+
+    #[test]
+    fn a_static_address_stays_with_its_container() {
+        assert_eq!(choose(&["1", "2"], "2").unwrap(), "2");
+        assert_eq!(choose(&["1-off", "2"], "1-off").unwrap(), "1-off");
+        assert_eq!(choose(&["1", "2"], "removed").unwrap(), "1");
+    }
+
+    #[test]
+    fn a_job_gets_a_static_address_only_while_it_is_alone() {
+        assert_eq!(choose(&["1-off", "run"], "").unwrap(), "1-off");
+        assert_eq!(choose(&["run-off", "run"], "run-off").unwrap(), "run");
+    }
+}

@@ -1,0 +1,21 @@
+//! Compose hooks as declarations: a project's hooks are a topology that arrives one command at a time.
+//! docs/design/hooks.md has the design.
+//!
+//! Start with `sidecar`, which runs and records a hook, and `sync`, which brings the host to the record.
+
+mod conflicts;
+mod containers;
+mod links;
+mod object_hook;
+mod object_set;
+mod objects;
+mod project;
+mod runs;
+mod sidecar;
+mod sync;
+
+pub use containers::HookEffect;
+pub use object_set::ObjectRequest;
+pub use objects::disown_objects;
+pub use sidecar::HookSession;
+pub use sync::{SyncReport, forget_removed_projects, sync_project, sync_projects};

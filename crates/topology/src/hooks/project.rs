@@ -1,0 +1,143 @@
+//! A project's record of hooks under its lock, with the project's containers.
+
+use super::runs::supersedes;
+use netpipe_base::Result;
+use netpipe_containers::compose::ProjectContainer;
+use netpipe_context::targets::services::ServiceContainers;
+use netpipe_context::{Context, Origin};
+use netpipe_registry::hooks::{HookRecord, RecordedHook};
+use netpipe_registry::record::{AttachmentRecord, Owner};
+use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
+use netpipe_sys::lock::{self, Lock};
+
+pub(super) struct HookedProject {
+    /// Whatever is created with this context belongs to the project's hooks.
+    pub ctx: Context,
+    pub record: HookRecord,
+    pub containers: Vec<ProjectContainer>,
+    /// The attachments that have been created, changed or removed under the lock, for a rollback.
+    pub touched: Vec<Owner>,
+    /// Those of them that are new.
+    pub created: Vec<Owner>,
+    stored: Option<HookRecord>,
+    _lock: Lock,
+}
+
+/// The hash tells the hosts of a shared network apart, and projects whose names begin alike.
+fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
+    let hash = IfName::hashed("h", 4, &format!("{host} {project}"))?;
+    format!("compose.{:.40}.{hash}", project.as_str()).parse()
+}
+
+/// The regular containers of each service.
+pub(super) fn group_by_service(containers: &[ProjectContainer]) -> ServiceContainers {
+    let mut services = ServiceContainers::new();
+    for container in containers {
+        let names = services.entry(container.service.to_string()).or_default();
+        if !container.is_one_off && !names.contains(&container.name) {
+            names.push(container.name.clone());
+        }
+    }
+    services
+}
+
+impl HookedProject {
+    /// Locks the project and reads its record, without asking the engine.
+    pub fn lock(ctx: &Context, name: &ComposeName) -> Result<Self> {
+        let lock = lock::take(&ctx.state_dir, "hooks", name.as_str(), &ctx.interrupt)?;
+        let stored = ctx.registry()?.find_hooks(name)?;
+        let record = match &stored {
+            Some(record) => record.clone(),
+            None => HookRecord::new(
+                &ctx.host,
+                name.clone(),
+                String::new(),
+                derive_topology_name(&ctx.host, name)?,
+            ),
+        };
+
+        // From here on, targets are containers, even if a service has the same name.
+        let ctx = ctx.with_services(ServiceContainers::new());
+        Ok(Self {
+            ctx: ctx.for_origin(Origin::Topology(record.topology.clone())),
+            record,
+            containers: Vec::new(),
+            touched: Vec::new(),
+            created: Vec::new(),
+            stored,
+            _lock: lock,
+        })
+    }
+
+    pub fn is_stored(&self) -> bool {
+        self.stored.is_some()
+    }
+
+    pub fn read_containers(&mut self) -> Result<()> {
+        self.containers = self
+            .ctx
+            .engine()?
+            .list_project(&self.record.project, &self.ctx.interrupt)?;
+        Ok(())
+    }
+
+    /// Writes the record if it has changed, and deletes it if nothing is left.
+    pub fn save(&mut self) -> Result<()> {
+        let is_empty = self.record.hooks.is_empty() && self.record.objects.is_empty();
+        let wanted = (!is_empty).then(|| self.record.clone());
+        if wanted == self.stored {
+            return Ok(());
+        }
+
+        let registry = self.ctx.registry()?;
+        match &wanted {
+            Some(record) => registry.replace(self.stored.as_ref(), record)?,
+            None => registry.forget(&self.record)?,
+        }
+        self.stored = wanted;
+        Ok(())
+    }
+
+    pub fn find_container(&self, target: &Target) -> Option<&ProjectContainer> {
+        self.containers
+            .iter()
+            .find(|it| matches!(target, Target::Container(name) if *name == it.name))
+    }
+
+    pub fn owns(&self, attachment: &AttachmentRecord) -> bool {
+        attachment.topology.as_ref() == Some(&self.record.topology)
+    }
+
+    /// The attachments that belong to the project's hooks.
+    pub fn list_attachments(&self) -> Result<Vec<AttachmentRecord>> {
+        let mut attachments = self.ctx.registry()?.attachments()?.records;
+        attachments.retain(|attachment| self.owns(attachment));
+        Ok(attachments)
+    }
+
+    /// The other hooks whose effects the hook at `position` must leave alone.
+    pub fn list_valid_others(&self, position: usize) -> impl Iterator<Item = &RecordedHook> {
+        let run = &self.record.hooks[position].run;
+        let others = self
+            .record
+            .hooks
+            .iter()
+            .enumerate()
+            .filter(move |(other, _)| *other != position);
+        others
+            .map(|(_, hook)| hook)
+            .filter(|hook| !hook.expired && !supersedes(run, &hook.run, &self.containers))
+    }
+
+    /// Has all hooks of an interface applied to it again.
+    pub fn mark_stale(&mut self, owner: &Owner) {
+        for link in self
+            .record
+            .hooks
+            .iter_mut()
+            .flat_map(|hook| &mut hook.links)
+        {
+            link.stale |= link.is_at(owner);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! Decides which hooks a sidecar's run replaces. No I/O.
+
+use netpipe_containers::compose::{ComposeSidecar, ProjectContainer};
+use netpipe_registry::hooks::{HookRequest, RecordedHook, SidecarRun};
+
+/// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
+pub(super) fn identify_run(hooks: &[RecordedHook], sidecar: &ComposeSidecar) -> SidecarRun {
+    let runs = || hooks.iter().map(|hook| &hook.run);
+    // `docker compose run` may end before its last hook, so it only adds to the latest run.
+    let is_same = |run: &&SidecarRun| {
+        run.container == sidecar.id && run.started == sidecar.started
+            || sidecar.is_one_off && run.service == sidecar.service
+    };
+
+    runs()
+        .filter(is_same)
+        .max_by_key(|run| run.number)
+        .cloned()
+        .unwrap_or_else(|| SidecarRun {
+            number: runs().map(|run| run.number).max().unwrap_or(0) + 1,
+            service: sidecar.service.clone(),
+            container: sidecar.id.clone(),
+            started: sidecar.started,
+            config_hash: sidecar.config_hash.clone(),
+        })
+}
+
+/// Whether a hook of `run` wins a conflict with a hook of `earlier`. A service without containers may be the
+/// sidecar's former name.
+pub(super) fn supersedes(
+    run: &SidecarRun,
+    earlier: &SidecarRun,
+    containers: &[ProjectContainer],
+) -> bool {
+    let is_other_sidecar =
+        earlier.service != run.service && containers.iter().any(|it| it.service == earlier.service);
+    earlier.number < run.number && !is_other_sidecar
+}
+
+/// Enters a hook into the list. Returns its position, and whether an equal hook was in effect.
+pub(super) fn enter_hook(
+    hooks: &mut Vec<RecordedHook>,
+    run: &SidecarRun,
+    request: HookRequest,
+) -> (usize, bool) {
+    let is_equal = |hook: &RecordedHook| hook.run.service == run.service && hook.request == request;
+    let Some(position) = hooks.iter().position(is_equal) else {
+        hooks.push(RecordedHook {
+            run: run.clone(),
+            request,
+            links: Vec::new(),
+            expired: false,
+        });
+        return (hooks.len() - 1, false);
+    };
+
+    // The order decides the names of a new container's interfaces, so it changes only if the file's order has.
+    let last_of_run = hooks.iter().rposition(|hook| hook.run == *run).unwrap_or(0);
+    let mut hook = hooks.remove(position);
+    let position = if hook.run == *run {
+        position
+    } else {
+        position.max(last_of_run)
+    };
+    hook.run = run.clone();
+    // Another hook may have overwritten the effects of an expired one.
+    let is_repeat = !std::mem::take(&mut hook.expired);
+    hooks.insert(position, hook);
+    (position, is_repeat)
+}
+
+/// Marks the hooks that a complete `run` has not repeated.
+pub(super) fn expire_hooks(
+    hooks: &mut [RecordedHook],
+    run: &SidecarRun,
+    containers: &[ProjectContainer],
+) {
+    let has_hooks = hooks.iter().any(|hook| hook.run == *run);
+
+    for hook in hooks
+        .iter_mut()
+        .filter(|hook| hook.run.service == run.service && hook.run != *run)
+    {
+        let is_of_replica = hook.run.container != run.container
+            && containers
+                .iter()
+                .any(|it| it.id == hook.run.container && it.is_running);
+        // Other tools than Compose recreate a container with the same definition, and run no hooks.
+        let is_edited = has_hooks || hook.run.config_hash != run.config_hash;
+        hook.expired |= is_edited && !is_of_replica;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{HookRequest, RecordedHook, SidecarRun, enter_hook, expire_hooks, supersedes};
+
+    fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
+        SidecarRun {
+            number,
+            service: service.parse().unwrap(),
+            container: number.to_string(),
+            started: number,
+            config_hash: hash.into(),
+        }
+    }
+
+    /// Runs a hook for each letter, and returns the list with the expired hooks in capitals.
+    fn run_hooks(hooks: &mut Vec<RecordedHook>, run: &SidecarRun, letters: &str) -> String {
+        for letter in letters.chars() {
+            enter_hook(
+                hooks,
+                run,
+                HookRequest::Host {
+                    words: vec![letter.into()],
+                    objects: Vec::new(),
+                },
+            );
+        }
+        expire_hooks(hooks, run, &[]);
+
+        let describe = |hook: &RecordedHook| match &hook.request {
+            HookRequest::Host { words, .. } if hook.expired => words[0].to_uppercase(),
+            HookRequest::Host { words, .. } => words[0].clone(),
+            _ => String::new(),
+        };
+        hooks.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn the_list_follows_the_latest_run() {
+        let hooks = &mut Vec::new();
+        assert_eq!(run_hooks(hooks, &build_run(1, "net", "x"), "abc"), "abc");
+        assert_eq!(run_hooks(hooks, &build_run(2, "net", "y"), "cda"), "Bcda");
+        assert_eq!(run_hooks(hooks, &build_run(3, "net", "z"), "bcb"), "bcDA");
+    }
+
+    #[test]
+    fn a_run_without_hooks_counts_only_with_a_new_definition() {
+        let hooks = &mut Vec::new();
+        run_hooks(hooks, &build_run(1, "net", "x"), "ab");
+        assert_eq!(run_hooks(hooks, &build_run(2, "net", "x"), ""), "ab");
+        assert_eq!(run_hooks(hooks, &build_run(2, "other", "y"), "c"), "abc");
+        assert_eq!(run_hooks(hooks, &build_run(3, "net", "y"), ""), "ABc");
+    }
+
+    #[test]
+    fn only_a_later_run_wins_a_conflict() {
+        let [first, second] = [1, 2].map(|number| build_run(number, "net", "x"));
+        assert!(supersedes(&second, &first, &[]));
+        assert!(!supersedes(&first, &second, &[]));
+        assert!(!supersedes(&second, &second, &[]));
+    }
+}

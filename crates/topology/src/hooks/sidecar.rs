@@ -1,0 +1,336 @@
+//! The work inside a sidecar: runs and records each hook, and ends the run after the last one.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::containers::HookEffect;
+use super::links::detach_link;
+use super::object_set::ObjectRequest;
+use super::objects::lock_objects;
+use super::project::{HookedProject, group_by_service};
+use super::runs::{enter_hook, expire_hooks, identify_run};
+use super::sync::SyncReport;
+use netpipe_base::{Error, Result};
+use netpipe_containers::compose::{ComposeSidecar, HooksEnd};
+use netpipe_context::targets::services::ServiceContainers;
+use netpipe_context::{Context, Origin, agent};
+use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, HostObject, RecordedHook};
+use netpipe_spec::{Target, shown};
+
+/// A sidecar that has run this long without a hook has had its last one.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+
+/// Keeps the record far below a store's limit on values.
+const MAX_HOOKS: usize = 500;
+
+/// Exists in a sidecar's own file system once it has had a hook. `netpipe-hook` creates it too.
+const HAS_HOOKS: &str = "/.netpipe-hooks";
+
+/// The length of the IDs that Docker prints.
+const SHORT_ID: usize = 12;
+
+/// This process as a part of a Compose sidecar.
+pub struct HookSession {
+    sidecar: ComposeSidecar,
+}
+
+/// A locked project, whose record has got one more hook.
+struct EnteredHook {
+    project: HookedProject,
+    before: HookRecord,
+    position: usize,
+    is_repeat: bool,
+}
+
+impl HookSession {
+    /// None if Compose has not created this container.
+    pub fn find(ctx: &Context) -> Result<Option<Self>> {
+        Ok(ctx
+            .engine()?
+            .find_own_sidecar(&ctx.interrupt)?
+            .map(|sidecar| Self { sidecar }))
+    }
+
+    /// The project's services. One without a container is known if the sidecar depends on it, or a hook has named it.
+    pub fn list_services(&self, ctx: &Context) -> Result<ServiceContainers> {
+        let mut services = group_by_service(
+            &ctx.engine()?
+                .list_project(&self.sidecar.project, &ctx.interrupt)?,
+        );
+        let hooks = self.read_hooks(ctx)?;
+        let named = hooks.iter().filter_map(|hook| match hook.target()? {
+            HookTarget::Service(name) => Some(name),
+            HookTarget::Single(_) => None,
+        });
+
+        for name in self.sidecar.dependencies.iter().chain(named) {
+            services.entry(name.to_string()).or_default();
+        }
+        Ok(services)
+    }
+
+    fn read_hooks(&self, ctx: &Context) -> Result<Vec<RecordedHook>> {
+        if !ctx.records.exist() {
+            return Ok(Vec::new());
+        }
+        Ok(ctx
+            .registry()?
+            .find_hooks(&self.sidecar.project)?
+            .map(|record| record.hooks)
+            .unwrap_or_default())
+    }
+
+    /// Whether an earlier run has had this hook. Only such a hook can do without a shared store.
+    pub fn is_recorded(&self, ctx: &Context, request: &HookRequest) -> Result<bool> {
+        Ok(self
+            .read_hooks(ctx)?
+            .iter()
+            .any(|hook| hook.request == *request && !hook.expired))
+    }
+
+    /// Refuses a word that only begins a container's ID: it is far more likely a service that has no container.
+    pub fn refuse_id_prefix(&self, ctx: &Context, target: &Target) -> Result<()> {
+        let Target::Container(word) = target else {
+            return Ok(());
+        };
+        if word.len() < SHORT_ID && !ctx.engine()?.names(&ctx.interrupt).contains(word) {
+            let project = &self.sidecar.project;
+            return Err(Error::not_found(format!(
+                "project `{project}` has no service `{word}`, and there is no container `{word}`"
+            ))
+            .hint("if it is a service, add it to the sidecar's `depends_on`"));
+        }
+        Ok(())
+    }
+
+    fn lock_project(&self, ctx: &Context) -> Result<HookedProject> {
+        let mut project = HookedProject::lock(ctx, &self.sidecar.project)?;
+        project.record.engine = ctx.engine()?.recorded_socket();
+        project.read_containers()?;
+        Ok(project)
+    }
+
+    fn enter_hook(&self, ctx: &Context, request: HookRequest) -> Result<EnteredHook> {
+        let mut project = self.lock_project(ctx)?;
+        let before = project.record.clone();
+        let run = identify_run(&before.hooks, &self.sidecar);
+        if before.hooks.iter().filter(|hook| hook.run == run).count() >= MAX_HOOKS {
+            return Err(
+                Error::usage(format!("a sidecar can have at most {MAX_HOOKS} hooks"))
+                    .hint("use a topology file: netpipe apply"),
+            );
+        }
+
+        // The rest of this run may still repeat a hook that has expired.
+        project.record.prunes = false;
+        let (position, is_repeat) = enter_hook(&mut project.record.hooks, &run, request);
+        Ok(EnteredHook {
+            project,
+            before,
+            position,
+            is_repeat,
+        })
+    }
+
+    /// Applies an `attach` or `shape` hook to all its running containers, or to none, and records it.
+    pub fn declare_link(&self, ctx: &Context, request: HookRequest) -> Result<Vec<HookEffect>> {
+        let EnteredHook {
+            mut project,
+            before,
+            position,
+            ..
+        } = self.enter_hook(ctx, request)?;
+        project
+            .apply_to_all(position)
+            .map_err(|error| match project.roll_back(before, position) {
+                Ok(()) => error,
+                Err(why) => error.hint(format!(
+                    "not all was rolled back ({why}): netpipe check --repair"
+                )),
+            })
+    }
+
+    /// Records a hook that adds objects to the host, and runs its `command`.
+    pub fn declare_objects(
+        &self,
+        ctx: &Context,
+        hook: HookRequest,
+        request: ObjectRequest,
+        command: impl FnOnce(&Context) -> Result<()>,
+    ) -> Result<()> {
+        let EnteredHook {
+            mut project,
+            before,
+            position,
+            is_repeat,
+        } = self.enter_hook(ctx, hook)?;
+        let _lock = lock_objects(ctx)?;
+        // The record names an object before it exists, or a repeat after a crash would take it for a command's.
+        let hooks = std::mem::replace(&mut project.record.hooks, before.hooks.clone());
+        project.claim_objects(&request.list_objects())?;
+        project.save()?;
+        project.record.hooks = hooks;
+
+        // A port in the project's name would be removed by each edit of its bridge.
+        let is_port = matches!(request, ObjectRequest::Part(HostObject::Port { .. }));
+        let command_ctx = if is_port {
+            project.ctx.for_origin(Origin::Netpipe)
+        } else {
+            project.ctx.clone()
+        };
+        let edited = if is_repeat {
+            Ok(())
+        } else {
+            project.apply_edit(position, request)
+        };
+        let result = edited.and_then(|()| command(&command_ctx));
+
+        if result.is_err() {
+            project.record = before;
+        }
+        result.and(project.save())
+    }
+
+    /// Forgets the hooks whose effects another hook has just removed, such as a `detach` in `pre_stop`.
+    pub fn forget_undone_hooks(&self, ctx: &Context) -> Result<()> {
+        let mut project = HookedProject::lock(ctx, &self.sidecar.project)?;
+        for hook in std::mem::take(&mut project.record.hooks) {
+            let existing = hook
+                .links
+                .iter()
+                .map(|link| project.has_interface(link))
+                .collect::<Result<Vec<_>>>()?;
+            if existing.is_empty() || existing.contains(&true) {
+                project.record.hooks.push(hook);
+            }
+        }
+        project.forget_lost_objects()?;
+        project.save()
+    }
+
+    /// Waits for the last hook. Returns whether this run says which hooks the project has.
+    ///
+    /// # Errors
+    /// If a hook has failed, so that the sidecar stops and the next `up` runs all hooks again.
+    pub fn await_last_hook(&self, ctx: &Context) -> Result<bool> {
+        if self.sidecar.is_one_off {
+            return Ok(false);
+        }
+
+        let note_hook = || drop(std::fs::File::create(HAS_HOOKS));
+        match ctx
+            .engine()?
+            .await_hooks(&self.sidecar, QUIET_TIME, &ctx.interrupt, &note_hook)?
+        {
+            HooksEnd::Succeeded => Ok(true),
+            // `docker restart` and restart policies start a sidecar without its hooks.
+            HooksEnd::NoneRan => Ok(!Path::new(HAS_HOOKS).exists()),
+            // For these, `netpipe-hook` decides whether the sidecar stops.
+            HooksEnd::Failed { command } if command.starts_with("netpipe ") => Ok(false),
+            HooksEnd::Failed { command } => Err(Error::failed(format!(
+                "the hook `{}` has failed",
+                shown(&command)
+            ))
+            .hint("correct it, and run `docker compose up` again")),
+        }
+    }
+
+    /// Undoes the hooks of earlier runs that this run has not repeated.
+    pub fn finish_run(&self, ctx: &Context) -> Result<SyncReport> {
+        let mut report = SyncReport::default();
+        if !ctx.records.exist() {
+            return Ok(report);
+        }
+
+        let mut project = self.lock_project(ctx)?;
+        let run = identify_run(&project.record.hooks, &self.sidecar);
+        expire_hooks(&mut project.record.hooks, &run, &project.containers);
+        // From here on, the agent finishes the work if this process cannot.
+        project.record.prunes = true;
+        project.save()?;
+
+        project.sync(&mut report)?;
+        Ok(report)
+    }
+}
+
+impl HookedProject {
+    fn apply_to_all(&mut self, position: usize) -> Result<Vec<HookEffect>> {
+        let targets = self.select_targets(position)?;
+        let mut effects = Vec::new();
+        for target in &targets.served {
+            effects.extend(self.apply_hook(position, target)?);
+        }
+        if effects.is_empty() {
+            self.defer_hook(position)?;
+        }
+        self.save()?;
+
+        for error in targets.unserved {
+            self.ctx
+                .warn(format!("{error}; {}", error.hints().join("; ")));
+        }
+        Ok(effects)
+    }
+
+    /// Leaves an `attach` hook without a running container to the agent.
+    fn defer_hook(&self, position: usize) -> Result<()> {
+        let HookRequest::Attach(hook) = &self.record.hooks[position].request else {
+            return Ok(());
+        };
+        let target = match &hook.target {
+            HookTarget::Service(name) => Target::Container(name.to_string()),
+            HookTarget::Single(target) => target.clone(),
+        };
+        self.build_request(hook, &target)?;
+
+        if agent::process(&self.ctx.state_dir).is_none() {
+            return Err(Error::failed(format!("`{target}` is not running, and there is no agent to attach it later"))
+                .hint("run `netpipe setup`, or list the service with `restart: true` in the sidecar's `depends_on`"));
+        }
+        self.ctx.warn(format!(
+            "`{target}` is not running; the agent attaches it when it starts"
+        ));
+        Ok(())
+    }
+
+    /// Undoes the hook at `position` by applying the earlier hooks again to the interfaces that it has changed.
+    fn roll_back(&mut self, before: HookRecord, position: usize) -> Result<()> {
+        self.ctx.interrupt.clear();
+        let failed = std::mem::replace(&mut self.record, before)
+            .hooks
+            .swap_remove(position);
+        if matches!(failed.request, HookRequest::Shape(_)) {
+            for link in &failed.links {
+                self.clear_shape(link, &self.record.hooks)?;
+                self.touched
+                    .push(self.ctx.owner(&link.target, &link.ifname));
+            }
+        }
+        if self.touched.is_empty() {
+            return Ok(());
+        }
+
+        for owner in std::mem::take(&mut self.created) {
+            detach_link(&self.ctx, &owner)?;
+        }
+        for owner in std::mem::take(&mut self.touched) {
+            self.mark_stale(&owner);
+        }
+        let mut report = SyncReport::default();
+        self.apply_pending(&mut report)?;
+        self.save()?;
+
+        let is_incomplete = self
+            .record
+            .hooks
+            .iter()
+            .flat_map(|hook| &hook.links)
+            .any(|link| link.stale);
+        report
+            .errors
+            .pop()
+            .filter(|_| is_incomplete)
+            .map_or(Ok(()), Err)
+    }
+}

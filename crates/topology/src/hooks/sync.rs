@@ -1,0 +1,286 @@
+//! Brings the host to a project's record: attaches new containers, undoes expired hooks, and forgets a removed project.
+
+use std::slice::from_ref;
+
+use super::containers::HookEffect;
+use super::links::detach_link;
+use super::object_set::{describe_object, rank_removal, subtract_objects};
+use super::objects::{list_named, lock_objects};
+use super::project::HookedProject;
+use netpipe_attach::attach::Change;
+use netpipe_attach::{amend, shape};
+use netpipe_base::{Error, Kind, Result};
+use netpipe_context::Context;
+use netpipe_context::targets::target_state::{self, TargetState};
+use netpipe_registry::hooks::{HookLink, HookRequest, HostObject, RecordedHook};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::ComposeName;
+
+#[derive(Debug, Default)]
+pub struct SyncReport {
+    /// A line for each change.
+    pub changes: Vec<String>,
+    pub errors: Vec<Error>,
+}
+
+/// Locks a recorded project, and lists its containers at its own engine.
+fn open_project(ctx: &Context, name: &ComposeName) -> Result<Option<HookedProject>> {
+    let mut project = HookedProject::lock(ctx, name)?;
+    if !project.is_stored() {
+        return Ok(None);
+    }
+    project.ctx.engine = Some(format!(
+        "unix://{}",
+        ctx.engine_socket(&project.record.engine)
+    ));
+    project.read_containers()?;
+    Ok(Some(project))
+}
+
+/// One container's failure goes into the report, and the work continues.
+pub fn sync_project(ctx: &Context, name: &ComposeName) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    if let Some(mut project) = open_project(ctx, name)? {
+        project.sync(&mut report)?;
+    }
+    Ok(report)
+}
+
+/// [`sync_project`] for all projects on this host.
+pub fn sync_projects(ctx: &Context) -> Result<SyncReport> {
+    visit_projects(ctx, HookedProject::sync)
+}
+
+/// The part of [`sync_projects`] that cleans up after `docker compose down`.
+pub fn forget_removed_projects(ctx: &Context) -> Result<SyncReport> {
+    visit_projects(ctx, |project, report| {
+        if project.containers.is_empty() {
+            project.sync(report)
+        } else {
+            Ok(())
+        }
+    })
+}
+
+fn visit_projects(
+    ctx: &Context,
+    visit: impl Fn(&mut HookedProject, &mut SyncReport) -> Result<()>,
+) -> Result<SyncReport> {
+    let mut report = SyncReport::default();
+    for record in ctx.registry()?.list_hooks()? {
+        let result = match record.and_then(|record| open_project(ctx, &record.project)) {
+            Ok(Some(mut project)) => visit(&mut project, &mut report),
+            // The attachments of an engine that is down have their own errors.
+            Err(error) if error.kind() == Kind::Unreachable => Ok(()),
+            other => other.map(drop),
+        };
+        ctx.interrupt.check()?;
+        report.errors.extend(result.err());
+    }
+    Ok(report)
+}
+
+impl HookedProject {
+    pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
+        if self.containers.is_empty() {
+            self.forget_containers(report)?;
+        }
+        if self.record.prunes {
+            let undone = self.undo_expired(report);
+            report.errors.extend(undone.err());
+        }
+
+        self.apply_pending(report)?;
+        self.forget_lost_links()?;
+        self.save()
+    }
+
+    /// Applies each hook to the running containers that have not had it.
+    pub fn apply_pending(&mut self, report: &mut SyncReport) -> Result<()> {
+        for position in 0..self.record.hooks.len() {
+            if self.record.hooks[position].expired {
+                continue;
+            }
+
+            let targets = self.select_targets(position)?;
+            report.errors.extend(targets.unserved);
+            for target in targets.served {
+                self.ctx.interrupt.check()?;
+                if !self.is_pending(position, &target) {
+                    continue;
+                }
+                match self.apply_hook(position, &target) {
+                    Ok(Some(HookEffect::Attached(outcome)))
+                        if outcome.change != Change::Unchanged =>
+                    {
+                        let record = &outcome.record;
+                        report.changes.push(format!(
+                            "attached: {target} {} in {}",
+                            record.owner.ifname,
+                            record.plug()
+                        ));
+                    }
+                    Ok(_) => {}
+                    Err(error) => report.errors.push(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn detach(&self, attachment: &AttachmentRecord, report: &mut SyncReport) -> Result<()> {
+        let owner = &attachment.owner;
+        detach_link(&self.ctx, owner)?;
+        report.changes.push(format!(
+            "detached: {} {} from {}",
+            owner.target,
+            owner.ifname,
+            attachment.plug()
+        ));
+        Ok(())
+    }
+
+    /// Removes whatever no hook requests any more. It can be repeated after a failure or a crash.
+    fn undo_expired(&mut self, report: &mut SyncReport) -> Result<()> {
+        for attachment in self.list_attachments()? {
+            if self
+                .record
+                .hooks
+                .iter()
+                .all(|hook| hook.find_claim(&attachment.owner).is_none())
+            {
+                self.detach(&attachment, report)?;
+            }
+        }
+        self.release_unnamed_objects(report)?;
+
+        let (expired, valid): (Vec<_>, Vec<_>) = self
+            .record
+            .hooks
+            .iter()
+            .cloned()
+            .partition(|hook| hook.expired);
+        for hook in expired {
+            if let Some(subject @ HostObject::Bridge(name)) = hook.objects().first()
+                && valid
+                    .iter()
+                    .all(|other| other.objects().first() != Some(subject))
+            {
+                self.reset_bridge(name)?;
+            }
+            for link in &hook.links {
+                match hook.request {
+                    HookRequest::Shape(_) => self.clear_shape(link, &valid)?,
+                    _ => self.mark_stale(&self.ctx.owner(&link.target, &link.ifname)),
+                }
+            }
+        }
+
+        self.record.hooks.retain(|hook| !hook.expired);
+        self.record.prunes = false;
+        Ok(())
+    }
+
+    fn release_unnamed_objects(&mut self, report: &mut SyncReport) -> Result<()> {
+        let mut unnamed = subtract_objects(&self.record.objects, &list_named(&self.record.hooks));
+        unnamed.sort_by_key(rank_removal);
+
+        for object in unnamed {
+            let _lock = lock_objects(&self.ctx)?;
+            let may_be_in_use = matches!(object, HostObject::Network(_) | HostObject::Bridge(_));
+            match self.release_object(&object) {
+                // It stays in the record, for the next run or the project's removal.
+                Err(error) if may_be_in_use && error.kind() == Kind::Conflict => continue,
+                Err(error) => return Err(error),
+                Ok(true) => report
+                    .changes
+                    .push(format!("removed: {}", describe_object(&object))),
+                Ok(false) => {}
+            }
+            self.record.objects = subtract_objects(&self.record.objects, from_ref(&object));
+        }
+        Ok(())
+    }
+
+    /// Ends the shaping of an interface, unless one of the `valid` hooks shapes it.
+    pub fn clear_shape(&self, link: &HookLink, valid: &[RecordedHook]) -> Result<()> {
+        let owner = self.ctx.owner(&link.target, &link.ifname);
+        let shaping = valid
+            .iter()
+            .filter(|hook| matches!(hook.request, HookRequest::Shape(_)));
+        if shaping
+            .flat_map(|hook| &hook.links)
+            .any(|other| other.is_at(&owner))
+            || !self.has_interface(link)?
+        {
+            return Ok(());
+        }
+
+        match self.ctx.place(&link.target, None) {
+            Ok(_) => shape::set(&self.ctx, &link.target, &link.ifname, None).map(drop),
+            // A stopped container gets its link from the record.
+            Err(error) if matches!(error.kind(), Kind::Failed | Kind::NotFound) => {
+                amend::record_only(&self.ctx, &owner, |record| record.shape = None).map(drop)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub fn has_interface(&self, link: &HookLink) -> Result<bool> {
+        let registry = self.ctx.registry()?;
+        Ok(registry
+            .attachment(&self.ctx.owner(&link.target, &link.ifname))?
+            .is_some()
+            || registry
+                .veths_to(&link.target)?
+                .iter()
+                .any(|(name, _)| *name == link.ifname))
+    }
+
+    /// Drops the entries of targets that are gone with their attachments.
+    fn forget_lost_links(&mut self) -> Result<()> {
+        let mut lost = Vec::new();
+        for link in self.record.hooks.iter().flat_map(|hook| &hook.links) {
+            if self.find_container(&link.target).is_none() && !self.has_interface(link)? {
+                lost.push(link.clone());
+            }
+        }
+
+        for hook in &mut self.record.hooks {
+            hook.links.retain(|link| !lost.contains(link));
+        }
+        Ok(())
+    }
+
+    /// Frees the addresses of a project without containers. Its tunnels may carry other traffic, so they stay, and so
+    /// do their hooks, with which the next run is compared.
+    fn forget_containers(&mut self, report: &mut SyncReport) -> Result<()> {
+        // An engine may have started before its disk was mounted.
+        if self
+            .ctx
+            .engine()?
+            .abilities(&self.ctx.interrupt)?
+            .is_blank()
+        {
+            return Ok(());
+        }
+
+        for attachment in self.list_attachments()? {
+            if attachment.container.is_some()
+                && matches!(
+                    target_state::of(&self.ctx, &attachment)?,
+                    TargetState::Gone(_)
+                )
+            {
+                self.detach(&attachment, report)?;
+            }
+        }
+        self.forget_lost_links()?;
+        self.record
+            .hooks
+            .retain(|hook| hook.target().is_none() || !hook.links.is_empty());
+
+        self.release_unnamed_objects(report)?;
+        self.forget_lost_objects()
+    }
+}
