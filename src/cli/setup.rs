@@ -22,7 +22,8 @@ use netpipe_tenants::Scope;
 ///
 /// Saves the global options in /etc/netpipe/netpipe.toml, which every command, hook, plugin and
 /// service reads. Writes the device file (CDI) for Docker and Podman, and Podman's hook for
-/// annotations, so that containers are connected before their programs start. Installs manual pages
+/// annotations, so that containers are connected before their programs start. Writes
+/// /etc/netpipe/compose.yaml, the sidecar for Compose hooks. Installs manual pages
 /// and shell completions in /usr/local/share, unless a package provides them.
 ///
 /// Enables and starts three systemd units. netpipe-boot restores bridges, tunnels and routes

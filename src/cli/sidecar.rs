@@ -211,7 +211,7 @@ fn list_words(grammar: &clap::Command, matches: &ArgMatches) -> Vec<String> {
             .map(|value| value.to_string_lossy());
         match arg.get_long() {
             Some(name) if arg.get_action().takes_values() => {
-                options.extend(values.map(|value| format!("--{name}={value}")))
+                options.extend(values.map(|value| format!("--{name}={value}")));
             }
             Some(name) => options.push(format!("--{name}")),
             None => positionals.extend(values.map(Into::into)),

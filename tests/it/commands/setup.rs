@@ -12,7 +12,7 @@ use crate::dhcp::server::Talker;
 use crate::support::poll::until;
 use crate::support::{Etcd, Host, Run};
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 13] = [
     "etc/cdi/netpipe.json",
     "usr/share/containers/oci/hooks.d/netpipe.json",
     "etc/systemd/system/netpipe-member.service",
@@ -24,6 +24,8 @@ const FILES: [&str; 11] = [
     "etc/containers/systemd/container.d/netpipe.conf",
     "etc/systemd/system/libpod-.scope.d/netpipe.conf",
     "etc/systemd/system/netpipe-agent.service.d/netpipe.conf",
+    "etc/netpipe/compose.yaml",
+    "etc/netpipe/compose-hook",
 ];
 
 const MANUAL: [&str; 4] = [
@@ -95,6 +97,16 @@ impl Site {
             .map(|device| device["name"].as_str().unwrap().to_owned())
             .collect()
     }
+}
+
+#[test]
+fn an_administrators_own_compose_file_stays() {
+    let site = Site::new();
+    let path = site.write("etc/netpipe/compose.yaml", "services: {}\n");
+
+    site.setup("").status(0).stderr_has("is not netpipe's file");
+    site.setup("--undo").status(0);
+    assert_eq!(fs::read_to_string(path).unwrap(), "services: {}\n");
 }
 
 #[test]

@@ -83,13 +83,13 @@ impl Plan {
             Step::write(places.devices(), devices::cdi(&program, &words, networks))?,
             Step::write(places.hook(), devices::podman(&program, &words))?,
         ];
+        steps.extend(units::steps(&places, &program, &words)?);
         steps.extend(sidecar::plan_install(
             &ctx,
             &options,
             &places,
             program.as_ref(),
         )?);
-        steps.extend(units::steps(&places, &program, &words)?);
         steps.extend(stand_in::removing(&places));
         let daemon = places.daemon();
         if adds_runtime
@@ -148,8 +148,8 @@ impl Plan {
         // Podman cannot stop a container without its network and that network's plugin.
         let is_idle = |link: &PathBuf| link.is_symlink() && podman.driven().is_empty();
         steps.extend(podman.plugin().filter(is_idle).map(Step::remove));
-        steps.extend(sidecar::plan_removal(&places));
         steps.extend(units::undoing(&places)?);
+        steps.extend(sidecar::plan_removal(&places));
         steps.extend(stand_in::writing(&ctx, &places)?);
         let daemon = places.daemon();
         if let Some(text) = read(&daemon)? {

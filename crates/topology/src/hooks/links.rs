@@ -112,7 +112,7 @@ impl HookedProject {
         if self.may_adopt(&outcome.record) {
             outcome.record.topology = Some(self.record.topology.clone());
             amend::record_only(ctx, &outcome.record.owner, |record| {
-                record.topology.clone_from(&outcome.record.topology)
+                record.topology.clone_from(&outcome.record.topology);
             })?;
         }
         Ok(outcome)

@@ -111,10 +111,12 @@ fn the_projects_of_the_page_are_ones_that_compose_takes() {
     let host = Host::new();
     for block in whole {
         let (project, _) = block.split_once("```").unwrap();
+        // `compose_hooks` tests the installed file.
+        let project = project.replace("/etc/netpipe/compose.yaml", "netpipe.yaml");
         let compose = provided("NETPIPE_TEST_COMPOSE");
         let call = Call::new(host.place(), compose, "-p shop -f - config");
         let call = call.directory(root().join("examples/compose/provider"));
-        let run = call.env("HOME", host.directory()).input(project).run();
+        let run = call.env("HOME", host.directory()).input(&project).run();
         run.status(0).stderr("");
     }
 }
