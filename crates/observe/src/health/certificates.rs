@@ -6,10 +6,8 @@ use std::path::{Path, PathBuf};
 
 use crate::finding::{Code, Finding};
 use netpipe_base::now;
-use netpipe_context::Context;
 use netpipe_context::records::membership::File;
-use netpipe_context::settings_file::SettingsFile;
-use netpipe_host::setup::Places;
+use netpipe_context::{Context, HostOptions};
 use netpipe_store::access::MemberInspection;
 use netpipe_store::certificate::{CertificateSummary, find_chain_expiry, parse_certificates};
 
@@ -40,8 +38,8 @@ impl CertificateFile {
 }
 
 /// One finding for this host's expired files, and one for those that expire soon.
-pub fn check_files(ctx: &Context, places: &Places) -> Vec<Finding> {
-    let files = read_files(ctx, places);
+pub fn check_files(ctx: &Context) -> Vec<Finding> {
+    let files = read_files(ctx);
     let chains = files.iter().filter(|file| !file.is_ca);
     let used: Vec<_> = chains.flat_map(|file| file.contents.clone()).collect();
 
@@ -69,7 +67,7 @@ pub fn check_files(ctx: &Context, places: &Places) -> Vec<Finding> {
 }
 
 /// Checks the certificates that the members present, because their machines may not run netpipe.
-pub fn check_servers(ctx: &Context, places: &Places, members: &[MemberInspection]) -> Vec<Finding> {
+pub fn check_servers(ctx: &Context, members: &[MemberInspection]) -> Vec<Finding> {
     if ctx
         .membership
         .as_ref()
@@ -77,7 +75,7 @@ pub fn check_servers(ctx: &Context, places: &Places, members: &[MemberInspection
     {
         return Vec::new();
     }
-    let files = read_member_files(places);
+    let files = read_member_files(ctx);
     let is_local =
         |member: &MemberInspection| files.iter().any(|file| file.contents == member.chain);
     let report = |member: &MemberInspection| {
@@ -93,8 +91,8 @@ pub fn check_servers(ctx: &Context, places: &Places, members: &[MemberInspection
         .collect()
 }
 
-fn read_files(ctx: &Context, places: &Places) -> Vec<CertificateFile> {
-    let mut files = read_member_files(places);
+fn read_files(ctx: &Context) -> Vec<CertificateFile> {
+    let mut files = read_member_files(ctx);
     let has_own_store = ctx
         .membership
         .as_ref()
@@ -143,8 +141,12 @@ fn read_files(ctx: &Context, places: &Places) -> Vec<CertificateFile> {
 }
 
 /// The files of the member that `setup --member` has configured.
-fn read_member_files(places: &Places) -> Vec<CertificateFile> {
-    let settings = SettingsFile::below(&places.root).ok();
+fn read_member_files(ctx: &Context) -> Vec<CertificateFile> {
+    let options = HostOptions {
+        state_dir: Some(ctx.state_dir.clone()),
+        ..HostOptions::default()
+    };
+    let settings = options.file().ok();
     let member = settings.and_then(|file| file.member).unwrap_or_default();
     let yaml = member
         .get("config-file")

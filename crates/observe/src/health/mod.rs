@@ -77,7 +77,7 @@ impl Health {
 
             let members = inspecting.and_then(|it| it.join().ok()).unwrap_or_default();
             own.extend(capacity::check_capacity(ctx, &members));
-            own.extend(certificates::check_servers(ctx, places, &members));
+            own.extend(certificates::check_servers(ctx, &members));
             (
                 (own, services),
                 probing.map(await_thread),

@@ -35,7 +35,7 @@ pub fn examine(ctx: &Context, places: &Places, has_store: bool, extent: Extent) 
     let is_online = has_store && !ctx.records.is_offline();
     let compares = has_store && extent != Extent::WithoutRecords;
     let mut all = store::disk(&ctx.state_dir);
-    all.extend(certificates::check_files(ctx, places));
+    all.extend(certificates::check_files(ctx));
     let (engine, scope) = engine(ctx);
     let answers = engine.status == Status::Ok;
     all.push(engine.essential());

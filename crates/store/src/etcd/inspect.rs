@@ -120,8 +120,9 @@ fn parse_usage(metrics: &str) -> Option<QuotaUsage> {
         rest.split_once('\n')?.0.parse::<f64>().ok()
     };
     Some(QuotaUsage {
-        // The file grows only when its free pages are used up.
-        used: read_gauge("etcd_mvcc_db_total_size_in_use_in_bytes")?,
+        // etcd's quota limits its file, and a member's only the data.
+        used: read_gauge("netpipe_member_quota_used_bytes")
+            .or_else(|| read_gauge("etcd_mvcc_db_total_size_in_bytes"))?,
         quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,
     })
 }
@@ -133,7 +134,7 @@ mod tests {
     #[test]
     fn only_a_complete_and_positive_quota_counts() {
         let parse = |quota| {
-            let used = "\netcd_mvcc_db_total_size_in_use_in_bytes 16384";
+            let used = "\netcd_mvcc_db_total_size_in_bytes 16384";
             let usage = parse_usage(&format!("{used}\netcd_server_quota_backend_bytes {quota}"));
             usage.map(|it| (it.used, it.quota))
         };

@@ -103,12 +103,14 @@ impl Services {
                 "Total number of watchers.";
             Gauge "etcd_debugging_mvcc_slow_watcher_total" = self.hub.slow(),
                 "Total number of unsynced slow watchers.";
-            Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size().max(machine.count_used_bytes()),
+            Gauge "etcd_mvcc_db_total_size_in_bytes" = machine.size(),
                 "Total size of the underlying database physically allocated in bytes.";
-            Gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.count_used_bytes(),
+            Gauge "etcd_mvcc_db_total_size_in_use_in_bytes" = machine.size_in_use(),
                 "Total size of the underlying database logically in use in bytes.";
             Gauge "etcd_server_quota_backend_bytes" = machine.quota(),
                 "Current backend storage quota size in bytes.";
+            Gauge "netpipe_member_quota_used_bytes" = machine.count_used_bytes(),
+                "The bytes that count for the quota.";
             Gauge "etcd_debugging_lease_total" = machine.leases().len(),
                 "The number of leases.";
         }
