@@ -86,9 +86,6 @@ stop_daemon() {
   retry on "$1" test ! -e "/proc/$pid" >/dev/null
 }
 
-# All hosts may share one slow processor, so the members are patient with each other.
-start_member() { daemon "$1" member env ETCD_HEARTBEAT_INTERVAL=400 ETCD_ELECTION_TIMEOUT=4000 netpipe kv serve; }
-
 start_agent() {
   daemon "$1" agent netpipe agent --docker-plugin /run/docker/plugins/netpipe.sock
   retry on "$1" netpipe agent status >/dev/null
@@ -111,7 +108,6 @@ power_cycle() {
   rm "$1/is-on"
   power_on "$1"
   on "$1" sh -ec 'cd /proc/sys/kernel/random; cat uuid >/run/boot_id; mount --bind /run/boot_id boot_id'
-  start_member "$1"
   on "$1" netpipe check --host --repair || (($? == 1)) # as netpipe-boot.service
   start_agent "$1"
   start_docker "$1"

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# The fabric of docs/site.md: VLAN tenants with one subnet, over GRE.
+# The alternative to docs/site.md: a fabric carries VLAN tenants with one subnet, over GRE.
 # shellcheck source=tests/pages/lib.bash
 . "$(dirname "$0")/lib.bash"
 ip address flush dev eth0
 # With a third host, the store would have three voters, which an emulated machine is too slow for.
 for n in 1 2; do host "h$n" "192.0.2.$n/24"; done
 
-# `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` with its options, and `join`.
-token=$(retry block docs/site.md 'h1# netpipe fabric add' '1!d; s/add (.*) h2 h3/init \1 --json/' | jq -r .token)
+token=$(retry on h1 netpipe fabric init --transport gre --json | jq -r .token)
 agent h1
 retry shows 'fabric over gre' on h2 netpipe fabric join "$token"
 agent h2
-retry block docs/site.md 'h1# netpipe fabric add' 1d
+retry block docs/site.md 'h1# netpipe network add acme' 's/add (\w+)(.*) --port-security/add \1 --tenant \1\2/'
 
 for n in 1 2; do
   for tenant in acme emca; do

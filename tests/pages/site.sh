@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The site of docs/site.md. `scripts/demo --site` runs this scene too, so people read its output.
+# The store is an external one, because the light kernel cannot run a fabric. SITE_STORE=fabric selects that instead.
 # shellcheck source=tests/pages/lib.bash
 . "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/pages/docker-hosts.bash
@@ -11,19 +12,24 @@ say() { printf '\n# %s\n' "$*"; }
 # answered COMMAND…: repeats a command only while it gives up on the store. Once an agent has had a late answer,
 # commands wait just half a second, which three hosts on one busy processor may miss.
 answered() {
-  local end=$((SECONDS + 180))
+  local end=$((SECONDS + ${RETRY_SECONDS:-180}))
   until "$@" 2>&1 | tee said; do
     grep -qE 'no answer within|store .* does not answer' said && ((SECONDS < end)) || return 1
     sleep 1
   done
 }
 
-# up N: starts the project on that host. A failed hook leaves its reason in the log of the sidecar, which then stops.
-up() {
-  block docs/site.md 'h1# docker compose up' "$1!d" && return
-  on "h$1" timeout 30 docker logs --follow --tail 5 site-netpipe-1
+# show_hook_failure HOST: a failed hook leaves its reason in the log of the sidecar, which then stops.
+show_hook_failure() {
+  on "$1" timeout 30 docker logs --follow --tail 5 site-netpipe-1
   return 1
 }
+
+# up N: starts the project on that host.
+up() { block docs/site.md 'h1# docker compose up' "$1!d" || show_hook_failure "h$1"; }
+
+# compose_with_log HOST ARGUMENT…
+compose_with_log() { on "$1" docker compose "${@:2}" || show_hook_failure "$1"; }
 
 # inside HOST TENANT SCRIPT
 inside() { on "$1" docker exec "site-$2-1" sh -ec "$3"; }
@@ -83,17 +89,23 @@ no_ping_was_lost() {
   done
 }
 
-say "Three hosts, each with Docker, Compose and a member of the shared store"
+say "Three hosts with Docker and Compose, and a shared store"
 for name in "${hosts[@]}"; do host "$name" "192.0.2.${name#h}/24"; done
 block docs/site.md 'h1# cp h1.env'
-block docs/site.md 'h1# netpipe kv certs' >/dev/null
-for name in h2 h3; do cp -a h1/etc/netpipe "$name/etc"; done
-for name in "${hosts[@]}"; do
-  echo "$name# netpipe setup --kv … --member -- …"
-  retry on "$name" block docs/site.md '. ./.env' >/dev/null
-  start_member "$name"
-done
-retry on h1 netpipe kv endpoint health >/dev/null
+if [[ ${SITE_STORE-} == fabric ]]; then
+  # `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` and `join`.
+  token=$(retry block docs/site.md 'h1# netpipe fabric add' 's/add h2 h3/init --json/' | jq -r .token)
+  for name in h2 h3; do retry on "$name" netpipe fabric join "$token"; done
+else
+  ip link set lo up
+  ip address add 192.0.2.9/32 dev switch
+  ip route add 192.0.2.0/29 dev switch
+  start store.log netpipe kv serve --state-dir store --data-dir store/data --listen-client http://192.0.2.9:2379 --insecure
+  for name in "${hosts[@]}"; do
+    echo "$name# netpipe setup --kv http://192.0.2.9:2379"
+    retry on "$name" block docs/site.md 'netpipe setup --kv' >/dev/null
+  done
+fi
 for name in "${hosts[@]}"; do start_agent "$name"; done
 
 say "Two tenants with one subnet, each in its VLAN"
@@ -117,7 +129,8 @@ say "Each tenant finds its own servers, at the same addresses"
 downloads_from "${hosts[@]}"
 prints $'acme-h3\nemca-h3' block docs/site.md 'h1# docker compose exec'
 shows '^1454$' inside h1 acme 'cat /sys/class/net/eth1/mtu; ping -c 1 -s 1426 10.0.0.3'
-retry bash -c '"$@" 2>&1' bash block docs/site.md 'h1# netpipe ls'
+retry on h1 netpipe ls --all-hosts
+retry on h1 netpipe status
 
 say "No tenant reaches the other"
 answered on h1 netpipe netns add printer
@@ -135,7 +148,7 @@ fi
 
 say "An updated service keeps its network"
 old=$(on h2 docker inspect -f '{{.Id}}' site-acme-1)
-block docs/site.md 'h2# docker compose up'
+on h2 docker compose up -d --force-recreate acme
 omits "$old" on h2 docker inspect -f '{{.Id}}' site-acme-1
 downloads_from h2
 is_isolated h2
@@ -143,32 +156,29 @@ is_guarded h2
 
 say "A running container moves to the other tenant, and back"
 start_pings
-answered block docs/site.md 'h2# netpipe attach site-acme-1 net:emca'
+move() { block docs/site.md 'h2# sed' || show_hook_failure h2; }
+answered move
 retry prints emca-h3 inside h2 acme 'timeout 5 wget -qO- 10.0.0.3'
 shows ' 0 packets received' inside h1 acme 'ping -c 1 -W 1 10.0.0.2 || true'
-answered on h2 netpipe attach site-acme-1 net:acme 10.0.0.2/24 --alias web-h2 --exact
+sed -i 's|attach acme net:emca|attach acme net:acme 10.0.0.2/24|' h2/compose/site/compose.yaml
+answered compose_with_log h2 up -d
 is_isolated h2
 
 say "h2 is renumbered to 192.0.2.4"
-member=$(retry on h1 netpipe kv member list | awk -F , '/ h2,/ {print $1}')
-answered block docs/site.md 'h1# netpipe kv member update' "s/8e9e05c52164694d/$member/" >/dev/null
-cp -a h1/etc/netpipe/tls h2/etc/netpipe
 on h2 sh -ec 'ip address del 192.0.2.2/24 dev eth0; ip address add 192.0.2.4/24 dev eth0'
-renumber='s/192\.0\.2\.2/192.0.2.4/g'
-for name in "${hosts[@]}"; do
-  echo "$name# netpipe setup --kv … --member -- …"
-  sed -i "$renumber" "$name/compose/site/.env"
-  retry on "$name" block docs/site.md '. ./.env' "$renumber" >/dev/null
-  # Under systemd, `setup` restarts both.
-  stop_daemon "$name" agent
-  stop_daemon "$name" member
-  start_member "$name"
-  start_agent "$name"
-done
-retry on h1 netpipe kv endpoint health >/dev/null
-answered block docs/site.md 'h2# netpipe tunnel add'
-for name in "${hosts[@]}"; do omits ' 192\.0\.2\.2 ' on "$name" ip -d link >/dev/null; done
+renumber() { on "$1" block docs/site.md 'sed -i' || show_hook_failure "$1"; }
+for name in h1 h3; do answered renumber "$name"; done
+for name in "${hosts[@]}"; do retry omits ' 192\.0\.2\.2 ' on "$name" ip -d link >/dev/null; done
 downloads_from h2
+
+say "acme's VLAN gets a gateway"
+touch router
+unshare --net=router sh -ec "ip link add lan up type veth peer eth1 netns $(<h1/pid)
+  ip link add link lan vlan10 mtu 1454 up type vlan id 10
+  ip address add 10.0.0.254/24 dev vlan10; ip address add 198.51.100.1/32 dev vlan10"
+answered block docs/site.md 'h1# netpipe bridge port add' "$without"
+retry inside h3 acme 'ping -c 1 -W 1 -s 1426 198.51.100.1'
+shows ' 0 packets received' inside h3 emca 'ping -c 1 -W 1 10.0.0.254 || true'
 no_ping_was_lost
 
 say "h3 loses power, and boots again"
@@ -183,8 +193,9 @@ done
 
 say "Remove the site from each host"
 answered on h1 netpipe detach netns:printer
+answered on h1 netpipe bridge port del br0 eth1
 for name in "${hosts[@]}"; do
   answered on "$name" block docs/site.md 'docker compose down'
-  retry omits br0 on "$name" ip link >/dev/null
 done
+for name in "${hosts[@]}"; do retry omits br0 on "$name" ip link >/dev/null; done
 retry omits '10\.0\.0\.' on h1 netpipe ip list >/dev/null

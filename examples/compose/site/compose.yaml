@@ -13,12 +13,9 @@ services:
   emca: { <<: *web, hostname: "emca-${HOST}" }
 
   netpipe:
-    extends: { file: ../provider/netpipe.yaml, service: netpipe }
+    extends: { file: /etc/netpipe/compose.yaml, service: netpipe }
     depends_on: [acme, emca]
     post_start:
       - command: netpipe tunnel add gretap wan --remote ${PEER1} --remote ${PEER2} --key 7 --bridge br0 --trunk 10,20
-      - command: netpipe attach site-acme-1 net:acme --alias web-${HOST}
-      - command: netpipe attach site-emca-1 net:emca --alias web-${HOST}
-    pre_stop:
-      - command: netpipe detach site-acme-1
-      - command: netpipe detach site-emca-1
+      - command: netpipe attach acme net:acme --alias web-${HOST}
+      - command: netpipe attach emca net:emca --alias web-${HOST}
