@@ -43,7 +43,7 @@ start() {
 
 # retry COMMAND…: repeats a command until it succeeds, and prints the output of the last attempt.
 retry() {
-  local end=$((SECONDS + 120)) errors=$WORK/errors.$BASHPID output
+  local end=$((SECONDS + ${RETRY_SECONDS:-120})) errors=$WORK/errors.$BASHPID output
   until output=$("$@" 2>"$errors"); do
     if ((SECONDS > end)); then
       echo "still failing: $*"$'\n'"$output" >&2

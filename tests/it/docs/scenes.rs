@@ -20,7 +20,11 @@ use crate::checkout::root;
 use crate::support::Run;
 
 /// The files with the tests that run the scenes.
-const RUNNERS: [&str; 2] = ["tests/boot/pages.rs", "tests/it/links/pages.rs"];
+const RUNNERS: [&str; 3] = [
+    "tests/it/shared_store/upkeep.rs",
+    "tests/boot/pages.rs",
+    "tests/it/links/pages.rs",
+];
 
 /// Long enough for a scene in the emulated machine.
 const LONGEST: Duration = Duration::from_secs(900);
@@ -34,6 +38,8 @@ pub fn scene(name: &str) {
     let names = [
         "NETPIPE_TEST_COMPOSE",
         "NETPIPE_ENGINE_PATH",
+        "NETPIPE_TEST_ETCD35",
+        "NETPIPE_TEST_GUEST",
         "NETPIPE_TEST_SEED",
         "NETPIPE_TEST_ROUNDS",
     ];

@@ -10,6 +10,7 @@ mod own_member;
 mod owners;
 mod three_hosts;
 mod unreachable;
+mod upkeep;
 
 use std::cell::RefCell;
 

@@ -130,7 +130,10 @@ fn metrics_have_the_names_of_etcds() {
         assert!(ours.contains_key(name), "{name}");
     }
     for (name, kind) in &ours {
-        let own = ["etcd_debugging_lease_total"];
+        let own = [
+            "etcd_debugging_lease_total",
+            "netpipe_member_quota_used_bytes",
+        ];
         if !own.contains(&name.as_str()) {
             assert_eq!(theirs.get(name), Some(kind), "{name}");
         }

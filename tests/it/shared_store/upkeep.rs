@@ -1,0 +1,56 @@
+//! A store over the years: its history grows, and its certificates expire.
+
+use super::{RELEASES, Scene};
+use crate::checkout::provided;
+use crate::docs::scenes::scene;
+use crate::support::needs;
+
+#[test]
+fn a_full_store_is_reported_and_no_worse_than_a_dead_one() {
+    provided("NETPIPE_TEST_ETCD35");
+    scene("store-full.sh");
+}
+
+#[test]
+fn a_new_member_drops_its_history_before_it_is_full() {
+    scene("store-retention.sh");
+}
+
+#[test]
+fn ten_quotas_of_history_pass_through_a_fabric() {
+    if needs("vxlan") && needs("nftables") {
+        scene("store-history.sh");
+    }
+}
+
+#[test]
+fn status_warns_before_certificates_expire() {
+    scene("store-certificates.sh");
+}
+
+#[test]
+fn a_fabric_follows_the_renewed_certificate_of_its_etcd() {
+    provided("NETPIPE_TEST_ETCD35");
+    if needs("vxlan") && needs("nftables") {
+        scene("store-renewal.sh");
+    }
+}
+
+#[test]
+fn kv_status_takes_a_refusal_for_an_answer() {
+    for &program in RELEASES {
+        let scene = Scene::new(program, 1);
+        for line in [
+            "user add root:secret",
+            "user grant-role root root",
+            "user add host:secret",
+            "auth enable",
+        ] {
+            scene.etcdctl(line);
+        }
+        let run = scene
+            .netpipe(1, "kv status --user host:secret --command-timeout 30s")
+            .status(0);
+        assert!(!run.out.contains("answer"), "{}", run.out);
+    }
+}
