@@ -6,9 +6,11 @@ use fastrand::Rng;
 
 const SERVICES: [&str; 3] = ["web", "db", "cache"];
 
+const MTU: &str = "--mtu 1400";
+
 /// Only one link of a service has each of these.
 const OPTIONS: [&str; 6] = [
-    "--mtu 1400",
+    MTU,
     "--alias www",
     "--port-security",
     "--route 10.7.0.0/24",
@@ -93,6 +95,13 @@ impl DrawnAddress {
                 host: rng.u8(5..=6),
                 has_gateway: rng.u8(..3) == 0,
             },
+        }
+    }
+
+    fn to_link(self) -> String {
+        match self {
+            Self::Assigned { network } => format!("net:{network}"),
+            Self::Static { bridge, .. } => format!("br{bridge}"),
         }
     }
 
@@ -188,6 +197,15 @@ impl DrawnFile {
         })
     }
 
+    /// netpipe warns about a bridge whose links ask for different MTUs. The default then depends on their order.
+    fn has_one_mtu_for_each_bridge(&self) -> bool {
+        let mut bridges = BTreeMap::new();
+        self.links().all(|link| {
+            let has_mtu = link.options.contains(MTU);
+            *bridges.entry(link.address.to_link()).or_insert(has_mtu) == has_mtu
+        })
+    }
+
     /// Whether a fresh host must accept the file.
     fn is_valid(&self) -> bool {
         let fits_service = |link: &DrawnLink| match link.address {
@@ -199,6 +217,7 @@ impl DrawnFile {
 
         !self.replicas.is_empty()
             && tunnels <= 1
+            && self.has_one_mtu_for_each_bridge()
             && self.links().all(fits_service)
             && self
                 .links()
