@@ -58,6 +58,31 @@ omitted_options_are_removed() {
   is_well
 }
 
+settings_move_between_links() {
+  local route='--route 10.7.0.0/24' sysctl='--sysctl net.ipv4.tcp_syn_retries=3'
+  create_host
+  up "attach web br1 10.1.0.5/24 $sysctl" "attach db br1 10.1.0.6/24 $route"
+  up "attach web br2 10.2.0.5/24 $sysctl" "attach db br2 10.2.0.6/24 $route"
+  gets shop-web-1 'br2 10.2.0.5/24'
+  gets shop-db-1 'br2 10.2.0.6/24'
+  eventually shows '^3$' inside shop-web-1 cat /proc/sys/net/ipv4/tcp_syn_retries
+  shows 'src 10.2.0.6' inside shop-db-1 ip route get 10.7.0.1
+
+  up 'attach web br2 10.2.0.5/24' "attach db br1 10.1.0.6/24 $route" 'attach db br2 10.2.0.6/24'
+  has shop-db-1 'br1 10.1.0.6/24, br2 10.2.0.6/24'
+  eventually shows '^6$' inside shop-web-1 cat /proc/sys/net/ipv4/tcp_syn_retries
+  shows 'src 10.1.0.6' inside shop-db-1 ip route get 10.7.0.1
+  is_well
+}
+
+# The new link is created while the old one still lowers the bridge's MTU.
+a_removed_link_leaves_no_mtu_behind() {
+  create_host
+  up 'attach web br0 10.0.0.5/24 --mtu 1400'
+  up 'attach db br0 10.0.0.6/24'
+  eventually shows 'mtu 1500' inside shop-db-1 ip link
+}
+
 # Compose then runs the new hooks in the old sidecar.
 restart_applies_an_edit_too() {
   create_host

@@ -18,9 +18,9 @@ report_failure() {
   local status=$?
   ((status != 0)) || return 0
   echo "--- the agent"
-  tail -n 30 "$WORK/h1-agent.log" || true
+  tail -n 30 "$WORK/$machine-agent.log" || true
   echo "--- the sidecar"
-  on h1 docker logs --tail 10 shop-netpipe-1 || true
+  here docker logs --tail 10 shop-netpipe-1 || true
   exit "$status"
 }
 trap 'report_failure >&2' EXIT

@@ -98,6 +98,8 @@ scene_tests! { edits:
     what_no_hook_names_is_removed needs "vxlan",
     conflicting_requests_are_replaced_at_once,
     omitted_options_are_removed needs "nftables",
+    settings_move_between_links,
+    a_removed_link_leaves_no_mtu_behind,
     restart_applies_an_edit_too,
     two_projects_share_a_tunnel needs "vxlan",
     a_tunnel_of_the_administrator_stays needs "vxlan",
