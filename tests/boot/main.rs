@@ -27,6 +27,7 @@ mod pages;
 mod proxies;
 mod readme;
 mod release;
+mod saved_rules;
 mod services;
 mod ssh;
 mod tenants;

@@ -83,6 +83,14 @@ fn the_site_survives_an_update_and_a_reboot() {
 }
 
 #[test]
+fn the_site_carries_fragments_and_ipv6_with_br_netfilter() {
+    provided("NETPIPE_TEST_COMPOSE");
+    if needs("vlan_filtering") && needs("gretap") && needs("br_netfilter") {
+        scene("beside-docker-site.sh");
+    }
+}
+
+#[test]
 fn the_site_raises_no_alarm_during_ordinary_work() {
     provided("NETPIPE_TEST_COMPOSE");
     if needs("vlan_filtering") && needs("gretap") {

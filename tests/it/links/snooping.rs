@@ -75,3 +75,24 @@ fn a_foreign_bridge_keeps_snooping_and_has_a_finding() {
     host.netpipe("status --json")
         .stdout_lacks("multicast-snooping");
 }
+
+#[test]
+fn a_repair_corrects_the_bridge_in_a_router() {
+    if !needs("nftables") {
+        return;
+    }
+    let host = Host::new();
+    host.container("web");
+    host.netpipe("network add flat --tenant acme --layer2 --internal --subnet 10.1.0.0/24")
+        .status(0);
+    host.netpipe("attach netns:web net:flat").status(0);
+    let ip = "nsenter --net=$(echo /run/netns/netpipe-acme-*) ip";
+    let floods = format!("{ip} -d link show type bridge | grep 'mcast_snooping 0'");
+    host.sh(&floods);
+
+    host.sh(&format!(
+        "set -- $({ip} -br link show type bridge); {ip} link set $1 type bridge mcast_snooping 1"
+    ));
+    host.netpipe("check --repair").status(0);
+    host.sh(&floods);
+}

@@ -141,6 +141,8 @@ fn assert_gateway_is_tracked(host: &Host, client: &Container) {
         iptables -I FORWARD -i gateway -m conntrack --ctstate NEW -j ACCEPT",
     );
     host.netpipe("vlan add br0 br0 10").status(0);
+    // The bridge would also flood these frames, and br_netfilter would settle their NAT for the flooded copy.
+    host.sh("bridge fdb add 02:00:00:00:00:99 dev br0 vlan 10 self permanent");
     host.sh(r#"set -e; saved=$(nft list ruleset bridge); nft flush ruleset bridge; echo "$saved" | nft -f -"#);
 
     client.sh("set -e; ip route add default via 10.0.0.254; ping -n -c 1 -w 30 192.0.1.1; ping -n -c 1 -w 30 -s 3000 192.0.1.1");

@@ -77,6 +77,9 @@ fn lost(walk: &Walk<'_>, leaving: &Leaving) -> Result<Stop> {
     if let Some(stop) = full_table(walk).or_else(|| walk.another_host()) {
         return Ok(stop);
     }
+    if let Some(stop) = walk.find_secured_holder(leaving) {
+        return Ok(stop);
+    }
     if let Some(stop) = walk.between_hosts()? {
         return Ok(stop);
     }

@@ -22,6 +22,27 @@ impl Walk<'_> {
         self.check_port(to, &back.link, self.address)
     }
 
+    /// Looks for a secured neighbour that has taken the destination's address by itself, so that no record has it.
+    pub(super) fn find_secured_holder(&self, leaving: &Leaving) -> Option<Stop> {
+        if self.to.is_some() || self.far.is_some() || leaving.gateway.is_some() {
+            return None;
+        }
+        let ours = self.wiring.segment(&leaving.link)?;
+        let mut secured = self
+            .wiring
+            .records
+            .iter()
+            .filter(|it| it.has_port_security());
+        secured.find_map(|record| {
+            let end = End::of_target(self.ctx, &record.owner.target).ok()?;
+            let link = end.link_with(self.address)?;
+            self.wiring
+                .segment(link)
+                .filter(|theirs| ours.reaches(theirs))?;
+            self.check_port(&end, link, self.address)
+        })
+    }
+
     fn check_port(&self, end: &End, link: &Link, source: IpAddr) -> Option<Stop> {
         let host_end = self.wiring.host_end(link)?;
         let (record, port) = self
