@@ -37,7 +37,7 @@ pub fn supervise_hooks(global: &Global, out: &Output) -> Result<()> {
         return Ok(());
     };
     if !session.await_last_hook(&ctx)? {
-        return Ok(());
+        return finish(ctx, out, |_| Ok(()));
     }
 
     // The settings may have changed during the wait.
@@ -122,7 +122,7 @@ pub fn run_hook(
             Ok(())
         }
         (command, Some(request), Some(objects)) => {
-            session.declare_objects(ctx, request, objects, |ctx| command.run(ctx, out))
+            session.declare_objects(ctx, request, &objects, |ctx| command.run(ctx, out))
         }
         (command, ..) => {
             let may_undo_hooks = matches!(

@@ -93,6 +93,76 @@ restart_applies_an_edit_too() {
   gets shop-db-1 ''
 }
 
+an_access_list_in_a_second_hook_never_lapses() {
+  local services=web
+  create_host
+  here netpipe network add lab --tenant lab --subnet 10.5.0.0/24
+  up 'attach web net:lab 10.5.0.5/24' 'attach web net:lab --in 8080'
+
+  fails up 'attach web net:lab 10.5.0.5/24 --alias www' '!false' 'attach web net:lab --in 8080'
+  shows www here netpipe export
+  shows 8080 here netpipe export
+
+  # The second hook alone would give a replica a link.
+  services=web=2 up 'attach web net:lab 10.5.0.5/24 --alias www' 'attach web net:lab --in 9090'
+  shows 9090 here netpipe export
+  has shop-web-2 ''
+
+  up 'attach web net:lab 10.5.0.5/24 --alias www'
+  eventually omits '8080|9090' here netpipe export
+  is_well
+}
+
+an_inserted_hook_and_a_stopped_container_lose_no_address() {
+  local services='web db cache' auto='br0 auto --subnet 10.0.0.0/24'
+  create_host
+  up "attach cache $auto" "attach web $auto" "attach db $auto"
+  compose stop db
+
+  write_project 'attach web br0 10.9.0.5/24' "attach web $auto" "attach db $auto --alias sql"
+  compose up -d --no-deps netpipe
+  eventually shows '^done:' here docker logs shop-netpipe-1
+  shows 10.0.0.2/24 inside shop-web-1 ip address show eth1
+
+  compose start db
+  eventually shows sql here netpipe export
+  has shop-db-1 'br0 10.0.0.3/24'
+}
+
+displaced_objects_return_after_a_failure() {
+  local services=web bridges=('bridge add br3' 'bridge add br4') route='direct-route add 10.8.0.0/24 via' hook
+  create_host
+  here ip link add nic type veth peer name taken
+  up "${bridges[@]}" "$tunnel" 'bridge port add br3 nic' "$route 192.0.2.7"
+
+  for hook in "${tunnel/wan/taken}" 'bridge port add missing nic' "$route 192.0.2.8 --dev missing"; do
+    fails up "$hook"
+  done
+  shows '^192.0.2.7$' list_peers wan
+  shows 'master br3' here ip link show nic
+  shows 'via 192.0.2.7' here ip route show 10.8.0.0/24
+
+  up "${bridges[@]}" "${tunnel/wan/far}" 'bridge port add br4 nic' "$route 192.0.2.8"
+  has_no_link wan
+  shows 'master br4' here ip link show nic
+  shows 'via 192.0.2.8' here ip route show 10.8.0.0/24
+
+  up
+  eventually has_no_link '(far|br1|br3|br4)'
+  omits 10.8.0.0 here ip route
+}
+
+a_renamed_sidecar_replaces_its_hooks() {
+  create_host
+  up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'
+
+  write_project 'attach web br1 10.1.0.5/24'
+  sed -i 's/^  netpipe:/  wires:/' "$WORK/shop.yaml"
+  compose up -d --remove-orphans
+  gets shop-web-1 'br1 10.1.0.5/24'
+  gets shop-db-1 ''
+}
+
 two_projects_share_a_tunnel() {
   create_host
   up "$tunnel --remote 192.0.2.8" 'attach web br1 10.1.0.5/24'

@@ -40,6 +40,23 @@ links_outlive_a_reboot_and_a_prune() {
   has shop-web-1 'br10 10.10.0.1/24'
 }
 
+# An updater removes a container before it creates the new one, so the project is empty for a moment.
+the_last_container_can_be_replaced_after_a_prune() {
+  local services=web service_settings='network_mode: none, restart: always'
+  create_host
+  up 'attach web br0 10.0.0.5/24'
+  reboot_host uuid
+  gets shop-web-1 'br0 10.0.0.5/24'
+  here docker container prune -f
+
+  here docker rm -f shop-web-1
+  compose up -d web
+  gets shop-web-1 'br0 10.0.0.5/24'
+
+  compose down
+  eventually omits '10.0.0.5|_hooks' here netpipe kv get --prefix /netpipe/v1
+}
+
 nothing_is_removed_after_a_failed_hook() {
   local hook first='attach web net:acme' rest=("$tunnel" 'attach db net:acme')
   create_host

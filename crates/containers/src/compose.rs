@@ -53,7 +53,15 @@ pub struct ComposeSidecar {
 pub enum HooksEnd {
     NoneRan,
     Succeeded,
-    Failed { command: String },
+    Failed(HookExec),
+}
+
+/// A command in the sidecar that looks like a hook.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HookExec {
+    pub command: String,
+    /// Whether nobody reads its output, as with the hooks of `up -d`.
+    pub is_detached: bool,
 }
 
 /// Engines mount these files from a directory that is named after the container.
@@ -183,7 +191,7 @@ async fn follow_hooks(
     };
     let mut messages = api.events(options).await?;
     // The commands of the hooks that have not ended, by their exec IDs.
-    let mut running = BTreeMap::<String, String>::new();
+    let mut running = BTreeMap::<String, HookExec>::new();
     let mut end = HooksEnd::NoneRan;
     let mut deadline = Instant::now() + quiet;
 
@@ -198,7 +206,7 @@ async fn follow_hooks(
                 if exec.running == Some(true) {
                     running.insert(id, command);
                 } else if exec.exit_code != Some(0) {
-                    return Ok(HooksEnd::Failed { command });
+                    return Ok(HooksEnd::Failed(command));
                 }
             }
             deadline = Instant::now() + quiet;
@@ -214,23 +222,33 @@ async fn follow_hooks(
         let id = attributes.remove("execID").unwrap_or_default();
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
-            // Unlike a hook, a command of `docker compose exec` has an input.
             let is_check = sidecar
                 .health_check
                 .as_ref()
                 .is_some_and(|check| command.ends_with(check.trim_end()));
-            if is_check || inspect_exec(api, &id).await?.open_stdin == Some(true) {
+            if is_check {
+                continue;
+            }
+            // Unlike a hook, a command of `docker compose exec` has an input.
+            let exec = inspect_exec(api, &id).await?;
+            if exec.open_stdin == Some(true) {
                 continue;
             }
             on_hook();
-            running.insert(id, command.to_owned());
+            running.insert(
+                id,
+                HookExec {
+                    command: command.to_owned(),
+                    is_detached: exec.open_stdout == Some(false),
+                },
+            );
             end = HooksEnd::Succeeded;
         } else if action == "exec_die" {
             let Some(command) = running.remove(&id) else {
                 continue;
             };
             if attributes.get("exitCode").is_none_or(|code| code != "0") {
-                return Ok(HooksEnd::Failed { command });
+                return Ok(HooksEnd::Failed(command));
             }
         } else if !matches!(action.as_str(), "exec" | "exec_died") {
             // Those two are Podman's, which name no command and only prolong the wait.

@@ -19,7 +19,8 @@ pub struct HookRecord {
     /// With this field and the next two, earlier releases read the record as a provider's service that uses nothing.
     service: String,
     state: State,
-    boot_id: String,
+    /// The boot in which hooks last ran.
+    pub boot_id: String,
     /// The socket of the project's engine.
     pub engine: String,
     /// The name by which the records of links, networks, bridges and tunnels refer to these hooks.
@@ -161,6 +162,13 @@ impl RecordedHook {
         }
     }
 
+    pub fn as_attach(&self) -> Option<&AttachHook> {
+        match &self.request {
+            HookRequest::Attach(hook) => Some(hook),
+            _ => None,
+        }
+    }
+
     pub fn objects(&self) -> &[HostObject] {
         match &self.request {
             HookRequest::Host { objects, .. } => objects,
@@ -170,7 +178,7 @@ impl RecordedHook {
 
     /// The hook's entry for an attachment that it requests. Shaping requests no attachment.
     pub fn find_claim(&self, owner: &Owner) -> Option<&HookLink> {
-        let attaches = !self.expired && matches!(self.request, HookRequest::Attach(_));
+        let attaches = !self.expired && self.as_attach().is_some();
         self.links.iter().find(|link| attaches && link.is_at(owner))
     }
 }

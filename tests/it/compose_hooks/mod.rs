@@ -101,6 +101,10 @@ scene_tests! { edits:
     settings_move_between_links,
     a_removed_link_leaves_no_mtu_behind,
     restart_applies_an_edit_too,
+    an_access_list_in_a_second_hook_never_lapses needs "nftables",
+    an_inserted_hook_and_a_stopped_container_lose_no_address,
+    displaced_objects_return_after_a_failure needs "vxlan",
+    a_renamed_sidecar_replaces_its_hooks,
     two_projects_share_a_tunnel needs "vxlan",
     a_tunnel_of_the_administrator_stays needs "vxlan",
     vlans_follow_the_file needs "vlan_filtering" "gretap",
@@ -110,6 +114,7 @@ scene_tests! { outages:
     links_outlive_a_reboot_and_a_prune needs "vxlan",
     nothing_is_removed_after_a_failed_hook needs "vxlan",
     a_slow_hook_delays_the_cleanup_and_a_health_check_does_not needs "vxlan",
+    the_last_container_can_be_replaced_after_a_prune,
     a_returning_agent_catches_up,
     links_outlive_an_outage_of_etcd with ETCD,
 }

@@ -247,6 +247,13 @@ impl Source {
             self.inbox.add_urgent(Key::Ports);
         }
         if let Some(before) = before.filter(|_| !record.now.exists()) {
+            if let Some(role) = before
+                .compose
+                .as_ref()
+                .filter(|_| before.topology.is_some())
+            {
+                self.inbox.add(Key::Hooks(role.project.clone()), COMMAND);
+            }
             // Neither a detach nor a rename has deleted the record. Only then are all namespaces searched for its link.
             if !before.is_unfinished() && event.is_some() {
                 self.inbox.add(Key::Kind(Kind::Records), BATCH);

@@ -5,6 +5,7 @@ use crate::finding::{Code, Finding};
 use netpipe_base::{Kind, Result};
 use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER};
 use netpipe_context::Context;
+use netpipe_registry::hooks::HookTarget;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::labels::{compose_names, is_netpipes};
 use netpipe_spec::{Target, listed};
@@ -14,8 +15,36 @@ const RECREATE: &str = "with Compose, use `up -d --force-recreate` instead";
 const RUN_HOOKS: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
                          docker compose up -d --force-recreate netpipe";
 
+/// The first container of each service that Compose hooks should have attached.
+fn list_hooked(ctx: &Context, containers: &[ListedContainer]) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    let mut rebooted = Vec::new();
+    for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
+        for hook in record.hooks.iter().filter(|hook| !hook.expired) {
+            if let Some(HookTarget::Service(service)) = hook.target() {
+                names.push(format!("{}-{service}-1", record.project));
+            }
+        }
+        if record.boot_id != ctx.boot_id()? {
+            rebooted.push(record.project);
+        }
+    }
+
+    // The record lacks the hooks after a failed one, which stops the sidecar, and all hooks of 0.5.0's files.
+    for container in containers {
+        let is_rebooted = compose_names(&container.labels)
+            .is_some_and(|(project, _)| rebooted.contains(&project));
+        let is_recorded = container.command.contains("NETPIPE_SIDECAR")
+            && (container.state == "running" || is_rebooted);
+        if !is_recorded {
+            names.extend(list_dependencies(container).unwrap_or_default());
+        }
+    }
+    Ok(names)
+}
+
 /// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
-fn list_hooked(container: &ListedContainer) -> Option<Vec<String>> {
+fn list_dependencies(container: &ListedContainer) -> Option<Vec<String>> {
     let (project, _) = compose_names(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
     let all = container.labels.get("com.docker.compose.depends_on")?;
     let services = all.split(',').filter_map(|it| it.split(':').next());
@@ -31,7 +60,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let unhealthy = engine.list(&[("health", &["unhealthy"])], interrupt)?;
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
     let containers = engine.list(&[], interrupt)?;
-    let hooked = Vec::from_iter(containers.iter().filter_map(list_hooked).flatten());
+    let hooked = list_hooked(ctx, &containers)?;
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();

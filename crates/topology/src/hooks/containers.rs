@@ -34,8 +34,8 @@ fn choose_holder<'c>(
         .filter(|it| it.is_running || !it.is_one_off);
     candidates.min_by_key(|it| {
         (
-            !holders.contains(&Target::Container(it.name.clone())),
             it.is_one_off,
+            !holders.contains(&Target::Container(it.name.clone())),
         )
     })
 }
@@ -57,11 +57,8 @@ impl HookedProject {
         let mut members =
             Vec::from_iter(self.containers.iter().filter(|it| it.service == *service));
         members.dedup_by_key(|it| it.name.clone());
-        let exclusive = match &hook.request {
-            HookRequest::Attach(attach) => describe_exclusive_part(&parse_words(attach)?),
-            _ => None,
-        };
-        let holders = Vec::from_iter(hook.links.iter().map(|link| link.target.clone()));
+        let (exclusive, holders) = self.find_exclusive_part(position)?.unzip();
+        let holders = holders.unwrap_or_default();
         let Some((part, holder)) = exclusive.zip(choose_holder(&members, &holders)) else {
             targets
                 .served
@@ -86,6 +83,35 @@ impl HookedProject {
             .links
             .retain(|link| targets.served.contains(&link.target));
         Ok(targets)
+    }
+
+    /// The part of a hook that only one container can have, and the containers that have it. A hook that adds to an
+    /// earlier hook's link shares that limit, or it would give the other replicas a link without the first one's guards.
+    fn find_exclusive_part(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
+        let own = &self.record.hooks[position];
+        let Some(own_args) = own.as_attach().map(parse_words).transpose()? else {
+            return Ok(None);
+        };
+
+        for hook in &self.record.hooks[..=position] {
+            let is_sibling =
+                !hook.expired && hook.run.number >= own.run.number && hook.target() == own.target();
+            if let Some(args) = hook
+                .as_attach()
+                .filter(|_| is_sibling)
+                .map(parse_words)
+                .transpose()?
+                && args.link == own_args.link
+                && args.options.vlan == own_args.options.vlan
+                && let Some(part) = describe_exclusive_part(&args)
+            {
+                return Ok(Some((
+                    part,
+                    hook.links.iter().map(|link| link.target.clone()).collect(),
+                )));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether a hook is yet to be applied to a target. After that, repairs restore the link at each start, and a
@@ -230,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_job_gets_a_static_address_only_while_it_is_alone() {
-        assert_eq!(choose(&["1-off", "run"], "").unwrap(), "1-off");
+        assert_eq!(choose(&["1-off", "run"], "run").unwrap(), "1-off");
         assert_eq!(choose(&["run-off", "run"], "run-off").unwrap(), "run");
     }
 }

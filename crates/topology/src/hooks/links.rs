@@ -13,12 +13,12 @@ use netpipe_attach::{amend, publish};
 use netpipe_base::{Error, Kind, Result};
 use netpipe_context::Context;
 use netpipe_reconcile::Id;
-use netpipe_registry::hooks::AttachHook;
+use netpipe_registry::hooks::{AttachHook, HookLink};
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_resolve::Place;
 use netpipe_spec::options::mistake;
-use netpipe_spec::{AttachArgs, Attachment, Target};
+use netpipe_spec::{AttachArgs, Attachment, LinkConfig, Target};
 
 /// How a request reaches its target.
 enum AttachMode<'r> {
@@ -50,6 +50,14 @@ fn has_custom_name(record: &AttachmentRecord) -> bool {
         .as_str()
         .trim_end_matches(|it: char| it.is_ascii_digit());
     record.named == Some(true) && !matches!(stem, "eth" | "np") && !record.is_host()
+}
+
+/// Copies the access lists and port security of another hook of the same link, so that the link is never open between
+/// the two.
+fn keep_guards(request: &mut Attachment, other: LinkConfig) {
+    request.inbound = other.inbound.or(request.inbound.take());
+    request.outbound = other.outbound.or(request.outbound.take());
+    request.port_security |= other.port_security && !request.no_port_security;
 }
 
 impl HookedProject {
@@ -91,14 +99,18 @@ impl HookedProject {
         };
         self.clear_way(position, &placed, reused)?;
 
-        let mut request = placed.request;
+        let mut request = placed.request.clone();
         let mut outcome = match mode {
             AttachMode::AsTyped(_) if !hook.exact => attach::attach(ctx, &request, None)?,
             AttachMode::AsTyped(_) => attach_exactly(ctx, request)?,
             AttachMode::Overwrite(record) => {
                 request.ifname = Some(record.owner.ifname.clone());
+                let additions = self.list_additions(position, &placed, record);
+                for addition in &additions {
+                    keep_guards(&mut request, parse_words(addition)?.options);
+                }
                 let outcome = attach_exactly(ctx, request)?;
-                self.expire_overwritten(position, &record.owner);
+                self.expire_overwritten(position, &record.owner, &additions);
                 outcome
             }
         };
@@ -116,6 +128,62 @@ impl HookedProject {
             })?;
         }
         Ok(outcome)
+    }
+
+    /// The other hooks that add to a link which stays in its network. The link's first hook has created it, and is the
+    /// one that an edit replaces.
+    fn list_additions(
+        &self,
+        position: usize,
+        placed: &PlacedRequest,
+        record: &AttachmentRecord,
+    ) -> Vec<AttachHook> {
+        let own = &self.record.hooks[position];
+        let has_predecessor = own.find_claim(&record.owner).is_none();
+        // The predecessor has expired once the first replica is done.
+        let others = self.record.hooks.iter().filter(|hook| {
+            *hook != own
+                && hook.as_attach().is_some()
+                && hook.links.iter().any(|link| link.is_at(&record.owner))
+        });
+
+        let additions = others
+            .skip(has_predecessor.into())
+            .filter(|hook| !hook.expired && placed.shares_segment(record));
+        additions
+            .filter_map(|hook| hook.as_attach().cloned())
+            .collect()
+    }
+
+    /// Keeps the address of a stopped container for its edited hook. The container starts with the old link, so that
+    /// link must be in the same network and have the same guards.
+    pub fn reserve_link(&mut self, position: usize, target: &Target) -> Result<()> {
+        let hook = &self.record.hooks[position];
+        let has_link = hook.links.iter().any(|link| link.target == *target);
+        let Some(attach) = hook.as_attach().filter(|_| !has_link) else {
+            return Ok(());
+        };
+
+        let registry = self.ctx.registry()?;
+        let placed = PlacedRequest::new(
+            self.build_request(attach, target)?,
+            &registry.readable_networks()?,
+        );
+        let records = registry.of_target(target)?;
+        if let AttachMode::Overwrite(record) = self.choose_mode(position, &placed, &records)
+            && placed.shares_segment(record)
+            && placed.request.wants_auto()
+            && placed.request.lists() == record.lists()
+            && (record.has_port_security() || !placed.request.port_security)
+        {
+            self.record.hooks[position].links.push(HookLink {
+                target: target.clone(),
+                ifname: record.owner.ifname.clone(),
+                container: None,
+                stale: true,
+            });
+        }
+        Ok(())
     }
 
     /// The hooks of earlier releases did not mark their links.
@@ -172,9 +240,10 @@ impl HookedProject {
             placed.is_blocked_by(record)
                 && (self.is_outdated(position, record) || self.may_adopt(record))
         });
-        let on_segment = records
-            .iter()
-            .filter(|record| placed.shares_segment(record) && self.is_outdated(position, record));
+        // If its hook is still to come, a link gets a static address back, but not always an automatic one.
+        let on_segment = records.iter().filter(|record| {
+            !record.auto && placed.shares_segment(record) && self.is_outdated(position, record)
+        });
         let replaced = matching
             .into_iter()
             .chain(blocking)
@@ -200,7 +269,7 @@ impl HookedProject {
             let kept_ports = placed.list_kept_ports(&record);
             if placed.is_blocked_by(&record) {
                 detach_link(&self.ctx, &record.owner)?;
-                self.expire_overwritten(position, &record.owner);
+                self.expire_overwritten(position, &record.owner, &[]);
             } else if kept_ports == record.publish {
                 continue;
             } else {
@@ -212,10 +281,14 @@ impl HookedProject {
     }
 
     /// Keeps the outdated hooks of an interface from being applied to further containers.
-    fn expire_overwritten(&mut self, position: usize, owner: &Owner) {
+    fn expire_overwritten(&mut self, position: usize, owner: &Owner, kept: &[AttachHook]) {
         let run = self.record.hooks[position].run.clone();
         for hook in &mut self.record.hooks {
-            if hook.find_claim(owner).is_some() && supersedes(&run, &hook.run, &self.containers) {
+            let is_kept = hook.as_attach().is_some_and(|it| kept.contains(it));
+            if !is_kept
+                && hook.find_claim(owner).is_some()
+                && supersedes(&run, &hook.run, &self.containers)
+            {
                 hook.links.retain(|link| !link.is_at(owner));
                 hook.expired = true;
             }

@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod containers;
+mod displaced;
 mod links;
 mod object_hook;
 mod object_set;

@@ -5,12 +5,12 @@ use super::objects::{filter_existing, list_named};
 use super::project::HookedProject;
 use crate::apply::ExactObject;
 use netpipe_base::Result;
-use netpipe_context::Context;
-use netpipe_host::direct_route;
+use netpipe_context::{Context, Origin};
 use netpipe_registry::hooks::HostObject;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, Spot};
-use netpipe_spec::{IfName, TunnelKind, TunnelSpec};
+use netpipe_spec::{IfName, TunnelSpec};
+use netpipe_tenants::users::{ObjectUser, SharedObject, UserQuery};
 
 impl HookedProject {
     /// Notes which of a hook's objects are the project's to release: those that the hook will create, and those that
@@ -29,30 +29,51 @@ impl HookedProject {
         Ok(())
     }
 
-    /// Prepares for a hook that is not in the record yet. If it is an edit of an object that only this project uses,
-    /// that object gets exactly the new settings.
-    pub fn apply_edit(&mut self, position: usize, request: ObjectRequest) -> Result<()> {
+    pub fn run_command(
+        &self,
+        request: &ObjectRequest,
+        command: impl FnOnce(&Context) -> Result<()>,
+    ) -> Result<()> {
+        // A port in the project's name would be removed by each edit of its bridge.
+        if matches!(request, ObjectRequest::Part(HostObject::Port { .. })) {
+            return command(&self.ctx.for_origin(Origin::Netpipe));
+        }
+        command(&self.ctx)
+    }
+
+    /// Runs the command of a hook that is new or edited.
+    pub fn run_new_command(
+        &mut self,
+        position: usize,
+        request: &ObjectRequest,
+        command: impl FnOnce(&Context) -> Result<()>,
+    ) -> Result<()> {
+        let displaced = self.displace_object(position, request)?;
+        let edited = self.apply_edit(position, request.clone());
+        let result = edited.and_then(|()| self.run_command(request, command));
+
+        result.map_err(
+            |error| match displaced.map(|object| object.restore(&self.ctx)) {
+                Some(Err(why)) => error.hint(format!(
+                    "the previous hook's object could not be restored: {why}"
+                )),
+                _ => error,
+            },
+        )
+    }
+
+    /// Gives an object that only this project uses exactly the settings of the request.
+    fn apply_edit(&mut self, position: usize, request: ObjectRequest) -> Result<()> {
         let ctx = &self.ctx.clone();
         let subject = request.list_objects().swap_remove(0);
-        if let ObjectRequest::Tunnel(spec) = &request {
-            self.remove_renamed_tunnel(position, spec)?;
-        }
         let only_adds = self
             .list_valid_others(position)
             .any(|hook| hook.objects().first() == Some(&subject));
-        if only_adds || matches!(request, ObjectRequest::Part(_)) || !self.is_only_user(&subject)? {
+        if only_adds || matches!(request, ObjectRequest::Part(_)) || !self.may_change(&subject)? {
             return Ok(());
         }
 
-        // The predecessor must count as an edit too, if the user goes back to it.
-        let mut replaced = Vec::new();
-        for (other, hook) in self.record.hooks.iter_mut().enumerate() {
-            if other != position && hook.objects().first() == Some(&subject) {
-                replaced.extend_from_slice(hook.objects());
-                hook.expired = true;
-            }
-        }
-
+        let replaced = self.expire_definitions(position, &subject);
         let object = match request {
             ObjectRequest::Network(name, request) => ExactObject::for_network(ctx, name, *request)?,
             ObjectRequest::Bridge(item) => ExactObject::for_bridge(ctx, *item)?,
@@ -65,34 +86,35 @@ impl HookedProject {
                     current.and_then(|record| keep_other_parts(&spec, &record, &dropped));
                 ExactObject::for_tunnel(ctx, extended.unwrap_or(*spec))?
             }
-            ObjectRequest::DirectRoute(request) => return replace_route(ctx, &request),
-            ObjectRequest::Part(_) => return Ok(()),
+            ObjectRequest::DirectRoute(_) | ObjectRequest::Part(_) => return Ok(()),
         };
         object.apply(ctx).map(drop)
     }
 
-    /// An outdated tunnel blocks one of another name if the kernel could not tell their packets apart.
-    fn remove_renamed_tunnel(&self, position: usize, spec: &TunnelSpec) -> Result<()> {
-        let wanted = spec.clone().validated()?.encap(None);
-        let valid = list_named(self.list_valid_others(position));
+    /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.
+    fn may_change(&self, subject: &HostObject) -> Result<bool> {
+        let HostObject::Network(name) = subject else {
+            return self.is_only_user(subject);
+        };
 
-        for old in self.ctx.registry()?.tunnels()? {
-            let object = HostObject::Tunnel(old.name.clone());
-            let has_same_ends =
-                spec.kind == TunnelKind::Vxlan || spec.remotes().any(|host| old.has_remote(host));
-            let has_same_id = old.encap.kind == wanted.kind
-                && old.encap.id == wanted.id
-                && old.encap.port == wanted.port;
-            if old.name != spec.name
-                && has_same_ends
-                && has_same_id
-                && !valid.contains(&object)
-                && self.is_only_user(&object)?
-            {
-                self.release_object(&object)?;
+        let users = UserQuery::new(&self.ctx)
+            .usage_of(&SharedObject::Network(name.clone()))?
+            .users();
+        let is_project = |user: &ObjectUser| matches!(user, ObjectUser::Topology(name) if self.is_same_project(name));
+        Ok(users.contains(&self.as_user()) && users.iter().all(is_project))
+    }
+
+    /// Expires the other hooks that define an object, so that going back to one of them counts as an edit too.
+    /// Returns all objects that they name.
+    pub fn expire_definitions(&mut self, position: usize, subject: &HostObject) -> Vec<HostObject> {
+        let mut named = Vec::new();
+        for (other, hook) in self.record.hooks.iter_mut().enumerate() {
+            if other != position && hook.objects().first() == Some(subject) {
+                named.extend_from_slice(hook.objects());
+                hook.expired = true;
             }
         }
-        Ok(())
+        named
     }
 
     /// Removes the settings of a bridge that no hook defines any more, but that containers or tunnels still use.
@@ -151,31 +173,4 @@ fn keep_other_parts(
         extended.vlans.added.add(&tagged, false);
     }
     extended.validated().ok()
-}
-
-/// A direct route cannot change in place.
-fn replace_route(ctx: &Context, request: &direct_route::Request) -> Result<()> {
-    let Some(old) = direct_route::readable(ctx)?
-        .into_iter()
-        .find(|it| it.subnet == request.subnet)
-    else {
-        return Ok(());
-    };
-    direct_route::del(ctx, old.subnet)?;
-    let Err(error) = direct_route::add(ctx, request) else {
-        return Ok(());
-    };
-
-    ctx.interrupt.clear();
-    let earlier = direct_route::Request {
-        subnet: old.subnet,
-        via: old.via,
-        metric: old.metric,
-        dev: old.pinned.then_some(old.dev),
-        firewall: old.firewall,
-    };
-    Err(match direct_route::add(ctx, &earlier) {
-        Ok(_) => error,
-        Err(why) => error.hint(format!("the previous route could not be restored: {why}")),
-    })
 }

@@ -7,6 +7,7 @@ use netpipe_spec::{NetworkName, NetworkRequest, Topology, TunnelSpec};
 use netpipe_tenants::users::SharedObject;
 
 /// A command that adds something to the host.
+#[derive(Clone)]
 pub enum ObjectRequest {
     Network(NetworkName, Box<NetworkRequest>),
     Bridge(Box<BridgeItem>),

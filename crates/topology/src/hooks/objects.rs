@@ -50,9 +50,9 @@ pub(super) fn filter_existing(ctx: &Context, objects: &[HostObject]) -> Result<V
             HostObject::Network(name) => registry.network(name)?.is_some(),
             HostObject::Bridge(name) => netpipe_host::bridge::owner::of(ctx, name)?.is_some(),
             HostObject::Port { bridge, nic } => {
-                let has_master = links::find(&mut ctx.host_netlink()?, nic)?
-                    .is_some_and(|it| it.master.is_some());
-                has_master
+                let netlink = &mut ctx.host_netlink()?;
+                let master = links::find(netlink, nic)?.and_then(|it| it.master);
+                links::find(netlink, bridge)?.is_some_and(|it| Some(it.index) == master)
                     || port::records_of(ctx, bridge)?
                         .iter()
                         .any(|it| it.nic == *nic)
@@ -122,7 +122,7 @@ impl HookedProject {
         ))
     }
 
-    fn as_user(&self) -> ObjectUser {
+    pub fn as_user(&self) -> ObjectUser {
         ObjectUser::Topology(self.record.topology.clone())
     }
 

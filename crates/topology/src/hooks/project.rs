@@ -104,6 +104,12 @@ impl HookedProject {
             .find(|it| matches!(target, Target::Container(name) if *name == it.name))
     }
 
+    /// Whether a topology stands for this project, on any host.
+    pub fn is_same_project(&self, topology: &TopologyName) -> bool {
+        let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
+        stem.and_then(|it| it.strip_prefix("compose.")) == Some(self.record.project.as_str())
+    }
+
     pub fn owns(&self, attachment: &AttachmentRecord) -> bool {
         attachment.topology.as_ref() == Some(&self.record.topology)
     }

@@ -2,6 +2,7 @@
 
 use netpipe_containers::compose::{ComposeSidecar, ProjectContainer};
 use netpipe_registry::hooks::{HookRequest, RecordedHook, SidecarRun};
+use netpipe_spec::ComposeName;
 
 /// The run of a sidecar: the one that its earlier hooks have recorded, or else the next.
 pub(super) fn identify_run(hooks: &[RecordedHook], sidecar: &ComposeSidecar) -> SidecarRun {
@@ -69,6 +70,26 @@ pub(super) fn enter_hook(
     (position, is_repeat)
 }
 
+/// The services under which a sidecar has run before it was renamed. They have no container, as a second sidecar has
+/// after a prune, but their hooks are about the same targets or objects.
+fn list_former_names(
+    hooks: &[RecordedHook],
+    run: &SidecarRun,
+    containers: &[ProjectContainer],
+) -> Vec<ComposeName> {
+    let has_successor = |old: &RecordedHook| {
+        let mut current = hooks.iter().filter(|hook| hook.run == *run);
+        current.any(|hook| {
+            hook.target() == old.target() && hook.objects().first() == old.objects().first()
+        })
+    };
+
+    let replaced = hooks
+        .iter()
+        .filter(|hook| supersedes(run, &hook.run, containers) && has_successor(hook));
+    replaced.map(|hook| hook.run.service.clone()).collect()
+}
+
 /// Marks the hooks that a complete `run` has not repeated.
 pub(super) fn expire_hooks(
     hooks: &mut [RecordedHook],
@@ -76,11 +97,12 @@ pub(super) fn expire_hooks(
     containers: &[ProjectContainer],
 ) {
     let has_hooks = hooks.iter().any(|hook| hook.run == *run);
+    let services = list_former_names(hooks, run, containers);
 
-    for hook in hooks
-        .iter_mut()
-        .filter(|hook| hook.run.service == run.service && hook.run != *run)
-    {
+    for hook in hooks.iter_mut().filter(|hook| {
+        (hook.run.service == run.service || services.contains(&hook.run.service))
+            && hook.run != *run
+    }) {
         let is_of_replica = hook.run.container != run.container
             && containers
                 .iter()
@@ -93,6 +115,8 @@ pub(super) fn expire_hooks(
 
 #[cfg(test)]
 mod tests {
+    use netpipe_registry::hooks::HostObject;
+
     use super::{HookRequest, RecordedHook, SidecarRun, enter_hook, expire_hooks, supersedes};
 
     fn build_run(number: u64, service: &str, hash: &str) -> SidecarRun {
@@ -113,7 +137,7 @@ mod tests {
                 run,
                 HookRequest::Host {
                     words: vec![letter.into()],
-                    objects: Vec::new(),
+                    objects: vec![HostObject::Bridge(letter.to_string().parse().unwrap())],
                 },
             );
         }
@@ -142,6 +166,13 @@ mod tests {
         assert_eq!(run_hooks(hooks, &build_run(2, "net", "x"), ""), "ab");
         assert_eq!(run_hooks(hooks, &build_run(2, "other", "y"), "c"), "abc");
         assert_eq!(run_hooks(hooks, &build_run(3, "net", "y"), ""), "ABc");
+    }
+
+    #[test]
+    fn a_renamed_sidecar_replaces_its_former_self() {
+        let hooks = &mut Vec::new();
+        run_hooks(hooks, &build_run(1, "net", "x"), "ab");
+        assert_eq!(run_hooks(hooks, &build_run(2, "wires", "y"), "a"), "ABa");
     }
 
     #[test]

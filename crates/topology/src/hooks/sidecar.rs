@@ -13,8 +13,8 @@ use super::sync::SyncReport;
 use netpipe_base::{Error, Result};
 use netpipe_containers::compose::{ComposeSidecar, HooksEnd};
 use netpipe_context::targets::services::ServiceContainers;
-use netpipe_context::{Context, Origin, agent};
-use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, HostObject, RecordedHook};
+use netpipe_context::{Context, agent};
+use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, RecordedHook};
 use netpipe_spec::{Target, shown};
 
 /// A sidecar that has run this long without a hook has had its last one.
@@ -106,6 +106,7 @@ impl HookSession {
     fn lock_project(&self, ctx: &Context) -> Result<HookedProject> {
         let mut project = HookedProject::lock(ctx, &self.sidecar.project)?;
         project.record.engine = ctx.engine()?.recorded_socket();
+        ctx.boot_id()?.clone_into(&mut project.record.boot_id);
         project.read_containers()?;
         Ok(project)
     }
@@ -155,7 +156,7 @@ impl HookSession {
         &self,
         ctx: &Context,
         hook: HookRequest,
-        request: ObjectRequest,
+        request: &ObjectRequest,
         command: impl FnOnce(&Context) -> Result<()>,
     ) -> Result<()> {
         let EnteredHook {
@@ -171,20 +172,11 @@ impl HookSession {
         project.save()?;
         project.record.hooks = hooks;
 
-        // A port in the project's name would be removed by each edit of its bridge.
-        let is_port = matches!(request, ObjectRequest::Part(HostObject::Port { .. }));
-        let command_ctx = if is_port {
-            project.ctx.for_origin(Origin::Netpipe)
+        let result = if is_repeat {
+            project.run_command(request, command)
         } else {
-            project.ctx.clone()
+            project.run_new_command(position, request, command)
         };
-        let edited = if is_repeat {
-            Ok(())
-        } else {
-            project.apply_edit(position, request)
-        };
-        let result = edited.and_then(|()| command(&command_ctx));
-
         if result.is_err() {
             project.record = before;
         }
@@ -225,11 +217,17 @@ impl HookSession {
             HooksEnd::Succeeded => Ok(true),
             // `docker restart` and restart policies start a sidecar without its hooks.
             HooksEnd::NoneRan => Ok(!Path::new(HAS_HOOKS).exists()),
-            // For these, `netpipe-hook` decides whether the sidecar stops.
-            HooksEnd::Failed { command } if command.starts_with("netpipe ") => Ok(false),
-            HooksEnd::Failed { command } => Err(Error::failed(format!(
+            // It may be a user's `docker exec`, so `netpipe-hook` decides whether the sidecar stops.
+            HooksEnd::Failed(exec) if !exec.is_detached && exec.command.starts_with("netpipe ") => {
+                ctx.warn(format!(
+                    "`{}` has failed, so earlier hooks stay in effect until the hooks run again",
+                    shown(&exec.command)
+                ));
+                Ok(false)
+            }
+            HooksEnd::Failed(exec) => Err(Error::failed(format!(
                 "the hook `{}` has failed",
-                shown(&command)
+                shown(&exec.command)
             ))
             .hint("correct it, and run `docker compose up` again")),
         }
@@ -259,7 +257,10 @@ impl HookedProject {
         let targets = self.select_targets(position)?;
         let mut effects = Vec::new();
         for target in &targets.served {
-            effects.extend(self.apply_hook(position, target)?);
+            match self.apply_hook(position, target)? {
+                Some(effect) => effects.push(effect),
+                None => self.reserve_link(position, target)?,
+            }
         }
         if effects.is_empty() {
             self.defer_hook(position)?;

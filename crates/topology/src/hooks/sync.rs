@@ -265,8 +265,12 @@ impl HookedProject {
             return Ok(());
         }
 
+        // A sidecar that a reboot has stopped may have been pruned, so an updater may just be replacing the last
+        // container. The agent's grace period then decides.
+        let is_down = self.record.boot_id == self.ctx.boot_id()?;
         for attachment in self.list_attachments()? {
-            if attachment.container.is_some()
+            if is_down
+                && attachment.container.is_some()
                 && matches!(
                     target_state::of(&self.ctx, &attachment)?,
                     TargetState::Gone(_)
