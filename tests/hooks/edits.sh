@@ -152,6 +152,19 @@ displaced_objects_return_after_a_failure() {
   omits 10.8.0.0 here ip route
 }
 
+the_projects_own_network_gets_another_subnet() {
+  local services=web
+  create_host
+  up 'network add lab --bridge br5 --subnet 10.5.0.0/24' 'attach web net:lab'
+  up 'network add lab --bridge br6 --subnet 10.6.0.0/24' 'attach web net:lab'
+  has shop-web-1 'br6 10.6.0.1/24'
+
+  here netpipe netns add other
+  here netpipe attach netns:other net:lab
+  fails up 'network add lab --bridge br7 --subnet 10.7.0.0/24' 'attach web net:lab'
+  has shop-web-1 'br6 10.6.0.1/24'
+}
+
 a_renamed_sidecar_replaces_its_hooks() {
   create_host
   up 'attach web br0 10.0.0.5/24' 'attach db br0 10.0.0.6/24'

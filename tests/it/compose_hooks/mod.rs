@@ -104,6 +104,7 @@ scene_tests! { edits:
     an_access_list_in_a_second_hook_never_lapses needs "nftables",
     an_inserted_hook_and_a_stopped_container_lose_no_address,
     displaced_objects_return_after_a_failure needs "vxlan",
+    the_projects_own_network_gets_another_subnet,
     a_renamed_sidecar_replaces_its_hooks,
     two_projects_share_a_tunnel needs "vxlan",
     a_tunnel_of_the_administrator_stays needs "vxlan",

@@ -10,7 +10,7 @@ mod gateway;
 pub mod group;
 mod leftovers;
 pub mod member;
-mod neighbour_mtu;
+pub mod neighbour_mtu;
 pub mod omitted;
 pub mod open;
 pub mod pipework;

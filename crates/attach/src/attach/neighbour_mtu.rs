@@ -10,7 +10,7 @@ use netpipe_host::bridge::mtu::find_port_mtu;
 use netpipe_registry::record::{AttachmentRecord, Owner};
 use netpipe_spec::{Attachment, LEAST_MTU_OF_IPV6, LinkKind};
 
-pub(super) struct NeighbourResize {
+pub struct NeighbourResize {
     neighbours: Vec<AttachmentRecord>,
     mtu: u32,
 }
@@ -24,6 +24,19 @@ impl NeighbourResize {
     ) -> Result<Option<Self>> {
         let stays = request.link.name == record.link;
         let requested = request.mtu.map(|mtu| mtu.0).filter(|_| stays);
+        Self::plan_for_mtu(ctx, requested, record)
+    }
+
+    /// The same for the removal of `record`.
+    pub fn plan_removal(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Self>> {
+        Self::plan_for_mtu(ctx, None, record)
+    }
+
+    fn plan_for_mtu(
+        ctx: &Context,
+        requested: Option<u32>,
+        record: &AttachmentRecord,
+    ) -> Result<Option<Self>> {
         if record.kind != LinkKind::Bridge
             || record.own_mtu != Some(true)
             || requested == Some(record.mtu)

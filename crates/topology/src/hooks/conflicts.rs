@@ -6,7 +6,8 @@ use netpipe_attach::attach::compare::blocks_new_link;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Networks;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, Publish, overlap,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, Publish, RouteSpec,
+    overlap,
 };
 use netpipe_tenants::ipam::network;
 
@@ -71,9 +72,16 @@ impl PlacedRequest {
                 .iter()
                 .any(|pool| held.iter().any(|own| overlap(*own, *pool)));
         let has_name = request.ifname.as_ref() == Some(&record.owner.ifname);
+        let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
+        let has_route = request.routes.iter().any(|wanted| {
+            record
+                .routes
+                .iter()
+                .any(|own| route_key(own) == route_key(wanted))
+        });
         let has_port = self.list_kept_ports(record) != record.publish;
         request.target == record.owner.target
-            && (has_name || has_pool || has_port || blocks_new_link(request, record))
+            && (has_name || has_pool || has_route || has_port || blocks_new_link(request, record))
     }
 
     /// The attachment's published ports that the request does not need. Backends of one service share theirs.

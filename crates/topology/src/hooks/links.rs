@@ -7,6 +7,7 @@ use super::project::{HookedProject, group_by_service};
 use super::runs::supersedes;
 use crate::apply::{ExactObject, repairs};
 use netpipe_attach::attach::compare::counterpart;
+use netpipe_attach::attach::neighbour_mtu::NeighbourResize;
 use netpipe_attach::attach::{self, Change, Outcome};
 use netpipe_attach::detach::{self, Which};
 use netpipe_attach::{amend, publish};
@@ -38,8 +39,17 @@ pub(super) fn parse_words(hook: &AttachHook) -> Result<AttachArgs> {
         .map_err(|error| Error::usage(mistake(&error)))
 }
 
+/// Neighbours that have inherited the link's MTU lose it too.
 pub(super) fn detach_link(ctx: &Context, owner: &Owner) -> Result<()> {
-    detach::detach(ctx, &owner.target, &Which::Named(owner.ifname.clone())).map(drop)
+    let Some(record) = ctx.registry()?.attachment(owner)? else {
+        return Ok(());
+    };
+    let remove =
+        || detach::detach(ctx, &owner.target, &Which::Named(owner.ifname.clone())).map(drop);
+    match NeighbourResize::plan_removal(ctx, &record)? {
+        Some(resize) => resize.run_before(ctx, remove),
+        None => remove(),
+    }
 }
 
 /// Whether `-i` has chosen the name of the interface.
@@ -195,7 +205,7 @@ impl HookedProject {
     }
 
     /// Whether only an outdated hook, or none, requests an attachment of the project.
-    fn is_outdated(&self, position: usize, record: &AttachmentRecord) -> bool {
+    pub fn is_outdated(&self, position: usize, record: &AttachmentRecord) -> bool {
         let mut valid = self
             .list_valid_others(position)
             .chain([&self.record.hooks[position]]);
@@ -246,6 +256,11 @@ impl HookedProject {
         });
         let replaced = matching
             .into_iter()
+            .chain(
+                blocking
+                    .clone()
+                    .filter(|record| placed.shares_segment(record)),
+            )
             .chain(blocking)
             .chain(on_segment)
             .find(fits_name);

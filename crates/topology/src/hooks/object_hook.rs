@@ -1,15 +1,16 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
 
+use super::links::detach_link;
 use super::object_set::{ObjectRequest, intersect_objects, subtract_objects, to_shared};
 use super::objects::{filter_existing, list_named};
 use super::project::HookedProject;
 use crate::apply::ExactObject;
-use netpipe_base::Result;
+use netpipe_base::{Kind, Result};
 use netpipe_context::{Context, Origin};
 use netpipe_registry::hooks::HostObject;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, Spot};
-use netpipe_spec::{IfName, TunnelSpec};
+use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
 use netpipe_tenants::users::{ObjectUser, SharedObject, UserQuery};
 
 impl HookedProject {
@@ -75,7 +76,18 @@ impl HookedProject {
 
         let replaced = self.expire_definitions(position, &subject);
         let object = match request {
-            ObjectRequest::Network(name, request) => ExactObject::for_network(ctx, name, *request)?,
+            ObjectRequest::Network(name, mut request) => {
+                // A second hook of the network sets its access lists, which must not lapse until that hook runs.
+                if let Some(current) = ctx
+                    .registry()?
+                    .network(&name)?
+                    .filter(|_| replaced.len() > 1)
+                {
+                    request.spec.inbound = request.spec.inbound.or(current.inbound);
+                    request.spec.outbound = request.spec.outbound.or(current.outbound);
+                }
+                return self.change_network(position, &name, &request);
+            }
             ObjectRequest::Bridge(item) => ExactObject::for_bridge(ctx, *item)?,
             ObjectRequest::Tunnel(spec) => {
                 let unnamed = subtract_objects(&replaced, &list_named(&self.record.hooks));
@@ -89,6 +101,43 @@ impl HookedProject {
             ObjectRequest::DirectRoute(_) | ObjectRequest::Part(_) => return Ok(()),
         };
         object.apply(ctx).map(drop)
+    }
+
+    /// If the network's containers cannot follow, and all have their links from outdated hooks, they are detached first.
+    /// The rest of the run attaches them again.
+    fn change_network(
+        &mut self,
+        position: usize,
+        name: &NetworkName,
+        request: &NetworkRequest,
+    ) -> Result<()> {
+        let ctx = &self.ctx.clone();
+        let change = || {
+            ExactObject::for_network(ctx, name.clone(), request.clone())?
+                .apply(ctx)
+                .map(drop)
+        };
+        let refusal = match change() {
+            Err(error) if error.kind() == Kind::Conflict => error,
+            result => return result,
+        };
+
+        let mut members = self.list_attachments()?;
+        members.retain(|it| it.network.as_ref() == Some(name) && self.is_outdated(position, it));
+        let addresses = ctx.registry()?.taken(Some(name))?;
+        let mut owners = addresses
+            .iter()
+            .filter_map(|(_, _, held)| held.owner.as_ref());
+        if members.is_empty() || owners.any(|owner| members.iter().all(|it| it.owner != *owner)) {
+            return Err(refusal);
+        }
+
+        for member in members {
+            detach_link(ctx, &member.owner)?;
+            self.mark_stale(&member.owner);
+            self.touched.push(member.owner);
+        }
+        change()
     }
 
     /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.

@@ -143,12 +143,7 @@ impl HookSession {
         } = self.enter_hook(ctx, request)?;
         project
             .apply_to_all(position)
-            .map_err(|error| match project.roll_back(before, position) {
-                Ok(()) => error,
-                Err(why) => error.hint(format!(
-                    "not all was rolled back ({why}): netpipe check --repair"
-                )),
-            })
+            .map_err(|error| project.fail_hook(before, position, error))
     }
 
     /// Records a hook that adds objects to the host, and runs its `command`.
@@ -177,10 +172,8 @@ impl HookSession {
         } else {
             project.run_new_command(position, request, command)
         };
-        if result.is_err() {
-            project.record = before;
-        }
-        result.and(project.save())
+        result.map_err(|error| project.fail_hook(before, position, error))?;
+        project.save()
     }
 
     /// Forgets the hooks whose effects another hook has just removed, such as a `detach` in `pre_stop`.
@@ -295,6 +288,15 @@ impl HookedProject {
         Ok(())
     }
 
+    fn fail_hook(&mut self, before: HookRecord, position: usize, error: Error) -> Error {
+        match self.roll_back(before, position) {
+            Ok(()) => error,
+            Err(why) => error.hint(format!(
+                "not all was rolled back ({why}): netpipe check --repair"
+            )),
+        }
+    }
+
     /// Undoes the hook at `position` by applying the earlier hooks again to the interfaces that it has changed.
     fn roll_back(&mut self, before: HookRecord, position: usize) -> Result<()> {
         self.ctx.interrupt.clear();
@@ -309,7 +311,7 @@ impl HookedProject {
             }
         }
         if self.touched.is_empty() {
-            return Ok(());
+            return self.save();
         }
 
         for owner in std::mem::take(&mut self.created) {
