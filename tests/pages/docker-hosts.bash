@@ -28,6 +28,12 @@ on() {
 
 # host NAME ADDRESS: creates a host with netpipe, a running Docker, and a copy of examples/compose.
 host() {
+  host_without_docker "$@"
+  start_docker "$1"
+  on "$1" docker import "$WORK/image.tar" busybox >/dev/null
+}
+
+host_without_docker() {
   mkdir -p "$1"/{bin,etc,.docker/cli-plugins,data/{docker,netpipe},{opt,usr,var/lib}/{upper,work}}
   cp -a /etc/{alternatives,group,ld.so.cache,passwd} "$1/etc"
   [[ ! -d /etc/apparmor.d ]] || cp -a /etc/apparmor* "$1/etc"
@@ -39,8 +45,6 @@ host() {
   ln -s "$NETPIPE_TEST_COMPOSE" "$1/.docker/cli-plugins/docker-compose"
   ln -s /usr/local/bin/netpipe "$1/bin"
   power_on "$1"
-  start_docker "$1"
-  on "$1" docker import "$WORK/image.tar" busybox >/dev/null
 }
 
 # init NAME PROGRAM: a host's first process.

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The site of docs/site.md. `scripts/demo --site` runs this scene too, so people read its output.
-# The store is an external one, because the light kernel cannot run a fabric. SITE_STORE=fabric selects that instead.
+# The store is an external one, because the light kernel cannot run a fabric. site-years.sh has the fabric.
 # shellcheck source=tests/pages/lib.bash
 . "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/pages/docker-hosts.bash
@@ -92,20 +92,14 @@ no_ping_was_lost() {
 say "Three hosts with Docker and Compose, and a shared store"
 for name in "${hosts[@]}"; do host "$name" "192.0.2.${name#h}/24"; done
 block docs/site.md 'h1# cp h1.env'
-if [[ ${SITE_STORE-} == fabric ]]; then
-  # `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` and `join`.
-  token=$(retry block docs/site.md 'h1# netpipe fabric add' 's/add h2 h3/init --json/' | jq -r .token)
-  for name in h2 h3; do retry on "$name" netpipe fabric join "$token"; done
-else
-  ip link set lo up
-  ip address add 192.0.2.9/32 dev switch
-  ip route add 192.0.2.0/29 dev switch
-  start store.log netpipe kv serve --state-dir store --data-dir store/data --listen-client http://192.0.2.9:2379 --insecure
-  for name in "${hosts[@]}"; do
-    echo "$name# netpipe setup --kv http://192.0.2.9:2379"
-    retry on "$name" block docs/site.md 'netpipe setup --kv' >/dev/null
-  done
-fi
+ip link set lo up
+ip address add 192.0.2.9/32 dev switch
+ip route add 192.0.2.0/29 dev switch
+start store.log netpipe kv serve --state-dir store --data-dir store/data --listen-client http://192.0.2.9:2379 --insecure
+for name in "${hosts[@]}"; do
+  echo "$name# netpipe setup --kv http://192.0.2.9:2379"
+  retry on "$name" block docs/site.md 'netpipe setup --kv' >/dev/null
+done
 for name in "${hosts[@]}"; do start_agent "$name"; done
 
 say "Two tenants with one subnet, each in its VLAN"

@@ -236,7 +236,9 @@ fn paths_are_saved_whole_and_secrets_are_roots_alone() {
     let directory = host.directory().display();
     for line in [
         format!("kv-password-file = \"{directory}/secret\""),
-        format!("[member]\ninsecure = true\nkey-file = \"{directory}/key\""),
+        format!(
+            "[member]\nauto-compaction-retention = \"1h\"\ninsecure = true\nkey-file = \"{directory}/key\""
+        ),
     ] {
         assert!(text.contains(&line), "{text}");
     }

@@ -24,6 +24,13 @@ fn ten_quotas_of_history_pass_through_a_fabric() {
 }
 
 #[test]
+fn three_managers_pass_days_366_and_800() {
+    if needs("vxlan") && needs("nftables") {
+        scene("store-years.sh");
+    }
+}
+
+#[test]
 fn status_warns_before_certificates_expire() {
     scene("store-certificates.sh");
 }
