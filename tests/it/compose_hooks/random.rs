@@ -13,7 +13,8 @@ use crate::checkout::{self, provided};
 use crate::model::shrink;
 use crate::support::{Run, needs, setting};
 
-const SHORT_SEED: u64 = 1;
+/// It removes a tunnel, options and a service, among a `stop` and a `restart`.
+const SHORT_SEED: u64 = 10;
 const SHORT_COMPARISONS: usize = 2;
 const LONG_COMPARISONS: usize = 10;
 
