@@ -146,6 +146,19 @@ fn only_a_drop_that_depends_on_a_connection_needs_tracking() {
         ),
         (inet("accept", "ct mark 7 drop"), true),
         (
+            inet("accept", "ct state new meta mark set 7; meta mark 7 drop"),
+            true,
+        ),
+        (inet("drop", "udp dport 5060 accept"), true),
+        (
+            inet("accept", "udp dport 53 drop; udp dport 54 drop"),
+            false,
+        ),
+        (
+            table("ip", "prerouting", "accept", "ct state new drop"),
+            true,
+        ),
+        (
             inet(
                 "accept",
                 "ct state established accept; ip saddr vmap { 10.1.1.1 : drop }",

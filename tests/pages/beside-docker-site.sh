@@ -1,44 +1,55 @@
 #!/usr/bin/env bash
 # The site of docs/site.md with br_netfilter, connection tracking and Docker's own rules, and with fragments, IPv6 and a
-# multicast querier.
-# shellcheck source=tests/pages/site.sh
-. "$(dirname "${BASH_SOURCE[0]}")/site.sh"
+# multicast querier. The emulated machine is too slow for three engines, so h2 gets a copy of h1's rules and runs the
+# hooks' commands for namespaces, and h3 stays off.
+# shellcheck source=tests/pages/lib.bash
+. "$(dirname "$0")/lib.bash"
+# shellcheck source=tests/pages/docker-hosts.bash
+. "$ROOT/tests/pages/docker-hosts.bash"
 
-# filter_bridges HOST: does what Docker before 27.3 does, and shortens the bridge's memory of multicast groups.
-filter_bridges() {
-  on "$1" sysctl -qw net.bridge.bridge-nf-call-{iptables,ip6tables}=1
-  shows MASQUERADE on "$1" iptables -t nat -S
-  on "$1" ip6tables -t nat -A POSTROUTING -s fd17::/64 -j MASQUERADE
-  on "$1" ip link set br0 type bridge mcast_membership_interval 100
-}
+# within HOST NAMESPACE SCRIPT
+within() { on "$1" nsenter "--net=/run/netns/$2" sh -ec "$3"; }
 
-# sends_large_datagrams HOST: there, each tenant gets answers from all of its servers, and the host tracks none of them.
-sends_large_datagrams() {
-  local tenant
-  for tenant in acme emca; do
-    retry inside "$1" "$tenant" "for n in 1 2 3; do ping -c 1 -W 5 -s 4000 10.0.0.\$n; done" >/dev/null
-  done
-  omits '=10\.0\.0\.' on "$1" cat /proc/net/nf_conntrack
-}
+host h1 192.0.2.1/24
+host_without_docker h2 192.0.2.2/24
+ip link set lo up
+ip address add 192.0.2.9/32 dev switch
+ip route add 192.0.2.0/29 dev switch
+start store.log netpipe kv serve --state-dir store --data-dir store/data --listen-client http://192.0.2.9:2379 --insecure
 
-say "Large datagrams cross the trunk"
-for name in "${hosts[@]}"; do filter_bridges "$name"; done
-sends_large_datagrams h1
-
-say "A querier in acme's VLAN leaves emca's IPv6 alone"
-for n in 1 2; do
-  answered on "h$n" netpipe netns add six
-  answered on "h$n" netpipe attach netns:six br0 "fd20::$n/64" --vlan 20
+on h1 iptables-save >rules
+shows MASQUERADE cat rules
+on h2 iptables-restore "$WORK/rules"
+for name in h1 h2; do
+  # As Docker before 27.3 does, with a network that has IPv6.
+  on "$name" sysctl -qw net.bridge.bridge-nf-call-{iptables,ip6tables}=1
+  on "$name" ip6tables -t nat -A POSTROUTING -s fd17::/64 -j MASQUERADE
+  on "$name" cp "$name.env" .env
+  retry on "$name" block docs/site.md 'netpipe setup --kv' >/dev/null
 done
-on h1 sh -ec 'ip netns add router; ip link add router master br0 up type veth peer eth0 netns router'
-answered on h1 netpipe vlan add br0 router 10 --pvid --untagged
-on h1 nsenter --net=/run/netns/router sh -ec 'ip link add lan type bridge mcast_querier 1 \
+start_agent h1
+retry block docs/site.md 'h1# netpipe network add acme'
+retry block docs/site.md 'h1# docker compose up' '1!d'
+retry on h2 sh -c ". ./.env; $(grep -o 'netpipe tunnel add.*' h2/compose/site/compose.yaml)"
+
+# Large datagrams cross the trunk, and no host tracks the tenants' connections.
+for tenant in acme emca; do
+  on h2 ip netns add $tenant
+  retry on h2 netpipe attach netns:$tenant net:$tenant
+  retry shows "^$tenant-h1\$" within h2 $tenant 'timeout 20 busybox wget -qO- 10.0.0.1'
+  retry within h2 $tenant 'busybox ping -c 1 -W 5 -s 4000 10.0.0.1'
+done
+for name in h1 h2; do omits '=10\.0\.0\.' on "$name" cat /proc/net/nf_conntrack; done
+
+# A querier in acme's VLAN leaves emca's IPv6 alone. A snooping bridge would forget its groups within a second.
+for n in 1 2; do
+  on "h$n" sh -ec 'ip link set br0 type bridge mcast_membership_interval 100; ip netns add six'
+  retry on "h$n" netpipe attach netns:six br0 "fd20::$n/64" --vlan 20
+done
+on h2 sh -ec 'ip netns add router; ip link add router master br0 up type veth peer eth0 netns router'
+retry on h2 netpipe vlan add br0 router 10 --pvid --untagged
+within h2 router 'ip link add lan type bridge mcast_querier 1 \
     mcast_startup_query_interval 200 mcast_query_interval 200 mcast_query_response_interval 10
   ip link set eth0 master lan up; ip link set lan up'
-retry on h1 nsenter --net=/run/netns/router grep 'Icmp6InGroupMembQueries.*[2-9]' /proc/net/snmp6
-retry on h1 nsenter --net=/run/netns/six sh -ec 'ip neigh flush all; busybox ping -c 1 -W 5 -s 4000 fd20::2'
-
-say "h3 loses power, and boots again"
-power_cycle h3
-filter_bridges h3
-sends_large_datagrams h3
+retry within h2 router 'grep "Icmp6InGroupMembQueries.*[2-9]" /proc/net/snmp6'
+retry within h1 six 'ip neigh flush all; busybox ping -c 1 -W 5 -s 4000 fd20::2'

@@ -2,7 +2,7 @@
 //!
 //! br_netfilter shows untagged frames to the host's connection tracking and NAT, whatever their VLAN. Fragments are
 //! then reassembled, and not split again if they leave with a tag (`br_nf_post_routing` in
-//! net/bridge/br_netfilter_hooks.c). The table names ports, because Debian 12's kernel lacks `meta ibrpvid`.
+//! net/bridge/br_netfilter_hooks.c). The table names ports, because `meta ibrpvid` needs CONFIG_NFT_BRIDGE_META.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use netpipe_sys::firewall::Term::{
     Accept, AnyHeaderBit, Frame, Header, In, Jump, NoTrack, ToMac, ToOwnMac,
 };
 use netpipe_sys::firewall::{
-    At, Element, End, Family, Field, Layer, NftChain, NftTable, Set, Type, Value,
+    At, Element, End, Family, Field, Layer, NftChain, NftTable, Set, Term, Type, Value,
 };
 use netpipe_sys::link::Link;
 
@@ -50,7 +50,9 @@ pub struct VlanBridge {
     pub has_trunk: bool,
     /// The families in which the host's firewall needs the tracking, so that it stays.
     pub tracked: Vec<Family>,
-    /// The MACs of the host's interfaces on top of the bridge, other than the bridge's own.
+    /// The ports of GRE over IPv6, where [`ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
+    gre6_ports: BTreeSet<String>,
+    /// The host's MACs on the bridge that [`ToOwnMac`] does not cover.
     host_macs: BTreeSet<Mac>,
 }
 
@@ -92,11 +94,17 @@ impl VlanBridge {
 
         let mut host_macs = list_upper_macs(bridge, links);
         host_macs.retain(|mac| Some(*mac) != bridge.mac);
+        let gre6 = links
+            .iter()
+            .filter(|it| it.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&it.name));
+        let gre6_ports = BTreeSet::from_iter(gre6.map(|it| it.name.clone()));
+        host_macs.extend(bridge.mac.filter(|_| !gre6_ports.is_empty()));
         Some(Self {
             link: bridge.clone(),
             ports,
             has_trunk,
             tracked: Vec::new(),
+            gre6_ports,
             host_macs,
         })
     }
@@ -162,6 +170,10 @@ pub fn build_table(bridges: &[VlanBridge]) -> Option<NftTable> {
         rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
         rules.push(vec![is_fragment, port_in(fragments), NoTrack]);
 
+        for port in bridges.iter().flat_map(|it| &it.gre6_ports) {
+            let from = Term::Link(End::Source, port.clone());
+            base.insert(0, vec![from, Frame(12, ether_type.into()), Jump(chain)]);
+        }
         base.push(vec![Frame(12, ether_type.into()), Jump(chain)]);
         chains.push(NftChain::branch(chain, rules));
         sets.extend([all, fragments].map(|name| Set::new(name, &[Type::Link], &[])));

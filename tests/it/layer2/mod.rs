@@ -66,6 +66,8 @@ fn play_seeds(kind: HostKind) {
     let help = Host::new().call_as(program, "tunnel add --help").run();
     let like_0_4 = !help.status(0).out.contains("--trunk");
     let seeds = match (setting("NETPIPE_TEST_SEED"), setting("NETPIPE_TEST_ROUNDS")) {
+        // The emulated machine needs minutes for each.
+        (None, None) if kind == HostKind::WithDocker => SEEDS[..1].to_vec(),
         (None, None) => SEEDS.to_vec(),
         (first, rounds) => {
             Vec::from_iter((first.unwrap_or(1)..).take(rounds.unwrap_or(1) as usize))

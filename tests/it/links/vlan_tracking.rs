@@ -42,9 +42,12 @@ fn the_table_follows_the_ports_and_goes_with_the_last() {
     attach(&host, 2, 1);
     assert_eq!(list_ports(&host, "ports4"), ["end1"]);
 
+    host.sh("ip link add link br0 name own address 02:00:00:00:00:99 type vlan id 5");
     host.netpipe("tunnel add vxlan wan --vni 7 --remote 192.0.2.2 --bridge br0 --trunk 1,10")
         .status(0);
     assert_eq!(list_ports(&host, "fragments6"), ["end2"]);
+    host.try_sh("nft list ruleset")
+        .stdout_has("ether daddr 02:00:00:00:00:99 accept");
 
     host.sh(r#"set -e; saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
     host.netpipe("check").status(0);
@@ -104,6 +107,17 @@ fn beside_docker_a_vlan_keeps_its_datagrams_and_the_host_its_rules() {
     scene::docker_with_nat(second);
 
     await_large_pings(&client, 2);
+
+    // The kernel takes each frame from GRE over IPv6 for one to the host.
+    for (host, remote) in [(first, "fd00:2::2"), (second, "fd00:1::2")] {
+        host.netpipe(format!(
+            "tunnel add gretap six --remote {remote} --bridge br0 --vlan 30"
+        ))
+        .status(0);
+    }
+    attach(second, 5, 30);
+    await_large_pings(&attach(first, 4, 30), 5);
+
     assert_not_translated(first, &client, &neighbour);
     assert_gateway_is_tracked(first, &client);
     assert_stateful_rules_apply(first, &client, &neighbour);
@@ -131,18 +145,14 @@ fn assert_not_translated(host: &Host, client: &Container, neighbour: &Container)
     host.sh("ip address del 10.0.0.3/32 dev lo; ip address del fd10::3/128 dev lo");
 }
 
-/// The gateway has its own MAC, and the router beyond it can answer only masqueraded packets.
+/// The router beyond the host can answer only masqueraded packets.
 fn assert_gateway_is_tracked(host: &Host, client: &Container) {
-    host.sh(
-        "set -e; ip link add gateway link br0 address 02:00:00:00:00:99 up type vlan id 10
+    host.sh("set -e; ip link add gateway link br0 up type vlan id 10
         ip address add 10.0.0.254/24 dev gateway; sysctl -qw net.ipv4.ip_forward=1
         iptables -t nat -A POSTROUTING -s 10.0.0.0/24 -o up0 -j MASQUERADE
         iptables -I FORWARD -m conntrack --ctstate ESTABLISHED -j ACCEPT
-        iptables -I FORWARD -i gateway -m conntrack --ctstate NEW -j ACCEPT",
-    );
+        iptables -I FORWARD -i gateway -m conntrack --ctstate NEW -j ACCEPT");
     host.netpipe("vlan add br0 br0 10").status(0);
-    // The bridge would also flood these frames, and br_netfilter would settle their NAT for the flooded copy.
-    host.sh("bridge fdb add 02:00:00:00:00:99 dev br0 vlan 10 self permanent");
     host.sh(r#"set -e; saved=$(nft list ruleset bridge); nft flush ruleset bridge; echo "$saved" | nft -f -"#);
 
     client.sh("set -e; ip route add default via 10.0.0.254; ping -n -c 1 -w 30 192.0.1.1; ping -n -c 1 -w 30 -s 3000 192.0.1.1");

@@ -25,7 +25,8 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
             let detail = format!(
                 "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
             );
-            let fix = "apply the host's rules to tagged frames too: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1 && netpipe check --repair";
+            let fix = "if the host's filters and NAT may apply to the tagged frames of all bridges, run this, and save the setting \
+                in /etc/sysctl.d: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1 && netpipe check --repair";
             findings.push(Code::VlanTracked.about(name, detail).fix(fix));
         }
     }
@@ -41,7 +42,9 @@ fn explain_lost_datagrams(bridge: &VlanBridge, has_table: bool) -> Result<Option
             continue;
         }
         if bridge.tracked.contains(&family) {
-            return Ok(Some("the firewall has stateful rules for them"));
+            return Ok(Some(
+                "the firewall has stateful rules or allowed ports for them",
+            ));
         }
         if !has_table && !vlan_tracking::is_supported() {
             return Ok(Some(

@@ -3,7 +3,7 @@
 use ipnetwork::IpNetwork;
 
 use super::flow::Flow;
-use super::walk::{Met, STATEFUL_MATCHES};
+use super::walk::{DATAGRAM_MATCHES, Met, STATEFUL_MATCHES};
 use crate::firewall::Verdict;
 use crate::firewall::others::covers;
 
@@ -17,11 +17,12 @@ pub(super) fn meet(rule: &str, flow: &Flow) -> Option<Met> {
         let option = words.next()?;
         let value = words.next_if(|word| option == "--comment" || !word.starts_with(['-', '!']));
         let verdict = match (option, value.unwrap_or_default()) {
-            ("-m", name) if STATEFUL_MATCHES.contains(&name) => {
-                met.is_stateful = true;
+            ("-m", name) => {
+                met.is_stateful |= STATEFUL_MATCHES.contains(&name);
+                met.reads_transport_header |= DATAGRAM_MATCHES.contains(&name);
                 continue;
             }
-            ("-m" | "--comment", _) => continue,
+            ("--comment", _) => continue,
             ("-j", "ACCEPT" | "NFQUEUE") => Verdict::Accept,
             ("-j", "DROP" | "REJECT") => Verdict::Drop,
             ("-j", "RETURN") => Verdict::Return,

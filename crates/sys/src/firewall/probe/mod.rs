@@ -20,7 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::nfchain::{self, BaseChain};
 use super::nft::Nft;
 use super::uapi::*;
-use super::{Backend, Family, Verdict, legacy, state};
+use super::{At, Backend, Family, Verdict, legacy, state};
 use crate::link::NfCall;
 use crate::netlink::attribute::Writer;
 use netpipe_base::Result;
@@ -111,12 +111,31 @@ impl Probe {
             ..new.clone()
         };
 
+        if let Entry::Vacant(place) = self.legacy.entry(family) {
+            // Rules that cannot be read may be stateful.
+            let Ok(listing) = legacy::listing(family) else {
+                return Ok(true);
+            };
+            place.insert(listing.unwrap_or_default());
+        }
+        let mut bases = self.bases.clone();
+        bases.retain(|base| {
+            [NFPROTO_INET, family.nfproto()].contains(&base.family)
+                && [At::Prerouting, At::Forward, At::Postrouting]
+                    .map(|at| at as u32)
+                    .contains(&base.hook)
+        });
+
         let mut is_found = false;
+        let mut visit = |_: Backend, base: &BaseChain, walk: Walk<Rules<'_>>| -> Result<()> {
+            is_found |= stateful::needs_tracking(walk.rules, &base.name, base.drops)?;
+            Ok(())
+        };
         for flow in [new.answers(), new, untracked] {
-            self.each_table(&flow, NfCall::default(), |_, base, walk| {
-                is_found |= stateful::needs_tracking(walk.rules, &base.name, base.drops)?;
-                Ok(())
-            })?;
+            for base in &bases {
+                self.in_nft(base, &flow, &mut visit)?;
+            }
+            self.in_legacy(&flow, &mut visit)?;
         }
         Ok(is_found)
     }

@@ -6,7 +6,7 @@
 use std::cmp::Ordering;
 
 use super::flow::{Flow, Service};
-use super::walk::{Met, STATEFUL_MATCHES};
+use super::walk::{DATAGRAM_MATCHES, Met, NO_CHAIN, STATEFUL_MATCHES};
 use super::xt_match;
 use crate::firewall::Verdict;
 use crate::firewall::term::IPS_DST_NAT;
@@ -49,6 +49,7 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
         let element = Attributes(element);
         let data = element.inside(NFTA_EXPR_DATA).unwrap_or(Attributes(&[]));
         met.is_stateful |= is_stateful(element);
+        met.reads_transport_header |= reads_transport_header(element);
         let mut ends = None;
         match element.string(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
@@ -97,7 +98,19 @@ pub(super) fn meet(rule: &[u8], flow: &Flow, sees_ports: bool, sets: Sets<'_>) -
             return Some(Met { verdict, ..met });
         }
     }
-    None
+    let verdict = Verdict::Jump(NO_CHAIN.into());
+    (flow.is_any_packet && met.is_stateful).then_some(Met { verdict, ..met })
+}
+
+fn reads_transport_header(expression: Attributes<'_>) -> bool {
+    let data = expression.inside(NFTA_EXPR_DATA).unwrap_or(Attributes(&[]));
+    match expression.string(NFTA_EXPR_NAME) {
+        Some("match") => data
+            .string(NFTA_MATCH_NAME)
+            .is_some_and(|name| DATAGRAM_MATCHES.contains(&name)),
+        Some("payload") => data.be32(NFTA_PAYLOAD_BASE) == Some(NFT_PAYLOAD_TRANSPORT_HEADER),
+        _ => false,
+    }
 }
 
 /// Whether an expression reads the packet's connection.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::walk::Met;
+use super::walk::{Met, NO_CHAIN};
 use crate::firewall::Verdict;
 use netpipe_base::Result;
 
@@ -21,7 +21,15 @@ pub(super) fn needs_tracking(
     base: &str,
     policy_drops: bool,
 ) -> Result<bool> {
-    let summary = summarize_chain(&mut read_rules, base, &mut BTreeMap::new())?;
+    let empty = ChainSummary {
+        may_return: true,
+        ..ChainSummary::default()
+    };
+    let summary = summarize_chain(
+        &mut read_rules,
+        base,
+        &mut [(NO_CHAIN.into(), empty)].into(),
+    )?;
     Ok(
         summary.may_drop_by_state
             || policy_drops && summary.may_return && summary.has_stateful_rule,
@@ -55,6 +63,8 @@ fn summarize_chain(
         summary.may_drop_by_state |=
             target.may_drop_by_state || summary.has_stateful_rule && target.may_drop;
         summary.has_stateful_rule |= target.has_stateful_rule;
+        // An exception for a port covers a datagram's later fragments only if connection tracking has reassembled it.
+        summary.has_stateful_rule |= rule.reads_transport_header && !target.may_drop;
         summary.may_drop |= target.may_drop;
 
         if target.may_return && matches!(rule.verdict, Verdict::Jump(_)) {

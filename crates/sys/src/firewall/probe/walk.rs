@@ -19,6 +19,12 @@ pub(super) const STATEFUL_MATCHES: [&str; 7] = [
     "helper",
 ];
 
+/// The matches that read a header of a datagram, which later fragments lack.
+pub(super) const DATAGRAM_MATCHES: [&str; 4] = ["udp", "multiport", "icmp", "icmp6"];
+
+/// The target of a stateful rule without a verdict, which may mark a packet for a later rule.
+pub(super) const NO_CHAIN: &str = "";
+
 /// A rule with a verdict that the packet may match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Met {
@@ -27,6 +33,7 @@ pub(super) struct Met {
     pub(super) has_condition: bool,
     /// Whether a condition reads the packet's connection.
     pub(super) is_stateful: bool,
+    pub(super) reads_transport_header: bool,
     /// The number of the last earlier rule of its chain that may stop any packet, or 0.
     pub(super) behind: usize,
 }
@@ -38,6 +45,7 @@ impl Met {
             is_certain: true,
             has_condition: false,
             is_stateful: false,
+            reads_transport_header: false,
             behind: 0,
         }
     }
