@@ -97,14 +97,14 @@ an_access_list_in_a_second_hook_never_lapses() {
   local services=web
   create_host
   here netpipe network add lab --tenant lab --subnet 10.5.0.0/24
-  up 'attach web net:lab 10.5.0.5/24' 'attach web net:lab --in 8080'
+  up 'attach web net:lab 10.5.0.5/24' "attach web net:lab --in '8080 from any'"
 
-  fails up 'attach web net:lab 10.5.0.5/24 --alias www' '!false' 'attach web net:lab --in 8080'
+  fails up 'attach web net:lab 10.5.0.5/24 --alias www' '!false' "attach web net:lab --in '8080 from any'"
   shows www here netpipe export
   shows 8080 here netpipe export
 
   # The second hook alone would give a replica a link.
-  services=web=2 up 'attach web net:lab 10.5.0.5/24 --alias www' 'attach web net:lab --in 9090'
+  services=web=2 up 'attach web net:lab 10.5.0.5/24 --alias www' "attach web net:lab --in '9090 from any'"
   shows 9090 here netpipe export
   has shop-web-2 ''
 

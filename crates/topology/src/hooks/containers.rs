@@ -93,9 +93,11 @@ impl HookedProject {
             return Ok(None);
         };
 
-        for hook in &self.record.hooks[..=position] {
-            let is_sibling =
-                !hook.expired && hook.run.number >= own.run.number && hook.target() == own.target();
+        for (index, hook) in self.record.hooks.iter().enumerate() {
+            // An edited hook is recorded behind the hooks that its run has yet to repeat.
+            let comes_first = hook.run.number > own.run.number
+                || hook.run.number == own.run.number && index <= position;
+            let is_sibling = comes_first && !hook.expired && hook.target() == own.target();
             if let Some(args) = hook
                 .as_attach()
                 .filter(|_| is_sibling)
