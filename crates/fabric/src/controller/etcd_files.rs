@@ -3,22 +3,33 @@
 use std::io::read_to_string;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use netpipe_base::Result;
 use netpipe_context::Remote;
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{File, Membership};
 use netpipe_registry::fabric;
-use netpipe_store::certificate::{find_chain_expiry, parse_certificates};
+
+/// An attempt takes seconds, in which the controller does nothing else.
+const RETRY_AFTER: Duration = Duration::from_secs(30);
+
+pub(super) struct RefusedFiles {
+    changes: Vec<(File, String)>,
+    at: Instant,
+}
 
 /// Copies changed files only if etcd accepts them: the key may not be written yet, and on a host that has joined, the
 /// same path may have another purpose.
-pub(super) fn copy_renewed_files(state_dir: &Path, own: &Membership) -> Result<()> {
+pub(super) fn copy_renewed_files(
+    state_dir: &Path,
+    own: &Membership,
+    refused: &mut Option<RefusedFiles>,
+) -> Result<()> {
     let Some(etcd) = &own.etcd else {
         return Ok(());
     };
-    let current = own.remote(state_dir, File::Certificate)?;
-    let mut renewed = current.clone();
+    let mut renewed = own.remote(state_dir, File::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
     for (copy, source, used) in [
@@ -30,7 +41,13 @@ pub(super) fn copy_renewed_files(state_dir: &Path, own: &Membership) -> Result<(
             &mut tls.cert,
         ),
     ] {
-        if let Some(text) = source.as_ref().and_then(|path| read_trusted_file(path))
+        // The administrator may have changed the copy instead, as to add the next CA.
+        let is_newer =
+            |path: &&Path| read_change_time(path) >= read_change_time(&copy.path(state_dir));
+        if let Some(text) = source
+            .as_deref()
+            .filter(is_newer)
+            .and_then(read_trusted_file)
             && copy.find(state_dir)?.as_ref() != Some(&text)
         {
             used.clone_from(source);
@@ -38,10 +55,15 @@ pub(super) fn copy_renewed_files(state_dir: &Path, own: &Membership) -> Result<(
         }
     }
 
-    // The administrator may have renewed the copy instead.
-    let is_outdated =
-        || read_expiry(&renewed) < read_expiry(&current) && reaches_fabric(&current, own);
-    if changes.is_empty() || is_outdated() || !reaches_fabric(&renewed, own) {
+    let is_known = |it: &RefusedFiles| it.changes == changes && it.at.elapsed() < RETRY_AFTER;
+    if changes.is_empty() || refused.as_ref().is_some_and(is_known) {
+        return Ok(());
+    }
+    if !reaches_fabric(&renewed, own) {
+        *refused = Some(RefusedFiles {
+            changes,
+            at: Instant::now(),
+        });
         return Ok(());
     }
     changes
@@ -57,9 +79,8 @@ fn read_trusted_file(path: &Path) -> Option<String> {
     is_trusted.then(|| read_to_string(file))?.ok()
 }
 
-fn read_expiry(remote: &Remote) -> Option<u64> {
-    let pem = std::fs::read(remote.access.tls.cert.as_ref()?).ok()?;
-    find_chain_expiry(&parse_certificates(pem))
+fn read_change_time(path: &Path) -> Option<(i64, i64)> {
+    path.metadata().ok().map(|it| (it.ctime(), it.ctime_nsec()))
 }
 
 fn reaches_fabric(remote: &Remote, own: &Membership) -> bool {

@@ -56,6 +56,7 @@ struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
     etcd: Option<Remote>,
+    refused_files: Option<etcd_files::RefusedFiles>,
     wake: SyncSender<()>,
     view: Option<View>,
     /// The last known hosts.
@@ -100,6 +101,7 @@ pub fn run(options: &HostOptions, interrupt: &Interrupt) -> Result<()> {
         state_dir,
         etcd,
         wake,
+        refused_files: None,
         view: None,
         hosts,
         member: None,
@@ -192,7 +194,9 @@ impl Controller {
         }
         let mut errors = Vec::new();
         errors.extend(self.follow_address(&mut own).err());
-        errors.extend(etcd_files::copy_renewed_files(&self.state_dir, &own).err());
+        errors.extend(
+            etcd_files::copy_renewed_files(&self.state_dir, &own, &mut self.refused_files).err(),
+        );
         errors.extend(self.renew(&own).err());
         errors.extend(self.keep_member(&mut own).err());
         let pause = self.follow_store(&mut own).unwrap_or_else(|error| {

@@ -70,7 +70,10 @@ fn add_retention(mut member: MemberSettings, former: Option<&MemberSettings>) ->
     let is_chosen =
         counts_revisions || member.contains_key(KEY) || member.contains_key("config-file");
     let has_default = |former: &MemberSettings| former.get(KEY).is_some_and(|it| it == DEFAULT);
-    if !is_chosen && former.is_none_or(has_default) {
+    let has_data = member
+        .get("data-dir")
+        .is_some_and(|it| std::path::Path::new(it).join("member.json").exists());
+    if !is_chosen && former.map_or(!has_data, has_default) {
         member.insert(KEY, DEFAULT.into());
     }
     member

@@ -62,5 +62,9 @@ pub async fn defragment(remote: Result<Remote>) -> Result<()> {
             .defragment(pb::DefragmentRequest {})
             .await
     };
-    remote.in_time(remote.call(call)).await.map(drop)
+    // After a timeout, the next member would stop answering while this one still does not.
+    remote
+        .within_the_given_time(remote.call(call))
+        .await
+        .map(drop)
 }

@@ -7,6 +7,9 @@ use super::Node;
 use crate::config::Compaction;
 use crate::{Change, Command};
 
+/// A compaction may wait for a full disk for ever, and its callers must not.
+const MAX_WAIT: Duration = Duration::from_secs(4);
+
 impl Node {
     /// Whether three quarters of the quota are used, and the member may drop history.
     fn needs_room(&self) -> bool {
@@ -18,10 +21,20 @@ impl Node {
         !keeps_all && machine.count_used_bytes() > machine.quota() / 4 * 3
     }
 
-    /// Compacts until half of the quota is free, or no history is left.
     pub async fn make_room(&self) {
+        if self.needs_room() && !self.inner.machine.waits_for_disk() {
+            let _ = tokio::time::timeout(MAX_WAIT, self.compact_early()).await;
+        }
+    }
+
+    /// Drops as little history as is needed.
+    async fn compact_early(&self) {
         let machine = &self.inner.machine;
         let mut left_last_time = self.inner.used_after_compaction.lock().await;
+        // An earlier compaction may not have freed its space yet.
+        if machine.sweep().await.is_err() {
+            return;
+        }
         // If the current keys themselves take the room, a compaction at each write would only break the watches.
         let is_futile = machine.count_used_bytes().abs_diff(*left_last_time) < machine.quota() / 32;
         if !self.needs_room() || is_futile {
@@ -40,7 +53,7 @@ impl Node {
                 return;
             }
             tracing::info!("compacted up to revision {oldest} to stay within the quota");
-            if machine.count_used_bytes() <= machine.quota() / 2 {
+            if !self.needs_room() {
                 break;
             }
         }

@@ -71,7 +71,11 @@ impl Health {
                 Extent::OwnView => Ok(Answers::default()),
                 _ => others::ask(&open()?, silent),
             });
-            let remote = ctx.records.remote();
+            // A member that is off would delay each command that only adds warnings.
+            let remote = ctx
+                .records
+                .remote()
+                .filter(|_| extent != Extent::WithoutRecords);
             let inspecting = remote.map(|it| scope.spawn(|| it.access.inspect_members()));
             let (mut own, services) = examine(ctx, places, extent);
 
