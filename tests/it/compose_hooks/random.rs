@@ -47,7 +47,7 @@ fn a_long_run_with_container_names() {
 }
 
 #[test]
-fn release_0_5_fails_the_short_run() {
+fn release_0_5_breaks_both_rules() {
     let programs = ScenePrograms {
         netpipe: provided(RELEASE_0_5),
         compose: COMPOSE_5,
@@ -57,7 +57,8 @@ fn release_0_5_fails_the_short_run() {
         return;
     }
 
-    let steps = draw_steps(SHORT_SEED, SHORT_COMPARISONS);
+    // With the short run's seed, that release's `up` fails before anything is compared.
+    let steps = draw_steps(11, SHORT_COMPARISONS);
     for (targets, rule) in [
         (
             HookTargets::Services,
