@@ -58,7 +58,7 @@ fn release_0_5_breaks_both_rules() {
     }
 
     // With the short run's seed, that release's `up` fails before anything is compared.
-    let steps = draw_steps(11, SHORT_COMPARISONS);
+    let steps = draw_steps(7, SHORT_COMPARISONS);
     for (targets, rule) in [
         (
             HookTargets::Services,
