@@ -7,6 +7,8 @@
 # shellcheck source=tests/pages/docker-hosts.bash
 . "$ROOT/tests/pages/docker-hosts.bash"
 
+RETRY_SECONDS=400
+
 # within HOST NAMESPACE SCRIPT
 within() { on "$1" nsenter "--net=/run/netns/$2" sh -ec "$3"; }
 
@@ -27,7 +29,7 @@ for name in h1 h2; do
   on "$name" cp "$name.env" .env
   retry on "$name" block docs/site.md 'netpipe setup --kv' >/dev/null
 done
-start_agent h1
+# No agent runs, so the commands alone must get it right.
 retry block docs/site.md 'h1# netpipe network add acme'
 retry block docs/site.md 'h1# docker compose up' '1!d'
 retry on h2 sh -c ". ./.env; $(grep -o 'netpipe tunnel add.*' h2/compose/site/compose.yaml)"
