@@ -18,8 +18,7 @@ use netpipe_sys::{bridge_vlan, sysctl};
 /// An attempt is repeated only if another process has changed ports or the table meanwhile.
 const ATTEMPTS: usize = 16;
 
-/// Whether br_netfilter handles tagged frames too. It then splits datagrams again, and the administrator wants VLANs
-/// to pass the host's rules.
+/// Whether br_netfilter handles tagged frames too. The administrator then wants VLANs to pass the host's rules.
 pub fn are_tags_filtered() -> bool {
     sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
 }

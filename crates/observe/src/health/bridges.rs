@@ -21,36 +21,48 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
             findings.push(Code::MulticastSnooping.about(name, detail).fix(fix));
         }
 
-        if let Some(cause) = explain_lost_datagrams(bridge, tracking.table.is_some())? {
+        if let Some((cause, fix)) = explain_lost_datagrams(bridge, tracking.table.is_some())? {
             let detail = format!(
                 "the trunks of `{name}` lose datagrams above the MTU: br_netfilter tracks its VLANs, because {cause}"
             );
-            let fix = "if the host's filters and NAT may apply to the tagged frames of all bridges, run this, and save the setting \
-                in /etc/sysctl.d: sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=1 && netpipe check --repair";
             findings.push(Code::VlanTracked.about(name, detail).fix(fix));
         }
     }
     Ok(findings)
 }
 
-fn explain_lost_datagrams(bridge: &VlanBridge, has_table: bool) -> Result<Option<&'static str>> {
-    if !bridge.has_trunk || vlan_tracking::are_tags_filtered() {
-        return Ok(None);
-    }
-    for family in Family::ALL {
-        if !firewall::is_bridge_filtered(family, bridge.link.nf_call)? {
+/// The cause and its remedy.
+fn explain_lost_datagrams(
+    bridge: &VlanBridge,
+    has_table: bool,
+) -> Result<Option<(&'static str, String)>> {
+    let name = &bridge.link.name;
+    for (family, program) in [(Family::V4, "iptables"), (Family::V6, "ip6tables")] {
+        if !bridge.has_trunk || !firewall::is_bridge_filtered(family, bridge.link.nf_call)? {
             continue;
         }
-        if bridge.tracked.contains(&family) {
-            return Ok(Some(
+        let (cause, command) = if vlan_tracking::are_tags_filtered() {
+            (
+                "it is set to filter tagged frames",
+                "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0".into(),
+            )
+        } else if bridge.tracked.contains(&family) {
+            (
                 "the firewall has stateful rules or allowed ports for them",
-            ));
-        }
-        if !has_table && !vlan_tracking::is_supported() {
-            return Ok(Some(
+                format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT"),
+            )
+        } else if !has_table && !vlan_tracking::is_supported() {
+            (
                 "the kernel lacks CONFIG_NF_TABLES_BRIDGE or CONFIG_NFT_CT",
-            ));
-        }
+                format!("sysctl -w net.bridge.bridge-nf-call-{program}=0"),
+            )
+        } else {
+            continue;
+        };
+        let fix = format!(
+            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && netpipe check --repair"
+        );
+        return Ok(Some((cause, fix)));
     }
     Ok(None)
 }
