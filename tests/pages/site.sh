@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The site of docs/site.md. `scripts/demo --site` runs this scene too, so people read its output.
-# The store is an external one, because the light kernel cannot run a fabric. store-years.sh has the fabric.
+# The store is an external one, because the light kernel cannot run a fabric. site-years.sh has the fabric.
 # shellcheck source=tests/pages/lib.bash
 . "$(dirname "${BASH_SOURCE[0]}")/lib.bash"
 # shellcheck source=tests/pages/docker-hosts.bash

@@ -16,8 +16,7 @@ WRAPPER
 chmod +x bin/netpipe
 PATH=$WORK/bin:$PATH
 
-# `fabric add` needs systemd and an SSH server; tests/boot/ssh has those. It runs `init` and `join`.
-token=$(block docs/site.md 'h1# netpipe fabric add' 's/add h2 h3/init --json/' | jq -r .token)
+token=$(on h1 netpipe fabric init --json | jq -r .token)
 for name in h2 h3; do retry on "$name" netpipe fabric join "$token"; done
 for name in h1 h2 h3; do agent "$name"; done
 retry shows '^3$' on h1 sh -c 'netpipe fabric status | grep -c voter'

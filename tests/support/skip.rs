@@ -34,6 +34,10 @@ pub fn has(feature: &str) -> bool {
         }
         return has;
     }
+    // Only in scripts/vm may a test set the clock.
+    if feature == "own_clock" {
+        return std::env::var_os("NETPIPE_TEST_GUEST").is_some();
+    }
     if feature == "cgroup_v1" {
         let host = Host::new();
         let mount = "mkdir /run/devices && mount -t cgroup -o devices none /run/devices";

@@ -39,6 +39,7 @@ pub fn scene(name: &str) {
         "NETPIPE_TEST_COMPOSE",
         "NETPIPE_ENGINE_PATH",
         "NETPIPE_TEST_ETCD35",
+        "NETPIPE_TEST_GUEST",
         "NETPIPE_TEST_SEED",
         "NETPIPE_TEST_ROUNDS",
     ];

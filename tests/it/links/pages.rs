@@ -99,6 +99,14 @@ fn the_site_raises_no_alarm_during_ordinary_work() {
 }
 
 #[test]
+fn the_site_lasts_for_years() {
+    provided("NETPIPE_TEST_COMPOSE");
+    if needs("own_clock") && needs("nftables") {
+        scene("site-years.sh");
+    }
+}
+
+#[test]
 fn a_docker_network_of_the_site_resolves_its_own_tenant() {
     provided("NETPIPE_TEST_COMPOSE");
     if needs("nftables") {
