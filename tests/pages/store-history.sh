@@ -31,5 +31,5 @@ for round in {1..25}; do
 done >/dev/null
 
 omits . on h1 netpipe kv alarm list
-retry omits 'full' on h1 netpipe status
+retry omits store-full on h1 netpipe status --json
 on h1 netpipe kv status --json | tee /dev/stderr | jq -e "all(.members[]; .db_size < 5 * $quota)"

@@ -11,24 +11,20 @@ use crate::{Change, Command};
 const MAX_WAIT: Duration = Duration::from_secs(4);
 
 impl Node {
-    /// Whether three quarters of the quota are used, and the member may drop history.
-    fn needs_room(&self) -> bool {
+    /// Compacts only if `bytes` more would not fit, because clients may rely on the retention until then.
+    pub async fn make_room(&self, bytes: usize) {
         let machine = &self.inner.machine;
         let keeps_all = matches!(
             self.inner.config.compaction,
             Compaction::Off | Compaction::Periodic(Duration::ZERO)
         );
-        !keeps_all && machine.count_used_bytes() > machine.quota() / 4 * 3
-    }
-
-    pub async fn make_room(&self) {
-        if self.needs_room() && !self.inner.machine.waits_for_disk() {
-            let _ = tokio::time::timeout(MAX_WAIT, self.compact_early()).await;
+        if !keeps_all && !machine.has_room(bytes) && !machine.waits_for_disk() {
+            let _ = tokio::time::timeout(MAX_WAIT, self.compact_early(bytes)).await;
         }
     }
 
-    /// Drops as little history as is needed.
-    async fn compact_early(&self) {
+    /// Drops the oldest history, until a quarter of the quota is free.
+    async fn compact_early(&self, bytes: usize) {
         let machine = &self.inner.machine;
         let mut left_last_time = self.inner.used_after_compaction.lock().await;
         // An earlier compaction may not have freed its space yet.
@@ -37,7 +33,7 @@ impl Node {
         }
         // If the current keys themselves take the room, a compaction at each write would only break the watches.
         let is_futile = machine.count_used_bytes().abs_diff(*left_last_time) < machine.quota() / 32;
-        if !self.needs_room() || is_futile {
+        if machine.has_room(bytes) || is_futile {
             return;
         }
 
@@ -48,12 +44,13 @@ impl Node {
                 return;
             };
             let oldest = revision - (revision - compacted) / divisor;
-            let proposed = self.propose(Command::own(Change::Compact(oldest))).await;
-            if proposed.is_err() || machine.sweep().await.is_err() {
+            // Another member may have been faster, which frees the same space.
+            let _ = self.propose(Command::own(Change::Compact(oldest))).await;
+            if machine.sweep().await.is_err() {
                 return;
             }
             tracing::info!("compacted up to revision {oldest} to stay within the quota");
-            if !self.needs_room() {
+            if machine.has_room(bytes) && machine.count_used_bytes() <= machine.quota() / 4 * 3 {
                 break;
             }
         }

@@ -67,7 +67,7 @@ impl Node {
         let revision = machine.last_stored();
         if revision != *seen {
             *seen = revision;
-            self.make_room().await;
+            self.make_room(0).await;
             let is_told = |alarm: &Alarm| alarm.kind == AlarmKind::NoSpace;
             if !machine.has_room(0) && !machine.alarms().iter().any(is_told) {
                 // It is tried again with the next change.

@@ -173,7 +173,7 @@ impl Services {
         if self.node.machine().has_room(bytes) {
             return Ok(());
         }
-        self.node.make_room().await;
+        self.node.make_room(bytes).await;
         if self.node.machine().has_room(bytes) {
             return Ok(());
         }

@@ -7,7 +7,6 @@ use netpipe_registry::keys;
 use netpipe_store::access::MemberInspection;
 use netpipe_store::{RangeRequest, format_space_remedy};
 
-/// A member with a retention makes room by itself at 75 %.
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
 pub fn check_capacity(ctx: &Context, members: &[MemberInspection]) -> Option<Finding> {
