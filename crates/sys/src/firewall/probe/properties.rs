@@ -74,8 +74,12 @@ fn condition(list: &mut Writer, flow: &Flow, draw: &mut Draw<'_>) -> String {
         }
         _ => {
             let port: u16 = draw.pick(&[53, 67, 80]);
+            let protocol = draw.pick(&["tcp", "udp"]);
             payload(list, 2, 2, 2);
-            (format!("--dport {port}"), port.to_be_bytes().into())
+            (
+                format!("--dport {port} -m {protocol}"),
+                port.to_be_bytes().into(),
+            )
         }
     };
     let (sign, operation) = draw.pick(&[("", 0), ("! ", 1)]);

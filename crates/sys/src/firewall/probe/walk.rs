@@ -20,7 +20,7 @@ pub(super) const STATEFUL_MATCHES: [&str; 7] = [
 ];
 
 /// The matches that read a header of a datagram, which later fragments lack.
-pub(super) const DATAGRAM_MATCHES: [&str; 4] = ["udp", "multiport", "icmp", "icmp6"];
+pub(super) const DATAGRAM_MATCHES: [&str; 5] = ["tcp", "udp", "multiport", "icmp", "icmp6"];
 
 /// The target of a stateful rule without a verdict, which may mark a packet for a later rule.
 pub(super) const NO_CHAIN: &str = "";
