@@ -7,14 +7,15 @@ use crate::orphans::run;
 use netpipe_attach::check::Checker;
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
-use netpipe_exec::vlan_tracking::{self, VlanTracking};
+use netpipe_exec::vlan_tracking;
 use netpipe_plan::kind::bridge::stop_snooping;
-use netpipe_plan::vlan_tracking::TABLE;
+use netpipe_resolve::vlan_bridges::{TABLE, VlanTracking};
 use netpipe_spec::IfName;
 
 pub(super) struct Bridging {
-    /// Snooping rarely harms a bridge without VLANs. So there it is repaired, but fails no `check` after an upgrade.
-    pub includes_plain_bridges: bool,
+    /// Releases up to 0.5.0 left snooping on, and wrote no table. Both are repaired, and `status` warns where they do
+    /// harm, but they must fail no `check` after an upgrade.
+    pub repairs: bool,
 }
 
 /// The bridges that a repair may concern.
@@ -30,9 +31,7 @@ fn list_bridges(ctx: &Context) -> Result<Vec<IfName>> {
 impl Bridging {
     /// The agent's object, if the host has such a bridge.
     pub fn find(ctx: &Context) -> Result<Option<Self>> {
-        Ok((!list_bridges(ctx)?.is_empty()).then_some(Self {
-            includes_plain_bridges: true,
-        }))
+        Ok((!list_bridges(ctx)?.is_empty()).then_some(Self { repairs: true }))
     }
 }
 
@@ -49,12 +48,12 @@ impl Object for Bridging {
         let tracking = VlanTracking::read(&mut checker.ctx.host_netlink()?)?;
         let mut lines = Vec::new();
         for link in &tracking.links {
-            if (link.vlan_filtering || self.includes_plain_bridges) && stop_snooping(link).is_some()
-            {
+            if self.repairs && stop_snooping(link).is_some() {
                 lines.push(format!("`{}` has multicast snooping on", link.name));
             }
         }
-        if tracking.is_outdated() {
+        if (self.repairs || tracking.table.is_some()) && vlan_tracking::is_table_outdated(&tracking)
+        {
             lines.push(format!("the table `{TABLE}`, which exempts VLANs from connection tracking, is missing or outdated"));
         }
         Ok(Diff::of(lines))

@@ -182,9 +182,7 @@ pub fn check(
 
     // It follows from what the other repairs have left. It has no record, so it is listed only if it differs.
     if !matches!(scope, Scope::Target(_)) {
-        let bridging = Box::new(Bridging {
-            includes_plain_bridges: repair,
-        });
+        let bridging = Box::new(Bridging { repairs: repair });
         let compared = reconcile(ctx, &mut checker, Kind::Rules, bridging, repair)?;
         findings.extend(compared.diff.remedy.is_some().then_some(compared));
     }

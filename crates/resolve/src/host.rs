@@ -4,9 +4,15 @@ use crate::nic::Nic;
 use crate::ovs::{self, OvsBridge};
 use crate::router::Gateway;
 use netpipe_base::{Context, Error, Result};
+use netpipe_registry::record::{OWN_BRIDGE, is_auto_bridge};
 use netpipe_spec::{IfName, LinkKind, LinkSpec, Mac, OvsdbRemote};
 use netpipe_sys::link::{self, Link, NfCall};
 use netpipe_sys::netlink::NetlinkSocket;
+
+/// Whether a mark is that of a bridge.
+pub fn is_bridge_mark(mark: &str) -> bool {
+    mark == OWN_BRIDGE || is_auto_bridge(mark)
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bridge {

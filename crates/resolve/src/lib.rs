@@ -8,6 +8,7 @@ pub mod ovs;
 pub mod place;
 pub mod router;
 pub mod underlay;
+pub mod vlan_bridges;
 
 pub use inside::Inside;
 pub use place::{Place, Wait};

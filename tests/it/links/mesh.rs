@@ -36,11 +36,15 @@ fn joins_three(kind: &str, bridges: [&str; 3], ipv6: bool, mtu: u32) {
             &format!("{bridge} 10.0.0.1{nth}/24 --vlan 10"),
         ));
         let [next, last] = [1, 2].map(|step| wan.hosts[(nth + step) % 3].ip(ipv6));
-        site.netpipe(format!(
+        let added = site.netpipe(format!(
             "tunnel add {kind} --remote {next} --remote {last} --bridge {bridge} --trunk 10,20"
-        ))
-        .stdout(&format!("created: tunnel wan, MTU {mtu}\n"))
-        .stderr("");
+        ));
+        let added = added.stdout(&format!("created: tunnel wan, MTU {mtu}\n"));
+        if kind.starts_with("vxlan") && bridge != "ovs0" {
+            added.stderr_has("--no-learning");
+        } else {
+            added.stderr("");
+        }
     }
     let all_reach = || {
         for (nth, web) in webs.iter().enumerate() {

@@ -36,7 +36,9 @@ fn a_querier_leaves_ipv6_of_another_vlan_alone() {
         .status(0);
     // As release 0.5.0 left it, but it forgets the members of groups at once.
     host.sh("ip link set br0 type bridge mcast_snooping 1 mcast_membership_interval 1");
-    host.netpipe("check").status(1).stdout_has("snooping");
+    host.netpipe("check").status(0);
+    host.netpipe("status --json")
+        .stdout_has("multicast-snooping");
     host.netpipe("attach netns:web br0 fd20::1/64 --vlan 20")
         .status(0);
     host.netpipe("attach netns:db br0 fd20::2/64 --vlan 20")

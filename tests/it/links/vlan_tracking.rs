@@ -51,8 +51,11 @@ fn the_table_follows_the_ports_and_goes_with_the_last() {
 
     host.sh(r#"set -e; saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -"#);
     host.netpipe("check").status(0);
-    host.sh("nft flush ruleset");
+    host.sh(&format!("nft flush set {TABLE} ports6"));
     host.netpipe("check").status(1).stdout_has("netpipe-vlans");
+    // Release 0.5.0 had no table.
+    host.sh("nft flush ruleset");
+    host.netpipe("check").status(0);
     host.netpipe("check --host --repair").status(0);
     assert_eq!(list_ports(&host, "ports6"), ["end1"]);
 
@@ -171,6 +174,9 @@ fn assert_stateful_rules_apply(host: &Host, client: &Container, neighbour: &Cont
         .stdout_has("vlan-tracked")
         .stdout_has(remedy);
     host.sh(remedy);
+    host.sh(&format!("nft delete table {TABLE}"));
+    host.netpipe("status --json")
+        .stdout_has("table for them is missing");
     host.netpipe("check --repair").status(0);
     await_large_pings(client, 2);
     host.netpipe("status --json").stdout_lacks("vlan-tracked");

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use netpipe_plan::kind::bridge::is_bridges;
+use netpipe_resolve::host::is_bridge_mark;
 use netpipe_spec::{MARK, StoreId, shown};
 use netpipe_sys::ovsdb::{Bridge, Port};
 
@@ -92,7 +92,7 @@ impl fmt::Display for PortOwner {
 }
 
 pub fn is_ours(bridge: &Bridge) -> bool {
-    bridge.mark().is_some_and(is_bridges)
+    bridge.mark().is_some_and(is_bridge_mark)
 }
 
 #[cfg(test)]

@@ -1,23 +1,28 @@
-//! The settings that endanger a bridge's VLANs, and that are not netpipe's to change.
+//! The settings that endanger a bridge's VLANs.
 
 use crate::finding::{Code, Finding};
 use netpipe_base::Result;
 use netpipe_context::Context;
-use netpipe_exec::vlan_tracking::{self, VlanTracking};
 use netpipe_plan::kind::bridge::{has_risky_snooping, is_ours};
-use netpipe_plan::vlan_tracking::VlanBridge;
+use netpipe_resolve::vlan_bridges::{self, VlanBridge, VlanTracking};
 use netpipe_sys::firewall::{self, Family};
+
+const REPAIR: &str = "netpipe check --repair";
 
 pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let tracking = VlanTracking::read(&mut ctx.host_netlink()?)?;
     let mut findings = Vec::new();
     for bridge in &tracking.bridges {
         let name = &bridge.link.name;
-        if !is_ours(&bridge.link) && has_risky_snooping(&bridge.link) {
+        if has_risky_snooping(&bridge.link) {
             let detail = format!(
                 "`{name}` has multicast snooping on, so a querier in one VLAN can end IPv6 in the others"
             );
-            let fix = format!("ip link set {name} type bridge mcast_snooping 0");
+            let fix = if is_ours(&bridge.link) {
+                REPAIR.into()
+            } else {
+                format!("ip link set {name} type bridge mcast_snooping 0")
+            };
             findings.push(Code::MulticastSnooping.about(name, detail).fix(fix));
         }
 
@@ -41,7 +46,7 @@ fn explain_lost_datagrams(
         if !bridge.has_trunk || !firewall::is_bridge_filtered(family, bridge.link.nf_call)? {
             continue;
         }
-        let (cause, command) = if vlan_tracking::are_tags_filtered() {
+        let (cause, command) = if vlan_bridges::are_tags_filtered() {
             (
                 "it is set to filter tagged frames",
                 "sysctl -w net.bridge.bridge-nf-filter-vlan-tagged=0".into(),
@@ -51,16 +56,18 @@ fn explain_lost_datagrams(
                 "the firewall has stateful rules or allowed ports for them",
                 format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT"),
             )
-        } else if !has_table && !vlan_tracking::is_supported() {
+        } else if !has_table && !vlan_bridges::is_supported() {
             (
                 "the kernel lacks CONFIG_NF_TABLES_BRIDGE or CONFIG_NFT_CT",
                 format!("sysctl -w net.bridge.bridge-nf-call-{program}=0"),
             )
+        } else if !has_table {
+            return Ok(Some(("netpipe's table for them is missing", REPAIR.into())));
         } else {
             continue;
         };
         let fix = format!(
-            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && netpipe check --repair"
+            "if the host need not filter bridged frames, exempt them permanently, as in: {command} && {REPAIR}"
         );
         return Ok(Some((cause, fix)));
     }

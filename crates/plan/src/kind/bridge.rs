@@ -4,14 +4,14 @@ use super::{USUAL_MTU, Wanted, pair};
 use crate::vlan_step::VlanStep;
 use crate::{Side, Step, port_security};
 use netpipe_base::Result;
-use netpipe_registry::record::{OWN_BRIDGE, auto_bridge, is_auto_bridge};
-use netpipe_resolve::host::Bridge;
+use netpipe_registry::record::auto_bridge;
+use netpipe_resolve::host::{Bridge, is_bridge_mark};
 use netpipe_spec::{IfName, LEAST_MTU_OF_IPV6, Mac, PortVlans, StoreId, Sysctl, VlanId};
 use netpipe_sys::link::{Link, Snooping};
 
 /// Whether a bridge is one that netpipe made, so that its settings are netpipe's to change.
 pub fn is_ours(bridge: &Link) -> bool {
-    bridge.alias.as_deref().is_some_and(is_bridges)
+    bridge.alias.as_deref().is_some_and(is_bridge_mark)
 }
 
 /// Whether a multicast querier can cut ports off, because the bridge then withholds neighbour discovery from those
@@ -28,11 +28,6 @@ pub fn has_risky_snooping(bridge: &Link) -> bool {
 pub fn stop_snooping(bridge: &Link) -> Option<Step> {
     let name = bridge.name.parse().ok()?;
     (is_ours(bridge) && has_risky_snooping(bridge)).then_some(Step::SetSnooping { name, on: false })
-}
-
-/// Whether a mark is that of a bridge.
-pub fn is_bridges(mark: &str) -> bool {
-    mark == OWN_BRIDGE || is_auto_bridge(mark)
 }
 
 /// The MAC of a bridge that this attachment has made. It is pinned, for a bridge without

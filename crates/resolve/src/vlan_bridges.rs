@@ -1,0 +1,210 @@
+//! The bridges that carry netpipe's VLANs, and the ports whose frames the host need not track.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::host::is_bridge_mark;
+use netpipe_base::{Context as _, Result};
+use netpipe_spec::{MARK, Mac, VlanSet};
+use netpipe_sys::bridge_vlan::{self, Membership};
+use netpipe_sys::firewall::{Family, Layer, Probe, SeenTable, Term};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
+use netpipe_sys::sysctl;
+
+/// The table that exempts those ports from connection tracking.
+pub const TABLE: &str = "netpipe-vlans";
+
+/// Which of a port's untagged frames the host does not track.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UntrackedFrames {
+    All,
+    /// The host is in this VLAN, so a bridged packet may be the answer to one that it has translated.
+    Fragments,
+}
+
+/// A bridge that filters VLANs, and is netpipe's or has one of its ports.
+#[derive(Debug)]
+pub struct VlanBridge {
+    pub link: Link,
+    pub ports: BTreeMap<String, UntrackedFrames>,
+    /// Whether the frames of any of these ports may leave with a tag.
+    pub has_trunk: bool,
+    /// The families in which the host's firewall needs the tracking, so that it stays.
+    pub tracked: Vec<Family>,
+    /// The ports of GRE over IPv6, where [`Term::ToOwnMac`] matches every frame (`__ip6_tnl_rcv` in net/ipv6/ip6_tunnel.c).
+    pub gre6_ports: BTreeSet<String>,
+    /// The host's MACs on the bridge that [`Term::ToOwnMac`] does not cover.
+    pub host_macs: BTreeSet<Mac>,
+}
+
+impl VlanBridge {
+    fn find(bridge: &Link, links: &[Link], members: &[Membership]) -> Option<Self> {
+        let is_marked = |link: &&Link| link.alias.as_ref().is_some_and(|it| it.starts_with(MARK));
+        let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
+        let members = members.iter().filter(|it| it.bridge == bridge.index);
+
+        let [mut of_host, mut of_netpipe, mut tagged] = <[VlanSet; 3]>::default();
+        for member in members.clone() {
+            if member.is_own() {
+                of_host = member.vlans.all();
+                continue;
+            }
+            tagged.insert_all(&member.vlans.tagged);
+            if bridge.alias.as_deref().is_some_and(is_bridge_mark) || marked.contains(&member.index)
+            {
+                of_netpipe.insert_all(&member.vlans.all());
+            }
+        }
+        if !bridge.vlan_filtering || of_netpipe.is_empty() {
+            return None;
+        }
+
+        // Foreign ports in these VLANs count too: a connection that is tracked in only one direction is invalid.
+        let mut ports = BTreeMap::new();
+        let mut has_trunk = false;
+        for port in members.filter(|it| !it.is_own() && is_loadable(&it.name)) {
+            let Some(vlan) = port.vlans.pvid.filter(|id| of_netpipe.contains(*id)) else {
+                continue;
+            };
+            has_trunk |= tagged.contains(vlan);
+            if !of_host.contains(vlan) {
+                ports.insert(port.name.clone(), UntrackedFrames::All);
+            } else if tagged.contains(vlan) {
+                ports.insert(port.name.clone(), UntrackedFrames::Fragments);
+            }
+        }
+
+        let mut host_macs = list_upper_macs(bridge, links);
+        host_macs.retain(|mac| Some(*mac) != bridge.mac);
+        let gre6 = links
+            .iter()
+            .filter(|it| it.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&it.name));
+        let gre6_ports = BTreeSet::from_iter(gre6.map(|it| it.name.clone()));
+        host_macs.extend(bridge.mac.filter(|_| !gre6_ports.is_empty()));
+        Some(Self {
+            link: bridge.clone(),
+            ports,
+            has_trunk,
+            tracked: Vec::new(),
+            gre6_ports,
+            host_macs,
+        })
+    }
+}
+
+/// Whether nft can read this name back from a saved ruleset.
+fn is_loadable(name: &str) -> bool {
+    !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
+}
+
+fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
+    let uppers = links
+        .iter()
+        .filter(|it| it.peer == Some(lower.index) && !it.peer_elsewhere);
+    uppers
+        .flat_map(|upper| list_upper_macs(upper, links).into_iter().chain(upper.mac))
+        .collect()
+}
+
+/// Whether br_netfilter handles tagged frames too. The administrator then wants VLANs to pass the host's rules.
+pub fn are_tags_filtered() -> bool {
+    sysctl::get("net/bridge/bridge-nf-filter-vlan-tagged").is_some_and(|value| value != "0")
+}
+
+/// Whether the kernel can have the table. The answer takes some 15 ms.
+pub fn is_supported() -> bool {
+    Layer::Bridge.has_terms(&[Term::NoTrack])
+}
+
+/// The host's bridges with VLANs, and the table as it is.
+pub struct VlanTracking {
+    pub links: Vec<Link>,
+    pub bridges: Vec<VlanBridge>,
+    pub table: Option<SeenTable>,
+}
+
+impl VlanTracking {
+    pub fn read(host: &mut NetlinkSocket) -> Result<Self> {
+        let table = SeenTable::read(Layer::Bridge, TABLE, true)
+            .or_failed(|| format!("cannot read the table `{TABLE}`"))?;
+        let links = link::list(host).or_failed(|| "cannot list the host's links".into())?;
+        let bridges = read_bridges(host, &links)?;
+        Ok(Self {
+            links,
+            bridges,
+            table,
+        })
+    }
+}
+
+fn read_bridges(host: &mut NetlinkSocket, links: &[Link]) -> Result<Vec<VlanBridge>> {
+    let filtering = Vec::from_iter(links.iter().filter(|link| link.vlan_filtering));
+    if filtering.is_empty() {
+        return Ok(Vec::new());
+    }
+    let members =
+        bridge_vlan::list(host).or_failed(|| "cannot read the VLANs of bridges".into())?;
+    let mut bridges = Vec::from_iter(
+        filtering
+            .into_iter()
+            .filter_map(|link| VlanBridge::find(link, links, &members)),
+    );
+
+    let mut probe = Probe::open()?;
+    for bridge in bridges.iter_mut().filter(|it| !it.ports.is_empty()) {
+        for family in Family::ALL {
+            if are_tags_filtered() || probe.has_stateful_rules(&bridge.link.name, family)? {
+                bridge.tracked.push(family);
+            }
+        }
+    }
+    Ok(bridges)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::UntrackedFrames::{All, Fragments};
+    use super::*;
+    use netpipe_spec::{PortVlans, VlanId};
+
+    /// A foreign bridge with the host in VLAN 1, access ports in VLANs 1, 10 and 20, and a trunk of netpipe's.
+    fn list_untracked(trunk: &str) -> Vec<(String, UntrackedFrames)> {
+        let bridge = Link {
+            index: 1,
+            vlan_filtering: true,
+            ..Link::default()
+        };
+        let tunnel = Link {
+            index: 5,
+            alias: Some(MARK.into()),
+            ..Link::default()
+        };
+        let access = [1, 1, 10, 20].map(|id| PortVlans::access(VlanId::new(id).unwrap()));
+        let trunk = PortVlans {
+            tagged: trunk.parse().unwrap(),
+            ..PortVlans::default()
+        };
+        let members = access
+            .into_iter()
+            .chain([trunk])
+            .zip(1..)
+            .map(|(vlans, index)| Membership {
+                index,
+                name: format!("p{index}"),
+                bridge: 1,
+                vlans,
+            });
+
+        let found = VlanBridge::find(&bridge, &[tunnel], &Vec::from_iter(members));
+        found.unwrap().ports.into_iter().collect()
+    }
+
+    #[test]
+    fn foreign_vlans_stay_tracked_and_so_do_the_hosts_but_for_fragments() {
+        assert_eq!(list_untracked("10"), [("p3".into(), All)]);
+        assert_eq!(
+            list_untracked("1,20"),
+            [("p2".into(), Fragments), ("p4".into(), All)]
+        );
+    }
+}
