@@ -349,7 +349,12 @@ pub fn main() -> ExitCode {
         Output::new(false).error(&error);
         return ExitCode::FAILURE;
     }
-    plugin(&words).unwrap_or_else(|| run(words, |cli, out| cli.command.start(&cli.global, out)))
+    plugin(&words).unwrap_or_else(|| {
+        run(words, |mut cli, out| {
+            sidecar::use_host_files(&mut cli.global.host)?;
+            cli.command.start(&cli.global, out)
+        })
+    })
 }
 
 /// Prints the answer of the plugin for CNI or netavark; none if the call is not an engine's.

@@ -1,6 +1,7 @@
 //! The program inside a Compose sidecar, where a command is a hook that declares a part of its project.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, CommandFactory as _};
@@ -9,13 +10,16 @@ use super::{Cli, Command, Run as _, arguments};
 use netpipe_base::{Error, Result};
 use netpipe_console::output::Output;
 use netpipe_console::{Global, finish};
-use netpipe_context::{Context, Purpose};
+use netpipe_containers::endpoint;
+use netpipe_context::{Context, HostOptions, Purpose};
 use netpipe_registry::hooks::{HookRequest, HookTarget};
-use netpipe_spec::{AttachArgs, TargetArg};
+use netpipe_spec::{AttachArgs, OvsdbRemote, TargetArg};
+use netpipe_sys::host_mounts;
 use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HookSession, ObjectRequest};
 
-/// The sidecar's files set this to `hook` or to `main`. Those of 0.5.0 do not, so their hooks stay plain commands.
+/// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
+/// commands.
 const ROLE: &str = "NETPIPE_SIDECAR";
 
 fn has_role(role: &str) -> bool {
@@ -28,6 +32,52 @@ pub fn is_hook() -> bool {
 
 pub fn is_main_process() -> bool {
     has_role("main")
+}
+
+/// In a sidecar, switches to the host's files, which include tenants' routers, containers' resolv.conf and the store's
+/// certificates. Options that name a volume of the sidecar get that volume's path on the host.
+pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
+    if std::env::var_os(ROLE).is_none() {
+        return Ok(());
+    }
+
+    let engine = endpoint::find(options.engine.as_deref()).ok();
+    let state_dir = options.directory();
+    let remote = &mut options.remote;
+    let credentials = [
+        &mut remote.kv_cacert,
+        &mut remote.kv_cert,
+        &mut remote.kv_key,
+        &mut remote.kv_password_file,
+    ];
+    let mut given = Vec::from_iter(credentials.into_iter().flatten());
+    if let Some(OvsdbRemote::Unix(socket)) = &mut options.ovs_db {
+        given.push(socket);
+    }
+
+    let files = given
+        .iter()
+        .map(|path| &**path)
+        .chain(&engine)
+        .chain([&state_dir]);
+    let moved = host_mounts::enter_host(Path::new("/etc/netpipe"), files.cloned().collect()).map_err(|error| {
+        Error::failed("the sidecar cannot use the host's files")
+            .because(error)
+            .hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
+    })?;
+
+    for path in given {
+        if let Some(on_host) = moved.get(path) {
+            path.clone_from(on_host);
+        }
+    }
+    if let Some(directory) = moved.get(&state_dir) {
+        options.state_dir = Some(directory.clone());
+    }
+    if let Some(socket) = engine.and_then(|socket| moved.get(&socket)) {
+        options.engine = Some(format!("unix://{}", socket.display()));
+    }
+    Ok(())
 }
 
 /// The sidecar's own command: waits for the last hook, and then removes what no hook has requested.

@@ -12,6 +12,7 @@ use netpipe_console::seconds;
 use netpipe_context::Context;
 use netpipe_spec::topology::Problems;
 use netpipe_spec::{Topology, TopologyName, shown};
+use netpipe_sys::host_mounts::locate_container_file;
 use netpipe_topology::apply::{self, Options, Prune, Settled};
 
 /// The most bytes a file may have.
@@ -123,8 +124,11 @@ impl FileOptions {
 
 /// The first bytes of a file, or of standard input for `-`: at the most one more than `most`.
 pub fn read(file: &Path, most: u64) -> std::io::Result<Vec<u8>> {
+    // A Compose hook may name a file of its sidecar, or one of the host.
+    let in_sidecar = locate_container_file(file);
     match file.as_os_str().as_encoded_bytes() {
         b"-" => file::read_up_to(std::io::stdin(), most + 1),
+        _ if in_sidecar.exists() => file::read_start(&in_sidecar, most + 1),
         _ => file::read_start(file, most + 1),
     }
 }

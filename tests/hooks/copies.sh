@@ -73,7 +73,7 @@ a_running_project_survives_the_upgrade() {
   start_old_project
   open_connection shop-web-1 shop-db-1
   upgrade_host
-  outlast_cleanup
+  is_well
   connection_is_open
   old_project_works
 }

@@ -180,7 +180,7 @@ two_projects_share_a_tunnel() {
   create_host
   up "$tunnel --remote 192.0.2.8" 'attach web br1 10.1.0.5/24'
   project=blog up "$tunnel --remote 192.0.2.9" 'attach web br1 10.1.0.6/24'
-  outlast_cleanup
+  await_cleanup
   shows '^192.0.2.7 192.0.2.8 192.0.2.9$' list_peers wan
   open_connection shop-web-1 blog-web-1
 

@@ -120,9 +120,8 @@ eventually() {
   done
 }
 
-# The agent removes what no hook names once a sidecar has run ten seconds without a hook. No event tells that it has
-# removed nothing. On a busy machine, this wait may miss a fault, but it never invents one.
-outlast_cleanup() { sleep 13; }
+# Waits until each sidecar has removed what no hook names, or has stopped. Its shell runs until then.
+await_cleanup() { eventually fails here pgrep -f '^sh -c echo .* >/run/sidecar/pid && NETPIPE'; }
 
 # These three run on a host. Docker's client would take ten times as long.
 ask_docker() { curl -fsS --unix-socket /run/docker.sock "http://engine/$1"; }

@@ -53,7 +53,7 @@ restarts_keep_each_address() {
     gets shop-web-1 'br10 10.10.0.2/24'
     gets shop-db-1 'br0 10.0.0.6/24'
   done
-  outlast_cleanup
+  await_cleanup
   has shop-web-1 'br10 10.10.0.2/24'
   is_well
 }
@@ -119,7 +119,7 @@ down_frees_addresses_and_leaves_tunnels() {
   up 'tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.2.7' 'attach web br0 10.0.0.5/24' 'attach db net:acme'
   compose down
   eventually shows '^$' list_addresses
-  outlast_cleanup
+  here netpipe check --repair
   shows '^192.0.2.7$' list_peers wan
   is_well
 
@@ -135,13 +135,13 @@ a_sidecar_that_starts_without_its_hooks_removes_nothing() {
   up 'attach web net:acme' 'attach db net:acme'
   open_connection shop-web-1 shop-db-1
   here docker restart shop-netpipe-1
-  outlast_cleanup
+  await_cleanup
   connection_is_open
 
   # This second sidecar may end in the middle of its hooks.
   compose run --rm -T netpipe true || true
   compose exec -T netpipe netpipe list
-  outlast_cleanup
+  here netpipe check --repair
   connection_is_open
 }
 

@@ -4,28 +4,18 @@
 . "$(dirname "$0")/lib.bash"
 tunnel='tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.2.7'
 
-# reboot_host FILE: the file has the next boot's ID. A sidecar works only with the kernel's own, which it always sees.
-reboot_host() {
-  cut_power
-  power_on h1
-  here sh -ec "cd /proc/sys/kernel/random; cat $1 >/run/boot_id; mount --bind /run/boot_id boot_id"
-  here netpipe check --host --repair || (($? == 1)) # as netpipe-boot.service
-  start_agent h1
-  start_docker h1
-}
-
 links_outlive_a_reboot_and_a_prune() {
-  local service_settings='network_mode: none, restart: always' boot
+  local service_settings='network_mode: none, restart: always'
   create_host
   up "$tunnel" 'attach web net:acme' 'attach db br0 10.0.0.6/24'
 
-  for boot in uuid boot_id; do
-    reboot_host "$boot"
+  for _ in 1 2; do
+    power_cycle h1
     gets shop-web-1 'br10 10.10.0.1/24'
     here docker container prune -f
     omits netpipe here docker ps -a
     here netpipe gc
-    outlast_cleanup
+    here netpipe check --repair
     has shop-web-1 'br10 10.10.0.1/24'
     has shop-db-1 'br0 10.0.0.6/24'
     shows '^192.0.2.7$' list_peers wan
@@ -45,7 +35,7 @@ the_last_container_can_be_replaced_after_a_prune() {
   local services=web service_settings='network_mode: none, restart: always'
   create_host
   up 'attach web br0 10.0.0.5/24'
-  reboot_host uuid
+  power_cycle h1
   gets shop-web-1 'br0 10.0.0.5/24'
   here docker container prune -f
 
@@ -65,12 +55,14 @@ nothing_is_removed_after_a_failed_hook() {
 
   for hook in 'attach db net:missing' 'attach db --mistyped' "!sh -c 'netpipe attach db net:missing; exit 1'" '!false'; do
     fails up "$first" "$hook" "${rest[@]}"
-    outlast_cleanup
+    await_cleanup
     connection_is_open
     shows '^192.0.2.7$' list_peers wan
+    eventually shows hook-failed here netpipe status --json
   done
 
   up "$first"
+  omits hook-failed here netpipe status --json
   gets shop-db-1 ''
   eventually has_no_link wan
   is_well
@@ -99,7 +91,7 @@ a_returning_agent_catches_up() {
   has shop-web-1 'br10 10.10.0.1/24'
 }
 
-# The certificates are outside /etc/netpipe, so the sidecar needs the mounts that `setup` writes.
+# The certificates are outside /etc/netpipe, where the sidecar has no volume.
 links_outlive_an_outage_of_etcd() {
   local services='web db cache' kept=('attach web net:acme' 'attach db net:acme') tls=/opt/etcd
   create_bare_host
@@ -116,7 +108,7 @@ links_outlive_an_outage_of_etcd() {
   compose up -d --scale web=2
   services='web=2 db cache'
   fails up 'attach cache net:emca' "${kept[@]}"
-  outlast_cleanup
+  await_cleanup
   connection_is_open
   has shop-cache-1 'br10 10.10.0.3/24'
 

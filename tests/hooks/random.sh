@@ -98,14 +98,11 @@ restart_agent() {
 
 # up_and_compare LINKS: the number of links that the file asks for, so that two empty hosts do not pass.
 up_and_compare() {
-  local cleanup
   compose up -d --remove-orphans || broken 'up succeeds'
-  outlast_cleanup &
-  cleanup=$!
   start_project_on_fresh_host
   [[ $(grep -c ' link ' fresh) == "$1" ]] || broken 'a fresh host has each link of the file'
 
-  wait "$cleanup"
+  await_cleanup
   eventually equals_fresh_host || broken 'the host equals a fresh one'
   bystanders_are_unchanged
   is_well || broken 'status and check succeed'

@@ -103,8 +103,7 @@ start_docker() {
   retry on "$1" curl -fsS --unix-socket /run/docker.sock http://engine/_ping >/dev/null
 }
 
-# power_cycle HOST: the host loses all but its disk, and boots. Containers still see the kernel's own boot ID, so no
-# sidecar can run netpipe there afterwards.
+# power_cycle HOST: the host loses all but its disk, and boots.
 power_cycle() {
   ip link del "to-$1"
   kill -KILL "$(<"$1/pid")"

@@ -24,7 +24,7 @@ pub struct Global {
     #[arg(short, long, global = true, action = ArgAction::Count)]
     pub verbose: u8,
     #[command(flatten)]
-    host: HostOptions,
+    pub host: HostOptions,
 }
 
 impl Deref for Global {

@@ -17,7 +17,7 @@ use crate::docker::Engine;
 use netpipe_base::{Error, Result};
 use netpipe_spec::ComposeName;
 use netpipe_spec::labels::{COMPOSE_HASH, COMPOSE_PROJECT, compose_names, is_one_off};
-use netpipe_sys::mounts;
+use netpipe_sys::host_mounts;
 use netpipe_sys::signal::Interrupt;
 
 /// Lists entries such as `web:service_started:false`, with commas between them.
@@ -67,7 +67,7 @@ pub struct HookExec {
 /// Engines mount these files from a directory that is named after the container.
 fn find_own_id() -> Option<String> {
     let files = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"].map(Path::new);
-    let mut all = mounts::list().ok()?;
+    let mut all = host_mounts::list_container_mounts().ok()?;
     all.retain(|mount| files.contains(&mount.point.as_path()));
 
     let parts = all.iter().flat_map(|mount| mount.root.iter().rev());

@@ -316,8 +316,9 @@ impl Registry<'_> {
         for name in names {
             let taken = self.taken(Some(name))?.len();
             if taken > 0 {
+                let noun = if taken == 1 { "address" } else { "addresses" };
                 let error = Error::conflict(format!(
-                    "network `{name}` still has {taken} registered addresses"
+                    "network `{name}` still has {taken} registered {noun}"
                 ))
                 .hint(format!(
                     "see `netpipe ip list {name}`; detach the containers that have them, or run \

@@ -31,6 +31,7 @@ pub mod firewall;
 pub mod forwarding;
 pub mod glob;
 pub mod heap;
+pub mod host_mounts;
 pub mod host_note;
 pub mod inherited;
 pub mod link;

@@ -1,11 +1,14 @@
-# The sidecar that Compose projects extend: its hooks run netpipe, on the host's network and
-# among the host's processes. It needs
-#   NET_ADMIN   to make links and addresses
-#   SYS_ADMIN   to enter the network namespaces of the other containers
-#   SYS_PTRACE  to open those of containers that have more capabilities than it has
-#   NET_RAW     to announce new addresses to the neighbours
-# and nothing else. netpipe writes settings below /proc/sys/net, which Docker keeps read-only in
-# a container (systempaths), and AppArmor's profile for containers lets nobody do any of it.
+# The sidecar that Compose projects extend. Its hooks run netpipe as root of the host, with the
+# host's network, processes and files. It needs
+#   NET_ADMIN         to make links and addresses
+#   SYS_ADMIN         to enter the network namespaces of the other containers
+#   SYS_PTRACE        to open those of containers that have more capabilities than it has
+#   SYS_CHROOT        to enter the host's mount namespace, which has the tenants' routers
+#   DAC_OVERRIDE      to open keys and sockets of other users, such as Open vSwitch's
+#   NET_RAW           to announce new addresses to the neighbours
+#   NET_BIND_SERVICE  to check that a published port below 1024 is free
+# netpipe writes settings below /proc/sys/net, which Docker keeps read-only in a container
+# (systempaths), and AppArmor's profile for containers forbids all of this.
 services:
   netpipe:
     image: ${NETPIPE_IMAGE:-busybox}
@@ -19,7 +22,7 @@ services:
     pid: host
     init: true
     cap_drop: [ALL]
-    cap_add: [NET_ADMIN, SYS_ADMIN, SYS_PTRACE, NET_RAW]
+    cap_add: [NET_ADMIN, SYS_ADMIN, SYS_PTRACE, SYS_CHROOT, DAC_OVERRIDE, NET_RAW, NET_BIND_SERVICE]
     security_opt: [systempaths=unconfined, apparmor=unconfined]
     volumes:
       # The program is static, so the image needs only a shell for the hooks.

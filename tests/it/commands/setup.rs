@@ -271,13 +271,17 @@ fn only_root_can_write_what_names_programs_whatever_the_umask() {
         site.host.sh(&format!(
             "rm -rf {root}/*; umask {umask}; {setup} --docker-runtime"
         ));
-        assert_eq!(site.host.sh(&modes).trim(), "d755\nf644", "umask {umask}");
+        assert_eq!(
+            site.host.sh(&modes).trim(),
+            "d755\nf644\nf755",
+            "umask {umask}"
+        );
     }
     // As an earlier release has left them.
     site.host.sh(&format!(
         "chmod 666 {root}/etc/cdi/* {root}/etc/systemd/system/netpipe*.s*[et]; {setup}"
     ));
-    assert_eq!(site.host.sh(&modes).trim(), "d755\nf644");
+    assert_eq!(site.host.sh(&modes).trim(), "d755\nf644\nf755");
     site.host.sh(&format!("chmod 777 {root}/etc/cdi"));
     site.setup("")
         .status(0)

@@ -120,6 +120,12 @@ scene_tests! { outages:
     links_outlive_an_outage_of_etcd with ETCD,
 }
 
+scene_tests! { host_files:
+    a_routed_tenant_gets_its_router_and_dns needs "nftables",
+    a_tenant_of_a_fabric_reaches_the_other_host needs "vxlan" "nftables",
+    hooks_find_the_files_of_the_host_and_of_the_sidecar with ETCD,
+}
+
 scene_tests! { copies:
     old_files_work_without_an_agent,
     old_files_work_with_an_agent,

@@ -76,6 +76,7 @@ codes! {
     ContainerUnhealthy    "containers"      Problem  5 ContainerCrashing,
     ContainerPaused       "containers"      Warning  0,
     ContainerDisconnected "containers"      Problem 15,
+    HookFailed            "containers"      Warning  0,
     ContainerStopped      "containers"      Warning  0,
     LinkDiffers           "records"         Problem 20,
     LinkUnused            "records"         Warning  0,

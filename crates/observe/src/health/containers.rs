@@ -7,7 +7,7 @@ use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER
 use netpipe_context::Context;
 use netpipe_registry::hooks::HookTarget;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::{compose_names, is_netpipes};
+use netpipe_spec::labels::{compose_names, is_netpipes, is_one_off};
 use netpipe_spec::{Target, listed};
 use netpipe_tenants::lookup;
 
@@ -51,6 +51,28 @@ fn list_dependencies(container: &ListedContainer) -> Option<Vec<String>> {
     Some(services.map(|it| format!("{project}-{it}-1")).collect())
 }
 
+/// A failed hook ends its sidecar with SIGUSR1, or with one of netpipe's exit codes. Earlier hooks stay in effect, so
+/// no container shows the failure.
+fn check_sidecar(container: &ListedContainer) -> Option<Finding> {
+    let (project, service) = compose_names(&container.labels)?;
+    let (code, _) = container.status.strip_prefix("Exited (")?.split_once(')')?;
+    let has_failed = matches!(code.parse::<u8>(), Ok(1..=4 | 138));
+    if !has_failed
+        || !container.command.contains("NETPIPE_SIDECAR")
+        || is_one_off(&container.labels)
+    {
+        return None;
+    }
+
+    let name = &container.name;
+    let detail =
+        format!("a hook of project `{project}` has failed, so its file is only partly applied");
+    let fix = format!(
+        "correct the error that `docker logs {name}` shows, then run in the project: docker compose up -d {service}"
+    );
+    Some(Code::HookFailed.about(name, detail).fix(fix))
+}
+
 pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut engine, interrupt) = (ctx.engine()?, &ctx.interrupt);
     let records = ctx.registry()?.attachments()?.records;
@@ -61,6 +83,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
     let containers = engine.list(&[], interrupt)?;
     let hooked = list_hooked(ctx, &containers)?;
+    all.extend(containers.iter().filter_map(check_sidecar));
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();

@@ -16,6 +16,7 @@ use netpipe_context::targets::services::ServiceContainers;
 use netpipe_context::{Context, agent};
 use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, RecordedHook};
 use netpipe_spec::{Target, shown};
+use netpipe_sys::host_mounts::locate_container_file;
 
 /// A sidecar that has run this long without a hook has had its last one.
 const QUIET_TIME: Duration = Duration::from_secs(10);
@@ -202,14 +203,15 @@ impl HookSession {
             return Ok(false);
         }
 
-        let note_hook = || drop(std::fs::File::create(HAS_HOOKS));
+        let has_hooks = locate_container_file(Path::new(HAS_HOOKS));
+        let note_hook = || drop(std::fs::File::create(&has_hooks));
         match ctx
             .engine()?
             .await_hooks(&self.sidecar, QUIET_TIME, &ctx.interrupt, &note_hook)?
         {
             HooksEnd::Succeeded => Ok(true),
             // `docker restart` and restart policies start a sidecar without its hooks.
-            HooksEnd::NoneRan => Ok(!Path::new(HAS_HOOKS).exists()),
+            HooksEnd::NoneRan => Ok(!has_hooks.exists()),
             // It may be a user's `docker exec`, so `netpipe-hook` decides whether the sidecar stops.
             HooksEnd::Failed(exec) if !exec.is_detached && exec.command.starts_with("netpipe ") => {
                 ctx.warn(format!(

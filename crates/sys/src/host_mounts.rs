@@ -1,0 +1,73 @@
+//! Gives a process the host's files in place of its container's. The container must share the host's processes.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::mounts::{self, Mount, is_same_file};
+
+/// The mount namespace that this process has left.
+static CONTAINER: OnceLock<ContainerFiles> = OnceLock::new();
+
+struct ContainerFiles {
+    root: File,
+    working_directory: PathBuf,
+    mounts: Vec<Mount>,
+}
+
+impl ContainerFiles {
+    fn locate_file(&self, path: &Path) -> PathBuf {
+        let mut found = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
+        found.extend(self.working_directory.join(path).components().skip(1));
+        found
+    }
+}
+
+/// Moves this process, which must have one thread, into the mount namespace of the first process. Returns the host's
+/// path for each of `files` that the host has elsewhere.
+///
+/// The process stays where it is unless `landmark` is the same directory in both places. Otherwise, the first
+/// process is not the host that the container is configured for.
+pub fn enter_host(landmark: &Path, files: Vec<PathBuf>) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
+    let own_namespace = File::open("/proc/self/ns/mnt")?;
+    let container = ContainerFiles {
+        root: File::open("/")?,
+        working_directory: env::current_dir()?,
+        mounts: mounts::list()?,
+    };
+    let located = files
+        .into_iter()
+        .filter_map(|file| mounts::path_on_host(&file).map(|path| (file, path)));
+    let mut moved = BTreeMap::from_iter(located);
+
+    setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
+    if !is_same_file(landmark, &container.locate_file(landmark)) {
+        setns(own_namespace, CloneFlags::CLONE_NEWNS)?;
+        env::set_current_dir(&container.working_directory)?;
+        return Ok(BTreeMap::new());
+    }
+
+    CONTAINER.get_or_init(|| container);
+    moved.retain(|file, on_host| !is_same_file(file, on_host));
+    Ok(moved)
+}
+
+/// The path that leads to a file of the container, also after [`enter_host`].
+pub fn locate_container_file(path: &Path) -> PathBuf {
+    CONTAINER
+        .get()
+        .map_or_else(|| path.into(), |container| container.locate_file(path))
+}
+
+/// The container's mounts, also after [`enter_host`].
+pub fn list_container_mounts() -> io::Result<Vec<Mount>> {
+    CONTAINER
+        .get()
+        .map_or_else(mounts::list, |container| Ok(container.mounts.clone()))
+}
