@@ -44,7 +44,11 @@ pub fn directory(path: &Path) -> io::Result<Inotify> {
 /// A descriptor that becomes readable when the wall clock is set.
 pub fn clock() -> io::Result<TimerFd> {
     let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
-    let never = Expiration::OneShot(TimeSpec::new(libc::c_long::MAX, 0));
+    // The margin is for libraries that add an offset, such as libfaketime.
+    let never = Expiration::OneShot(TimeSpec::new(
+        libc::c_long::MAX - libc::c_long::MAX / 1024,
+        0,
+    ));
     let flags = TimerSetTimeFlags::TFD_TIMER_ABSTIME | TimerSetTimeFlags::TFD_TIMER_CANCEL_ON_SET;
     timer.set(never, flags)?;
     Ok(timer)
