@@ -31,6 +31,11 @@ fn three_managers_pass_days_366_and_800() {
 }
 
 #[test]
+fn a_member_gets_another_address() {
+    scene("store-renumbering.sh");
+}
+
+#[test]
 fn status_warns_before_certificates_expire() {
     scene("store-certificates.sh");
 }
