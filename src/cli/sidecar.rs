@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, CommandFactory as _};
@@ -19,11 +20,12 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_topology::hooks::{HookSession, ObjectRequest};
 
 /// The sidecar's files set this to `hook`, `main` or `command`. Those of 0.5.0 do not, so their hooks stay plain
-/// commands.
-const ROLE: &str = "NETPIPE_SIDECAR";
+/// commands. [`use_host_files`] reads it before any thread starts.
+static ROLE: LazyLock<Option<OsString>> =
+    LazyLock::new(|| host_mounts::take_container_variable("NETPIPE_SIDECAR"));
 
 fn has_role(role: &str) -> bool {
-    std::env::var_os(ROLE).is_some_and(|value| value == role)
+    ROLE.as_ref().is_some_and(|value| value == role)
 }
 
 pub fn is_hook() -> bool {
@@ -37,7 +39,7 @@ pub fn is_main_process() -> bool {
 /// In a sidecar, switches to the host's files, which include tenants' routers, containers' resolv.conf and the store's
 /// certificates. Options that name a volume of the sidecar get that volume's path on the host.
 pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
-    if std::env::var_os(ROLE).is_none() {
+    if ROLE.is_none() {
         return Ok(());
     }
 
@@ -65,6 +67,7 @@ pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
             .because(error)
             .hint("extend /etc/netpipe/compose.yaml, and do not override `cap_add`, `pid` or `user`")
     })?;
+    let Some(moved) = moved else { return Ok(()) };
 
     for path in given {
         if let Some(on_host) = moved.get(path) {
@@ -74,7 +77,9 @@ pub fn use_host_files(options: &mut HostOptions) -> Result<()> {
     if let Some(directory) = moved.get(&state_dir) {
         options.state_dir = Some(directory.clone());
     }
-    if let Some(socket) = engine.and_then(|socket| moved.get(&socket)) {
+    // On the host, root's Docker context may name another engine.
+    if let Some(socket) = &engine {
+        let socket = moved.get(socket).unwrap_or(socket);
         options.engine = Some(format!("unix://{}", socket.display()));
     }
     Ok(())

@@ -12,7 +12,7 @@ a_routed_tenant_gets_its_router_and_dns() {
   here netpipe network add red --tenant red --subnet 10.40.0.0/24
   ip address add 192.0.2.9/24 dev switch
 
-  up 'attach web net:blue -p 80:7' 'attach db net:blue --alias data'
+  up 'attach web net:blue -p 80:7' 'attach db net:blue --alias data' 'exec web /usr/local/bin/netpipe show shop-db-1'
   shows netpipe-blue here ip netns
   pings shop-web-1 data
 
@@ -47,17 +47,20 @@ hooks_find_the_files_of_the_host_and_of_the_sidecar() {
   local tls=/opt/etcd
   local sidecar_settings="working_dir: /project
     volumes: [$WORK/topology.yaml:/project/topology.yaml, $tls:/tls]
-    environment: [NETPIPE_KV_CACERT=/tls/ca.crt, NETPIPE_KV_CERT=/tls/client.crt, NETPIPE_KV_KEY=/tls/client.key]"
+    environment: [HOME=$WORK/admin,
+      NETPIPE_KV_CACERT=/tls/ca.crt, NETPIPE_KV_CERT=/tls/client.crt, NETPIPE_KV_KEY=/tls/client.key]"
   create_bare_host
   here netpipe kv certs $tls --host 192.0.2.1
   start_etcd $tls
   here chown -R nobody $tls
   set_up_netpipe --kv https://192.0.2.1:2379 --kv-cacert $tls/ca.crt --kv-cert $tls/client.crt --kv-key $tls/client.key
   echo '{version: 1, bridges: {br7: {address: 10.7.0.1/24}}}' >topology.yaml
+  here env HOME="$WORK/admin" sh -ec 'docker context create other --docker host=unix:///run/none.sock; docker context use other'
 
   up 'apply -f '{,/project/,"$WORK"/}topology.yaml 'netns add lab' 'attach netns:lab br7 10.7.0.2/24'
   here ip netns exec lab ping -c 1 -w 30 10.7.0.1
   compose exec -T netpipe netpipe check
+  compose exec -T netpipe sh -ec 'netpipe kv certs out --host 192.0.2.1; test -e /project/out/ca.crt'
 }
 
 "$1"

@@ -53,7 +53,7 @@ nothing_is_removed_after_a_failed_hook() {
   up "$first" "${rest[@]}"
   open_connection shop-web-1 shop-db-1
 
-  for hook in 'attach db net:missing' 'attach db --mistyped' "!sh -c 'netpipe attach db net:missing; exit 1'" '!false'; do
+  for hook in 'attach db net:missing' 'attach db --mistyped' "!sh -c 'netpipe attach db net:missing; exit 1'" 'exec web false' '!false'; do
     fails up "$first" "$hook" "${rest[@]}"
     await_cleanup
     connection_is_open
@@ -76,6 +76,20 @@ a_slow_hook_delays_the_cleanup_and_a_health_check_does_not() {
   up 'attach web net:acme' '!sleep 14' 'attach db net:acme'
   eventually has_no_link wan
   connection_is_open
+}
+
+a_sidecar_that_stops_before_its_cleanup_is_reported() {
+  create_host
+  up 'attach web net:acme' 'attach db net:acme'
+  write_project 'attach web net:acme' '!sleep 600'
+  start up.log compose up -d
+  eventually here pgrep -f '^sleep 600'
+  here docker kill shop-netpipe-1
+  eventually shows 'hooks have not finished' here netpipe status
+
+  up 'attach web net:acme'
+  gets shop-db-1 ''
+  omits hook-failed here netpipe status --json
 }
 
 a_returning_agent_catches_up() {

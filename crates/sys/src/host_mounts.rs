@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::env;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -32,9 +33,12 @@ impl ContainerFiles {
 /// Moves this process, which must have one thread, into the mount namespace of the first process. Returns the host's
 /// path for each of `files` that the host has elsewhere.
 ///
-/// The process stays where it is unless `landmark` is the same directory in both places. Otherwise, the first
-/// process is not the host that the container is configured for.
-pub fn enter_host(landmark: &Path, files: Vec<PathBuf>) -> io::Result<BTreeMap<PathBuf, PathBuf>> {
+/// Returns none, and stays, if `landmark` is not the same directory in both places. The first process is then not
+/// the host that the container is configured for.
+pub fn enter_host(
+    landmark: &Path,
+    files: Vec<PathBuf>,
+) -> io::Result<Option<BTreeMap<PathBuf, PathBuf>>> {
     let own_namespace = File::open("/proc/self/ns/mnt")?;
     let container = ContainerFiles {
         root: File::open("/")?,
@@ -45,17 +49,33 @@ pub fn enter_host(landmark: &Path, files: Vec<PathBuf>) -> io::Result<BTreeMap<P
         .into_iter()
         .filter_map(|file| mounts::path_on_host(&file).map(|path| (file, path)));
     let mut moved = BTreeMap::from_iter(located);
+    let working_directory = mounts::path_on_host(&container.working_directory);
 
     setns(File::open("/proc/1/ns/mnt")?, CloneFlags::CLONE_NEWNS)?;
     if !is_same_file(landmark, &container.locate_file(landmark)) {
         setns(own_namespace, CloneFlags::CLONE_NEWNS)?;
         env::set_current_dir(&container.working_directory)?;
-        return Ok(BTreeMap::new());
+        return Ok(None);
     }
 
+    if let Some(directory) = working_directory {
+        env::set_current_dir(directory)?;
+    }
     CONTAINER.get_or_init(|| container);
     moved.retain(|file, on_host| !is_same_file(file, on_host));
-    Ok(moved)
+    Ok(Some(moved))
+}
+
+/// Reads a variable that describes the container, and hides it from children, which start on the host. The process must
+/// have one thread.
+pub fn take_container_variable(name: &str) -> Option<OsString> {
+    let value = env::var_os(name)?;
+    // SAFETY: no other thread exists that could read the environment.
+    #[allow(unsafe_code)]
+    unsafe {
+        env::remove_var(name);
+    }
+    Some(value)
 }
 
 /// The path that leads to a file of the container, also after [`enter_host`].

@@ -116,6 +116,7 @@ scene_tests! { outages:
     nothing_is_removed_after_a_failed_hook needs "vxlan",
     a_slow_hook_delays_the_cleanup_and_a_health_check_does_not needs "vxlan",
     the_last_container_can_be_replaced_after_a_prune,
+    a_sidecar_that_stops_before_its_cleanup_is_reported,
     a_returning_agent_catches_up,
     links_outlive_an_outage_of_etcd with ETCD,
 }

@@ -1,77 +1,19 @@
 //! Finds the containers of netpipe's networks that their engine should run, and that cannot serve.
 
+use super::hooks::{check_hooks, list_hooked};
 use super::listening::find_closed_port;
 use crate::finding::{Code, Finding};
 use netpipe_base::{Kind, Result};
 use netpipe_containers::{ListedContainer, condition::Condition, networks::DRIVER};
 use netpipe_context::Context;
-use netpipe_registry::hooks::HookTarget;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::labels::{compose_names, is_netpipes, is_one_off};
+use netpipe_spec::labels::is_netpipes;
 use netpipe_spec::{Target, listed};
 use netpipe_tenants::lookup;
 
 const RECREATE: &str = "with Compose, use `up -d --force-recreate` instead";
 const RUN_HOOKS: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks again: \
                          docker compose up -d --force-recreate netpipe";
-
-/// The first container of each service that Compose hooks should have attached.
-fn list_hooked(ctx: &Context, containers: &[ListedContainer]) -> Result<Vec<String>> {
-    let mut names = Vec::new();
-    let mut rebooted = Vec::new();
-    for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
-        for hook in record.hooks.iter().filter(|hook| !hook.expired) {
-            if let Some(HookTarget::Service(service)) = hook.target() {
-                names.push(format!("{}-{service}-1", record.project));
-            }
-        }
-        if record.boot_id != ctx.boot_id()? {
-            rebooted.push(record.project);
-        }
-    }
-
-    // The record lacks the hooks after a failed one, which stops the sidecar, and all hooks of 0.5.0's files.
-    for container in containers {
-        let is_rebooted = compose_names(&container.labels)
-            .is_some_and(|(project, _)| rebooted.contains(&project));
-        let is_recorded = container.command.contains("NETPIPE_SIDECAR")
-            && (container.state == "running" || is_rebooted);
-        if !is_recorded {
-            names.extend(list_dependencies(container).unwrap_or_default());
-        }
-    }
-    Ok(names)
-}
-
-/// If this is the sidecar of a Compose project, the first container of each service that its hooks wait for.
-fn list_dependencies(container: &ListedContainer) -> Option<Vec<String>> {
-    let (project, _) = compose_names(&container.labels).filter(|it| it.1.as_str() == "netpipe")?;
-    let all = container.labels.get("com.docker.compose.depends_on")?;
-    let services = all.split(',').filter_map(|it| it.split(':').next());
-    Some(services.map(|it| format!("{project}-{it}-1")).collect())
-}
-
-/// A failed hook ends its sidecar with SIGUSR1, or with one of netpipe's exit codes. Earlier hooks stay in effect, so
-/// no container shows the failure.
-fn check_sidecar(container: &ListedContainer) -> Option<Finding> {
-    let (project, service) = compose_names(&container.labels)?;
-    let (code, _) = container.status.strip_prefix("Exited (")?.split_once(')')?;
-    let has_failed = matches!(code.parse::<u8>(), Ok(1..=4 | 138));
-    if !has_failed
-        || !container.command.contains("NETPIPE_SIDECAR")
-        || is_one_off(&container.labels)
-    {
-        return None;
-    }
-
-    let name = &container.name;
-    let detail =
-        format!("a hook of project `{project}` has failed, so its file is only partly applied");
-    let fix = format!(
-        "correct the error that `docker logs {name}` shows, then run in the project: docker compose up -d {service}"
-    );
-    Some(Code::HookFailed.about(name, detail).fix(fix))
-}
 
 pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut engine, interrupt) = (ctx.engine()?, &ctx.interrupt);
@@ -83,7 +25,7 @@ pub fn examine(ctx: &Context) -> Result<Vec<Finding>> {
     let (mut all, mut stopped) = (Vec::new(), Vec::new());
     let containers = engine.list(&[], interrupt)?;
     let hooked = list_hooked(ctx, &containers)?;
-    all.extend(containers.iter().filter_map(check_sidecar));
+    all.extend(check_hooks(ctx, &containers)?);
     for container in containers {
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();

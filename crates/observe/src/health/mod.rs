@@ -9,6 +9,7 @@ mod containers;
 mod exits;
 mod fabric;
 mod firewall;
+mod hooks;
 pub(crate) mod host;
 mod lasting;
 mod listening;
