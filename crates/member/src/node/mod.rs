@@ -61,8 +61,8 @@ struct Inner {
     changes: tokio::sync::Mutex<()>,
     /// Shared by each request, from its choice of a leader to that one's answer.
     asking: tokio::sync::RwLock<()>,
-    /// The bytes that the last early compaction has left. It is locked during such a compaction.
-    used_after_compaction: tokio::sync::Mutex<u64>,
+    /// The fewest bytes in use since the last early compaction. It is locked during such a compaction.
+    lowest_use: tokio::sync::Mutex<u64>,
     /// When a leader was heard last.
     heard: Mutex<Option<Instant>>,
     leader: watch::Sender<Option<MemberId>>,

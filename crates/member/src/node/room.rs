@@ -14,6 +14,11 @@ impl Node {
     /// Compacts only if `bytes` more would not fit, because clients may rely on the retention until then.
     pub async fn make_room(&self, bytes: usize) {
         let machine = &self.inner.machine;
+        // Whatever has been written since the use was lowest may be history by now.
+        if let Ok(mut lowest) = self.inner.lowest_use.try_lock() {
+            *lowest = machine.count_used_bytes().min(*lowest);
+        }
+
         let keeps_all = matches!(
             self.inner.config.compaction,
             Compaction::Off | Compaction::Periodic(Duration::ZERO)
@@ -26,13 +31,13 @@ impl Node {
     /// Drops the oldest history, until a quarter of the quota is free.
     async fn compact_early(&self, bytes: usize) {
         let machine = &self.inner.machine;
-        let mut left_last_time = self.inner.used_after_compaction.lock().await;
+        let mut lowest = self.inner.lowest_use.lock().await;
         // An earlier compaction may not have freed its space yet.
         if machine.sweep().await.is_err() {
             return;
         }
         // If the current keys themselves take the room, a compaction at each write would only break the watches.
-        let is_futile = machine.count_used_bytes().abs_diff(*left_last_time) < machine.quota() / 32;
+        let is_futile = machine.count_used_bytes().abs_diff(*lowest) < machine.quota() / 32;
         if machine.has_room(bytes) || is_futile {
             return;
         }
@@ -45,8 +50,8 @@ impl Node {
             };
             let oldest = revision - (revision - compacted) / divisor;
             // Another member may have been faster, which frees the same space.
-            let _ = self.propose(Command::own(Change::Compact(oldest))).await;
-            if machine.sweep().await.is_err() {
+            let proposed = self.propose(Command::own(Change::Compact(oldest))).await;
+            if proposed.is_err() || machine.sweep().await.is_err() {
                 return;
             }
             tracing::info!("compacted up to revision {oldest} to stay within the quota");
@@ -54,6 +59,6 @@ impl Node {
                 break;
             }
         }
-        *left_last_time = machine.count_used_bytes();
+        *lowest = machine.count_used_bytes();
     }
 }

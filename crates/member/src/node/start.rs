@@ -82,7 +82,7 @@ impl Node {
                 reads,
                 changes: tokio::sync::Mutex::default(),
                 asking: tokio::sync::RwLock::default(),
-                used_after_compaction: tokio::sync::Mutex::default(),
+                lowest_use: tokio::sync::Mutex::default(),
                 heard: Mutex::new(None),
                 leader: watch::Sender::new(None),
                 ending: watch::Sender::new(None),

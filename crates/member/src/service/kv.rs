@@ -170,9 +170,6 @@ impl Services {
     /// Refuses what is to be stored if there is no room for it, and tells all members (etcd:
     /// `quotaAlarmer`).
     pub(super) async fn check_room(&self, bytes: usize) -> Checked {
-        if self.node.machine().has_room(bytes) {
-            return Ok(());
-        }
         self.node.make_room(bytes).await;
         if self.node.machine().has_room(bytes) {
             return Ok(());

@@ -49,6 +49,6 @@ pub fn check_capacity(ctx: &Context, members: &[MemberInspection]) -> Option<Fin
     } else {
         "the fix needs the store's root user, and drops the history of all keys"
     };
-    let finding = code.about("", format!("the store {state}; {rights}"));
+    let finding = code.about("", format!("the store {state}; {rights}; if current keys fill the store, raise --quota-backend-bytes instead"));
     Some(finding.fix(format_space_remedy(revision)))
 }
