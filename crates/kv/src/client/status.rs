@@ -43,10 +43,15 @@ enum NoStatus {
 
 impl From<Error> for NoStatus {
     fn from(error: Error) -> Self {
-        if error.kind() == Kind::Unreachable {
-            Self::Silent(error.to_string())
+        // Only a member uses these prefixes. A proxy in front of a dead one causes other errors.
+        let text = error.to_string();
+        let is_answer = ["etcdserver: ", "auth: "]
+            .iter()
+            .any(|prefix| text.contains(prefix));
+        if is_answer && error.kind() != Kind::Unreachable {
+            Self::Refused(text)
         } else {
-            Self::Refused(error.to_string())
+            Self::Silent(text)
         }
     }
 }
@@ -345,5 +350,21 @@ impl Answer for Report {
             "members": Json::list(members), "wrong": Json::list(&self.wrong),
             "advice": Json::list(&self.advice),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, NoStatus};
+
+    #[test]
+    fn only_a_members_own_words_are_a_refusal() {
+        let is_refusal = |error: Error| matches!(error.into(), NoStatus::Refused(_));
+
+        assert!(is_refusal(Error::failed("etcdserver: permission denied")));
+        assert!(is_refusal(Error::failed("auth: user name is empty")));
+        assert!(!is_refusal(Error::failed("operation was canceled")));
+        assert!(!is_refusal(Error::failed("h2 protocol error: http2 error")));
+        assert!(!is_refusal(Error::unreachable("etcdserver: no leader")));
     }
 }
