@@ -23,10 +23,27 @@ pub(super) struct HookedProject {
     _lock: Lock,
 }
 
-/// The hash tells the hosts of a shared network apart, and projects whose names begin alike.
+/// The part of a project's topology name that is the same on all hosts. A hash tells long names apart.
+fn derive_topology_stem(project: &ComposeName) -> Result<String> {
+    let name = project.as_str();
+    if name.len() <= 40 {
+        return Ok(format!("compose.{name}"));
+    }
+    Ok(format!(
+        "compose.{name:.32}.{}",
+        IfName::hashed("p", 4, name)?
+    ))
+}
+
+/// The hash tells the hosts of a shared network apart.
 fn derive_topology_name(host: &str, project: &ComposeName) -> Result<TopologyName> {
     let hash = IfName::hashed("h", 4, &format!("{host} {project}"))?;
-    format!("compose.{:.40}.{hash}", project.as_str()).parse()
+    format!("{}.{hash}", derive_topology_stem(project)?).parse()
+}
+
+fn is_topology_of(project: &ComposeName, topology: &TopologyName) -> bool {
+    let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
+    derive_topology_stem(project).is_ok_and(|own| stem == Some(&own))
 }
 
 /// The regular containers of each service.
@@ -106,8 +123,7 @@ impl HookedProject {
 
     /// Whether a topology stands for this project, on any host.
     pub fn is_same_project(&self, topology: &TopologyName) -> bool {
-        let stem = topology.as_str().rsplit_once('.').map(|(stem, _)| stem);
-        stem.and_then(|it| it.strip_prefix("compose.")) == Some(self.record.project.as_str())
+        is_topology_of(&self.record.project, topology)
     }
 
     pub fn owns(&self, attachment: &AttachmentRecord) -> bool {
@@ -144,6 +160,23 @@ impl HookedProject {
             .flat_map(|hook| &mut hook.links)
         {
             link.stale |= link.is_at(owner);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ComposeName, derive_topology_name, is_topology_of};
+
+    #[test]
+    fn a_topology_names_its_project_at_any_length() {
+        for length in [1, 39, 40, 63] {
+            let [own, other]: [ComposeName; 2] =
+                ["1", "2"].map(|end| ("a".repeat(length) + end).parse().unwrap());
+            let topology = derive_topology_name("h1", &own).unwrap();
+
+            assert!(is_topology_of(&own, &topology), "{topology}");
+            assert!(!is_topology_of(&other, &topology), "{topology}");
         }
     }
 }
