@@ -61,6 +61,12 @@ hooks_find_the_files_of_the_host_and_of_the_sidecar() {
   here ip netns exec lab ping -c 1 -w 30 10.7.0.1
   compose exec -T netpipe netpipe check
   compose exec -T netpipe sh -ec 'netpipe kv certs out --host 192.0.2.1; test -e /project/out/ca.crt'
+
+  # The lease's holder starts with the host's files, and must not take itself for a hook.
+  ip address add 192.0.2.9/24 dev switch
+  start dhcp.log dnsmasq --no-daemon --conf-file=/dev/null --leasefile-ro --port 0 --no-ping --dhcp-range 192.0.2.50,192.0.2.50
+  sidecar_settings='' up 'attach web macvlan:eth0 dhcp --hold=background'
+  shows 192.0.2.50 inside shop-web-1 ip address
 }
 
 "$1"
