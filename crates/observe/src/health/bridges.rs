@@ -53,7 +53,7 @@ fn explain_lost_datagrams(
             )
         } else if bridge.tracked.contains(&family) {
             (
-                "the firewall has stateful rules or allowed ports for them",
+                "a table of the firewall has stateful rules or allowed ports for them, and does not accept them first",
                 format!("{program} -I FORWARD -i {name} -o {name} -j ACCEPT"),
             )
         } else if !has_table && !vlan_bridges::is_supported() {
