@@ -149,6 +149,7 @@ list_addresses() { here netpipe ip list --json | jq -r 'map(.address) | sort | j
 list_peers() { here bridge -j fdb show dev "$1" | jq -r 'map(.dst // empty) | unique | join(" ")'; }
 has_no_link() { omits "^$1[ @]" here ip -br link; }
 is_stopped() { shows '"Running":false' here ask_docker "containers/$1/json"; }
+print_status() { here netpipe status "$@" 2>&1 || true; }
 is_well() { eventually here sh -ec 'netpipe status; netpipe check'; }
 
 # open_connection CLIENT SERVER: opens a TCP connection between two containers, which have one interface each.

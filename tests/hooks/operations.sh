@@ -77,8 +77,6 @@ each_container_of_a_service_is_attached() {
   is_well
 }
 
-print_status() { here netpipe status 2>&1 || true; }
-
 a_static_address_serves_one_container() {
   create_host
   up 'attach web br0 10.0.0.5/24'
@@ -90,6 +88,21 @@ a_static_address_serves_one_container() {
   compose up -d
   eventually omits shop-web-2 print_status
   has shop-web-1 'br0 10.0.0.5/24'
+  is_well
+}
+
+# The first replica holds the published port, so the first hook fails for the second replica.
+a_failed_hook_leaves_no_replica_unguarded() {
+  local services=web
+  create_host
+  here netpipe network add lab --bridge br5 --subnet 10.5.0.0/24 --nat
+  up 'attach web net:lab -p 8080:7 --port-security' 'attach web net:lab'
+  compose up -d --scale web=2
+  fails here netpipe check --repair
+  has shop-web-2 ''
+
+  services=web=2 up 'attach web net:lab --port-security' 'attach web net:lab'
+  gets shop-web-2 'br5 10.5.0.3/24'
   is_well
 }
 

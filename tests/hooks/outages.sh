@@ -68,6 +68,20 @@ nothing_is_removed_after_a_failed_hook() {
   is_well
 }
 
+# Without -d, Compose reads a hook's output, as `docker exec` does.
+a_failed_hook_of_an_attached_up_runs_again() {
+  local hook services=web
+  create_host
+  for hook in 'show db' 'route dns add 10.7.0.0/24 via 10.9.9.9'; do
+    write_project "$hook" 'attach web net:acme'
+    fails compose up
+    eventually is_stopped shop-netpipe-1
+    shows hook-failed print_status --json
+    fails compose up -d
+  done
+  shows 'error: .*dns' compose logs netpipe
+}
+
 a_slow_hook_delays_the_cleanup_and_a_health_check_does_not() {
   local sidecar_settings='healthcheck: {test: netpipe list, interval: 3s}'
   create_host

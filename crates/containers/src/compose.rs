@@ -53,15 +53,8 @@ pub struct ComposeSidecar {
 pub enum HooksEnd {
     NoneRan,
     Succeeded,
-    Failed(HookExec),
-}
-
-/// A command in the sidecar that looks like a hook.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HookExec {
-    pub command: String,
-    /// Whether nobody reads its output, as with the hooks of `up -d`.
-    pub is_detached: bool,
+    /// With the hook's command.
+    Failed(String),
 }
 
 /// Engines mount these files from a directory that is named after the container.
@@ -191,7 +184,7 @@ async fn follow_hooks(
     };
     let mut messages = api.events(options).await?;
     // The commands of the hooks that have not ended, by their exec IDs.
-    let mut running = BTreeMap::<String, HookExec>::new();
+    let mut running = BTreeMap::<String, String>::new();
     let mut end = HooksEnd::NoneRan;
     let mut deadline = Instant::now() + quiet;
 
@@ -235,13 +228,7 @@ async fn follow_hooks(
                 continue;
             }
             on_hook();
-            running.insert(
-                id,
-                HookExec {
-                    command: command.to_owned(),
-                    is_detached: exec.open_stdout == Some(false),
-                },
-            );
+            running.insert(id, command.to_owned());
             end = HooksEnd::Succeeded;
         } else if action == "exec_die" {
             let Some(command) = running.remove(&id) else {

@@ -89,8 +89,10 @@ scene_tests! { operations:
     restarts_keep_each_address,
     each_container_of_a_service_is_attached,
     a_static_address_serves_one_container,
+    a_failed_hook_leaves_no_replica_unguarded needs "nftables",
     containers_outside_the_project_get_nothing,
     down_frees_addresses_and_leaves_tunnels needs "vxlan",
+    down_ends_the_hooks_although_up_follows_at_once,
     a_sidecar_that_starts_without_its_hooks_removes_nothing,
 }
 
@@ -114,6 +116,7 @@ scene_tests! { edits:
 scene_tests! { outages:
     links_outlive_a_reboot_and_a_prune needs "vxlan",
     nothing_is_removed_after_a_failed_hook needs "vxlan",
+    a_failed_hook_of_an_attached_up_runs_again,
     a_slow_hook_delays_the_cleanup_and_a_health_check_does_not needs "vxlan",
     the_last_container_can_be_replaced_after_a_prune,
     a_sidecar_that_stops_before_its_cleanup_is_reported,

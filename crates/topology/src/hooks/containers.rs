@@ -119,13 +119,18 @@ impl HookedProject {
     /// Whether a hook is yet to be applied to a target. After that, repairs restore the link at each start, and a
     /// change by a command stays until the hook runs again.
     pub fn is_pending(&self, position: usize, target: &Target) -> bool {
-        let link = self.record.hooks[position]
-            .links
-            .iter()
-            .find(|link| link.target == *target);
-        let is_new =
-            |it: &ProjectContainer| link.is_none_or(|link| link.container.as_ref() != Some(&it.id));
-        link.is_some_and(|link| link.stale) || self.find_container(target).is_some_and(is_new)
+        let mut links = self.record.hooks[position].links.iter();
+        links.any(|link| link.target == *target && link.stale) || self.is_new(position, target)
+    }
+
+    /// Whether the target is a container of the project that has never had the hook.
+    pub fn is_new(&self, position: usize, target: &Target) -> bool {
+        let mut links = self.record.hooks[position].links.iter();
+        self.find_container(target).is_some_and(|container| {
+            links.all(|link| {
+                link.target != *target || link.container.as_ref() != Some(&container.id)
+            })
+        })
     }
 
     /// Returns none for a container of the project that is not running. `docker compose restart` may stop the

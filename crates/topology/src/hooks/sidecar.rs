@@ -212,22 +212,10 @@ impl HookSession {
             HooksEnd::Succeeded => Ok(true),
             // `docker restart` and restart policies start a sidecar without its hooks.
             HooksEnd::NoneRan => Ok(!has_hooks.exists()),
-            // It may be a user's `docker exec`, so `netpipe-hook` decides whether the sidecar stops.
-            HooksEnd::Failed(exec)
-                if !exec.is_detached
-                    && exec.command.starts_with("netpipe ")
-                    && !exec.command.starts_with("netpipe exec ") =>
-            {
-                ctx.warn(format!(
-                    "`{}` has failed, so earlier hooks stay in effect until the hooks run again",
-                    shown(&exec.command)
-                ));
-                Ok(false)
-            }
             // By this exit code, `status` tells a failed hook from an engine that has gone away.
-            HooksEnd::Failed(exec) => Err(Error::usage(format!(
+            HooksEnd::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
-                shown(&exec.command)
+                shown(&command)
             ))
             .hint("correct it, and run `docker compose up` again")),
         }

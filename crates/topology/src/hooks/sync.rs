@@ -95,8 +95,10 @@ impl HookedProject {
         self.save()
     }
 
-    /// Applies each hook to the running containers that have not had it.
+    /// Applies each hook to the running containers that have not had it. As in Compose, a container gets no further
+    /// hook after a failed one, which may have had the access lists for the next hook's link.
     pub fn apply_pending(&mut self, report: &mut SyncReport) -> Result<()> {
+        let mut failed = Vec::new();
         for position in 0..self.record.hooks.len() {
             if self.record.hooks[position].expired {
                 continue;
@@ -106,7 +108,8 @@ impl HookedProject {
             report.errors.extend(targets.unserved);
             for target in targets.served {
                 self.ctx.interrupt.check()?;
-                if !self.is_pending(position, &target) {
+                let is_blocked = failed.contains(&target) && self.is_new(position, &target);
+                if is_blocked || !self.is_pending(position, &target) {
                     continue;
                 }
                 match self.apply_hook(position, &target) {
@@ -121,7 +124,10 @@ impl HookedProject {
                         ));
                     }
                     Ok(_) => {}
-                    Err(error) => report.errors.push(error),
+                    Err(error) => {
+                        report.errors.push(error);
+                        failed.push(target);
+                    }
                 }
             }
         }

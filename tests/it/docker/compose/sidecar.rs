@@ -83,7 +83,10 @@ fn a_failed_hook_logs_its_reason_and_runs_again() {
     // A user's command is no hook: it shows its own error, and the sidecar stays to run `pre_stop`.
     let run = project.exec("netpipe", "netpipe network show other");
     run.stderr_has("no network `other`");
-    // Nor does it stop for a health check, or for a failure that a script tolerates.
+    // Once the hooks have run, nor does it stop for `docker exec`, or for a failure that a script tolerates.
+    until("the sidecar still waits for hooks", || {
+        project.does("logs netpipe").out.contains("done: ")
+    });
     let sidecar = project.does("ps -q netpipe").out;
     let exec = |line| engine.client(&format!("exec {} {line}", sidecar.trim()));
     exec("netpipe --json network show other").stderr_has("no network `other`");
