@@ -143,6 +143,23 @@ down_frees_addresses_and_leaves_tunnels() {
   has blog-web-1 'br0 10.0.0.5/24'
 }
 
+# The stopped agent stands for one that is slower than a script's next command.
+down_ends_the_hooks_although_up_follows_at_once() {
+  create_host
+  up 'attach web net:acme' 'attach db br0 10.0.0.6/24'
+  stop_daemon h1 agent
+  compose down
+  sed -i '/^  netpipe:/,$d' shop.yaml
+  compose up -d
+
+  start_agent h1
+  eventually omits '_hooks' here netpipe kv get --prefix /netpipe/v1
+  gets shop-web-1 ''
+  gets shop-db-1 ''
+  is_well
+  shows '^$' list_addresses
+}
+
 a_sidecar_that_starts_without_its_hooks_removes_nothing() {
   create_host
   up 'attach web net:acme' 'attach db net:acme'

@@ -30,18 +30,30 @@ links_outlive_a_reboot_and_a_prune() {
   has shop-web-1 'br10 10.10.0.1/24'
 }
 
+restart_docker() {
+  local pid
+  pid=$(on "$1" cat /run/docker.pid)
+  on "$1" kill "$pid"
+  retry on "$1" test ! -e "/proc/$pid" >/dev/null
+  start_docker "$1"
+}
+
 # An updater removes a container before it creates the new one, so the project is empty for a moment.
 the_last_container_can_be_replaced_after_a_prune() {
-  local services=web service_settings='network_mode: none, restart: always'
+  local restart services=web service_settings='network_mode: none, restart: always'
   create_host
   up 'attach web br0 10.0.0.5/24'
-  power_cycle h1
-  gets shop-web-1 'br0 10.0.0.5/24'
-  here docker container prune -f
+  for restart in restart_docker power_cycle; do
+    compose up -d
+    $restart h1
+    gets shop-web-1 'br0 10.0.0.5/24'
+    here docker container prune -f
+    omits netpipe here docker ps -a
 
-  here docker rm -f shop-web-1
-  compose up -d web
-  gets shop-web-1 'br0 10.0.0.5/24'
+    here docker rm -f shop-web-1
+    compose up -d web
+    gets shop-web-1 'br0 10.0.0.5/24'
+  done
 
   compose down
   eventually omits '10.0.0.5|_hooks' here netpipe kv get --prefix /netpipe/v1

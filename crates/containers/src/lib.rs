@@ -5,6 +5,7 @@ pub mod abilities;
 mod api;
 pub mod awake;
 pub mod compose;
+mod compose_down;
 pub mod condition;
 pub mod connected;
 mod container;

@@ -10,11 +10,12 @@ use super::project::HookedProject;
 use netpipe_attach::attach::Change;
 use netpipe_attach::{amend, shape};
 use netpipe_base::{Error, Kind, Result};
+use netpipe_containers::compose::ProjectContainer;
 use netpipe_context::Context;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_registry::hooks::{HookLink, HookRequest, HostObject, RecordedHook};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::ComposeName;
+use netpipe_spec::{ComposeName, Target};
 
 #[derive(Debug, Default)]
 pub struct SyncReport {
@@ -82,8 +83,12 @@ fn visit_projects(
 
 impl HookedProject {
     pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
-        if self.containers.is_empty() {
-            self.forget_containers(report)?;
+        let was_taken_down = self.was_taken_down();
+        if was_taken_down {
+            self.detach_containers(report)?;
+        }
+        if was_taken_down || self.containers.is_empty() {
+            self.forget_unused_hooks(report)?;
         }
         if self.record.prunes {
             let undone = self.undo_expired(report);
@@ -258,9 +263,66 @@ impl HookedProject {
         Ok(())
     }
 
-    /// Frees the addresses of a project without containers. Its tunnels may carry other traffic, so they stay, and so
-    /// do their hooks, with which the next run is compared.
-    fn forget_containers(&mut self, report: &mut SyncReport) -> Result<()> {
+    /// Whether `down` has ended the recorded run. If not, an updater may just be replacing the last container of a
+    /// project whose sidecar has been pruned, and the agent's grace period decides.
+    fn was_taken_down(&self) -> bool {
+        let hooks = &self.record.hooks;
+        let Some(run) = hooks
+            .iter()
+            .map(|hook| &hook.run)
+            .max_by_key(|run| run.number)
+        else {
+            return false;
+        };
+        let has_had_hooks = |container: &ProjectContainer| {
+            let mut links = hooks.iter().flat_map(|hook| &hook.links);
+            container.id == run.container
+                || links.any(|link| link.container.as_ref() == Some(&container.id))
+        };
+        if self.containers.iter().any(has_had_hooks) {
+            return false;
+        }
+
+        let ctx = &self.ctx;
+        let answer = ctx.engine().and_then(|mut engine| {
+            engine.was_taken_down(
+                &self.record.project,
+                &run.container,
+                &self.containers,
+                &ctx.interrupt,
+            )
+        });
+        answer.unwrap_or(false)
+    }
+
+    /// Frees the addresses of the removed containers. A successor with the same name may have inherited one already.
+    fn detach_containers(&mut self, report: &mut SyncReport) -> Result<()> {
+        for attachment in self.list_attachments()? {
+            if self.find_container(&attachment.owner.target).is_some()
+                || attachment.container.is_some()
+                    && matches!(
+                        target_state::of(&self.ctx, &attachment)?,
+                        TargetState::Gone(_)
+                    )
+            {
+                self.detach(&attachment, report)?;
+            }
+        }
+
+        let successors = Vec::from_iter(
+            self.containers
+                .iter()
+                .map(|it| Target::Container(it.name.clone())),
+        );
+        for hook in &mut self.record.hooks {
+            hook.links.retain(|link| !successors.contains(&link.target));
+        }
+        Ok(())
+    }
+
+    /// Forgets the hooks that have lost all their containers. The project's tunnels may carry other traffic, so they
+    /// stay, and so do their hooks, with which the next run is compared.
+    fn forget_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // An engine may have started before its disk was mounted.
         if self
             .ctx
@@ -271,20 +333,6 @@ impl HookedProject {
             return Ok(());
         }
 
-        // A sidecar that a reboot has stopped may have been pruned, so an updater may just be replacing the last
-        // container. The agent's grace period then decides.
-        let is_down = self.record.boot_id == self.ctx.boot_id()?;
-        for attachment in self.list_attachments()? {
-            if is_down
-                && attachment.container.is_some()
-                && matches!(
-                    target_state::of(&self.ctx, &attachment)?,
-                    TargetState::Gone(_)
-                )
-            {
-                self.detach(&attachment, report)?;
-            }
-        }
         self.forget_lost_links()?;
         self.record
             .hooks

@@ -1,0 +1,127 @@
+//! Recognises `docker compose down` in the engine's recent events. The list of containers is not enough: a script's
+//! next `up` may have filled it again, and an updater may empty it for a moment.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use bollard::models::EventMessage;
+use bollard::query_parameters::EventsOptions;
+use futures_util::TryStreamExt as _;
+
+use crate::api::{DEADLINE, filters, timestamp, within};
+use crate::compose::ProjectContainer;
+use crate::docker::Engine;
+use netpipe_base::Result;
+use netpipe_spec::ComposeName;
+use netpipe_spec::labels::COMPOSE_PROJECT;
+use netpipe_sys::signal::Interrupt;
+
+/// The time that `down` may take from the sidecar, which it removes first, to the project's last container.
+const DOWN_TIME: Duration = Duration::from_secs(120);
+
+/// An event with the ID of a project's container, or the end of `docker container prune`.
+enum ProjectEvent {
+    Created(String),
+    Removed(String),
+    Pruned,
+}
+
+impl ProjectEvent {
+    fn parse(message: EventMessage, project: &ComposeName) -> Option<Self> {
+        let actor = message.actor.unwrap_or_default();
+        let attributes = actor.attributes.unwrap_or_default();
+        let is_member = attributes
+            .get(COMPOSE_PROJECT)
+            .is_some_and(|name| name == project.as_str());
+        match message.action?.as_str() {
+            "prune" => Some(Self::Pruned),
+            "create" if is_member => actor.id.map(Self::Created),
+            "destroy" if is_member => actor.id.map(Self::Removed),
+            _ => None,
+        }
+    }
+}
+
+/// Whether the sidecar has been removed, but not pruned, and the project has then been empty.
+fn shows_down(events: &[ProjectEvent], sidecar: &str, current: &[&str]) -> bool {
+    let is_removal =
+        |event: &ProjectEvent| matches!(event, ProjectEvent::Removed(id) if id == sidecar);
+    let Some(start) = events.iter().position(is_removal) else {
+        return false;
+    };
+
+    let mut created = Vec::new();
+    for event in &events[start..] {
+        match event {
+            ProjectEvent::Created(id) => created.push(id.as_str()),
+            ProjectEvent::Removed(id) if created.is_empty() || created.contains(&id.as_str()) => {}
+            // Compose creates a replacement before it removes the old container.
+            ProjectEvent::Removed(_) | ProjectEvent::Pruned => return false,
+        }
+    }
+    current.iter().all(|id| created.contains(id))
+}
+
+impl Engine {
+    /// Whether a project has just been taken down with this sidecar, even if it has new `containers` by now. Docker
+    /// keeps only its last 256 events, and none across a restart.
+    pub fn was_taken_down(
+        &mut self,
+        project: &ComposeName,
+        sidecar: &str,
+        containers: &[ProjectContainer],
+        interrupt: &Interrupt,
+    ) -> Result<bool> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let options = EventsOptions {
+            since: Some(timestamp(now.saturating_sub(DOWN_TIME))),
+            until: Some(timestamp(now)),
+            filters: filters(&[
+                ("type", &["container"]),
+                ("event", &["create", "destroy", "prune"]),
+            ]),
+        };
+        let messages: Vec<_> = self.ask(sidecar, interrupt, async |api| {
+            within(DEADLINE, api.events(options).await?.try_collect()).await
+        })?;
+
+        let events = Vec::from_iter(
+            messages
+                .into_iter()
+                .filter_map(|message| ProjectEvent::parse(message, project)),
+        );
+        let current = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
+        Ok(shows_down(&events, sidecar, &current))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ProjectEvent, shows_down};
+
+    #[test]
+    fn only_a_project_that_was_empty_after_its_sidecars_removal_is_down() {
+        for (history, current, is_down) in [
+            ("-sidecar -web", "", true),
+            ("-sidecar -web +new", "new", true),
+            ("-sidecar -web +job -job +new", "new", true),
+            ("-sidecar", "web", false),
+            ("-web", "", false),
+            ("-sidecar prune -web", "", false),
+            ("prune -sidecar -web", "", true),
+            ("-sidecar +new -web", "new", false),
+            ("+new -web +next -sidecar", "new next", false),
+        ] {
+            let events = Vec::from_iter(history.split(' ').map(|word| match word.split_at(1) {
+                ("+", id) => ProjectEvent::Created(id.into()),
+                ("-", id) => ProjectEvent::Removed(id.into()),
+                _ => ProjectEvent::Pruned,
+            }));
+            let current = Vec::from_iter(current.split_whitespace());
+            assert_eq!(
+                shows_down(&events, "sidecar", &current),
+                is_down,
+                "{history}"
+            );
+        }
+    }
+}
