@@ -97,9 +97,10 @@ impl HookSession {
         if word.len() < SHORT_ID && !ctx.engine()?.names(&ctx.interrupt).contains(word) {
             let project = &self.sidecar.project;
             return Err(Error::not_found(format!(
-                "project `{project}` has no service `{word}`, and there is no container `{word}`"
+                "no such container: `{word}` is neither a container nor a started service of project `{project}`"
             ))
-            .hint("if it is a service, add it to the sidecar's `depends_on`"));
+            .hint("if it is a service, add it to the sidecar's `depends_on`")
+            .hint("a service with a profile needs its own sidecar with that profile"));
         }
         Ok(())
     }
