@@ -152,6 +152,41 @@ displaced_objects_return_after_a_failure() {
   omits 10.8.0.0 here ip route
 }
 
+# Only one kind of link can use a NIC at a time.
+a_nic_changes_its_kind_of_link() {
+  local services=web kind hooks
+  create_host
+  ip link add lan up type veth peer name nic netns "$(<h1/pid)"
+  ip address add 10.8.0.1/24 dev lan
+  here ip link set nic up
+
+  for kind in macvlan port macvlan phys port phys macvlan; do
+    hooks=("attach web $kind:nic 10.8.0.5/24")
+    [[ $kind != port ]] || hooks=('bridge add br8' 'bridge port add br8 nic' 'attach web br8 10.8.0.5/24')
+    up "${hooks[@]}"
+    eventually inside shop-web-1 ping -c 1 -W 1 10.8.0.1
+  done
+  await_cleanup
+  has_no_link br8
+  is_well
+}
+
+a_nic_keeps_its_link_after_a_failure() {
+  local services=web
+  create_host
+  ip link add lan up type veth peer name nic netns "$(<h1/pid)"
+  ip address add 10.8.0.1/24 dev lan
+  here ip link set nic up
+
+  up 'attach web macvlan:nic 10.8.0.5/24'
+  fails up 'bridge port add missing nic'
+  eventually inside shop-web-1 ping -c 1 -W 1 10.8.0.1
+
+  up 'bridge add br8' 'bridge port add br8 nic' 'attach web br8 10.8.0.5/24'
+  fails up 'attach web macvlan:nic 10.8.0.5/24 --mtu 9000'
+  eventually inside shop-web-1 ping -c 1 -W 1 10.8.0.1
+}
+
 the_projects_own_network_gets_another_subnet() {
   local services=web
   create_host
@@ -163,6 +198,21 @@ the_projects_own_network_gets_another_subnet() {
   here netpipe attach netns:other net:lab
   fails up 'network add lab --bridge br7 --subnet 10.7.0.0/24' 'attach web net:lab'
   has shop-web-1 'br6 10.6.0.1/24'
+}
+
+a_renamed_network_keeps_its_subnet() {
+  local services=web lab='--bridge br5 --subnet 10.5.0.0/24 --nat'
+  create_host
+  up "network add lab $lab" 'attach web net:lab'
+  here netpipe network add visitors --bridge br6 --subnet 10.6.0.0/24 --nat
+  fails up "network add office $lab --subnet 10.6.0.0/24"
+  has shop-web-1 'br5 10.5.0.2/24'
+
+  up "network add office $lab" 'attach web net:office'
+  has shop-web-1 'br5 10.5.0.2/24'
+  omits lab here netpipe network list
+  await_cleanup
+  is_well
 }
 
 a_renamed_sidecar_replaces_its_hooks() {

@@ -6,8 +6,8 @@ use netpipe_attach::attach::compare::blocks_new_link;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Networks;
 use netpipe_spec::{
-    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, Publish, RouteSpec,
-    overlap,
+    AddressSpec, AttachArgs, Attachment, LinkArg, LinkKind, NetworkName, NicMode, Publish,
+    RouteSpec, overlap,
 };
 use netpipe_tenants::ipam::network;
 
@@ -51,6 +51,29 @@ impl PlacedRequest {
         }
     }
 
+    /// A NIC serves one `phys:` link, one macvlan in mode `passthru`, other macvlans, or ipvlans of one mode.
+    fn competes_for_nic(&self, record: &AttachmentRecord) -> bool {
+        let request = &self.request;
+        if request.link.name != record.link {
+            return false;
+        }
+        let kind = request.link.kind.unwrap_or(LinkKind::Macvlan);
+        if kind == LinkKind::Phys || record.kind == LinkKind::Phys {
+            return true;
+        }
+
+        let modes = request
+            .nic_mode()
+            .or(NicMode::default_of(kind))
+            .zip(record.mode());
+        request.port_vlan() == record.vlan
+            && modes.is_some_and(|(wanted, held)| {
+                let is_shared = !wanted.shares_mac() && !held.shares_mac()
+                    || wanted == held && held.kind() == LinkKind::Ipvlan;
+                !is_shared
+            })
+    }
+
     /// Whether the request's link cannot exist beside this attachment, of whichever target.
     pub fn is_blocked_by(&self, record: &AttachmentRecord) -> bool {
         let request = &self.request;
@@ -59,10 +82,12 @@ impl PlacedRequest {
             .given_ips()
             .any(|ip| held.iter().any(|own| own.ip() == ip));
         let has_mac = request.mac.as_ref().is_some_and(|mac| mac.0 == record.mac);
-        let has_nic = record.kind == LinkKind::Phys && request.link.name == record.link;
         let has_port_name =
             request.host_ifname.is_some() && request.host_ifname == record.host_ifname;
-        if has_nic || has_port_name || (has_address || has_mac) && self.shares_segment(record) {
+        if self.competes_for_nic(record)
+            || has_port_name
+            || (has_address || has_mac) && self.shares_segment(record)
+        {
             return true;
         }
 
@@ -127,6 +152,16 @@ mod tests {
 
     use super::{Attachment, AttachmentRecord, LinkArg, PlacedRequest, describe_exclusive_part};
 
+    fn place(target: &str, line: &str) -> PlacedRequest {
+        let args = parse(line);
+        let LinkArg::Link(link) = args.link else {
+            unreachable!()
+        };
+        let mut request = Attachment::new(target.parse().unwrap(), link, args.addresses);
+        request.config = args.options;
+        PlacedRequest::new(request, &[])
+    }
+
     #[test]
     fn an_attachment_blocks_only_a_request_that_would_fail() {
         let record: AttachmentRecord = serde_json::from_value(json!({
@@ -145,16 +180,38 @@ mod tests {
             ("db", "br0 10.0.0.6/24 -i eth1", false),
             ("db", "br0 10.0.0.6/24 --mac 02:00:00:00:00:01", true),
         ] {
-            let args = parse(line);
-            let LinkArg::Link(link) = args.link else {
-                unreachable!()
-            };
-            let mut request = Attachment::new(target.parse().unwrap(), link, args.addresses);
-            request.config = args.options;
             assert_eq!(
-                PlacedRequest::new(request, &[]).is_blocked_by(&record),
+                place(target, line).is_blocked_by(&record),
                 is_blocked,
                 "{target} {line}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_nic_serves_only_links_that_can_share_it() {
+        for (kind, mode, line, is_blocked) in [
+            ("macvlan", "bridge", "eth0 none", false),
+            ("macvlan", "bridge", "eth0 none --mode vepa", false),
+            ("macvlan", "bridge", "eth0 none --mode passthru", true),
+            ("macvlan", "passthru", "eth0 none --mode passthru", true),
+            ("macvlan", "bridge", "phys:eth0 none", true),
+            ("macvlan", "bridge", "ipvlan:eth0 none", true),
+            ("macvlan", "bridge", "ipvlan:eth0 none --vlan 10", false),
+            ("macvlan", "bridge", "ipvlan:eth1 none", false),
+            ("ipvlan", "l2", "eth0 none", true),
+            ("ipvlan", "l2", "ipvlan:eth0 none", false),
+            ("ipvlan", "l2", "ipvlan:eth0 none --mode l3", true),
+        ] {
+            let record = serde_json::from_value(json!({
+                "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": kind,
+                "state": "active", "netns_cookie": 1, "link": "eth0", "mac": "02:00:00:00:00:01", "mtu": 1500,
+                "addresses": [], "nic": {"mode": mode, "parent": "eth0"},
+            }));
+            assert_eq!(
+                place("db", line).is_blocked_by(&record.unwrap()),
+                is_blocked,
+                "{kind} {mode}: {line}"
             );
         }
     }

@@ -1,25 +1,32 @@
 //! The objects of outdated hooks that must go before a new hook can run, and that return if it fails.
 
+use std::iter::once;
+
+use super::links::parse_words;
 use super::object_set::ObjectRequest;
-use super::objects::list_named;
+use super::objects::{list_named, lock_objects};
 use super::project::HookedProject;
 use crate::apply::repairs;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::{Context, Origin};
 use netpipe_host::bridge::port;
 use netpipe_host::direct_route;
+use netpipe_plan::router::choose::refuse_clash;
 use netpipe_reconcile::{Id, Kind};
 use netpipe_registry::hooks::HostObject;
 use netpipe_registry::keys;
 use netpipe_registry::port::{DirectRouteRecord, PortRecord};
 use netpipe_registry::single::Single as _;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{TunnelKind, TunnelSpec};
+use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
+use netpipe_tenants::ipam::network;
 
 pub(super) enum DisplacedObject {
+    /// The hook's network under its former name.
+    Network(NetworkName, Box<NetworkSpec>),
     /// The hook's tunnel under its former name.
     Tunnel(Box<TunnelRecord>),
-    /// The hook's NIC in its former bridge.
+    /// The hook's NIC as a port of its former bridge.
     Port(Box<PortRecord>),
     /// A direct route cannot change in place.
     Route(Box<DirectRouteRecord>),
@@ -40,18 +47,20 @@ impl DisplacedObject {
     fn find(ctx: &Context, request: &ObjectRequest) -> Result<Option<Self>> {
         let registry = ctx.registry()?;
         Ok(match request {
+            ObjectRequest::Network(name, request) => {
+                let mut all = registry.readable_networks()?.into_iter();
+                all.find(|(old, spec)| {
+                    old != name && refuse_clash(&request.spec, once((old, spec))).is_err()
+                })
+                .map(|(old, spec)| Self::Network(old, spec.into()))
+            }
             ObjectRequest::Tunnel(spec) => {
                 let mut all = registry.tunnels()?.into_iter();
                 all.find(|old| old.name != spec.name && is_same_tunnel(old, spec))
                     .map(|old| Self::Tunnel(old.into()))
             }
             ObjectRequest::Part(HostObject::Port { bridge, nic }) => {
-                let mut all = registry
-                    .singles::<PortRecord>(&keys::ports(&ctx.host))?
-                    .into_iter()
-                    .flatten();
-                all.find(|old| old.nic == *nic && old.bridge != *bridge)
-                    .map(|old| Self::Port(old.into()))
+                Self::find_port(ctx, |old| old.nic == *nic && old.bridge != *bridge)?
             }
             ObjectRequest::DirectRoute(route) => {
                 let mut all = direct_route::readable(ctx)?.into_iter();
@@ -62,8 +71,18 @@ impl DisplacedObject {
         })
     }
 
+    fn find_port(ctx: &Context, is_in_way: impl Fn(&PortRecord) -> bool) -> Result<Option<Self>> {
+        let all = ctx.registry()?.singles(&keys::ports(&ctx.host))?;
+        Ok(all
+            .into_iter()
+            .flatten()
+            .find(is_in_way)
+            .map(|old| Self::Port(old.into())))
+    }
+
     fn to_object(&self) -> HostObject {
         match self {
+            Self::Network(name, _) => HostObject::Network(name.clone()),
             Self::Tunnel(old) => HostObject::Tunnel(old.name.clone()),
             Self::Port(old) => HostObject::Port {
                 bridge: old.bridge.clone(),
@@ -73,9 +92,10 @@ impl DisplacedObject {
         }
     }
 
-    pub fn restore(self, ctx: &Context) -> Result<()> {
+    fn restore(self, ctx: &Context) -> Result<()> {
         ctx.interrupt.clear();
         match self {
+            Self::Network(name, spec) => network::add(ctx, &name, *spec).map(drop),
             Self::Tunnel(old) => {
                 ctx.registry()?.put_new(&*old)?;
                 repairs::repair(
@@ -111,21 +131,85 @@ impl DisplacedObject {
     }
 }
 
+/// Brings back the object that a hook has displaced before its `error`.
+pub(super) fn restore_displaced(
+    ctx: &Context,
+    displaced: Option<DisplacedObject>,
+    error: Error,
+) -> Error {
+    match displaced.map(|object| object.restore(ctx)) {
+        Some(Err(why)) => error.hint(format!(
+            "the previous hook's object could not be restored: {why}"
+        )),
+        _ => error,
+    }
+}
+
 impl HookedProject {
-    /// Removes the object that is in the way of a request, if only outdated hooks of this project use it.
+    /// Removes the object and the links that are in the way of a request, if only outdated hooks of this project use
+    /// them. The caller holds [`lock_objects`].
     pub fn displace_object(
         &mut self,
         position: usize,
         request: &ObjectRequest,
     ) -> Result<Option<DisplacedObject>> {
-        let Some(displaced) = DisplacedObject::find(&self.ctx, request)? else {
+        let new_ports = request.list_ports();
+        for record in self.list_attachments()? {
+            let holds_nic =
+                record.kind == LinkKind::Phys || record.mode().is_some() && record.vlan.is_none();
+            if holds_nic && new_ports.contains(&&record.link) && self.is_outdated(position, &record)
+            {
+                self.displace_link(position, record.owner)?;
+            }
+        }
+
+        match DisplacedObject::find(&self.ctx, request)? {
+            Some(displaced) => self.release_outdated(position, displaced),
+            None => Ok(None),
+        }
+    }
+
+    /// Takes the NIC of an `attach` hook out of the bridge in which an outdated hook has put it.
+    pub fn displace_port(&mut self, position: usize) -> Result<Option<DisplacedObject>> {
+        let Some(args) = self.record.hooks[position]
+            .as_attach()
+            .map(parse_words)
+            .transpose()?
+        else {
             return Ok(None);
         };
+        // A port can carry a VLAN interface.
+        let (LinkArg::Link(link), None) = (&args.link, args.options.vlan) else {
+            return Ok(None);
+        };
+        let Some(displaced) = DisplacedObject::find_port(&self.ctx, |old| old.nic == link.name)?
+        else {
+            return Ok(None);
+        };
+
+        let _lock = lock_objects(&self.ctx)?;
+        self.release_outdated(position, displaced)
+    }
+
+    fn release_outdated(
+        &mut self,
+        position: usize,
+        displaced: DisplacedObject,
+    ) -> Result<Option<DisplacedObject>> {
         let object = displaced.to_object();
         if list_named(self.list_valid_others(position)).contains(&object)
             || !self.is_only_user(&object)?
         {
             return Ok(None);
+        }
+
+        if let HostObject::Network(name) = &object {
+            let Some(members) = self.list_outdated_members(position, name)? else {
+                return Ok(None);
+            };
+            for member in members {
+                self.displace_link(position, member)?;
+            }
         }
 
         self.release_object(&object)?;

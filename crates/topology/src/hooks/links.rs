@@ -283,15 +283,20 @@ impl HookedProject {
 
             let kept_ports = placed.list_kept_ports(&record);
             if placed.is_blocked_by(&record) {
-                detach_link(&self.ctx, &record.owner)?;
-                self.expire_overwritten(position, &record.owner, &[]);
-            } else if kept_ports == record.publish {
-                continue;
-            } else {
+                self.displace_link(position, record.owner)?;
+            } else if kept_ports != record.publish {
                 publish::set(&self.ctx, &record, kept_ports)?;
+                self.touched.push(record.owner);
             }
-            self.touched.push(record.owner);
         }
+        Ok(())
+    }
+
+    /// Removes an outdated link that is in the way of the hook at `position`. It returns if that hook fails.
+    pub fn displace_link(&mut self, position: usize, owner: Owner) -> Result<()> {
+        detach_link(&self.ctx, &owner)?;
+        self.expire_overwritten(position, &owner, &[]);
+        self.touched.push(owner);
         Ok(())
     }
 

@@ -1,5 +1,6 @@
 //! Runs a hook that adds objects to the host. An edited hook first changes the object of its predecessor.
 
+use super::displaced::restore_displaced;
 use super::links::detach_link;
 use super::object_set::{ObjectRequest, intersect_objects, subtract_objects, to_shared};
 use super::objects::{filter_existing, list_named};
@@ -8,6 +9,7 @@ use crate::apply::ExactObject;
 use netpipe_base::{Kind, Result};
 use netpipe_context::{Context, Origin};
 use netpipe_registry::hooks::HostObject;
+use netpipe_registry::record::Owner;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::topology::{BridgeItem, Spot};
 use netpipe_spec::{IfName, NetworkName, NetworkRequest, TunnelSpec};
@@ -52,15 +54,7 @@ impl HookedProject {
         let displaced = self.displace_object(position, request)?;
         let edited = self.apply_edit(position, request.clone());
         let result = edited.and_then(|()| self.run_command(request, command));
-
-        result.map_err(
-            |error| match displaced.map(|object| object.restore(&self.ctx)) {
-                Some(Err(why)) => error.hint(format!(
-                    "the previous hook's object could not be restored: {why}"
-                )),
-                _ => error,
-            },
-        )
+        result.map_err(|error| restore_displaced(&self.ctx, displaced, error))
     }
 
     /// Gives an object that only this project uses exactly the settings of the request.
@@ -122,22 +116,36 @@ impl HookedProject {
             result => return result,
         };
 
-        let mut members = self.list_attachments()?;
-        members.retain(|it| it.network.as_ref() == Some(name) && self.is_outdated(position, it));
-        let addresses = ctx.registry()?.taken(Some(name))?;
+        let members = self.list_outdated_members(position, name)?;
+        let Some(members) = members.filter(|members| !members.is_empty()) else {
+            return Err(refusal);
+        };
+
+        for member in members {
+            detach_link(ctx, &member)?;
+            self.mark_stale(&member);
+            self.touched.push(member);
+        }
+        change()
+    }
+
+    /// The attachments in a network; none unless all of them are from outdated hooks.
+    pub fn list_outdated_members(
+        &self,
+        position: usize,
+        name: &NetworkName,
+    ) -> Result<Option<Vec<Owner>>> {
+        let mut records = self.list_attachments()?;
+        records.retain(|it| it.network.as_ref() == Some(name) && self.is_outdated(position, it));
+        let members = Vec::from_iter(records.into_iter().map(|record| record.owner));
+
+        let addresses = self.ctx.registry()?.taken(Some(name))?;
         let mut owners = addresses
             .iter()
             .filter_map(|(_, _, held)| held.owner.as_ref());
-        if members.is_empty() || owners.any(|owner| members.iter().all(|it| it.owner != *owner)) {
-            return Err(refusal);
-        }
-
-        for member in members {
-            detach_link(ctx, &member.owner)?;
-            self.mark_stale(&member.owner);
-            self.touched.push(member.owner);
-        }
-        change()
+        Ok(owners
+            .all(|owner| members.contains(owner))
+            .then_some(members))
     }
 
     /// A network belongs to all hosts, so the same project on another host does not keep a hook from changing it.

@@ -3,7 +3,7 @@
 use netpipe_host::direct_route;
 use netpipe_registry::hooks::HostObject;
 use netpipe_spec::topology::BridgeItem;
-use netpipe_spec::{NetworkName, NetworkRequest, Topology, TunnelSpec};
+use netpipe_spec::{IfName, NetworkName, NetworkRequest, Topology, TunnelSpec};
 use netpipe_tenants::users::SharedObject;
 
 /// A command that adds something to the host.
@@ -26,6 +26,15 @@ impl ObjectRequest {
             Self::Tunnel(spec) => list_tunnel_objects(spec),
             Self::DirectRoute(request) => vec![HostObject::DirectRoute(request.subnet)],
             Self::Part(object) => vec![object.clone()],
+        }
+    }
+
+    /// The NICs that the command makes ports of a bridge.
+    pub(super) fn list_ports(&self) -> Vec<&IfName> {
+        match self {
+            Self::Bridge(item) => item.ports.iter().map(|port| &port.name).collect(),
+            Self::Part(HostObject::Port { nic, .. }) => vec![nic],
+            _ => Vec::new(),
         }
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::containers::HookEffect;
+use super::displaced::restore_displaced;
 use super::links::detach_link;
 use super::object_set::ObjectRequest;
 use super::objects::lock_objects;
@@ -143,9 +144,12 @@ impl HookSession {
             position,
             ..
         } = self.enter_hook(ctx, request)?;
-        project
-            .apply_to_all(position)
-            .map_err(|error| project.fail_hook(before, position, error))
+        let displaced = project.displace_port(position)?;
+
+        project.apply_to_all(position).map_err(|error| {
+            let error = project.fail_hook(before, position, error);
+            restore_displaced(&project.ctx, displaced, error)
+        })
     }
 
     /// Records a hook that adds objects to the host, and runs its `command`.
