@@ -127,6 +127,20 @@ containers_outside_the_project_get_nothing() {
   has blog-db-1 'br20 10.10.0.1/24'
 }
 
+a_service_of_an_inactive_profile_is_attached_when_it_starts() {
+  create_host
+  here docker run -d --name debug --network none nginx
+  services=web write_project 'attach debug net:emca' 'attach web net:acme'
+  echo '  debug: {image: nginx, network_mode: none, profiles: [debug]}' >>shop.yaml
+  compose up -d
+  has shop-web-1 'br10 10.10.0.1/24'
+
+  compose --profile debug up -d
+  gets shop-debug-1 'br20 10.10.0.1/24'
+  has debug ''
+  is_well
+}
+
 down_frees_addresses_and_leaves_tunnels() {
   create_host
   up 'tunnel add vxlan wan --vni 7 --bridge br0 --remote 192.0.2.7' 'attach web br0 10.0.0.5/24' 'attach db net:acme'

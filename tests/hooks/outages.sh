@@ -118,6 +118,27 @@ a_sidecar_that_stops_before_its_cleanup_is_reported() {
   omits hook-failed here netpipe status --json
 }
 
+an_interrupted_up_removes_nothing() {
+  local pause="!sh -c 'touch /paused; until test -e /resumed; do sleep 0.1; done'" hooks=('attach web net:acme' 'attach db net:acme')
+  create_host
+  up "${hooks[@]}"
+  open_connection shop-web-1 shop-db-1
+
+  write_project "${hooks[0]}" "$pause" "${hooks[1]}"
+  daemon h1 compose "$NETPIPE_TEST_COMPOSE" -p shop -f "$WORK/shop.yaml" up -d
+  eventually here docker cp shop-netpipe-1:/paused "$WORK/resumed"
+  stop_daemon h1 compose
+  here docker cp "$WORK/resumed" shop-netpipe-1:/
+  eventually is_stopped shop-netpipe-1
+  connection_is_open
+  shows hook-failed print_status --json
+
+  compose up -d
+  await_cleanup
+  connection_is_open
+  omits hook-failed print_status --json
+}
+
 a_returning_agent_catches_up() {
   create_host
   up 'attach web net:acme' 'attach db net:acme'

@@ -1,7 +1,7 @@
 //! The containers of a Compose project, and the sidecar that runs its hooks.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::models::ExecInspectResponse;
@@ -22,6 +22,9 @@ use netpipe_sys::signal::Interrupt;
 
 /// Lists entries such as `web:service_started:false`, with commas between them.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
+
+/// Lists the absolute paths of the project's files, with commas between them.
+const CONFIG_FILES: &str = "com.docker.compose.project.config_files";
 
 /// A container that Compose has created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +48,8 @@ pub struct ComposeSidecar {
     /// In nanoseconds since 1970.
     pub started: u64,
     pub dependencies: Vec<ComposeName>,
+    /// The project's files, on the machine where Compose has run.
+    pub files: Vec<PathBuf>,
     health_check: Option<String>,
 }
 
@@ -52,7 +57,10 @@ pub struct ComposeSidecar {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HooksEnd {
     NoneRan,
-    Succeeded,
+    /// No more than `commands` hooks have run. Health checks count too, because a hook may look like one.
+    Succeeded {
+        commands: usize,
+    },
     /// With the hook's command.
     Failed(String),
 }
@@ -153,6 +161,12 @@ impl Engine {
             dependencies: dependencies
                 .filter_map(|entry| entry.split(':').next()?.parse().ok())
                 .collect(),
+            files: labels
+                .get(CONFIG_FILES)
+                .into_iter()
+                .flat_map(|text| text.split(','))
+                .map(Into::into)
+                .collect(),
             health_check: health_check.filter(|command| !command.is_empty()),
         }))
     }
@@ -185,13 +199,18 @@ async fn follow_hooks(
     let mut messages = api.events(options).await?;
     // The commands of the hooks that have not ended, by their exec IDs.
     let mut running = BTreeMap::<String, String>::new();
-    let mut end = HooksEnd::NoneRan;
+    let mut has_hooks = false;
+    let mut commands = 0;
     let mut deadline = Instant::now() + quiet;
 
     loop {
         let Ok(message) = timeout_at(deadline, messages.next()).await else {
             if running.is_empty() {
-                return Ok(end);
+                return Ok(if has_hooks {
+                    HooksEnd::Succeeded { commands }
+                } else {
+                    HooksEnd::NoneRan
+                });
             }
             // A command that could not start has no `exec_die`.
             for (id, command) in std::mem::take(&mut running) {
@@ -215,6 +234,7 @@ async fn follow_hooks(
         let id = attributes.remove("execID").unwrap_or_default();
 
         if let Some(command) = action.strip_prefix("exec_create: ").map(str::trim_end) {
+            commands += 1;
             let is_check = sidecar
                 .health_check
                 .as_ref()
@@ -229,7 +249,7 @@ async fn follow_hooks(
             }
             on_hook();
             running.insert(id, command.to_owned());
-            end = HooksEnd::Succeeded;
+            has_hooks = true;
         } else if action == "exec_die" {
             let Some(command) = running.remove(&id) else {
                 continue;

@@ -91,6 +91,7 @@ scene_tests! { operations:
     a_static_address_serves_one_container,
     a_failed_hook_leaves_no_replica_unguarded needs "nftables",
     containers_outside_the_project_get_nothing,
+    a_service_of_an_inactive_profile_is_attached_when_it_starts,
     down_frees_addresses_and_leaves_tunnels needs "vxlan",
     down_ends_the_hooks_although_up_follows_at_once,
     a_sidecar_that_starts_without_its_hooks_removes_nothing,
@@ -123,6 +124,7 @@ scene_tests! { outages:
     a_slow_hook_delays_the_cleanup_and_a_health_check_does_not needs "vxlan",
     the_last_container_can_be_replaced_after_a_prune,
     a_sidecar_that_stops_before_its_cleanup_is_reported,
+    an_interrupted_up_removes_nothing,
     a_returning_agent_catches_up,
     links_outlive_an_outage_of_etcd with ETCD,
 }

@@ -26,7 +26,9 @@ pub(super) fn check_hooks(ctx: &Context, containers: &[ListedContainer]) -> Resu
         }
     }
     for sidecar in containers.iter().filter(|it| has_failed_hook(it)) {
-        causes.extend(compose_names(&sidecar.labels).map(|names| (names, "a hook has failed")));
+        causes.extend(
+            compose_names(&sidecar.labels).map(|names| (names, "a hook has failed or was skipped")),
+        );
     }
 
     let findings = causes.into_iter().map(|((project, service), cause)| {

@@ -2,6 +2,7 @@
 
 mod agree;
 mod attachment;
+mod compose_outline;
 mod declared;
 mod problem;
 mod reader;
@@ -10,6 +11,7 @@ mod tree;
 mod write;
 
 pub use attachment::{AttachmentItem, write_config};
+pub use compose_outline::ComposeOutline;
 pub use problem::{Problem, Problems, Spot};
 pub use sections::{BridgeItem, NetworkItem, PortItem, TunnelItem, VlanItem};
 pub use write::{Fill, Part};

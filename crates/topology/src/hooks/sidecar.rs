@@ -1,6 +1,6 @@
 //! The work inside a sidecar: runs and records each hook, and ends the run after the last one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::containers::HookEffect;
@@ -11,11 +11,12 @@ use super::objects::lock_objects;
 use super::project::{HookedProject, group_by_service};
 use super::runs::{enter_hook, expire_hooks, identify_run};
 use super::sync::SyncReport;
-use netpipe_base::{Error, Result};
+use netpipe_base::{Error, Result, file};
 use netpipe_containers::compose::{ComposeSidecar, HooksEnd};
 use netpipe_context::targets::services::ServiceContainers;
 use netpipe_context::{Context, agent};
 use netpipe_registry::hooks::{HookRecord, HookRequest, HookTarget, RecordedHook};
+use netpipe_spec::topology::ComposeOutline;
 use netpipe_spec::{Target, shown};
 use netpipe_sys::host_mounts::locate_container_file;
 
@@ -28,12 +29,16 @@ const MAX_HOOKS: usize = 500;
 /// Exists in a sidecar's own file system once it has had a hook. `netpipe-hook` creates it too.
 const HAS_HOOKS: &str = "/.netpipe-hooks";
 
+/// No Compose file is longer, in bytes.
+const MAX_FILE_SIZE: u64 = 4 << 20;
+
 /// The length of the IDs that Docker prints.
 const SHORT_ID: usize = 12;
 
 /// This process as a part of a Compose sidecar.
 pub struct HookSession {
     sidecar: ComposeSidecar,
+    outline: ComposeOutline,
 }
 
 /// A locked project, whose record has got one more hook.
@@ -44,16 +49,32 @@ struct EnteredHook {
     is_repeat: bool,
 }
 
+/// None unless all files are on this host. Compose may have read its input, or have run on another machine.
+fn read_outline(files: &[PathBuf]) -> Option<ComposeOutline> {
+    let mut texts = Vec::new();
+    for path in files {
+        if !path.is_absolute() || !path.is_file() {
+            return None;
+        }
+        let bytes = file::read_start(path, MAX_FILE_SIZE).ok()?;
+        texts.push(String::from_utf8(bytes).ok()?);
+    }
+    ComposeOutline::parse(&texts)
+}
+
 impl HookSession {
     /// None if Compose has not created this container.
     pub fn find(ctx: &Context) -> Result<Option<Self>> {
         Ok(ctx
             .engine()?
             .find_own_sidecar(&ctx.interrupt)?
-            .map(|sidecar| Self { sidecar }))
+            .map(|sidecar| Self {
+                outline: read_outline(&sidecar.files).unwrap_or_default(),
+                sidecar,
+            }))
     }
 
-    /// The project's services. One without a container is known if the sidecar depends on it, or a hook has named it.
+    /// The project's services. One without a container is known from the files, the sidecar's dependencies or a hook.
     pub fn list_services(&self, ctx: &Context) -> Result<ServiceContainers> {
         let mut services = group_by_service(
             &ctx.engine()?
@@ -65,7 +86,8 @@ impl HookSession {
             HookTarget::Single(_) => None,
         });
 
-        for name in self.sidecar.dependencies.iter().chain(named) {
+        let declared = self.outline.0.keys().chain(&self.sidecar.dependencies);
+        for name in declared.chain(named) {
             services.entry(name.to_string()).or_default();
         }
         Ok(services)
@@ -98,10 +120,9 @@ impl HookSession {
         if word.len() < SHORT_ID && !ctx.engine()?.names(&ctx.interrupt).contains(word) {
             let project = &self.sidecar.project;
             return Err(Error::not_found(format!(
-                "no such container: `{word}` is neither a container nor a started service of project `{project}`"
+                "`{word}` is neither a container nor a known service of project `{project}`"
             ))
-            .hint("if it is a service, add it to the sidecar's `depends_on`")
-            .hint("a service with a profile needs its own sidecar with that profile"));
+            .hint("if it is a service, add it to the sidecar's `depends_on`"));
         }
         Ok(())
     }
@@ -202,7 +223,7 @@ impl HookSession {
     /// Waits for the last hook. Returns whether this run says which hooks the project has.
     ///
     /// # Errors
-    /// If a hook has failed, so that the sidecar stops and the next `up` runs all hooks again.
+    /// If a hook has failed or was skipped, so that the sidecar stops and the next `up` runs all hooks again.
     pub fn await_last_hook(&self, ctx: &Context) -> Result<bool> {
         if self.sidecar.is_one_off {
             return Ok(false);
@@ -214,9 +235,11 @@ impl HookSession {
             .engine()?
             .await_hooks(&self.sidecar, QUIET_TIME, &ctx.interrupt, &note_hook)?
         {
-            HooksEnd::Succeeded => Ok(true),
-            // `docker restart` and restart policies start a sidecar without its hooks.
-            HooksEnd::NoneRan => Ok(!has_hooks.exists()),
+            HooksEnd::Succeeded { commands } => self.refuse_skipped_hooks(commands).map(|()| true),
+            // `docker restart`, restart policies and updaters start a sidecar without its hooks.
+            HooksEnd::NoneRan if has_hooks.exists() => Ok(false),
+            HooksEnd::NoneRan if self.is_known_definition(ctx)? => Ok(true),
+            HooksEnd::NoneRan => self.refuse_skipped_hooks(0).map(|()| true),
             // By this exit code, `status` tells a failed hook from an engine that has gone away.
             HooksEnd::Failed(command) => Err(Error::usage(format!(
                 "the hook `{}` has failed",
@@ -224,6 +247,30 @@ impl HookSession {
             ))
             .hint("correct it, and run `docker compose up` again")),
         }
+    }
+
+    fn is_known_definition(&self, ctx: &Context) -> Result<bool> {
+        let hooks = self.read_hooks(ctx)?;
+        Ok(hooks
+            .iter()
+            .any(|hook| hook.run.config_hash == self.sidecar.config_hash))
+    }
+
+    /// An interrupted `up` leaves no other trace, and its remaining hooks must not count as removed.
+    fn refuse_skipped_hooks(&self, ran: usize) -> Result<()> {
+        let declared = self
+            .outline
+            .0
+            .get(&self.sidecar.service)
+            .copied()
+            .unwrap_or(0);
+        if ran < declared {
+            return Err(Error::usage(format!(
+                "Compose has run only {ran} of the file's {declared} hooks"
+            ))
+            .hint("run `docker compose up` again"));
+        }
+        Ok(())
     }
 
     /// Undoes the hooks of earlier runs that this run has not repeated.

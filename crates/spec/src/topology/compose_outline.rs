@@ -1,0 +1,78 @@
+//! The part of a Compose file that needs none of Compose's rules for variables, profiles and includes.
+
+use std::collections::BTreeMap;
+
+use super::Problems;
+use super::tree::{self, Node, Value};
+use crate::ComposeName;
+
+/// The services that a project has at least, each with the number of `post_start` hooks that it has at least.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ComposeOutline(pub BTreeMap<ComposeName, usize>);
+
+fn find_value<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
+    let Value::Map(entries) = &node.value else {
+        return None;
+    };
+    entries
+        .iter()
+        .find(|entry| entry.key == key)
+        .map(|entry| &*entry.node)
+}
+
+impl ComposeOutline {
+    /// Merges a project's files. None if one has a tag such as `!reset`, which may take something away.
+    pub fn parse(files: &[String]) -> Option<Self> {
+        let mut outline = Self::default();
+        for text in files {
+            let root = tree::parse(text, &mut Problems::default())?;
+            let Some(Value::Map(services)) = find_value(&root, "services").map(|node| &node.value)
+            else {
+                continue;
+            };
+
+            for service in services {
+                let hooks = match find_value(&service.node, "post_start").map(|node| &node.value) {
+                    Some(Value::List(hooks)) => hooks.len(),
+                    _ => 0,
+                };
+                let known = outline.0.entry(service.key.parse().ok()?).or_default();
+                *known = hooks.max(*known);
+            }
+        }
+        Some(outline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ComposeOutline;
+
+    fn describe(files: &[&str]) -> Option<String> {
+        let outline =
+            ComposeOutline::parse(&Vec::from_iter(files.iter().map(ToString::to_string)))?;
+        Some(
+            outline
+                .0
+                .iter()
+                .map(|(name, hooks)| format!("{name}={hooks} "))
+                .collect(),
+        )
+    }
+
+    #[test]
+    fn an_outline_never_has_more_than_the_project() {
+        let base = "x-net: &net {post_start: [{command: a}, {command: $B}]}\nservices: {web: {profiles: [x]}, net: {<<: *net}}";
+
+        assert_eq!(describe(&[base]).unwrap(), "net=2 web=0 ");
+        assert_eq!(
+            describe(&[base, "services: {db: }", "networks: {}"]).unwrap(),
+            "db=0 net=2 web=0 "
+        );
+        assert_eq!(
+            describe(&[base, "services: {net: {post_start: !reset []}}"]),
+            None
+        );
+        assert_eq!(describe(&[base, "services: ["]), None);
+    }
+}
