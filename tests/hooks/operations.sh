@@ -174,6 +174,21 @@ down_ends_the_hooks_although_up_follows_at_once() {
   shows '^$' list_addresses
 }
 
+an_updater_replaces_all_containers_at_once() {
+  create_host
+  up 'attach web net:acme' 'attach db br0 10.0.0.6/24'
+  stop_daemon h1 agent
+  here docker rm -f shop-{netpipe,web,db}-1
+  compose create
+  here docker start shop-{web,db,netpipe}-1
+
+  start_agent h1
+  await_cleanup
+  gets shop-web-1 'br10 10.10.0.1/24'
+  gets shop-db-1 'br0 10.0.0.6/24'
+  is_well
+}
+
 a_sidecar_that_starts_without_its_hooks_removes_nothing() {
   create_host
   up 'attach web net:acme' 'attach db net:acme'

@@ -94,6 +94,7 @@ scene_tests! { operations:
     a_service_of_an_inactive_profile_is_attached_when_it_starts,
     down_frees_addresses_and_leaves_tunnels needs "vxlan",
     down_ends_the_hooks_although_up_follows_at_once,
+    an_updater_replaces_all_containers_at_once,
     a_sidecar_that_starts_without_its_hooks_removes_nothing,
 }
 

@@ -48,11 +48,16 @@ impl DisplacedObject {
         let registry = ctx.registry()?;
         Ok(match request {
             ObjectRequest::Network(name, request) => {
-                let mut all = registry.readable_networks()?.into_iter();
-                all.find(|(old, spec)| {
-                    old != name && refuse_clash(&request.spec, once((old, spec))).is_err()
+                let clashes = |old: &NetworkName, spec: &NetworkSpec| {
+                    refuse_clash(&request.spec, once((old, spec)))
+                        .is_err_and(|error| error.kind() == netpipe_base::Kind::Conflict)
+                };
+                // A tenant's limit would go with its last network, and no hook would bring it back.
+                let mut all = registry.networks_now()?.1.into_iter();
+                all.find(|(old, record)| {
+                    old != name && record.max_connections.is_none() && clashes(old, &record.spec)
                 })
-                .map(|(old, spec)| Self::Network(old, spec.into()))
+                .map(|(old, record)| Self::Network(old, record.spec.into()))
             }
             ObjectRequest::Tunnel(spec) => {
                 let mut all = registry.tunnels()?.into_iter();

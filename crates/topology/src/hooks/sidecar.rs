@@ -265,10 +265,20 @@ impl HookSession {
             .copied()
             .unwrap_or(0);
         if ran < declared {
+            let files = Vec::from_iter(
+                self.sidecar
+                    .files
+                    .iter()
+                    .map(|path| shown(&path.to_string_lossy())),
+            );
             return Err(Error::usage(format!(
-                "Compose has run only {ran} of the file's {declared} hooks"
+                "Compose has run only {ran} of the {declared} hooks in {}",
+                files.join(", ")
             ))
-            .hint("run `docker compose up` again"));
+            .hint("run `docker compose up` again")
+            .hint(
+                "if Compose runs on another machine, update or remove this host's copy of the file",
+            ));
         }
         Ok(())
     }

@@ -274,12 +274,13 @@ impl HookedProject {
         else {
             return false;
         };
-        let has_had_hooks = |container: &ProjectContainer| {
+        // A new sidecar's own run decides, because an updater may have replaced all containers.
+        let continues_run = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
-            container.id == run.container
+            container.service == run.service
                 || links.any(|link| link.container.as_ref() == Some(&container.id))
         };
-        if self.containers.iter().any(has_had_hooks) {
+        if self.containers.iter().any(continues_run) {
             return false;
         }
 
