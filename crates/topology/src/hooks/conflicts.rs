@@ -206,7 +206,7 @@ mod tests {
             let record = serde_json::from_value(json!({
                 "version": 1, "host": "h", "target": "web", "ifname": "eth1", "boot_id": "b", "kind": kind,
                 "state": "active", "netns_cookie": 1, "link": "eth0", "mac": "02:00:00:00:00:01", "mtu": 1500,
-                "addresses": [], "nic": {"mode": mode, "parent": "eth0"},
+                "addresses": [], "card": {"mode": mode, "parent": "eth0"},
             }));
             assert_eq!(
                 place("db", line).is_blocked_by(&record.unwrap()),
