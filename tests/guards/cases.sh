@@ -177,14 +177,14 @@ a_killed_detach_leaves_no_way_into_the_next_container() {
 ask_the_service() { ask_udp 10.1.0.254 99 here ip netns exec client; }
 
 make_old_the_backend() {
-  here netpipe attach netns:old net:shop 10.1.0.5/24 --service api
+  here netpipe attach netns:old net:shop 10.1.0.5/24 --service api --exact
   here netpipe attach netns:new net:shop 10.1.0.6/24 --exact
   eventually shows '^old ' ask_the_service
   here netpipe attach netns:new net:shop 10.1.0.6/24 --service api
 }
 
 the_flow_moves_to_new() {
-  here netpipe attach netns:old net:shop 10.1.0.5/24 --exact
+  here netpipe attach netns:old net:shop 10.1.0.5/24 --service web --exact
   shows '^new ' ask_the_service
 }
 
@@ -195,7 +195,7 @@ a_killed_change_of_a_service_leaves_no_flow_at_the_old_backend() {
   here netpipe netns add client
   here netpipe network add shop --tenant shop --subnet 10.1.0.0/24
   here netpipe attach netns:client net:shop
-  with_each_kill make_old_the_backend the_flow_moves_to_new attach netns:old net:shop 10.1.0.5/24 --exact
+  with_each_kill make_old_the_backend the_flow_moves_to_new attach netns:old net:shop 10.1.0.5/24 --service web --exact
 }
 
 undrain() {

@@ -120,13 +120,13 @@ host_ends_are_put_back() {
 
 is_in_the_bridge() { shows 'master br0' here ip link show "$(find_host_end "$1")"; }
 
+owners_are_as() { diff <(sed -E "s/$may_differ//" <<<"$1") <(describe_owners | sed -E "s/$may_differ//"); }
 # A new interface may have a new MAC.
-owners_are_as() { diff <(sed -E 's/ (..:){5}.. / /' <<<"$1") <(describe_owners | sed -E 's/ (..:){5}.. / /'); }
+may_differ='(..:){5}..'
 
 # shellcheck disable=SC2016 # the containers expand it
 owners_keep_their_inside() {
   local name first
-  await_repairs "${controls[@]}"
   first=$(describe_owners)
 
   stays "$reroute" "$rerouted"
@@ -161,7 +161,9 @@ containers_of_docker_own_their_inside() {
   owners_keep_their_inside
 }
 
+# No repair restores the MAC or the MTU, because a chained plugin may have set them.
 containers_of_cni_own_their_inside() {
+  local may_differ="$may_differ mtu [0-9]+"
   create_lan
   start_pair cni "${admin[@]}"
   owners_keep_their_inside
@@ -202,7 +204,8 @@ containers_of_podman_own_their_inside() {
   start_netpipe
   create_bridge
   here podman network create -d netpipe -o bridge=br0 --subnet 10.0.0.0/24 --gateway 10.0.0.254 plugged
-  for entry in netavark annotation; do start_pair $entry "${admin[@]}"; done
+  # BusyBox sets a MAC through a packet socket, and Podman grants no NET_RAW by default.
+  for entry in netavark annotation; do start_pair $entry "${admin[@]}" --cap-add NET_RAW; done
   owners_keep_their_inside
 }
 

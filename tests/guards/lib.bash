@@ -55,12 +55,12 @@ find_host_end() {
 }
 
 # await_repairs CONTAINER…: waits until the agent has seen all earlier changes. The containers have one interface each,
-# and lack NET_ADMIN, so the agent restores their addresses. A pass that restores one may have begun before an earlier
-# change, but the next pass has not.
+# and lack NET_ADMIN, so the agent repairs them. The pass that makes the first repair may have begun before an earlier
+# change, but the next pass has not. The two differ, because the agent slows down after 10 equal repairs.
 await_repairs() {
   local name
-  for _ in 1 2; do
-    for name; do inside "$name" ip -4 address flush scope global; done
-    for name; do eventually shows ' inet ' inside "$name" ip -4 address show scope global; done
-  done
+  for name; do inside "$name" ip -4 address flush scope global; done
+  for name; do eventually shows ' inet ' inside "$name" ip -4 address show scope global; done
+  for name; do inside "$name" ip link set "$(find_interface "$name")" down; done
+  for name; do eventually shows ' inet ' inside "$name" ip -4 address show scope global up; done
 }
