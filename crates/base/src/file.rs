@@ -2,10 +2,12 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write as _};
+use std::os::unix::fs::symlink;
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::error::{Context as _, Result};
 
@@ -117,6 +119,22 @@ pub fn replace(path: &Path, bytes: &[u8], mode: FileMode, durability: Durability
     new.commit(durability).or_cannot("write", path)
 }
 
+/// Creates or replaces a symbolic link atomically. Such a link holds a short text, and is never torn.
+pub fn replace_link(path: &Path, text: impl AsRef<Path>) -> Result<()> {
+    // Threads and processes that replace the same link each need a temporary name of their own.
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
+    let name = path.file_name().unwrap_or_default().display();
+    let temporary = path.with_file_name(format!(".{name}.{}-{count}.new", std::process::id()));
+
+    let _ = fs::remove_file(&temporary);
+    symlink(text, &temporary).or_cannot("write", path)?;
+    let renamed = fs::rename(&temporary, path);
+    renamed
+        .inspect_err(|_| _ = fs::remove_file(&temporary))
+        .or_cannot("write", path)
+}
+
 /// Makes the names in a directory survive a power cut, unless its permissions or its file system rule that out.
 pub fn sync_dir(path: &Path) -> io::Result<()> {
     let ruled_out = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
@@ -199,6 +217,25 @@ mod tests {
             }
         };
         std::thread::scope(|all| (0..4).for_each(|byte| drop(all.spawn(move || write(byte)))));
+        assert_eq!(count_files(directory.path()), 1);
+    }
+
+    #[test]
+    fn a_link_that_is_being_replaced_is_never_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("link");
+        replace_link(&path, "0").unwrap();
+        std::thread::scope(|threads| {
+            let writer = threads.spawn(|| {
+                for number in 1..=500 {
+                    replace_link(&path, number.to_string()).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                fs::read_link(&path).unwrap();
+            }
+        });
+        assert_eq!(fs::read_link(&path).unwrap(), Path::new("500"));
         assert_eq!(count_files(directory.path()), 1);
     }
 

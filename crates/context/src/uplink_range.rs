@@ -3,11 +3,10 @@
 //! It outlasts a reboot, because the firewall and the routes that decided it may come up after netpipe, and because
 //! the administrator's rules may name the range.
 
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use crate::Context;
-use netpipe_base::{Context as _, Result, file};
+use netpipe_base::{Result, file};
 use netpipe_exec::pretend;
 use netpipe_plan::router::uplinks::UplinkRange;
 
@@ -26,12 +25,10 @@ pub fn current(ctx: &Context) -> UplinkRange {
 }
 
 pub fn store(ctx: &Context, range: UplinkRange) -> Result<()> {
-    forget(ctx)?;
     if pretend::is_on() {
         return Ok(());
     }
-    let (path, text) = (file(ctx), range.subnet(false).to_string());
-    symlink(text, &path).or_cannot("write", &path)
+    file::replace_link(&file(ctx), range.subnet(false).to_string())
 }
 
 pub fn forget(ctx: &Context) -> Result<()> {

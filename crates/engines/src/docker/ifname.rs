@@ -6,11 +6,10 @@
 //! first instruction (`connectToNetwork` in daemon/container_operations.go).
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::records;
-use netpipe_base::{Context as _, Error, Result};
+use netpipe_base::{Error, Result};
 use netpipe_context::targets::site::Site;
 use netpipe_context::undo::done;
 use netpipe_context::{Context, links};
@@ -32,8 +31,7 @@ fn note(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
 
 pub(super) fn keep(ctx: &Context, endpoint: &str, sandbox: &str, name: &IfName) -> Result<()> {
     let file = note(ctx, endpoint)?;
-    forget(ctx, endpoint);
-    symlink(Path::new(sandbox).join(name.as_str()), &file).or_cannot("write", &file)
+    netpipe_base::file::replace_link(&file, Path::new(sandbox).join(name.as_str()))
 }
 
 fn kept(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {

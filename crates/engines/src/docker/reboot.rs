@@ -2,7 +2,6 @@
 //! still noted as used, and their containers would get others.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,11 +61,7 @@ fn release_all(ctx: &Context, boot_id: &str) -> Result<()> {
 }
 
 fn note(file: &Path, boot_id: &str) -> Result<()> {
-    let new = file.with_extension("new");
-    let _ = fs::remove_file(&new);
     let directory = file.parent().map_or(Ok(()), fs::create_dir_all);
-    directory
-        .and_then(|()| symlink(boot_id, &new))
-        .and_then(|()| fs::rename(&new, file))
-        .or_cannot("write", file)
+    directory.or_cannot("write", file)?;
+    netpipe_base::file::replace_link(file, boot_id)
 }

@@ -5,7 +5,6 @@
 //! done, so later commands pay one system call.
 
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use netpipe_base::Result;
@@ -42,8 +41,7 @@ pub fn run(ctx: &Context) -> Result<()> {
     registry.add_missing_entries(is_first)?;
     if is_first {
         // Without the note, the next command only looks again.
-        let _ = fs::remove_file(&note);
-        let _ = symlink(store, note);
+        let _ = netpipe_base::file::replace_link(&note, store);
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use super::Places;
 use super::files::{read, remove, replace};
 use super::podman::Podman;
 use super::runtime::HOOK_TIMEOUT;
-use netpipe_base::{Context as _, Result};
+use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::settings_file::{NOTE, hook_in, noted_root};
 use netpipe_spec::NetworkName;
@@ -132,8 +132,7 @@ pub(super) fn note(ctx: &Context, places: &Places) -> Result<()> {
     if is_noted {
         return Ok(());
     }
-    let _ = fs::remove_file(&note);
-    std::os::unix::fs::symlink(devices, &note).or_cannot("write", &note)
+    netpipe_base::file::replace_link(&note, devices)
 }
 
 /// Updates the devices to the current networks, if this host has devices.
