@@ -266,8 +266,13 @@ fn move_route(
         let (dev, route) = (to.clone(), route.clone());
         steps.push(Step::Lan(LanStep::AddRoute { dev, route }));
     }
-    if facts.has_route(from_link, route) {
-        let (dev, route) = (from.clone(), route.clone());
+    let mut present = facts.routes_of(from_link).into_iter();
+    if let Some(present) = present.find(|it| it.is_same(route)) {
+        let dev = from.clone();
+        let route = VerbatimRoute {
+            next_hop_id: present.next_hop_id,
+            ..route.clone()
+        };
         steps.push(Step::Lan(LanStep::DelRoute { dev, route }));
     }
 }
@@ -418,6 +423,10 @@ pub fn routes_to_take(facts: &Facts) -> (Vec<VerbatimRoute>, Vec<VerbatimRoute>)
     let (connected, mut routes): (Vec<_>, Vec<_>) =
         all.partition(|route| route.is_kernels() && makes(route.destination));
     routes.retain(|route| !facts.follows(route));
+    // The record does not keep the next-hop object, and the copy has none.
+    for route in &mut routes {
+        route.next_hop_id = None;
+    }
     routes.reverse();
     routes.sort_by_key(|route| route.gateway.is_some());
     (connected, routes)

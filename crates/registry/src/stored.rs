@@ -59,6 +59,8 @@ struct StoredRoute {
     kept: Kept,
     #[serde(skip)]
     shared: bool,
+    #[serde(skip)]
+    next_hop_id: Option<u32>,
 }
 
 /// A route of a target's main table.

@@ -78,7 +78,7 @@ fn routes() {
             let record = serde_json::to_string(&read).unwrap();
             let recorded: VerbatimRoute = serde_json::from_str(&record).unwrap();
             let again = route::read(&emitted(&route::message(link, &recorded)));
-            (read.expires, read.shared) = (None, false);
+            (read.expires, read.shared, read.next_hop_id) = (None, false, None);
             assert_eq!(again, Some(vec![(link, read)]));
         }
     });

@@ -9,7 +9,7 @@ use libc::{
     RT_TABLE_COMPAT, RTA_CACHEINFO, RTA_DST, RTA_GATEWAY, RTA_METRICS, RTA_MULTIPATH, RTA_OIF,
     RTA_PREFSRC, RTA_PRIORITY, RTA_TABLE, RTN_UNICAST, RTPROT_KERNEL, RTPROT_STATIC,
 };
-use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, Nla as _};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,10 @@ pub struct VerbatimRoute {
     /// an interface's own.
     #[serde(skip, default)]
     pub shared: bool,
+    /// The next-hop object of an advertised route. systemd-networkd gives each router one, which only that link's
+    /// routes use, so a copy with a plain gateway does the same. The kernel needs it to delete the route.
+    #[serde(skip, default)]
+    pub next_hop_id: Option<u32>,
 }
 
 impl VerbatimRoute {
@@ -81,6 +85,7 @@ impl VerbatimRoute {
             expires: None,
             kept: Vec::new(),
             shared: false,
+            next_hop_id: None,
         }
     }
 
@@ -254,7 +259,7 @@ pub(super) fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
             RTA_PREFSRC => route.source = ip(value),
             RTA_PRIORITY => route.metric = number(value)?,
             RTA_TABLE => route.table = number(value)?,
-            RTA_NH_ID => route.shared = true,
+            RTA_NH_ID => route.next_hop_id = number(value),
             RTA_MULTIPATH => legs = hops(value),
             RTA_CACHEINFO => {
                 // `rta_expires` of struct rta_cacheinfo; an IPv4 route has none.
@@ -267,6 +272,10 @@ pub(super) fn read(body: &[u8]) -> Option<Vec<(u32, VerbatimRoute)>> {
         }
     }
     route.destination = IpNetwork::new(destination, *body.get(1)?).ok()?;
+    if route.next_hop_id.is_some() && !(route.is_advertised() && links.len() == 1) {
+        route.next_hop_id = None;
+        route.shared = true;
+    }
     if links.is_empty() && legs.is_empty() {
         // One that drops packets, or whose next-hop object says where it leads.
         links.push(0);
@@ -390,7 +399,15 @@ pub fn delete_route(
     link: u32,
     route: &VerbatimRoute,
 ) -> KernelResult<bool> {
-    netlink.delete(&RouteNetlinkMessage::DelRoute(message(link, route)))
+    let mut message = message(link, route);
+    if let Some(id) = route.next_hop_id {
+        // The kernel refuses a next-hop object together with an interface or a gateway.
+        let attributes = &mut message.attributes;
+        attributes.retain(|it| ![RTA_OIF, RTA_GATEWAY].contains(&it.kind()));
+        let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());
+        attributes.push(RouteAttribute::Other(id));
+    }
+    netlink.delete(&RouteNetlinkMessage::DelRoute(message))
 }
 
 #[cfg(test)]
